@@ -13,8 +13,9 @@ use orca_test_bed::{Bed, Direction, Init, Machine, Part, Plan};
 use crate::cargo::{cargo, run as run_cargo};
 use crate::docker;
 
-/// Tests reserve beds of their own.
-const SLOT: u8 = 0;
+/// The third number of the cluster's addresses, 0 by default. Two checkouts need different ones. Tests reserve theirs
+/// from 1 upwards.
+const SLOT: &str = "ORCA_BED_SLOT";
 /// The `orca` to install, instead of a build of this repository.
 const ORCA: &str = "ORCA_TEST_BINARY";
 const IMAGES: [&str; 4] = ["orca-test/app:1", "orca-test/app:2", "orca-test/app:3", "orca-test/bare:1"];
@@ -106,7 +107,9 @@ impl Hit {
 
 pub fn run(root: &Path, task: Task) -> Result<()> {
     docker::ensure_bed_programs()?;
-    let bed = Bed::at(SLOT, &root.join("target/cluster"));
+    let slot = std::env::var(SLOT).map_or(Ok(0), |slot| slot.parse());
+    let slot = slot.with_context(|| format!("{SLOT} must be a number from 0 to 255"))?;
+    let bed = Bed::at(slot, &root.join("target/cluster"));
     let machine = |number: u8| -> Result<Machine<'_>> {
         let machine = bed.machine(number);
         ensure!(machine.directory().exists(), "there is no machine {number}; `cargo xtask cluster up` makes some");
