@@ -304,6 +304,15 @@ pub struct InstallArgs {
     /// With --leader: become an agent, which only runs services
     #[arg(long, requires = "leader")]
     pub agent: bool,
+    /// Remove a label from the installed unit; may be given several times
+    #[arg(long = "remove-label", value_name = "KEY")]
+    pub remove_labels: Vec<String>,
+    /// Remove a trusted proxy from the installed unit; may be given several times
+    #[arg(long = "remove-trusted-proxy", value_name = "CIDR", value_parser = network)]
+    pub remove_trusted_proxies: Vec<IpNet>,
+    /// Discard the settings of the installed unit, except --data-dir and --unseal-key [default: keep them]
+    #[arg(long)]
+    pub reset: bool,
     #[command(flatten)]
     pub server: ServerArgs,
 }

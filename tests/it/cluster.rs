@@ -13,14 +13,6 @@ fn a_service_is_installed_started_by_systemd_and_comes_back_when_it_is_killed() 
     let ports = machines.orca(1, &["dataplane"]).succeeded().stdout;
     assert!(ports.contains("balances and drops in the kernel"), "{ports}");
 
-    // As a person who reviews the machine would ask.
-    let exposure = machines.run(1, &["systemd-analyze", "security", "--no-pager", "orca"]).succeeded().stdout;
-    let level = exposure.lines().last().unwrap().split(": ").nth(1).unwrap();
-    let level: f64 = level.split(' ').next().unwrap().parse().unwrap();
-    assert!(level <= 4.0, "{exposure}");
-    let user = machines.run(1, &["ps", "-o", "user=", "-C", "orca"]).succeeded().stdout;
-    assert!(user.lines().all(|user| user.trim() == "orca"), "{user}");
-
     // The same again changes nothing.
     let again = machines.orca(1, &["install-service"]).succeeded();
     assert!(again.stderr.contains("nothing has changed"), "{again}");

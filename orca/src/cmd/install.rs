@@ -1,14 +1,20 @@
-//! `install-service`: from now on this machine runs Orca, as a systemd unit of a user of its own. Running it again
-//! brings the unit up to date. With `--leader`, the machine joins a cluster first.
+//! `install-service`: runs Orca on this machine as a systemd unit. Running it again updates the unit and keeps its
+//! settings. With `--leader`, the machine joins a cluster first.
 
+mod installed;
+mod migrate;
+mod settings;
+mod syntax;
+mod system;
 mod unit;
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
+use orca_control::UnsealSource;
 use rustix::process::geteuid;
 use serde::Serialize;
 
@@ -18,210 +24,194 @@ use crate::cli::{InstallArgs, ServerArgs};
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
 use crate::output::text::{Ink, Text};
-use unit::{Unit, arguments};
+use installed::{Installed, Process};
+use settings::Merged;
+use unit::Unit;
 
-/// There while systemd runs the machine: sd_booted(3).
+/// Exists while systemd is the service manager: sd_booted(3).
 const SYSTEMD: &str = "/run/systemd/system";
-const UNITS: &str = "/etc/systemd/system";
-/// Who is created where, by `systemd-sysusers`.
-const USERS: &str = "/etc/sysusers.d/orca.conf";
-const USER: &str = "orca";
-/// What is created anew at each boot, by `systemd-tmpfiles`.
-const MADE_AT_BOOT: &str = "/etc/tmpfiles.d/orca.conf";
-/// The engine's socket is this group's.
-const ENGINE_GROUP: &str = "docker";
-/// The key that opens the cluster's secrets, and nothing else.
-const KEYS: &str = "/etc/orca";
-/// Where a program stays, and others than its builder may run it.
+/// A binary below these directories is used where it is; any other is copied to [`PROGRAM`].
 const PROGRAMS: [&str; 3] = ["/usr/bin", "/usr/local/bin", "/opt"];
 const PROGRAM: &str = "/usr/local/bin/orca";
-/// Where a server listens that others are to join.
+/// The default address of a first server, so that other machines can join it.
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 6880);
 
-pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure> {
-    #[derive(Serialize)]
-    struct Installed<'a> {
-        unit: &'a str,
-        file: &'a Path,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        cluster: Option<String>,
-    }
-    fit_machine(&args.server)?;
-    let role = args.role();
-    let InstallArgs { leader, token, mut server, .. } = args;
-    let data = server.data_dir.clone().map_or_else(place::default_data_dir, Ok)?;
-    server.data_dir = Some(data.clone());
-    server.unseal_key.get_or_insert_with(|| Path::new(KEYS).join("unseal.key"));
+/// The result of an installation.
+#[derive(Serialize)]
+struct Report {
+    unit: &'static str,
+    file: PathBuf,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<String>,
+    /// The arguments of `orca server` in the unit.
+    arguments: Vec<String>,
+    /// Those that were taken from the earlier unit.
+    kept: Vec<String>,
+    /// The `systemctl` command that applies the installation, if one is needed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<Next>,
+}
 
-    // Under its own name; under the other one there is a link.
-    let is_unit = |name: &&str| fs::symlink_metadata(unit_file(name)).is_ok_and(|found| found.is_file());
-    let before = unit::NAMES.into_iter().find(is_unit);
-    let runs = before.is_some_and(|name| succeeds("systemctl", &["--quiet", "is-active", name]));
-    let mut cluster = None;
-    // What runs already is left alone: it has the directory, and is a node.
-    if !runs {
-        if before.is_some() && data.exists() {
-            // The service's, until it is given back below.
-            std::os::unix::fs::chown(&data, Some(0), None)
-                .map_err(|error| Failure::from_error(Exit::General, &error))?;
-        }
-        if let Some(leader) = leader {
-            let token = join::token(token.as_deref())?;
-            cluster = Some(Box::pin(join::enrol(&leader, &token, role, &server)).await?.cluster);
-        } else {
-            // A server that somebody runs in this directory by hand would lose its files.
-            drop(place::lock(&data)?);
-        }
-    }
-    let name = if agent_identity(&data).is_some() { unit::AGENT } else { unit::SERVER };
-    // A machine that joined has written down where it listens.
-    if cluster.is_none() && !data.join(place::LISTEN_FILE).exists() {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Next {
+    Start,
+    Restart,
+    Reload,
+}
+
+pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure> {
+    check_machine(&args.server)?;
+    let before = Installed::find()?;
+    let earlier = before.as_ref().map(Installed::command).transpose()?.map(|(_, server)| server);
+    let has_log_format = std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--log-format"));
+    let Merged { mut server, kept } = settings::merge(earlier.as_ref(), &args, has_log_format)?;
+    let data = set_locations(&mut server)?;
+    let process = before.as_ref().and_then(Installed::process);
+    // A machine that joined has its address in the data directory. An earlier unit without the flag keeps its default.
+    if (earlier.is_none() || args.reset) && args.leader.is_none() && !data.join(place::LISTEN_FILE).exists() {
         server.listen.get_or_insert(LISTEN);
     }
-    create_user()?;
-    // What a unit names has to be there.
-    for directory in written(&server).iter().filter(|directory| !directory.exists()) {
-        give(directory)?;
-    }
-    if !runs {
-        give(&data)?;
-        give(Path::new(KEYS))?;
-    }
-    if let Some(other) = before.filter(|before| *before != name) {
-        system("systemctl", &["--quiet", "disable", other])?;
-        fs::remove_file(unit_file(other)).map_err(|error| Failure::from_error(Exit::General, &error))?;
-    }
-    let kernel = Path::new(unit::PROGRAMS).exists();
-    if kernel {
-        // What a server of root has left there is the service's, too.
-        let text = format!("d {0}/orca 0700 {USER} {USER}\nZ {0}/orca - {USER} {USER}\n", unit::PROGRAMS);
-        write(Path::new(MADE_AT_BOOT), &text)?;
-        system("systemd-tmpfiles", &["--create", MADE_AT_BOOT])?;
-    }
-    let unit = Unit {
-        name,
-        program: installed_program()?,
-        arguments: arguments(&server),
-        writes: written(&server),
-        engine: succeeds("getent", &["group", ENGINE_GROUP]),
-        kernel,
-    };
-    let (file, text) = (unit_file(name), unit.text());
-    let is_new = before.filter(|_| runs).is_some_and(runs_another_program)
-        || fs::read_to_string(&file).is_ok_and(|before| before != text);
-    write(&file, &text)?;
-    system("systemctl", &["daemon-reload"])?;
-    system("systemctl", &["--quiet", "enable", name])?;
 
-    if output.json {
-        output.object("service", &Installed { unit: name, file: &file, cluster });
-        return done();
+    let mut cluster = None;
+    if process.is_none() {
+        prepare_data(&data)?;
+        if let Some(leader) = &args.leader {
+            let token = join::token(args.token.as_deref())?;
+            cluster = Some(Box::pin(join::enrol(leader, &token, args.role(), &server)).await?.cluster);
+        }
+    } else if args.leader.is_some() {
+        output.warn("--leader is ignored, because this machine already runs a node");
     }
-    if let Some(cluster) = cluster {
-        output.print(&format!("This machine is a node of cluster `{cluster}`.\n"));
-    }
-    output.print(&format!("{} is installed, and starts with the machine.\n", file.display()));
-    if !unit.engine {
-        output.warn(
-            "there is no Docker on this machine, so it can run Wasm services only; install Docker, then repeat this",
-        );
-    }
-    let next = match (runs, is_new) {
-        (false, _) => format!("Start it now: systemctl start {name}"),
-        (true, false) => format!("{name} runs already; nothing has changed"),
-        (true, true) => format!("To apply the new settings: systemctl restart {name}"),
+
+    let unit = Unit {
+        name: if agent_identity(&data).is_some() { unit::AGENT } else { unit::SERVER },
+        program: install_program()?,
+        arguments: settings::arguments(&server),
+        environment: before.as_ref().map(Installed::environment).unwrap_or_default(),
+        migration: migrate::commands(&data),
+        data,
     };
-    output.notice(&Text::of(Ink::Dim, next));
+    let next = next_step(before.as_ref().zip(process.as_ref()), &unit, &server);
+    create_log_directory(&server)?;
+    let installed = write_unit(&unit, before.as_ref())?;
+    for file in installed.overrides() {
+        output.warn(&format!("{file} overrides the command or the user of the unit; edit or remove it"));
+    }
+    let file = installed::file(unit.name);
+    show(&Report { unit: unit.name, file, cluster, arguments: unit.arguments, kept, next }, output);
     done()
 }
 
-fn unit_file(name: &str) -> PathBuf {
-    Path::new(UNITS).join(format!("{name}.service"))
-}
-
-/// Whether this can work here at all; nothing has been changed yet.
-fn fit_machine(server: &ServerArgs) -> Result<(), Failure> {
+/// Checks the preconditions before anything is changed.
+fn check_machine(server: &ServerArgs) -> Result<(), Failure> {
     if !Path::new(SYSTEMD).exists() {
         return Err(Failure::general("this machine is not run by systemd")
-            .fix("have its service manager run `orca server`, as root or with the right to use Docker's socket"));
+            .fix("have its service manager run `orca server` as root"));
+    }
+    if server.take_over {
+        return Err(Failure::input("a service cannot start with --take-over").fix("leave it out"));
     }
     if !geteuid().is_root() {
         return Err(Failure::new(Exit::Unauthorised, "only root can install a service").fix("repeat it with sudo"));
     }
-    if server.take_over {
-        return Err(Failure::input("a service cannot begin with --take-over").fix("leave it out"));
-    }
     Ok(())
 }
 
-fn create_user() -> Result<(), Failure> {
-    write(Path::new(USERS), &format!("u {USER} - \"Orca\" /var/lib/orca\n"))?;
-    system("systemd-sysusers", &[USERS])
+/// Makes the data directory and the unseal key explicit, and returns the data directory.
+fn set_locations(server: &mut ServerArgs) -> Result<PathBuf, Failure> {
+    let data = server.data_dir.clone().map_or_else(place::default_data_dir, Ok)?;
+    // A server that was started by hand with --data-dir has its key next to that directory.
+    server.unseal_key = Some(match place::unseal_source(server, &data)? {
+        UnsealSource::File(key) if key.exists() => key,
+        UnsealSource::File(_) | UnsealSource::Variable(_) => {
+            server.unseal_key.take().unwrap_or_else(|| Path::new(migrate::KEYS).join("unseal.key"))
+        }
+    });
+    server.data_dir = Some(data.clone());
+    Ok(data)
 }
 
-/// Makes a directory the service's, with all that a server of before wrote there as another user.
-fn give(directory: &Path) -> Result<(), Failure> {
-    let failed = |error: std::io::Error| {
-        Failure::general(format!("{} cannot be used", directory.display())).why(error.to_string())
-    };
-    fs::create_dir_all(directory).map_err(failed)?;
-    fs::set_permissions(directory, fs::Permissions::from_mode(0o700)).map_err(failed)?;
-    let owner = format!("{USER}:{USER}");
-    system("chown", &["--recursive", "--no-dereference", &owner, &directory.display().to_string()])
+/// Creates the data directory or gives it to root, unless a server that was started by hand uses it.
+fn prepare_data(data: &Path) -> Result<(), Failure> {
+    let lock = fs::File::open(data).map(|directory| directory.try_lock());
+    if matches!(lock, Ok(Err(fs::TryLockError::WouldBlock))) {
+        return Err(Failure::general(format!("{} is in use by a server that systemd did not start", data.display()))
+            .fix("stop that server (its containers keep running), then repeat this command with the server's flags"));
+    }
+    migrate::transfer(data);
+    if data.exists() {
+        fs::set_permissions(data, fs::Permissions::from_mode(0o700))
+            .map_err(|error| Failure::general(format!("cannot protect {}", data.display())).why(error.to_string()))?;
+    }
+    place::lock(data).map(drop)
 }
 
-/// The path of this program, or of its copy where the service's user may run it and no build replaces it.
-fn installed_program() -> Result<PathBuf, Failure> {
+fn create_log_directory(server: &ServerArgs) -> Result<(), Failure> {
+    let Some(directory) = server.access_log.as_deref().and_then(Path::parent) else { return Ok(()) };
+    fs::create_dir_all(directory)
+        .map_err(|error| Failure::general(format!("cannot create {}", directory.display())).why(error.to_string()))
+}
+
+/// The path of this binary, or of its copy in a place where no build replaces it.
+fn install_program() -> Result<PathBuf, Failure> {
     let failed =
         |error: std::io::Error| Failure::general(format!("orca cannot be copied to {PROGRAM}")).why(error.to_string());
     let ours = std::env::current_exe().map_err(failed)?;
     if PROGRAMS.iter().any(|place| ours.starts_with(place)) {
         return Ok(ours);
     }
-    // In one step: the one that is there may be running.
+    // Renamed into place, because the installed binary may be running.
     let new = format!("{PROGRAM}.new");
     fs::copy(&ours, &new).map_err(failed)?;
     fs::set_permissions(&new, fs::Permissions::from_mode(0o755)).map_err(failed)?;
+    fs::File::open(&new).and_then(|file| file.sync_all()).map_err(failed)?;
     fs::rename(&new, PROGRAM).map_err(failed)?;
     Ok(PROGRAM.into())
 }
 
-/// Whether a unit that is active was started with another program than this one.
-fn runs_another_program(unit: &str) -> bool {
-    let show = Command::new("systemctl").args(["show", "--property=MainPID", "--value", unit]).output();
-    let running =
-        show.and_then(|shown| fs::read(format!("/proc/{}/exe", String::from_utf8_lossy(&shown.stdout).trim())));
-    running.ok() != std::env::current_exe().and_then(fs::read).ok()
-}
-
-/// What the service writes besides its state directory.
-fn written(server: &ServerArgs) -> Vec<PathBuf> {
-    let parent = |path: &PathBuf| path.parent().map(Path::to_owned);
-    let files = server.unseal_key.iter().chain(&server.access_log).filter_map(parent);
-    let mut all: Vec<PathBuf> = server.data_dir.iter().cloned().chain(files).collect();
-    all.dedup();
-    all
-}
-
-fn write(file: &Path, text: &str) -> Result<(), Failure> {
-    let directory = file.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(directory)
-        .and_then(|()| fs::write(file, text))
-        .map_err(|error| Failure::general(format!("{} cannot be written", file.display())).why(error.to_string()))
-}
-
-fn succeeds(program: &str, arguments: &[&str]) -> bool {
-    Command::new(program).args(arguments).output().is_ok_and(|output| output.status.success())
-}
-
-/// Runs a program of the system, whose words explain why it failed.
-fn system(program: &str, arguments: &[&str]) -> Result<(), Failure> {
-    let line = format!("{program} {}", arguments.join(" "));
-    let output = Command::new(program).args(arguments).output();
-    let output = output.map_err(|error| Failure::general(format!("`{line}` cannot be run")).why(error.to_string()))?;
-    if output.status.success() {
-        return Ok(());
+fn next_step(running: Option<(&Installed, &Process)>, unit: &Unit, server: &ServerArgs) -> Option<Next> {
+    let Some((before, process)) = running else { return Some(Next::Start) };
+    if unit::directives(&before.text) != unit::directives(&unit.text()) || process.differs_from(server) {
+        return Some(Next::Restart);
     }
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    Err(said.trim().lines().fold(Failure::general(format!("`{line}` failed")), Failure::why))
+    (!process.runs(&unit.program)).then_some(Next::Reload)
+}
+
+fn write_unit(unit: &Unit, before: Option<&Installed>) -> Result<Installed, Failure> {
+    if let Some(other) = before.filter(|before| before.name != unit.name) {
+        system::run(&["systemctl", "--quiet", "disable", other.name])?;
+        system::remove(&installed::file(other.name))?;
+    }
+    let text = unit.text();
+    system::write(&installed::file(unit.name), &text)?;
+    migrate::remove_obsolete_files()?;
+    system::run(&["systemctl", "daemon-reload"])?;
+    system::run(&["systemctl", "--quiet", "enable", unit.name])?;
+    Ok(Installed { name: unit.name, text })
+}
+
+fn show(report: &Report, output: &Output) {
+    if output.json {
+        return output.object("service", report);
+    }
+    let Report { unit, file, cluster, arguments, kept, next } = report;
+    if let Some(cluster) = cluster {
+        output.print(&format!("This machine is a node of cluster `{cluster}`.\n"));
+    }
+    output.print(&format!("{} is installed, and starts with the machine.\n", file.display()));
+    output.notice(&Text::plain(format!("Settings: {}", arguments.join(" "))));
+    if !kept.is_empty() {
+        output.notice(&Text::plain(format!("Kept from the earlier unit: {}", kept.join(" "))));
+    }
+    if !orca_agent::docker::socket_from_environment().exists() {
+        output.warn("Docker is not running on this machine; until it is, the node runs Wasm services only");
+    }
+    let next = match next {
+        Some(Next::Start) => format!("Start it now: systemctl start {unit}"),
+        Some(Next::Restart) => format!("To apply the new settings: systemctl restart {unit}"),
+        Some(Next::Reload) => format!("To switch to the new binary: systemctl reload {unit}"),
+        None => format!("{unit} is already running; nothing has changed"),
+    };
+    output.notice(&Text::of(Ink::Dim, next));
 }
