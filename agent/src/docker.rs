@@ -44,7 +44,7 @@ pub use error::Error;
 pub(crate) use error::words;
 pub use events::{Events, Notice};
 pub use exec::{Ended, Exec, ExecInput, ExecRequest, Output, Screen, Size, ending};
-pub use logs::{LogLine, LogRequest, Source};
+pub use logs::{LogEntry, LogLine, LogRequest, Source};
 pub use network::{Naming, Resident};
 pub use pause::{Paused, Resuming};
 pub use secrets::{Open, Unopened, arguments, concealed, resolve};

@@ -280,9 +280,10 @@ impl Errands {
 async fn end(mut stream: Stream, error: &docker::Error) -> Result<(), StreamError> {
     match error {
         docker::Error::NoReplica(_) => stream.finish().await,
-        docker::Error::NotRunning(_) | docker::Error::NoEngine(_) | docker::Error::Refused(_) => {
-            stream.answer(&failed(error)).await
-        }
+        docker::Error::NotRunning(_)
+        | docker::Error::NoEngine(_)
+        | docker::Error::Refused(_)
+        | docker::Error::LogUnreadable(_) => stream.answer(&failed(error)).await,
     }
 }
 

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 
 use crate::clock::now;
 
-pub use past::{LINES_MAX as PAST_LINES_MAX, Newest};
+pub use past::{Newest, TAIL as PAST_LINES_MAX};
 
 /// Bytes after which a file is full. A replica keeps at most two files.
 pub const FILE_BYTES_MAX: u64 = 8 << 20;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use http::HeaderMap;
 use orca_cluster::goal::{Goal, Workload};
 use orca_cluster::id::{GoalNumber, ReplicaId, ServiceName};
-use orca_cluster::outbox::{Answer, Forwarded, Line, LogStream, Mark, Outbox, Parcel};
+use orca_cluster::outbox::{Answer, Forwarded, Line, LogStream, Loss, Mark, Outbox, Parcel};
 use orca_cluster::spec::observability::Collector as Protocol;
 use orca_cluster::time::Timestamp;
 use orca_outbound::Client;
@@ -282,6 +282,18 @@ impl Shipper {
             losses.extend(inner.outbox.untold().map(|loss| (queue.key(), loss)));
         }
         Progress { since, services: followed.clone(), collectors, losses }
+    }
+
+    /// Reports a gap in a replica's log to each collector that had not passed it before a restart.
+    fn put_loss(&self, replica: ReplicaId, loss: Loss) {
+        warn!(%replica, %loss, "a container's log was rotated before it could be exported");
+        for queue in lock(&self.0.queues).iter() {
+            let mut inner = lock(&queue.inner);
+            if inner.before.get(&replica).is_none_or(|before| before.at < loss.until) {
+                inner.outbox.put_loss(loss);
+                queue.sooner.notify_one();
+            }
+        }
     }
 
     /// Gives the line to each collector. `mark` is its place among those of its replica.

@@ -89,24 +89,39 @@ impl Batch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     pub lines: u64,
+    /// Whether an unknown number of lines was lost in addition to `lines`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_count_incomplete: bool,
     /// When the first and the last of them were written.
     pub from: Timestamp,
     pub until: Timestamp,
 }
 
 impl Loss {
-    fn with(self, other: Option<Loss>) -> Loss {
+    /// Both losses as one.
+    pub fn with(self, other: Option<Loss>) -> Loss {
         let Some(other) = other else { return self };
-        Loss { lines: self.lines + other.lines, from: self.from.min(other.from), until: self.until.max(other.until) }
+        let is_count_incomplete = self.is_count_incomplete || other.is_count_incomplete;
+        Loss {
+            lines: self.lines + other.lines,
+            is_count_incomplete,
+            from: self.from.min(other.from),
+            until: self.until.max(other.until),
+        }
     }
 }
 
 /// As the collector reads it.
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Loss { lines, from, until } = self;
-        let (lines, were) = (grouped(*lines), if *lines == 1 { "line was" } else { "lines were" });
-        write!(f, "{lines} {were} lost between {} and {}", from.to_second(), until.to_second())
+        let Loss { lines, is_count_incomplete, from, until } = *self;
+        let (count, were) = (grouped(lines), if lines == 1 { "line was" } else { "lines were" });
+        let time = format!("between {} and {}", from.to_second(), until.to_second());
+        match (lines, is_count_incomplete) {
+            (0, true) => write!(f, "an unknown number of lines were lost {time}"),
+            (_, true) => write!(f, "{count} {were} lost {time}, and an unknown number of others"),
+            (_, false) => write!(f, "{count} {were} lost {time}"),
+        }
     }
 }
 
@@ -254,6 +269,13 @@ impl Outbox {
         }
     }
 
+    /// Records lines that were lost before they could be put in. The collector is notified as for any other loss.
+    pub fn put_loss(&mut self, loss: Loss) {
+        self.counts.put += loss.lines;
+        self.counts.lost += loss.lines;
+        self.untold = Some(loss.with(self.untold));
+    }
+
     /// What to send now, if anything. [`handle_answer`](Outbox::handle_answer) must follow.
     pub fn poll(&mut self, now: Timestamp) -> Option<Parcel> {
         if self.poll_timeout().is_none_or(|at| at > now) {
@@ -334,7 +356,7 @@ impl Outbox {
         if lines > 0 {
             self.counts.lost += lines;
             self.counts.held -= lines;
-            self.untold = Some(Loss { lines, from, until }.with(self.untold));
+            self.untold = Some(Loss { lines, is_count_incomplete: false, from, until }.with(self.untold));
         }
     }
 }
@@ -443,7 +465,9 @@ mod tests {
 
     #[test]
     fn a_loss_is_told_in_words() {
-        let loss = |lines| Loss { lines, from: Timestamp(1_000), until: Timestamp(3_600_000) }.to_string();
+        let loss = |lines| {
+            Loss { lines, is_count_incomplete: false, from: Timestamp(1_000), until: Timestamp(3_600_000) }.to_string()
+        };
         let times = "between 1970-01-01 00:00:01 UTC and 1970-01-01 01:00:00 UTC";
         assert_eq!(loss(1), format!("1 line was lost {times}"));
         assert_eq!(loss(1_234_567), format!("1,234,567 lines were lost {times}"));
@@ -452,7 +476,7 @@ mod tests {
 
     #[test]
     fn a_loss_is_told_after_a_restart() {
-        let loss = Loss { lines: 3, from: Timestamp(1), until: Timestamp(2) };
+        let loss = Loss { lines: 3, is_count_incomplete: false, from: Timestamp(1), until: Timestamp(2) };
         let mut outbox = Outbox::new(1 << 20, BTreeMap::new(), Some(loss));
         assert_eq!(outbox.poll(Timestamp(5)).unwrap().loss, Some(loss));
         assert_eq!(outbox.untold(), Some(loss), "it may not arrive");

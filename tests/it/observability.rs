@@ -10,7 +10,7 @@ use std::thread;
 
 use serde_json::Value;
 
-use crate::support::{Collector, Logged, Node, PATIENCE, container, probe, requires_docker, wait_until};
+use crate::support::{Collector, Logged, Node, PATIENCE, container, probe, requires_docker, signal, wait_until};
 
 #[track_caller]
 fn set(node: &Node, settings: &str) {
@@ -144,6 +144,51 @@ fn a_collector_that_was_away_is_told_exactly_how_many_lines_it_missed() {
         let mut lines = page.lines();
         lines.any(|line| line.starts_with("orca_log_lines_lost_total{") && line.ends_with(&format!(" {told}")))
     });
+}
+
+#[test]
+fn lines_that_docker_deleted_while_orca_was_stopped_are_reported() {
+    requires_docker!();
+    let (collector, mut node) = (Collector::start(), Node::start());
+    set(&node, &format!("[observability]\notlp_endpoint = \"http://{}\"\n", collector.address));
+    node.deploy(&container("web", "1", "log = { max_size = \"64Ki\", max_files = 2 }\n")).succeeded();
+    node.text("web", "/say?1");
+    wait_until("the first line", PATIENCE, || numbers(&collector.records()) == [1]);
+    let docker = |arguments: &[&str]| {
+        let output = Command::new("docker").args(arguments).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    };
+    let id = docker(&["ps", "--quiet", "--filter", &format!("label=orca.service={}", node.name("web"))]);
+    // Each call fills about 16 files.
+    let write = |last: u64| {
+        docker(&["exec", &id, "/orca-test-app", "fetch", "127.0.0.1:8080", "/say?1000,1000"]);
+        let stored = || docker(&["logs", "--tail", "1", &id]).contains(&format!("line {last} "));
+        wait_until("Docker to store the lines", PATIENCE, stored);
+    };
+    let notice = "an unknown number of lines were lost between ";
+    let mut notices = 0;
+    let mut check = |last: u64, gaps: usize| {
+        wait_until("the last line", PATIENCE, || numbers(&collector.records()).contains(&last));
+        let records = collector.records();
+        // A restart may repeat the last second, including a notice.
+        let count = records.iter().filter(|record| record.text.starts_with(notice)).count();
+        assert!(count > std::mem::replace(&mut notices, count), "no notice for gap {gaps}");
+        assert_eq!(numbers(&records).windows(2).filter(|two| two[1] > two[0] + 1).count(), gaps);
+    };
+
+    signal(node.pid(), "STOP");
+    write(1_001);
+    signal(node.pid(), "CONT");
+    check(1_001, 1);
+
+    node.terminate();
+    write(2_001);
+    node.boot();
+    check(2_001, 2);
+
+    let logs = node.orca(&["logs", &node.name("web"), "--grep", "line 2001 "]);
+    assert!(logs.to_string().contains(notice) && logs.stdout.contains("line 2001 "), "{logs}");
 }
 
 #[test]

@@ -20,6 +20,8 @@ pub enum Error {
     NoEngine(String),
     #[error("the Docker engine refused: {0}")]
     Refused(String),
+    #[error("cannot read the container's log file: {0}")]
+    LogUnreadable(String),
 }
 
 impl From<Cause> for Error {

@@ -1,18 +1,34 @@
-//! What containers wrote: from Docker's own files, which rotate, as lines with the time and the stream each was
-//! written to.
+//! The output of containers, as lines with their time and stream.
+//!
+//! Docker's `follow` option is not used for the data: when its reader is a whole file behind, it skips to the newest file without
+//! notifying the client. Orca reads Docker's [files] itself, or uses [repeated API requests](api) where it may not open them.
+//! Both report every gap.
 
+mod api;
+mod files;
+mod record;
+mod watch;
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bollard::container::LogOutput;
+use bollard::errors::Error as EngineError;
 use bollard::models::ContainerInspectResponse;
-use bollard::query_parameters::LogsOptionsBuilder;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use orca_cluster::id::ReplicaId;
 use orca_cluster::time::Timestamp;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
+use tracing::debug;
 
+use self::record::{Assembler, Limits, Piece};
+pub use self::record::{LogEntry, LogLine, Source};
+use self::watch::Watch;
 use super::error::status;
-use super::{Docker, Error, now, timestamp};
+use super::{Docker, Error, is_running, now, timestamp};
 
 /// Lines kept of what a replica wrote before it ended: a stack trace, and what led to it.
 pub const LAST_LINES: u32 = 20;
@@ -24,21 +40,8 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const LAST_LINES_TIME_MAX: Duration = Duration::from_secs(5);
 /// Characters kept of each; a report goes to a control node with every change.
 const LAST_LINE_LENGTH_MAX: usize = 500;
-/// Docker hands a line on in pieces of 16 KiB; a line longer than this is cut into several.
-const LINE_LENGTH_MAX: usize = 256 << 10;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogLine {
-    pub at: Timestamp,
-    pub source: Source,
-    pub text: String,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source {
-    Stdout,
-    Stderr,
-}
+/// Records that are read ahead of the consumer. Each has at most 16 KiB.
+const READ_AHEAD: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogRequest {
@@ -51,24 +54,52 @@ pub struct LogRequest {
 }
 
 impl Docker {
-    /// The lines of a replica, oldest first.
+    /// The lines of a replica, oldest first. A gap appears as a notice on stderr.
     pub async fn logs(
         &self,
         replica: ReplicaId,
         request: LogRequest,
     ) -> Result<impl Stream<Item = Result<LogLine, Error>> + Send + use<>, Error> {
+        Ok(self.log_entries(replica, request).await?.map_ok(LogEntry::into_line))
+    }
+
+    /// The lines of a replica and the gaps between them, oldest first.
+    pub async fn log_entries(
+        &self,
+        replica: ReplicaId,
+        mut request: LogRequest,
+    ) -> Result<impl Stream<Item = Result<LogEntry, Error>> + Send + use<>, Error> {
         let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
-        let client = self.client()?;
-        let docker = self.clone();
-        let lines = client.logs(&id, Some(options(request)));
-        let lines = lines.map(move |piece| {
-            piece.map_err(|error| match status(&error) {
+        let inspected = self.inspect(&id).await?.ok_or(Error::NoReplica(replica))?;
+        request.follow &= is_running(&inspected);
+        let (limits, client, docker) = (limits(&inspected), self.client()?, self.clone());
+        let created = inspected.created.as_deref().and_then(timestamp).unwrap_or_default();
+        let files = open_files(inspected.log_path, limits, request).await;
+        let ((sender, mut pieces), (end, ended)) = (mpsc::channel(READ_AHEAD), oneshot::channel());
+        tokio::spawn(async move {
+            let failed = |error: EngineError| match status(&error) {
                 // It was removed just now.
                 Some(404) => Error::NoReplica(replica),
                 _ => docker.cause(error).into(),
-            })
+            };
+            let read = async {
+                let Some((reader, watch)) = files else {
+                    let mut reader = api::Reader::new(&client, &id, &sender);
+                    reader.read(request.since, request.tail, limits).await.map_err(failed)?;
+                    return if request.follow { reader.follow(request.since).await.map_err(failed) } else { Ok(()) };
+                };
+                read_files(reader, watch, async { exit(&client, &id).await.map_err(failed) }, &sender).await
+            };
+            tokio::select! {
+                // The consumer may be gone by now.
+                result = Box::pin(read) => drop(end.send(result)),
+                () = sender.closed() => {}
+            }
         });
-        Ok(joined(lines, request.since))
+        let error =
+            stream::once(ended).filter_map(|ended| std::future::ready(ended.ok().and_then(Result::err).map(Err)));
+        let pieces = stream::poll_fn(move |context| pieces.poll_recv(context)).map(Ok).chain(error);
+        Ok(assemble(pieces, Assembler::new(created, request.since)))
     }
 
     /// The end of what a container wrote since it was last started, which was after `ended` if that is known.
@@ -80,14 +111,13 @@ impl Docker {
         let (Some(id), Ok(client)) = (inspected.id.as_deref(), self.client()) else { return Vec::new() };
         let started = inspected.state.as_ref().and_then(|state| timestamp(state.started_at.as_deref()?));
         let since = started.map(|started| started - START_LATENCY).max(ended.map(|ended| ended + MILLISECOND));
-        let request = LogRequest { since, tail: Some(LAST_LINES), follow: false };
-        let pieces = client.logs(id, Some(options(request))).map(|piece| piece.map_err(drop));
-        let mut lines = std::pin::pin!(joined(pieces, since));
+        let pieces = api::records(&client, id, since, Some(LAST_LINES), false).map_ok(Piece::Record);
+        let mut lines = pin!(assemble(pieces, Assembler::new(Timestamp::default(), since)));
         let mut last = Vec::new();
         let deadline = Instant::now() + LAST_LINES_TIME_MAX;
         // What came by then is more than nothing.
         while let Ok(Some(line)) = timeout_at(deadline, lines.next()).await {
-            last.extend(line.ok().map(|line| shortened(line.text)));
+            last.extend(line.ok().map(|line| shortened(line.into_line().text)));
         }
         last
     }
@@ -101,179 +131,86 @@ fn shortened(mut text: String) -> String {
     text
 }
 
-fn options(request: LogRequest) -> bollard::query_parameters::LogsOptions {
-    let mut options = LogsOptionsBuilder::default().stdout(true).stderr(true).timestamps(true).follow(request.follow);
-    if let Some(since) = request.since {
-        // Whole seconds; the rest is left out here.
-        options = options.since(i32::try_from(since.0 / 1000).unwrap_or(i32::MAX));
-    }
-    if let Some(tail) = request.tail {
-        options = options.tail(&tail.to_string());
-    }
-    options.build()
+fn limits(inspected: &ContainerInspectResponse) -> Option<Limits> {
+    let options = inspected.host_config.as_ref()?.log_config.as_ref()?.config.as_ref()?;
+    Some(Limits { file_bytes: options.get("max-size")?.parse().ok()?, files: options.get("max-file")?.parse().ok()? })
 }
 
-/// Whole lines from pieces: each piece begins with a time, and ends with a line's end unless more of it follows. What
-/// the writer left unfinished when it ended is a line too.
-fn joined<E: Send>(
-    pieces: impl Stream<Item = Result<LogOutput, E>> + Send,
-    since: Option<Timestamp>,
-) -> impl Stream<Item = Result<LogLine, E>> + Send {
-    let pieces = pieces.map(Some).chain(stream::once(std::future::ready(None)));
-    let lines = pieces.scan(Unfinished::default(), |unfinished, piece| {
-        let lines = match piece {
-            Some(Ok(piece)) => [unfinished.add(piece).map(Ok), None],
-            Some(Err(error)) => [Some(Err(error)), None],
-            None => [&mut unfinished.stdout, &mut unfinished.stderr].map(|begun| begun.take().map(Begun::end).map(Ok)),
-        };
-        std::future::ready(Some(stream::iter(lines.into_iter().flatten())))
+/// `None` if the files are not Docker's `json-file` logs, or this process cannot open or watch them.
+async fn open_files(
+    path: Option<String>,
+    limits: Option<Limits>,
+    request: LogRequest,
+) -> Option<(files::Reader, Option<Watch>)> {
+    let (path, limits) = (path.filter(|path| path.ends_with("-json.log"))?, limits?);
+    let opened = spawn_blocking(move || -> io::Result<_> {
+        let since = request.since.map(|since| Duration::from_millis(since.0));
+        let reader = files::Reader::open(path.into(), limits, since, request.tail)?;
+        let watch = request.follow.then(|| Watch::new(Arc::clone(&reader.backlog))).transpose()?;
+        Ok((reader, watch))
     });
-    lines.flatten().filter(move |line| {
-        let wanted = line.as_ref().map_or(true, |line| since.is_none_or(|since| line.at >= since));
-        std::future::ready(wanted)
-    })
+    opened.await.ok()?.inspect_err(|error| debug!(%error, "reading a container log through Docker's API")).ok()
 }
 
-/// The beginning of a line on each stream, and what has gone before.
-#[derive(Debug, Default)]
-struct Unfinished {
-    stdout: Option<Begun>,
-    stderr: Option<Begun>,
-    newest: [Newest; 2],
-}
-
-/// As bytes until its end: a piece may end within a character.
-#[derive(Debug)]
-struct Begun {
-    at: Timestamp,
-    source: Source,
-    bytes: Vec<u8>,
-}
-
-impl Begun {
-    fn end(self) -> LogLine {
-        let Begun { at, source, bytes } = self;
-        let text = String::from_utf8(bytes);
-        let text = text.unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
-        LogLine { at, source, text }
-    }
-}
-
-/// The last line of a stream. When the file of a log is full, the engine sends those who follow it some lines once more (moby
-/// 28). No two lines of a stream have the same time: it is in nanoseconds.
-#[derive(Debug, Default)]
-struct Newest {
-    time: String,
-    /// Until a line's end: it came before.
-    is_repeated: bool,
-}
-
-/// Docker writes all digits of a time, so that texts have the order of the times.
-const TIME_LENGTH: usize = "1970-01-01T00:00:00.000000000Z".len();
-
-impl Newest {
-    /// Whether this piece, which begins a line unless it belongs to one that came before, came before.
-    fn repeats(&mut self, piece: &[u8], ended: bool) -> bool {
-        let time = piece.get(..TIME_LENGTH).and_then(|time| std::str::from_utf8(time).ok());
-        let Some(time) = time.filter(|time| time.ends_with('Z')) else { return false };
-        // Unless the clock was set back.
-        let is_past = || timestamp(&self.time).is_some_and(|newest| newest <= now());
-        if self.is_repeated || time <= self.time.as_str() && is_past() {
-            self.is_repeated = !ended;
-            return true;
-        }
-        time.clone_into(&mut self.time);
-        false
-    }
-}
-
-impl Unfinished {
-    fn add(&mut self, piece: LogOutput) -> Option<LogLine> {
-        let [newest_stdout, newest_stderr] = &mut self.newest;
-        let (source, begun, newest) = match &piece {
-            LogOutput::StdErr { .. } => (Source::Stderr, &mut self.stderr, newest_stderr),
-            LogOutput::StdOut { .. } | LogOutput::StdIn { .. } | LogOutput::Console { .. } => {
-                (Source::Stdout, &mut self.stdout, newest_stdout)
+/// Sends the records that exist now and, with a watch, those that are written until the container has `exited`.
+async fn read_files(
+    mut reader: files::Reader,
+    mut watch: Option<Watch>,
+    exited: impl Future<Output = Result<(), Error>>,
+    pieces: &mpsc::Sender<Piece>,
+) -> Result<(), Error> {
+    let unreadable = |error: &dyn std::error::Error| Error::LogUnreadable(error.to_string());
+    let (mut exited, mut is_last_scan_due) = (pin!(exited), false);
+    loop {
+        let scans = std::mem::take(&mut is_last_scan_due);
+        let reading = spawn_blocking(move || {
+            let read = if scans { reader.backlog.scan(None) } else { Ok(()) }.and_then(|()| reader.read());
+            (reader, read)
+        });
+        let read;
+        (reader, read) = reading.await.map_err(|error| unreadable(&error))?;
+        let read = read.map_err(|error| unreadable(&error))?;
+        if read.is_empty() {
+            if watch.is_none() {
+                return Ok(());
             }
-        };
-        let piece = piece.into_bytes();
-        if begun.is_none() && newest.repeats(&piece, piece.ends_with(b"\n")) {
-            return None;
+            tokio::select! {
+                () = reader.backlog.changed.notified() => {}
+                exited = &mut exited => {
+                    exited?;
+                    (watch, is_last_scan_due) = (None, true);
+                }
+            }
         }
-        let (at, text) = timed(&piece);
-        let ended = text.ends_with(b"\n");
-        let length = text.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
-        let begin = || Begun { at: at.unwrap_or_default(), source, bytes: Vec::new() };
-        let mut line = begun.take().unwrap_or_else(begin);
-        line.bytes.extend_from_slice(&text[..length]);
-        if ended {
-            return Some(line.end());
+        for piece in read {
+            // This future is cancelled when the receiver is dropped.
+            let _ = pieces.send(piece).await;
         }
-        if line.bytes.len() >= LINE_LENGTH_MAX {
-            // The rest has the same time, and is news.
-            newest.time.clear();
-            return Some(line.end());
-        }
-        *begun = Some(line);
-        None
     }
 }
 
-/// The time that a piece begins with, and what was written then.
-fn timed(piece: &[u8]) -> (Option<Timestamp>, &[u8]) {
-    let end = piece.iter().position(u8::is_ascii_whitespace).unwrap_or(piece.len());
-    let at = std::str::from_utf8(&piece[..end]).ok().and_then(timestamp);
-    match (at, piece.get(end)) {
-        (None, _) => (None, piece),
-        (Some(_), Some(b' ')) => (at, &piece[end + 1..]),
-        // An empty line may come as its time alone.
-        (Some(_), _) => (at, b"\n"),
+/// Returns when the container is not running. Docker has written all of its output by then.
+async fn exit(client: &bollard::Docker, container: &str) -> Result<(), EngineError> {
+    match pin!(client.wait_container(container, None)).next().await {
+        // The first is an exit code other than 0.
+        Some(Err(error))
+            if !matches!(error, EngineError::DockerContainerWaitError { .. }) && status(&error) != Some(404) =>
+        {
+            Err(error)
+        }
+        Some(_) | None => Ok(()),
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn check(pieces: &[&str], since: Option<Timestamp>, expect: &[(u64, &str)]) {
-        let pieces = pieces.iter().map(|piece| Ok::<_, ()>(LogOutput::StdOut { message: (*piece).to_owned().into() }));
-        let lines: Vec<_> =
-            futures_util::FutureExt::now_or_never(joined(stream::iter(pieces), since).collect()).unwrap();
-        let lines: Vec<LogLine> = lines.into_iter().map(Result::unwrap).collect();
-        let got: Vec<(u64, &str)> = lines.iter().map(|line| (line.at.0, line.text.as_str())).collect();
-        assert_eq!(got, expect);
-    }
-
-    #[test]
-    fn lines_are_put_together_from_pieces() {
-        check(&["1970-01-01T00:00:01Z a b\n", "1970-01-01T00:00:02Z c\r\n"], None, &[(1000, "a b"), (2000, "c")]);
-        check(&["1970-01-01T00:00:01Z be", "1970-01-01T00:00:02Z gin\n"], None, &[(1000, "begin")]);
-        check(&["1970-01-01T00:00:01Z \n", "1970-01-01T00:00:02Z\n"], None, &[(1000, ""), (2000, "")]);
-        check(&["1970-01-01T00:00:01Z the end"], None, &[(1000, "the end")]);
-    }
-
-    #[test]
-    fn a_character_may_be_in_two_pieces_and_what_is_none_harms_no_other() {
-        let pieces: [&[u8]; 3] =
-            [b"1970-01-01T00:00:01Z gr\xc3", b"1970-01-01T00:00:01Z \xb6\xc3\x9f", b"1970-01-01T00:00:01Z er \xff!\n"];
-        let mut unfinished = Unfinished::default();
-        let lines = pieces.map(|piece| unfinished.add(LogOutput::StdOut { message: piece.into() }));
-        assert_eq!(lines.map(|line| line.map(|line| line.text)), [None, None, Some("größer \u{fffd}!".to_owned())]);
-    }
-
-    #[test]
-    fn lines_that_the_engine_sends_once_more_are_left_out() {
-        let piece = |nanos: u32, text: &str| format!("1970-01-01T00:00:01.{nanos:09}Z {text}");
-        let (a, b, c) = (piece(1, "a\n"), piece(2, "b\n"), piece(4, "c\n"));
-        // One line in two pieces.
-        let (long, end) = (piece(3, "be"), piece(3, "gin\n"));
-        let pieces = [&a, &b, &long, &end, &a, &b, &long, &end, &c].map(String::as_str);
-        check(&pieces, None, &[(1000, "a"), (1000, "b"), (1000, "begin"), (1000, "c")]);
-    }
-
-    #[test]
-    fn older_lines_of_the_same_second_are_left_out() {
-        let pieces = ["1970-01-01T00:00:01.1Z a\n", "1970-01-01T00:00:01.2Z b\n"];
-        check(&pieces, Some(Timestamp(1200)), &[(1200, "b")]);
-    }
+fn assemble<E: Send>(
+    pieces: impl Stream<Item = Result<Piece, E>> + Send,
+    mut assembler: Assembler,
+) -> impl Stream<Item = Result<LogEntry, E>> + Send {
+    pieces.map(Some).chain(stream::iter([None])).flat_map(move |piece| {
+        stream::iter(match piece {
+            Some(Ok(piece)) => assembler.add(piece).into_iter().map(Ok).collect(),
+            Some(Err(error)) => vec![Err(error)],
+            None => assembler.finish(now()).into_iter().map(Ok).collect(),
+        })
+    })
 }

@@ -13,12 +13,17 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use orca_cluster::id::{ReplicaId, ServiceName};
+use orca_cluster::time::Timestamp;
 
-use super::{Line, Logs, Paths, Record};
+use super::{Line, Logs, Paths, Record, Source};
 
 /// Lines kept of a container, and bytes of them: what led to its end, not its life.
-pub const LINES_MAX: u32 = 20_000;
+const LINES_MAX: u32 = 20_000;
 const LINES_BYTES_MAX: usize = 4 << 20;
+/// The Docker log records to read. A longer log then exceeds one of the two limits, even if long lines span several records.
+pub const TAIL: u32 = LINES_MAX + 1024;
+const DROPPED: &str =
+    "orca: an unknown number of lines were lost before this one; only the end of a removed container's log is kept";
 /// Replicas kept of a service.
 const REPLICAS_MAX: usize = 32;
 /// Bytes of all that is kept on a node.
@@ -32,20 +37,33 @@ const PART_AGE_MAX: Duration = Duration::from_secs(60);
 /// The newest lines of a container, as they come.
 #[derive(Debug, Default)]
 pub struct Newest {
-    lines: VecDeque<Vec<u8>>,
+    lines: VecDeque<(Timestamp, Vec<u8>)>,
     bytes: usize,
+    /// The time of the last line that was dropped.
+    dropped: Option<Timestamp>,
 }
 
 impl Newest {
     pub fn add(&mut self, line: &Line) {
         let record = Record { at: line.at, source: line.source, text: line.text.as_bytes() }.encode();
         self.bytes += record.len();
-        self.lines.push_back(record);
-        while self.bytes > LINES_BYTES_MAX
-            && let Some(oldest) = self.lines.pop_front()
+        self.lines.push_back((line.at, record));
+        while (self.bytes > LINES_BYTES_MAX || self.lines.len() > LINES_MAX as usize)
+            && let Some((at, oldest)) = self.lines.pop_front()
         {
             self.bytes -= oldest.len();
+            self.dropped = Some(at);
         }
+    }
+
+    /// Writes the lines, after a notice if some were dropped. A reader resumes by counting the lines of one millisecond, so a
+    /// millisecond is kept whole or not at all.
+    fn write(&self, file: &mut impl io::Write) -> io::Result<()> {
+        if let Some(at) = self.dropped {
+            file.write_all(&Record { at, source: Source::Orca, text: DROPPED.as_bytes() }.encode())?;
+        }
+        let mut lines = self.lines.iter().skip_while(|(at, _)| Some(*at) == self.dropped);
+        lines.try_for_each(|(_, record)| file.write_all(record))
     }
 }
 
@@ -71,7 +89,7 @@ impl Logs {
         let write = || {
             let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&part)?;
             let mut file = BufWriter::new(file);
-            newest.lines.iter().try_for_each(|record| file.write_all(record))?;
+            newest.write(&mut file)?;
             file.flush()?;
             fs::rename(&part, &paths.current)
         };
@@ -199,9 +217,7 @@ fn names(file: &str) -> Option<(ServiceName, ReplicaId)> {
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::time::Timestamp;
-
-    use super::super::{Query, Source};
+    use super::super::Query;
     use super::*;
 
     fn logs() -> (tempfile::TempDir, Logs, ServiceName) {
@@ -253,6 +269,10 @@ mod tests {
         let kept = texts(&logs, 1);
         assert!(kept.len() > 500 && kept.len() * 8_000 < LINES_BYTES_MAX, "{}", kept.len());
         assert!(kept.last().unwrap().starts_with("999 "));
+        assert_eq!(kept[0], DROPPED);
+        // A reader that already has the dropped lines gets no notice.
+        let rest = logs.read(ReplicaId(1), Query { since: Some(Timestamp(998)), tail: None }).unwrap();
+        assert_eq!(rest.len(), 2);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::{Shipper, Source};
-use crate::docker::{self, Docker, LogRequest};
+use crate::docker::{self, Docker, LogEntry, LogRequest};
 use crate::module_log::{self, Logs, Query};
 
 /// Before a log is looked at again that could not be read, or has ended.
@@ -65,7 +65,7 @@ impl Follower {
 
     async fn container(&mut self) -> End {
         let request = LogRequest { since: Some(self.read.at), tail: None, follow: true };
-        let lines = match self.docker.logs(self.replica, request).await {
+        let lines = match self.docker.log_entries(self.replica, request).await {
             Ok(lines) => lines,
             Err(docker::Error::NoReplica(_)) => return End::Absent,
             Err(error) => {
@@ -74,7 +74,14 @@ impl Follower {
             }
         };
         let (mut lines, mut place) = (pin!(lines), Place::after(self.read));
-        while let Some(Ok(line)) = lines.next().await {
+        while let Some(Ok(entry)) = lines.next().await {
+            let line = match entry {
+                LogEntry::Line(line) => line,
+                LogEntry::Lost(loss) => {
+                    self.shipper.put_loss(self.replica, loss);
+                    continue;
+                }
+            };
             let stream = match line.source {
                 docker::Source::Stdout => LogStream::Stdout,
                 docker::Source::Stderr => LogStream::Stderr,

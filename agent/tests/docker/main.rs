@@ -15,5 +15,6 @@ mod bed;
 mod engine;
 mod image;
 mod life;
+mod logs;
 mod own;
 mod talk;

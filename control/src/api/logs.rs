@@ -328,7 +328,8 @@ impl Job {
     }
 
     fn matches(&self, line: &LogLine) -> bool {
-        self.query.grep.as_ref().is_none_or(|wanted| line.text.contains(wanted.as_str()))
+        // The missing lines may have matched.
+        line.is_gap_notice() || self.query.grep.as_ref().is_none_or(|wanted| line.text.contains(wanted.as_str()))
     }
 
     fn errand(&self, replica: ReplicaId, since: Option<Timestamp>, tail: Option<u32>, follow: bool) -> LogsErrand {

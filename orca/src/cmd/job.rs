@@ -10,7 +10,7 @@ use orca_cluster::time::Timestamp;
 use orca_wire::message::agent::{LogLine, LogStream};
 use orca_wire::message::client::{LogsQuery, Request, Response};
 use serde::Serialize;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::{done, logs, patient_session, session};
 use crate::cli::{Global, JobLogsArgs, JobRunArgs, Jobs, LogsArgs, RunArgs, ServiceArg};
@@ -25,6 +25,8 @@ use crate::session::{Following, Session, unexpected};
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// As often its log is asked for after its end.
 const LOOKS_MAX: u32 = 25;
+/// How long a followed log may be idle before the lines that only it could deliver are given up.
+const CATCH_UP_IDLE_MAX: Duration = Duration::from_secs(5);
 
 pub async fn run(command: Jobs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {
@@ -206,7 +208,7 @@ impl Run<'_> {
                     match (result, replica) {
                         (Some(result), replica) => {
                             if let Some(replica) = replica {
-                                self.show_rest(replica, &mut shown).await?;
+                                self.show_rest(replica, following, &mut shown).await?;
                             }
                             return Ok(result);
                         }
@@ -227,11 +229,17 @@ impl Run<'_> {
 
     /// Everything that was not shown while it ran. Its container is being removed, and for a moment its log is neither there
     /// nor where it is kept afterwards.
-    async fn show_rest(&self, replica: ReplicaId, shown: &mut Shown) -> Result<(), Failure> {
+    async fn show_rest(
+        &self,
+        replica: ReplicaId,
+        mut following: Option<Following>,
+        shown: &mut Shown,
+    ) -> Result<(), Failure> {
         let mut looks = 1;
-        while let Err(failure) = self.read_rest(replica, shown).await {
+        while let Err(failure) = self.read_rest(replica, &mut following, shown).await {
             if looks == LOOKS_MAX {
-                self.output.warn(&format!("not all of its output could be read: {failure}"));
+                self.catch_up(&mut following, Timestamp(u64::MAX), shown).await;
+                self.output.warn(&format!("the end of its output may be missing: {failure}"));
                 break;
             }
             looks += 1;
@@ -240,26 +248,56 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn read_rest(&self, replica: ReplicaId, shown: &mut Shown) -> Result<(), Failure> {
-        let (mut known, last) = (shown.of_last, shown.last);
-        let mut lines = match self.session.follow(&self.logs(replica, last, false)).await {
-            // One that was never started has no log.
-            Err(failure) if failure.exit == Exit::NotFound => return Ok(()),
-            lines => lines?,
-        };
-        loop {
-            match lines.next::<LogLine>().await {
-                Ok(Some(line)) if Some(line.at) == last && known > 0 => known -= 1,
-                Ok(Some(line)) => self.show(&line, shown),
-                Ok(None) => return Ok(()),
-                Err(broken) => return Err(broken.into_failure(self.session)),
+    async fn read_rest(
+        &self,
+        replica: ReplicaId,
+        following: &mut Option<Following>,
+        shown: &mut Shown,
+    ) -> Result<(), Failure> {
+        'request: loop {
+            let (mut known, last) = (shown.of_last, shown.last);
+            let mut lines = match self.session.follow(&self.logs(replica, last, false)).await {
+                // One that was never started has no log.
+                Err(failure) if failure.exit == Exit::NotFound && last.is_none() => return Ok(()),
+                lines => lines?,
+            };
+            loop {
+                match lines.next::<LogLine>().await {
+                    Ok(Some(line)) if line.is_gap_notice() && following.is_some() => {
+                        self.catch_up(following, line.at, shown).await;
+                        continue 'request;
+                    }
+                    Ok(Some(line)) if Some(line.at) == last && known > 0 && !line.is_gap_notice() => known -= 1,
+                    Ok(Some(line)) => {
+                        self.show(&line, shown);
+                        // The followed log would repeat this line.
+                        *following = None;
+                    }
+                    Ok(None) => return Ok(()),
+                    Err(broken) => return Err(broken.into_failure(self.session)),
+                }
+            }
+        }
+    }
+
+    /// Shows the followed log until it is past a gap in the stored log: its reader on the node keeps deleted files open.
+    async fn catch_up(&self, following: &mut Option<Following>, gap: Timestamp, shown: &mut Shown) {
+        while let Some(lines) = following {
+            match timeout(CATCH_UP_IDLE_MAX, lines.next::<LogLine>()).await {
+                Ok(Ok(Some(line))) => self.show(&line, shown),
+                Ok(Ok(None) | Err(_)) | Err(_) => *following = None,
+            }
+            if shown.last > Some(gap) {
+                return;
             }
         }
     }
 
     fn show(&self, line: &LogLine, shown: &mut Shown) {
-        shown.of_last = if shown.last == Some(line.at) { shown.of_last + 1 } else { 1 };
-        shown.last = Some(line.at);
+        if !line.is_gap_notice() {
+            shown.of_last = if shown.last == Some(line.at) { shown.of_last + 1 } else { 1 };
+            shown.last = Some(line.at);
+        }
         if self.output.json {
             self.output.object("log", line);
             return;

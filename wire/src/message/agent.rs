@@ -161,6 +161,13 @@ pub struct LogLine {
     pub text: String,
 }
 
+impl LogLine {
+    /// Whether this is Orca's notice that lines are missing from a container's log.
+    pub fn is_gap_notice(&self) -> bool {
+        self.stream == LogStream::Stderr && self.text.starts_with("orca: ") && self.text.contains(" lost ")
+    }
+}
+
 /// What comes of a replica's log. An agent of before there was anything but lines sends those just the same.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]

@@ -1,0 +1,191 @@
+//! Reads a log through Docker's API, where this process cannot open the [files](super::files).
+//!
+//! A response without `follow` has no gaps, because Docker opens all files before it reads them. A log is therefore followed
+//! with one such request after another. Each response must contain the last record of the one before, or a gap is reported.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use bollard::container::LogOutput;
+use bollard::errors::Error;
+use bollard::query_parameters::LogsOptionsBuilder;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use orca_cluster::time::Timestamp;
+use tokio::sync::mpsc;
+
+use super::record::{Limits, Piece, Record, Source};
+
+/// The tails that are tried before the whole log, which Docker has to decode from its start.
+const TAILS: [u32; 2] = [32, 1024];
+/// Limits the request rate for a busy container.
+const PAUSE: Duration = Duration::from_millis(50);
+/// The bytes that the JSON syntax, the stream and the time add to the text of a record.
+const RECORD_OVERHEAD: u64 = 70;
+
+pub struct Reader<'a> {
+    client: &'a bollard::Docker,
+    container: &'a str,
+    pieces: &'a mpsc::Sender<Piece>,
+    last: Option<Position>,
+}
+
+/// Identifies a record. The records of one long line have the same time, so they are counted.
+#[derive(Debug, Clone, Copy)]
+struct Position {
+    time: jiff::Timestamp,
+    source: Source,
+    count: usize,
+}
+
+impl<'a> Reader<'a> {
+    pub fn new(client: &'a bollard::Docker, container: &'a str, pieces: &'a mpsc::Sender<Piece>) -> Reader<'a> {
+        Reader { client, container, pieces, last: None }
+    }
+
+    /// Sends the records that exist now.
+    pub async fn read(
+        &mut self,
+        since: Option<Timestamp>,
+        tail: Option<u32>,
+        limits: Option<Limits>,
+    ) -> Result<(), Error> {
+        if let (None, Some(limits)) = (tail, limits)
+            && self.may_be_incomplete(since, limits).await?
+        {
+            self.send(Piece::Gap(None)).await;
+        }
+        // An empty tail still needs a position to continue from.
+        let mut records = pin!(records(self.client, self.container, since, tail.map(|tail| tail.max(1)), false));
+        while let Some(record) = records.try_next().await? {
+            self.advance(&record);
+            if tail != Some(0) {
+                self.send(Piece::Record(record)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends new records until the container exits.
+    pub async fn follow(&mut self, since: Option<Timestamp>) -> Result<(), Error> {
+        loop {
+            // Docker's own `follow` only signals that there is a new record.
+            let is_running = {
+                let mut records = pin!(records(self.client, self.container, None, Some(1), true));
+                let is_old = |record: &Record| {
+                    self.last.is_some_and(|last| last.is_of(record)) || since.is_some_and(|since| record.at() < since)
+                };
+                match records.try_next().await? {
+                    Some(record) if is_old(&record) => records.try_next().await?.is_some(),
+                    first => first.is_some(),
+                }
+            };
+            match self.last {
+                Some(last) => self.read_after(last).await?,
+                None => self.read(since, None, None).await?,
+            }
+            if !is_running {
+                return Ok(());
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    async fn read_after(&mut self, last: Position) -> Result<(), Error> {
+        for tail in TAILS {
+            let records: Vec<_> = records(self.client, self.container, None, Some(tail), false).try_collect().await?;
+            // A tail that starts with the line may lack its first records.
+            let is_whole = records.len() < tail as usize || records.first().is_some_and(|first| !last.is_of(first));
+            let mut of_last = records.iter().enumerate().filter(|(_, record)| last.is_of(record));
+            if let Some((index, _)) = of_last.nth(last.count - 1).filter(|_| is_whole) {
+                for record in records.into_iter().skip(index + 1) {
+                    self.advance(&record);
+                    self.send(Piece::Record(record)).await;
+                }
+                return Ok(());
+            }
+        }
+        let since = Timestamp(u64::try_from(last.time.as_millisecond()).unwrap_or_default());
+        let mut records = pin!(records(self.client, self.container, Some(since), None, false));
+        let mut to_skip = last.count;
+        while let Some(record) = records.try_next().await? {
+            if to_skip > 0 {
+                // The two streams may be slightly out of order.
+                let slack = if record.source == last.source { 0 } else { 1 };
+                if record.time.duration_since(last.time) <= jiff::SignedDuration::from_secs(slack) {
+                    to_skip -= usize::from(last.is_of(&record));
+                    continue;
+                }
+                to_skip = 0;
+                self.send(Piece::Gap(None)).await;
+            }
+            self.advance(&record);
+            self.send(Piece::Record(record)).await;
+        }
+        Ok(())
+    }
+
+    /// Whether the log starts after `since` and fills all of its files. The API does not show whether one was deleted.
+    async fn may_be_incomplete(&self, since: Option<Timestamp>, limits: Limits) -> Result<bool, Error> {
+        let full = limits.file_bytes.saturating_mul(u64::from(limits.files.saturating_sub(1).max(1)));
+        let (mut records, mut bytes) = (pin!(records(self.client, self.container, None, None, false)), 0);
+        while let Some(record) = records.try_next().await? {
+            if since.is_some_and(|since| record.at() <= since) {
+                break;
+            }
+            bytes += record.bytes.len() as u64 + RECORD_OVERHEAD;
+            if bytes >= full {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn advance(&mut self, record: &Record) {
+        let before = self.last.filter(|last| last.is_of(record)).map_or(0, |last| last.count);
+        self.last = Some(Position { time: record.time, source: record.source, count: before + 1 });
+    }
+
+    async fn send(&self, piece: Piece) {
+        // The reader is cancelled when the receiver is dropped.
+        let _ = self.pieces.send(piece).await;
+    }
+}
+
+impl Position {
+    fn is_of(&self, record: &Record) -> bool {
+        (self.time, self.source) == (record.time, record.source)
+    }
+}
+
+/// One request. `since` is rounded down to a whole second.
+pub fn records(
+    client: &bollard::Docker,
+    container: &str,
+    since: Option<Timestamp>,
+    tail: Option<u32>,
+    follow: bool,
+) -> impl Stream<Item = Result<Record, Error>> + Send {
+    let mut options = LogsOptionsBuilder::default().stdout(true).stderr(true).timestamps(true).follow(follow);
+    if let Some(since) = since {
+        options = options.since(i32::try_from(since.0 / 1000).unwrap_or(i32::MAX));
+    }
+    if let Some(tail) = tail {
+        options = options.tail(&tail.to_string());
+    }
+    client.logs(container, Some(options.build())).map(|output| output.map(record))
+}
+
+/// Each frame starts with the time of its record.
+fn record(output: LogOutput) -> Record {
+    let source = if matches!(output, LogOutput::StdErr { .. }) { Source::Stderr } else { Source::Stdout };
+    let frame = output.into_bytes();
+    let end = frame.iter().position(u8::is_ascii_whitespace).unwrap_or(frame.len());
+    let time = std::str::from_utf8(&frame[..end]).ok().and_then(|time| time.parse::<jiff::Timestamp>().ok());
+    let bytes: &[u8] = match (time, frame.get(end)) {
+        (None, _) => &frame,
+        (Some(_), Some(b' ')) => &frame[end + 1..],
+        // An empty line may come as its time alone.
+        (Some(_), _) => b"\n",
+    };
+    Record { time: time.unwrap_or_default(), source, bytes: bytes.to_vec() }
+}

@@ -1,0 +1,430 @@
+//! Reads the files of Docker's `json-file` log driver.
+//!
+//! Docker writes to `NAME`. When that is full, it deletes the oldest file, renames `NAME.1` to `NAME.2` and `NAME` to `NAME.1`,
+//! and creates a new `NAME`. A [`Reader`] opens each file as soon as it exists, however far behind its consumer is, so a
+//! rotation cannot take lines away. It loses lines in two cases and reports both: it discards files above a backlog limit, and
+//! counts their lines; and it cannot open files that were created and deleted while this process was not running.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, BufRead as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use rustix::fs::{AtFlags, StatxFlags, statx};
+use serde::Deserialize;
+use tokio::sync::Notify;
+
+use super::record::{Limits, Piece, Record, Source};
+
+/// The disk space and the file descriptors that a slow consumer may hold, unless the log's own limits are higher.
+const BACKLOG_BYTES_MAX: u64 = 256 << 20;
+const BACKLOG_FILES_MAX: u64 = 128;
+const CHUNK: usize = 64 << 10;
+/// A record has at most 16 KiB of text, which escaping makes up to six times longer. Anything longer is corrupt.
+const RECORD_LENGTH_MAX: usize = 1 << 20;
+/// A listing is repeated if a rotation completes during it.
+const LISTINGS_MAX: usize = 16;
+/// File times come from a clock that advances once per timer tick.
+const TICK_MAX: Duration = Duration::from_millis(10);
+
+/// The files that a reader has not reached yet.
+#[derive(Debug)]
+pub struct Backlog {
+    pub path: PathBuf,
+    limits: Limits,
+    state: Mutex<State>,
+    /// Notified when there may be more to read.
+    pub changed: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    /// Kept open, so that no other file gets its inode number.
+    newest: Opened,
+    /// The gap before the first of `files`: `Some(None)` if its size is unknown.
+    gap: Option<Option<u64>>,
+    /// Oldest first. `None` stands for files that were never opened.
+    files: VecDeque<Option<Arc<File>>>,
+}
+
+#[derive(Debug, Clone)]
+struct Opened {
+    file: Arc<File>,
+    inode: u64,
+}
+
+#[derive(Debug)]
+pub struct Reader {
+    pub backlog: Arc<Backlog>,
+    current: Cursor,
+    starts_with_gap: bool,
+}
+
+/// A position in one file.
+#[derive(Debug)]
+struct Cursor {
+    file: Arc<File>,
+    offset: u64,
+    /// The start of a record whose end has not been read.
+    partial: Vec<u8>,
+}
+
+#[derive(Deserialize)]
+struct Json {
+    #[serde(default)]
+    log: String,
+    #[serde(default)]
+    stream: String,
+    time: String,
+}
+
+impl Reader {
+    /// Starts at the last `tail` records, or at the oldest. Files that were last written before `since` are skipped.
+    pub fn open(path: PathBuf, limits: Limits, since: Option<Duration>, tail: Option<u32>) -> io::Result<Reader> {
+        let all = list(&path, limits, None)?.0;
+        let newest = all.last().ok_or(io::ErrorKind::NotFound)?.clone();
+        let is_too_old = |opened: &&Opened| {
+            let written = opened.file.metadata().and_then(|metadata| metadata.modified());
+            since.zip(written.ok()).is_some_and(|(since, written)| written + TICK_MAX < UNIX_EPOCH + since)
+        };
+        let skipped = all[..all.len() - 1].iter().take_while(is_too_old).count();
+        let start = match tail {
+            Some(records) => find_tail(&all[skipped..], records)?.map(|(index, offset)| (skipped + index, offset)),
+            None => None,
+        };
+        let starts_with_gap = start.is_none() && skipped == 0 && is_incomplete(&all, limits);
+        let (index, offset) = start.unwrap_or((skipped, 0));
+        let files = all[index + 1..].iter().map(|opened| Some(Arc::clone(&opened.file))).collect();
+        let state = Mutex::new(State { newest, gap: None, files });
+        let backlog = Arc::new(Backlog { path, limits, state, changed: Notify::new() });
+        Ok(Reader { backlog, current: Cursor::at(Arc::clone(&all[index].file), offset), starts_with_gap })
+    }
+
+    /// The next records and gaps; none if everything written so far has been read.
+    pub fn read(&mut self) -> io::Result<Vec<Piece>> {
+        if std::mem::take(&mut self.starts_with_gap) {
+            return Ok(vec![Piece::Gap(None)]);
+        }
+        loop {
+            // Checked before reading: a file is complete once it has a successor.
+            let is_complete = !self.backlog.state().files.is_empty();
+            let pieces = self.current.read()?;
+            if !pieces.is_empty() || !is_complete {
+                return Ok(pieces);
+            }
+            let mut state = self.backlog.state();
+            if let Some(lines) = state.gap.take() {
+                return Ok(vec![Piece::Gap(lines)]);
+            }
+            match state.files.pop_front().flatten() {
+                Some(file) => self.current = Cursor::at(file, 0),
+                None => return Ok(vec![Piece::Gap(None)]),
+            }
+        }
+    }
+}
+
+impl Backlog {
+    /// Opens the files that are new. `created` is the number of files created since the last call, if that is known.
+    pub fn scan(&self, created: Option<usize>) -> io::Result<()> {
+        let mut state = self.state();
+        let (new, is_connected) = list(&self.path, self.limits, Some(state.newest.inode))?;
+        if !is_connected && created.map_or(!new.is_empty(), |created| created != new.len()) {
+            state.files.push_back(None);
+        }
+        for opened in new {
+            state.files.push_back(Some(Arc::clone(&opened.file)));
+            state.newest = opened;
+        }
+        let files_max = (BACKLOG_BYTES_MAX / self.limits.file_bytes.max(1)).min(BACKLOG_FILES_MAX);
+        while state.files.len() as u64 > files_max.max(u64::from(self.limits.files) + 1) {
+            let lines = state.files.pop_front().flatten().and_then(|file| count_lines(file).ok());
+            state.gap = Some(state.gap.unwrap_or(Some(0)).zip(lines).map(|(before, lines)| before + lines));
+        }
+        Ok(())
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Cursor {
+    fn at(file: Arc<File>, offset: u64) -> Cursor {
+        Cursor { file, offset, partial: Vec::new() }
+    }
+
+    /// The next complete records; none at the end of the file.
+    fn read(&mut self) -> io::Result<Vec<Piece>> {
+        let mut chunk = vec![0; CHUNK];
+        loop {
+            let length = self.file.read_at(&mut chunk, self.offset)?;
+            if length == 0 {
+                // With `max-file=1`, old versions of Docker truncate the file.
+                if self.file.metadata()?.len() < self.offset {
+                    (self.offset, self.partial) = (0, Vec::new());
+                    return Ok(vec![Piece::Gap(None)]);
+                }
+                return Ok(Vec::new());
+            }
+            self.offset += length as u64;
+            let mut pieces = Vec::new();
+            let mut rest = &chunk[..length];
+            while rest.read_until(b'\n', &mut self.partial)? > 0 {
+                if self.partial.ends_with(b"\n") {
+                    pieces.push(parse(&self.partial).map_or(Piece::Gap(None), Piece::Record));
+                    self.partial.clear();
+                }
+            }
+            self.partial.truncate(RECORD_LENGTH_MAX);
+            if !pieces.is_empty() {
+                return Ok(pieces);
+            }
+        }
+    }
+}
+
+fn parse(record: &[u8]) -> Option<Record> {
+    let Json { log, stream, time } = serde_json::from_slice(record).ok()?;
+    let source = if stream == "stderr" { Source::Stderr } else { Source::Stdout };
+    Some(Record { time: time.parse().ok()?, source, bytes: log.into_bytes() })
+}
+
+/// The number of lines that end in this file.
+fn count_lines(file: Arc<File>) -> io::Result<u64> {
+    let (mut cursor, mut lines) = (Cursor::at(file, 0), 0);
+    loop {
+        let pieces = cursor.read()?;
+        if pieces.is_empty() {
+            return Ok(lines);
+        }
+        for piece in pieces {
+            match piece {
+                Piece::Record(record) => lines += u64::from(record.bytes.ends_with(b"\n")),
+                Piece::Gap(_) => return Err(io::ErrorKind::InvalidData.into()),
+            }
+        }
+    }
+}
+
+/// Opens the files that are newer than `known`, oldest first, and reports whether `known` still exists.
+fn list(path: &Path, limits: Limits, known: Option<u64>) -> io::Result<(Vec<Opened>, bool)> {
+    let open = |number: u32| -> io::Result<Option<Opened>> {
+        let mut name = path.as_os_str().to_owned();
+        name.push(if number == 0 { String::new() } else { format!(".{number}") });
+        match File::open(name) {
+            Ok(file) => Ok(Some(Opened { inode: file.metadata()?.ino(), file: Arc::new(file) })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    };
+    let inode = |opened: &Option<Opened>| opened.as_ref().map(|opened| opened.inode);
+    for _ in 0..LISTINGS_MAX {
+        let first = open(0)?;
+        let (mut files, mut is_connected): (Vec<Opened>, _) = (Vec::new(), false);
+        // A rotation moves files in the direction of this loop, so it may see a file twice but misses none. Docker 20.10 keeps
+        // `NAME.1` even with `max-file=1`.
+        for opened in [Ok(first.clone())].into_iter().chain((1..limits.files.max(2)).map(open)) {
+            let Some(opened) = opened? else { continue };
+            is_connected = Some(opened.inode) == known;
+            if is_connected {
+                break;
+            }
+            if files.iter().all(|other| other.inode != opened.inode) {
+                files.push(opened);
+            }
+        }
+        if inode(&open(0)?) == inode(&first) {
+            files.reverse();
+            return Ok((files, is_connected));
+        }
+    }
+    Err(io::Error::other("the files are rotated faster than they can be listed"))
+}
+
+/// The file and the offset at which the last `records` records start; `None` if there are no more than that.
+fn find_tail(files: &[Opened], records: u32) -> io::Result<Option<(usize, u64)>> {
+    let (mut remaining, mut chunk) = (records, vec![0; CHUNK]);
+    for (index, Opened { file, .. }) in files.iter().enumerate().rev() {
+        let mut end = file.metadata()?.len();
+        while end > 0 {
+            let start = end.saturating_sub(CHUNK as u64);
+            let chunk = &mut chunk[..(end - start) as usize];
+            file.read_exact_at(chunk, start)?;
+            let (mut rest, mut ends) = (&chunk[..], Vec::new());
+            while rest.skip_until(b'\n')? > 0 {
+                ends.extend(Some(chunk.len() - rest.len()).filter(|end| chunk[end - 1] == b'\n'));
+            }
+            if let Some(end) = ends.iter().rev().nth(remaining as usize) {
+                return Ok(Some((index, start + *end as u64)));
+            }
+            remaining -= ends.len() as u32;
+            end = start;
+        }
+    }
+    Ok(None)
+}
+
+/// Whether the first file of the log has been deleted. Docker creates that file before the container starts, and every other
+/// file in order to write a record that it has already received and timestamped.
+fn is_incomplete(files: &[Opened], limits: Limits) -> bool {
+    // During a rotation one file is missing.
+    let Some(Opened { file, .. }) = files.first().filter(|_| files.len() + 1 >= limits.files as usize) else {
+        return false;
+    };
+    let pieces = Cursor::at(Arc::clone(file), 0).read().unwrap_or_default();
+    let Some(Piece::Record(first)) = pieces.first() else { return false };
+    match statx(&**file, "", AtFlags::EMPTY_PATH, StatxFlags::BTIME) {
+        Ok(status) if status.stx_mask & StatxFlags::BTIME.bits() != 0 => {
+            let created = i128::from(status.stx_btime.tv_sec) * 1_000_000_000 + i128::from(status.stx_btime.tv_nsec);
+            first.time.as_nanosecond() <= created + TICK_MAX.as_nanos() as i128
+        }
+        // The file system does not record creation times.
+        Ok(_) | Err(_) => files.len() >= limits.files.max(2) as usize,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::io::Write as _;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Writes numbered lines and rotates as Docker does.
+    struct Writer {
+        directory: tempfile::TempDir,
+        files: u32,
+        lines: u64,
+    }
+
+    impl Writer {
+        fn new(files: u32) -> Writer {
+            let writer = Writer { directory: tempfile::tempdir().unwrap(), files, lines: 0 };
+            File::create(writer.path(0)).unwrap();
+            writer
+        }
+
+        fn path(&self, number: u32) -> PathBuf {
+            self.directory.path().join(if number == 0 { "log".to_owned() } else { format!("log.{number}") })
+        }
+
+        fn append(&self, bytes: &[u8]) {
+            File::options().append(true).open(self.path(0)).unwrap().write_all(bytes).unwrap();
+        }
+
+        /// The first line is written long after its file was created, and all others before theirs.
+        fn write(&mut self, count: u64) {
+            for _ in 0..count {
+                self.lines += 1;
+                let (line, year) = (self.lines, if self.lines == 1 { 9000 } else { 2000 });
+                let record = format!(r#"{{"log":"{line}\n","stream":"stdout","time":"{year}-01-01T00:00:00.5Z"}}"#);
+                self.append(format!("{record}\n").as_bytes());
+            }
+        }
+
+        fn rotate(&self) {
+            fs::remove_file(self.path(self.files - 1)).ok();
+            for number in (1..self.files).rev() {
+                fs::rename(self.path(number - 1), self.path(number)).ok();
+            }
+            File::create(self.path(0)).unwrap();
+        }
+
+        /// Fills `count` more files with two lines each.
+        fn fill(&mut self, count: usize) {
+            for _ in 0..count {
+                self.rotate();
+                self.write(2);
+            }
+        }
+
+        fn reader(&self, tail: Option<u32>) -> Reader {
+            Reader::open(self.path(0), Limits { file_bytes: 64 << 20, files: self.files }, None, tail).unwrap()
+        }
+    }
+
+    fn read(reader: &mut Reader) -> String {
+        let pieces = std::iter::from_fn(|| Some(reader.read().unwrap()).filter(|pieces| !pieces.is_empty()));
+        let words = pieces.flatten().map(|piece| match piece {
+            Piece::Record(record) => String::from_utf8(record.bytes).unwrap().trim().to_owned(),
+            Piece::Gap(Some(lines)) => format!("[{lines} lost]"),
+            Piece::Gap(None) => "[lost]".to_owned(),
+        });
+        words.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn a_slow_consumer_gets_deleted_files_and_an_exact_count_of_those_above_the_limit() {
+        for files in [1, 2, 3] {
+            let mut writer = Writer::new(files);
+            writer.write(2);
+            let mut reader = writer.reader(None);
+            let mut rotate = |reader: &Reader, count| {
+                for _ in 0..count {
+                    writer.fill(1);
+                    reader.backlog.scan(Some(1)).unwrap();
+                }
+            };
+            rotate(&reader, 4);
+            assert_eq!(read(&mut reader), "1 2 3 4 5 6 7 8 9 10");
+            rotate(&reader, 7);
+            assert_eq!(read(&mut reader), "[6 lost] 17 18 19 20 21 22 23 24");
+        }
+    }
+
+    #[test]
+    fn files_that_were_deleted_before_they_could_be_opened_are_reported() {
+        let mut writer = Writer::new(2);
+        writer.write(2);
+        let mut reader = writer.reader(None);
+        writer.fill(2);
+        reader.backlog.scan(Some(2)).unwrap();
+        assert_eq!(read(&mut reader), "1 2 3 4 5 6");
+        writer.fill(3);
+        reader.backlog.scan(Some(3)).unwrap();
+        assert_eq!(read(&mut reader), "[lost] 9 10 11 12");
+    }
+
+    #[test]
+    fn a_log_whose_first_file_was_deleted_starts_with_a_gap_unless_the_tail_is_complete() {
+        let mut writer = Writer::new(2);
+        writer.write(2);
+        writer.fill(1);
+        assert_eq!(read(&mut writer.reader(None)), "1 2 3 4");
+        writer.fill(1);
+        let tails = [None, Some(9), Some(3), Some(2), Some(0)].map(|tail| read(&mut writer.reader(tail)));
+        assert_eq!(tails, ["[lost] 3 4 5 6", "[lost] 3 4 5 6", "4 5 6", "5 6", ""]);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            cases: 64,
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn a_record_is_read_whole_after_corrupt_bytes_and_across_two_writes(
+            corrupt in prop::collection::vec(any::<u8>(), 0..64),
+            text in ".*",
+            split in any::<prop::sample::Index>(),
+        ) {
+            let writer = Writer::new(3);
+            let mut reader = writer.reader(None);
+            let record = serde_json::json!({"log": text, "stream": "stderr", "time": "1970-01-01T00:00:00Z"});
+            let record = format!("{record}\n").into_bytes();
+            let (start, end) = record.split_at(split.index(record.len()));
+            writer.append(&[&corrupt[..], b"\n", start].concat());
+            prop_assert!(read(&mut reader).split(' ').all(|word| word == "[lost]"));
+            writer.append(end);
+            let expected = Record { time: jiff::Timestamp::UNIX_EPOCH, source: Source::Stderr, bytes: text.into_bytes() };
+            prop_assert_eq!(reader.read().unwrap(), [Piece::Record(expected)]);
+        }
+    }
+}

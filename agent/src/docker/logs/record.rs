@@ -1,0 +1,185 @@
+//! Records as Docker stores them, and their assembly into lines and gaps.
+
+use std::time::Duration;
+
+use orca_cluster::outbox::Loss;
+use orca_cluster::time::Timestamp;
+
+/// Docker splits a line into records of 16 KiB; a line longer than this is cut into several.
+const LINE_LENGTH_MAX: usize = 256 << 10;
+
+/// The rotation settings of a container's log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    pub file_bytes: u64,
+    pub files: u32,
+}
+
+/// A line or a part of one. The last part ends with a newline.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Record {
+    pub time: jiff::Timestamp,
+    pub source: Source,
+    pub bytes: Vec<u8>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Piece {
+    Record(Record),
+    /// Records are missing here. The number of lines that ended in them, if it is known.
+    Gap(Option<u64>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    Stdout,
+    Stderr,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogLine {
+    pub at: Timestamp,
+    pub source: Source,
+    pub text: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LogEntry {
+    Line(LogLine),
+    /// Lines that were rotated away before they could be read.
+    Lost(Loss),
+}
+
+/// Assembles records into lines, and dates each gap by the records around it.
+#[derive(Debug)]
+pub struct Assembler {
+    since: Option<Timestamp>,
+    /// The time of the last record.
+    last: Timestamp,
+    /// A gap that waits for the next record.
+    gap: Option<Loss>,
+    /// The start of a line on each stream, as bytes: a record may end within a character.
+    unfinished: [Option<Record>; 2],
+}
+
+impl Record {
+    pub fn at(&self) -> Timestamp {
+        Timestamp(u64::try_from(self.time.as_millisecond()).unwrap_or_default())
+    }
+
+    fn into_line(self) -> LogEntry {
+        let (at, Record { source, mut bytes, .. }) = (self.at(), self);
+        bytes.truncate(bytes.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1));
+        let text = String::from_utf8(bytes);
+        let text = text.unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
+        LogEntry::Line(LogLine { at, source, text })
+    }
+}
+
+impl LogEntry {
+    /// A gap becomes a notice. It is dated before the next line, so a reader that resumes at that line does not get it again.
+    pub fn into_line(self) -> LogLine {
+        match self {
+            LogEntry::Line(line) => line,
+            LogEntry::Lost(loss) => LogLine {
+                at: loss.from.max(loss.until - Duration::from_millis(1)),
+                source: Source::Stderr,
+                text: format!("orca: {loss}; to keep more output, raise `log.max_size` or `log.max_files`"),
+            },
+        }
+    }
+}
+
+impl Assembler {
+    /// For a log that cannot have records before `created`. Entries before `since` are omitted.
+    pub fn new(created: Timestamp, since: Option<Timestamp>) -> Assembler {
+        Assembler { since, last: created, gap: None, unfinished: [None, None] }
+    }
+
+    pub fn add(&mut self, piece: Piece) -> Vec<LogEntry> {
+        let record = match piece {
+            Piece::Record(record) => record,
+            Piece::Gap(lines) => {
+                // These lines end in the gap, and are counted there.
+                self.unfinished = [None, None];
+                let from = self.last.max(self.since.unwrap_or_default());
+                let gap =
+                    Loss { lines: lines.unwrap_or_default(), is_count_incomplete: lines.is_none(), from, until: from };
+                self.gap = Some(gap.with(self.gap));
+                return Vec::new();
+            }
+        };
+        self.last = record.at();
+        let mut entries = Vec::from_iter(self.close_gap(self.last));
+        let unfinished = &mut self.unfinished[record.source as usize];
+        let line = match unfinished.take() {
+            Some(mut line) => {
+                line.bytes.extend(record.bytes);
+                line
+            }
+            None => record,
+        };
+        if !line.bytes.ends_with(b"\n") && line.bytes.len() < LINE_LENGTH_MAX {
+            *unfinished = Some(line);
+        } else if self.since.is_none_or(|since| line.at() >= since) {
+            entries.push(line.into_line());
+        }
+        entries
+    }
+
+    /// Ends the log. Text without a final newline is a line too.
+    pub fn finish(&mut self, now: Timestamp) -> Vec<LogEntry> {
+        let (since, gap) = (self.since, self.close_gap(now));
+        let lines = std::mem::take(&mut self.unfinished).into_iter().flatten();
+        lines.filter(|line| since.is_none_or(|since| line.at() >= since)).map(Record::into_line).chain(gap).collect()
+    }
+
+    fn close_gap(&mut self, until: Timestamp) -> Option<LogEntry> {
+        let gap = self.gap.take().filter(|gap| gap.lines > 0 || gap.is_count_incomplete)?;
+        self.since.is_none_or(|since| until > since).then(|| LogEntry::Lost(Loss { until: until.max(gap.from), ..gap }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(millisecond: i64, bytes: &[u8]) -> Piece {
+        let time = jiff::Timestamp::from_millisecond(millisecond).unwrap();
+        Piece::Record(Record { time, source: Source::Stdout, bytes: bytes.to_vec() })
+    }
+
+    #[track_caller]
+    fn check<const N: usize>(pieces: [Piece; N], since: Option<u64>, expected: &str) {
+        let mut assembler = Assembler::new(Timestamp(0), since.map(Timestamp));
+        let mut entries: Vec<_> = pieces.into_iter().flat_map(|piece| assembler.add(piece)).collect();
+        entries.extend(assembler.finish(Timestamp(99)));
+        let words = entries.into_iter().map(|entry| match entry {
+            LogEntry::Line(line) => format!("{}:{}", line.at.0, line.text),
+            LogEntry::Lost(Loss { lines, is_count_incomplete, from, until }) => {
+                format!("{}-{}:{lines}{} lost", from.0, until.0, if is_count_incomplete { "+" } else { "" })
+            }
+        });
+        assert_eq!(words.collect::<Vec<_>>().join(", "), expected);
+    }
+
+    #[test]
+    fn lines_are_assembled_from_records() {
+        check([record(1, b"a b\n"), record(2, b"c\r\n"), record(3, b"\n")], None, "1:a b, 2:c, 3:");
+        check([record(1, b"be"), record(2, b"gin\n"), record(3, b"the end")], None, "1:begin, 3:the end");
+        check([record(1, b"gr\xc3"), record(1, b"\xb6\xc3\x9f"), record(1, b"er \xff!\n")], None, "1:größer \u{fffd}!");
+        check([record(1, b"a\n"), record(2, b"b\n")], Some(2), "2:b");
+    }
+
+    #[test]
+    fn a_gap_is_dated_by_the_records_around_it() {
+        check(
+            [record(1, b"a\n"), record(2, b"cut"), Piece::Gap(Some(7)), record(5, b"b\n")],
+            None,
+            "1:a, 2-5:7 lost, 5:b",
+        );
+        check([record(1, b"a\n"), Piece::Gap(Some(7)), Piece::Gap(None)], None, "1:a, 1-99:7+ lost");
+        check([Piece::Gap(None), record(5, b"a\n")], Some(3), "3-5:0+ lost, 5:a");
+        check([Piece::Gap(None), record(5, b"a\n")], Some(5), "5:a");
+    }
+}

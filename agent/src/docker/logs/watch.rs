@@ -1,0 +1,115 @@
+//! Notifies log readers of writes and rotations. One thread and one inotify instance serve the whole process: a user may have
+//! only 128 instances, and the thread opens new files promptly even when the async runtime is busy.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::io::Errno;
+use tracing::warn;
+
+use super::files::Backlog;
+
+/// Holds the kernel's whole default queue of 16,384 events, so that one read counts all rotations.
+const BUFFER: usize = 2 << 20;
+/// Lets the kernel merge the events of a busy writer.
+const PAUSE: Duration = Duration::from_millis(2);
+
+static WATCHER: Mutex<Watcher> = Mutex::new(Watcher { inotify: None, readers: BTreeMap::new() });
+
+struct Watcher {
+    inotify: Option<Arc<OwnedFd>>,
+    /// By watch descriptor. Readers of one container share it.
+    readers: BTreeMap<i32, Vec<Arc<Backlog>>>,
+}
+
+/// Keeps a backlog up to date until it is dropped.
+#[derive(Debug)]
+pub struct Watch {
+    descriptor: i32,
+    backlog: Arc<Backlog>,
+}
+
+impl Watch {
+    pub fn new(backlog: Arc<Backlog>) -> io::Result<Watch> {
+        let mut watcher = watcher();
+        let instance = match watcher.inotify.clone() {
+            Some(instance) => instance,
+            None => {
+                let instance = Arc::new(inotify::init(CreateFlags::CLOEXEC)?);
+                let events = Arc::clone(&instance);
+                thread::Builder::new().name("log-watch".to_owned()).spawn(move || run(&events))?;
+                Arc::clone(watcher.inotify.insert(instance))
+            }
+        };
+        let directory = backlog.path.parent().ok_or(io::ErrorKind::NotFound)?;
+        let descriptor = inotify::add_watch(&*instance, directory, WatchFlags::CREATE | WatchFlags::MODIFY)?;
+        watcher.readers.entry(descriptor).or_default().push(Arc::clone(&backlog));
+        drop(watcher);
+        let watch = Watch { descriptor, backlog };
+        // A rotation may have happened before the watch was added.
+        watch.backlog.scan(None)?;
+        Ok(watch)
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        let Watcher { inotify: Some(instance), readers } = &mut *watcher() else { return };
+        let remaining = readers.entry(self.descriptor).or_default();
+        remaining.retain(|other| !Arc::ptr_eq(other, &self.backlog));
+        if remaining.is_empty() {
+            readers.remove(&self.descriptor);
+            // The kernel has already removed the watch if the container was removed.
+            let _ = inotify::remove_watch(&**instance, self.descriptor);
+        }
+    }
+}
+
+fn run(instance: &OwnedFd) {
+    let mut buffer = Vec::<u8>::with_capacity(BUFFER);
+    let mut events = inotify::Reader::new(instance, buffer.spare_capacity_mut());
+    // The number of log files created in each directory that had events.
+    let (mut created, mut has_overflowed) = (BTreeMap::<i32, usize>::new(), false);
+    loop {
+        match events.next() {
+            Ok(event) if event.events().contains(ReadFlags::QUEUE_OVERFLOW) => has_overflowed = true,
+            Ok(event) if event.file_name().is_some_and(|name| name.to_bytes().ends_with(b"-json.log")) => {
+                *created.entry(event.wd()).or_default() += usize::from(event.events().contains(ReadFlags::CREATE));
+            }
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(error) => return warn!(%error, "cannot watch container logs; new lines are not followed"),
+        }
+        if events.is_buffer_empty() {
+            notify(&std::mem::take(&mut created), std::mem::take(&mut has_overflowed));
+            thread::sleep(PAUSE);
+        }
+    }
+}
+
+fn notify(created: &BTreeMap<i32, usize>, has_overflowed: bool) {
+    let mut affected = Vec::new();
+    for (descriptor, readers) in &watcher().readers {
+        let created = created.get(descriptor).copied();
+        if has_overflowed || created.is_some() {
+            affected.extend(readers.iter().map(|backlog| (Arc::clone(backlog), created.filter(|_| !has_overflowed))));
+        }
+    }
+    for (backlog, created) in affected {
+        // After a failure, the next scan opens the files or reports the gap.
+        if created != Some(0)
+            && let Err(error) = backlog.scan(created)
+        {
+            warn!(%error, file = %backlog.path.display(), "cannot open a container log after its rotation");
+        }
+        backlog.changed.notify_one();
+    }
+}
+
+fn watcher() -> MutexGuard<'static, Watcher> {
+    WATCHER.lock().unwrap_or_else(PoisonError::into_inner)
+}
