@@ -159,7 +159,8 @@ impl Iterator for Entries {
                             known.note(&path, &mut node);
                         }
                     }
-                    let open = open.map(|_| Opening { path: path.clone(), seen: self.seen.clone() });
+                    let open =
+                        open.map(|_| Opening { path: path.clone(), size: node.meta.size, seen: self.seen.clone() });
                     return Some(Ok(ReadSourceEntry { path, node, open }));
                 }
                 // The error of the walk has no kind that could be asked for. 2 is ENOENT.
@@ -174,6 +175,8 @@ impl Iterator for Entries {
 #[derive(Debug)]
 pub struct Opening {
     path: PathBuf,
+    /// The size that the snapshot records. A file with more content than this cannot be restored.
+    size: u64,
     seen: Arc<Seen>,
 }
 
@@ -182,7 +185,7 @@ impl ReadSourceOpen for Opening {
 
     fn open(self) -> RusticResult<Reading> {
         match File::open(&self.path) {
-            Ok(file) => Ok(Reading { file, opening: self }),
+            Ok(file) => Ok(Reading { file: file.take(self.size), opening: self }),
             Err(error) => {
                 let text = format!("{} cannot be opened: {error}", self.path.display());
                 if error.kind() == io::ErrorKind::NotFound {
@@ -198,7 +201,7 @@ impl ReadSourceOpen for Opening {
 
 #[derive(Debug)]
 pub struct Reading {
-    file: File,
+    file: io::Take<File>,
     opening: Opening,
 }
 
@@ -211,5 +214,21 @@ impl Read for Reading {
             self.opening.seen.fault(format!("{} cannot be read: {error}", self.opening.path.display()));
         }
         read
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_grows_during_the_backup_is_read_up_to_its_recorded_size() {
+        let volume = tempfile::tempdir().unwrap();
+        let table = volume.path().join("table");
+        fs::write(&table, "page 1").unwrap();
+        let entry = Volume::new(volume.path(), "data", &[]).unwrap().entries().last().unwrap().unwrap();
+        fs::write(&table, "page 1, page 2").unwrap();
+        let content = io::read_to_string(entry.open.unwrap().open().unwrap()).unwrap();
+        assert_eq!((content.as_str(), entry.node.meta.size), ("page 1", 6));
     }
 }
