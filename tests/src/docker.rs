@@ -16,9 +16,18 @@ pub fn is_skipped() -> bool {
     skips(SKIP)
 }
 
+/// Whether there is an engine. Unlike [`is_skipped`], this does not count the calling test as skipped.
+pub fn has_engine() -> bool {
+    std::env::var_os(SKIP).is_none()
+}
+
 /// Whether this variable has a reason for the calling test not to run; it is told, and the test counted.
 pub(crate) fn skips(variable: &str) -> bool {
-    let Ok(reason) = std::env::var(variable) else { return false };
+    std::env::var(variable).map(|reason| record_skip(&reason)).is_ok()
+}
+
+/// Prints the reason why the calling test is skipped, and counts the test.
+pub fn record_skip(reason: &str) {
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("a test");
     eprintln!("{test} skipped: {reason}");
@@ -26,5 +35,4 @@ pub(crate) fn skips(variable: &str) -> bool {
         let mut file = OpenOptions::new().append(true).create(true).open(file).expect("xtask names a file of its own");
         writeln!(file, "{test}").expect("a line can be added to it");
     }
-    true
 }

@@ -6,18 +6,19 @@ use std::time::Instant;
 use anyhow::{Context as _, Result};
 
 use crate::cargo::{cargo, run};
-use crate::{ebpf, test, tidy, wasm};
+use crate::{ebpf, lint, test, tidy, wasm};
 
 /// A part: its name, and what is run.
 type Part = (&'static str, fn(&Path) -> Result<()>);
 
-const PARTS: [Part; 6] = [
+const PARTS: [Part; 7] = [
     ("format", |root| run(&mut cargo(root, &["fmt", "--all", "--check"]))),
     ("tidy", tidy::run),
+    ("scripts", lint::scripts),
     ("lints", |root| run(&mut cargo(root, &["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"]))),
     ("components", |root| wasm::verify(root).map(drop)),
     ("kernel programs", ebpf::check),
-    ("tests", |root| test::all(root, &[])),
+    ("tests", |root| test::all(root, &test::Arguments::default())),
 ];
 
 pub fn all(root: &Path) -> Result<()> {
@@ -37,6 +38,7 @@ fn again(name: &str) -> &'static str {
     match name {
         "format" => "`cargo fmt --all` fixes it",
         "tidy" => "`cargo xtask tidy` shows it again",
+        "scripts" => "`cargo xtask lint` shows it again",
         "lints" => "`cargo clippy --workspace --all-targets` shows it again",
         "components" => "`cargo xtask wasm build` builds them again",
         "kernel programs" => "`cargo xtask ebpf` builds them again",

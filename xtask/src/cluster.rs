@@ -152,7 +152,7 @@ fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
         // Whoever brings a program need not wait for a build.
         Some(orca) if docker::image_inputs(IMAGES[0]).is_some() => orca.into(),
         orca => {
-            docker::build_images(root)?;
+            docker::build_app(root)?;
             orca.map_or_else(|| build(root), |orca| Ok(orca.into()))?
         }
     };

@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{FileTypeExt as _, symlink};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
@@ -49,7 +49,7 @@ const PROGRAMS: [&str; 6] = ["docker-registry", "pebble", "curl", "tmux", "resti
 /// The gRPC project's own library, for Debian's Python.
 const GRPC: &str = "python3-grpcio";
 
-fn ensure_programs() -> Result<()> {
+pub fn ensure_programs() -> Result<()> {
     let has_grpc = run_for_text(Command::new("/usr/bin/python3").args(["-c", "import grpc"])).is_ok();
     let missing = PROGRAMS.into_iter().filter(|program| !is_installed(program));
     for package in missing.chain((!has_grpc).then_some(GRPC)) {
@@ -62,12 +62,19 @@ fn ensure_programs() -> Result<()> {
 /// What machines on this machine are made with: Debian's packages, by a program of each.
 pub fn ensure_bed_programs() -> Result<()> {
     ensure!(is_root(), "machines on this machine need root: sudo -E cargo xtask cluster …");
-    for (program, package) in [("ip", "iproute2"), ("nft", "nftables"), ("curl", "curl")] {
-        if !is_installed(program) {
-            install(package)?;
-        }
+    for (program, package) in [("ip", "iproute2"), ("nft", "nftables"), ("curl", "curl"), ("ufw", "ufw")] {
+        ensure_package(program, package)?;
     }
     Ok(())
+}
+
+/// Installs a Debian package unless this program of it is present.
+pub fn ensure_package(program: &str, package: &str) -> Result<()> {
+    if is_installed(program) {
+        return Ok(());
+    }
+    ensure!(is_root(), "`{program}` is missing: sudo apt-get install {package}");
+    install(package)
 }
 
 /// Writes images of the engine to a file, for others to load.
@@ -85,7 +92,7 @@ fn is_root() -> bool {
     run_for_text(Command::new("id").arg("-u")).is_ok_and(|id| id.trim() == "0")
 }
 
-fn is_installed(program: &str) -> bool {
+pub fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     // An ordinary user's PATH may lack the directories of daemons.
     let more = ["/usr/sbin", "/usr/local/sbin"].map(PathBuf::from);
@@ -130,16 +137,9 @@ fn start_engine() -> Result<()> {
     Ok(())
 }
 
-/// Builds the images of the tests and the examples: `orca-test/app:{1,2,3,wrongarch}`, `orca-test/bare:1`
-/// and `orca-example/redis:7`.
-/// `root` is the workspace.
-pub fn build_images(root: &Path) -> Result<()> {
-    let built = root.join("target/images");
-    build_app(root, &built)?;
-    build_redis(&built)
-}
-
-fn build_app(root: &Path, built: &Path) -> Result<()> {
+/// Builds the images of the test application: `orca-test/app:{1,2,3,wrongarch}` and `orca-test/bare:1`.
+pub fn build_app(root: &Path) -> Result<()> {
+    let built = &root.join("target/images");
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(root).args(["rustc", "--quiet", "--package", "orca-test-app"]);
     cargo.arg("--target-dir").arg(root.join("target")).arg("--");
@@ -162,88 +162,12 @@ fn build_app(root: &Path, built: &Path) -> Result<()> {
     load_foreign(&files, "orca-test/app:wrongarch", inputs, built)
 }
 
-/// Redis as Debian packages it, with the shared libraries it names and nothing else.
-fn build_redis(built: &Path) -> Result<()> {
-    const TAG: &str = "orca-example/redis:7";
-    if image_inputs(TAG).is_some() {
-        return Ok(());
-    }
-    ensure!(is_installed("apt-get"), "{TAG} is built from Debian's redis-server package, but this is not Debian");
-    let (packages, unpacked, files) = (built.join("redis-packages"), built.join("redis-unpacked"), built.join("redis"));
-    for directory in [&packages, &unpacked, &files] {
-        renew(directory)?;
-    }
-    download("redis-server", &packages)?;
-    for package in fs::read_dir(&packages)? {
-        let package = package?.path();
-        if package.extension().is_some_and(|e| e == "deb") {
-            run(Command::new("dpkg").arg("--extract").args([&package, &unpacked]))?;
-        }
-    }
-    for program in ["usr/bin/redis-check-rdb", "usr/bin/redis-cli"] {
-        copy_with_libraries(&unpacked, program, &files)?;
-    }
-    // The server is the same program by another name.
-    symlink("redis-check-rdb", files.join("usr/bin/redis-server"))?;
-    fs::create_dir(files.join("data"))?;
-    fs::create_dir(files.join("tmp"))?;
-    let changes = [
-        r#"ENTRYPOINT ["/usr/bin/redis-server", "--bind", "0.0.0.0", "--protected-mode", "no", "--dir", "/data"]"#
-            .to_owned(),
-        "ENV PATH=/usr/bin".to_owned(),
-        "EXPOSE 6379".to_owned(),
-    ];
-    import(&files, TAG, 0, &changes)
-}
-
-/// Fetches the package, and those of its dependencies that this machine lacks, without installing any.
-fn download(package: &str, to: &Path) -> Result<()> {
-    fs::create_dir_all(to.join("partial"))?;
-    let archives = format!("Dir::Cache::archives={}", to.display());
-    let mut apt = Command::new("apt-get");
-    apt.args(["install", "--yes", "--no-install-recommends", "--download-only", "--reinstall"]);
-    // As an ordinary user too: only the downloads directory is written to.
-    apt.args(["-o", "Debug::NoLocking=1", "-o", &archives, package, "redis-tools"]);
-    if run(&mut apt).is_err() {
-        run(Command::new("apt-get").arg("update")).context("cannot update the lists of packages")?;
-        run(&mut apt)?;
-    }
-    Ok(())
-}
-
-fn copy_with_libraries(unpacked: &Path, program: &str, to: &Path) -> Result<()> {
-    let source = unpacked.join(program);
-    copy_to(&source, &to.join(program))?;
-    let libraries = ["usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu", "usr/lib/aarch64-linux-gnu"];
-    let search: Vec<_> = libraries.iter().map(|l| unpacked.join(l).display().to_string()).collect();
-    let listing = run_for_text(Command::new("ldd").arg(&source).env("LD_LIBRARY_PATH", search.join(":")))?;
-    for line in listing.lines() {
-        ensure!(!line.contains("not found"), "{program} needs a library that is not here: {}", line.trim());
-        // `libm.so.6 => /lib/libm.so.6 (0x…)`, or `/lib64/ld-linux-x86-64.so.2 (0x…)` for the loader itself.
-        let path = line.split_once("=>").map_or(line, |(_, path)| path).trim();
-        let Some(path) = path.split(' ').next().filter(|path| path.starts_with('/')) else { continue };
-        let path = Path::new(path);
-        let inside = path.strip_prefix(unpacked).unwrap_or(path);
-        copy_to(path, &to.join(inside.strip_prefix("/").unwrap_or(inside)))?;
-    }
-    Ok(())
-}
-
-/// Copies a file, and the target of a link under the link's name.
-fn copy_to(from: &Path, to: &Path) -> Result<()> {
-    fs::create_dir_all(to.parent().context("a file has a directory")?)?;
-    fs::copy(from, to).with_context(|| format!("cannot copy {}", from.display()))?;
-    Ok(())
-}
-
 /// Makes an image of the files below a directory, unless there is one of the same inputs.
 pub fn import(files: &Path, tag: &str, inputs: u64, changes: &[String]) -> Result<()> {
-    let mut hasher = DefaultHasher::new();
-    (inputs, changes).hash(&mut hasher);
-    let inputs = format!("{:016x}", hasher.finish());
-    if image_inputs(tag).is_some_and(|had| had == inputs) {
+    if is_current(tag, inputs, changes) {
         return Ok(());
     }
+    let inputs = label(inputs, changes);
     let mut tar = tar(files).stdout(Stdio::piped()).spawn().context("cannot run tar")?;
     let mut import = Command::new("docker");
     import.arg("import");
@@ -255,6 +179,17 @@ pub fn import(files: &Path, tag: &str, inputs: u64, changes: &[String]) -> Resul
     ensure!(tar.wait()?.success(), "tar failed for {tag}");
     writeln!(std::io::stderr(), "built {tag}")?;
     Ok(())
+}
+
+/// Whether the engine has this image, built from the same inputs.
+pub fn is_current(tag: &str, inputs: u64, changes: &[String]) -> bool {
+    image_inputs(tag) == Some(label(inputs, changes))
+}
+
+fn label(inputs: u64, changes: &[String]) -> String {
+    let mut hasher = DefaultHasher::new();
+    (inputs, changes).hash(&mut hasher);
+    format!("{:016x}", hasher.finish())
 }
 
 /// Makes an image that says it is for another architecture. `docker import` cannot, so it is written out as `docker

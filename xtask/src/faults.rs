@@ -45,7 +45,7 @@ pub fn churn(root: &Path, arguments: &Churn) -> Result<()> {
 fn long_form(root: &Path, name: &str, variables: &[(&str, String)]) -> Result<()> {
     docker::ensure_bed_programs()?;
     docker::ensure_engine()?;
-    docker::build_images(root)?;
+    docker::build_app(root)?;
     // As for all tests: the binary alone would have its dependencies built again.
     run(&mut cargo(root, &["build", "--workspace", "--bins", "--tests"]))?;
     let mut tests = cargo(root, &["test", "--workspace", "--test", "it", "--", "--nocapture", name]);

@@ -1,5 +1,7 @@
 //! Every image of the tests and the examples.
 
+mod debian;
+
 use std::fs;
 use std::path::Path;
 
@@ -10,7 +12,8 @@ use crate::docker;
 
 pub fn build(root: &Path) -> Result<()> {
     docker::ensure_engine()?;
-    docker::build_images(root)?;
+    docker::build_app(root)?;
+    debian::build(root)?;
     build_catalog(root)
 }
 

@@ -10,6 +10,7 @@ mod docker;
 mod ebpf;
 mod faults;
 mod image;
+mod lint;
 mod sim;
 mod test;
 mod tidy;
@@ -32,15 +33,13 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Task {
     /// Set up what the tests need and run them all
-    Test {
-        /// For the test runner: a filter, `--no-capture`, …
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        runner: Vec<String>,
-    },
+    Test(test::Arguments),
     /// Everything a change must pass: format, lints, tidy, components, tests
     Ci,
     /// The rules of this repository that no compiler knows
     Tidy,
+    /// Lint the shell and Python source, and check its types
+    Lint,
     /// Run the simulator
     Sim(sim::Arguments),
     /// A cluster of several machines on this one, to try things out on and to break
@@ -90,9 +89,10 @@ fn main() -> ExitCode {
 
 fn run(task: Task, root: &Path) -> Result<()> {
     match task {
-        Task::Test { runner } => test::all(root, &runner),
+        Task::Test(arguments) => test::all(root, &arguments),
         Task::Ci => ci::all(root),
         Task::Tidy => tidy::run(root),
+        Task::Lint => lint::scripts(root),
         Task::Sim(arguments) => sim::seeds(root, &arguments),
         Task::Cluster { task } => cluster::run(root, task),
         Task::Faults(arguments) => faults::rounds(root, &arguments),

@@ -24,6 +24,11 @@ pub struct Arguments {
     story: bool,
 }
 
+/// Runs `seeds` seeds, starting with `from`.
+pub fn range(root: &Path, from: u64, seeds: u64) -> Result<()> {
+    self::seeds(root, &Arguments { seeds, from, seed: None, story: false })
+}
+
 pub fn seeds(root: &Path, arguments: &Arguments) -> Result<()> {
     let Arguments { seeds, from, seed, story } = arguments;
     let mut sim = cargo(root, &["run", "--quiet", "--profile", "sim", "--package", "orca-tests", "--bin", "sim", "--"]);

@@ -1,74 +1,95 @@
 //! Every test of the repository, and all the set-up for it.
 //!
-//! Some tests drive a Docker engine. As root on Debian one is installed and started; where that is not possible they
-//! are skipped, loudly. In continuous integration nothing is skipped: what cannot be tested fails.
+//! Some tests need a Docker engine or root. As root on Debian everything is installed and started; elsewhere those tests
+//! are skipped and counted. In continuous integration a skipped test is a failure.
+
+mod failures;
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use clap::Args;
 
 use crate::cargo::{cargo, has, in_ci, run};
-use crate::{docker, image};
+use crate::{docker, image, sim};
 
-/// Tells tests of Docker not to run, and why.
+/// The reason why tests that need Docker are skipped.
 const SKIP_DOCKER: &str = "ORCA_TEST_SKIP_DOCKER";
-/// The same for tests that make machines.
+/// The same for tests that create machines.
 const SKIP_MACHINES: &str = "ORCA_TEST_SKIP_MACHINES";
-/// The file in which a test that does not run leaves a line.
+/// The file to which each skipped test adds a line.
 const SKIPPED: &str = "ORCA_TEST_SKIPPED";
 /// The `orca` that tests of whole processes start.
 pub const ORCA: &str = "ORCA_TEST_BINARY";
+/// The simulator seeds that `tests/it/simulation.rs` runs.
+const SEEDS: u64 = 200;
 
-pub fn all(root: &Path, runner: &[String]) -> Result<()> {
-    let without_docker = match docker::ensure_engine().and_then(|()| image::build(root)) {
-        Ok(()) => None,
-        Err(error) if in_ci() => {
-            return Err(error.context("the Docker tests cannot run, and none may be skipped here"));
-        }
-        Err(error) => Some(format!("{error:#}")),
-    };
-    if let Some(reason) = &without_docker {
-        eprintln!("Docker tests will be skipped: {reason}");
-    }
-    // With the tests in one go: the binary alone would have its dependencies built with fewer features, and again.
-    run(&mut cargo(root, &["build", "--workspace", "--bins", "--tests"]))?;
-
-    let skipped = root.join("target/tests-skipped");
-    fs::write(&skipped, "").with_context(|| format!("cannot write {}", skipped.display()))?;
-    let mut tests = if has("nextest") {
-        cargo(root, &["nextest", "run", "--workspace"])
-    } else {
-        eprintln!(
-            "cargo-nextest is not installed (`cargo install --locked cargo-nextest`); `cargo test` runs the same"
-        );
-        cargo(root, &["test", "--workspace", "--no-fail-fast"])
-    };
-    tests.args(runner).env(SKIPPED, &skipped).env(ORCA, target(root).join("debug/orca"));
-    if let Some(reason) = &without_docker {
-        tests.env(SKIP_DOCKER, reason);
-    }
-    let without_machines = match docker::ensure_bed_programs() {
-        Ok(()) => None,
-        Err(error) if in_ci() => {
-            return Err(error.context("the tests of several machines cannot run, and none may be skipped here"));
-        }
-        Err(error) => Some(format!("{error:#}")),
-    };
-    if let Some(reason) = &without_machines {
-        eprintln!("tests of several machines will be skipped: {reason}");
-        tests.env(SKIP_MACHINES, reason);
-    }
-    let outcome = run(&mut tests);
-
-    if let Some(reason) = without_docker.or(without_machines) {
-        let count = fs::read_to_string(&skipped).unwrap_or_default().lines().count();
-        eprintln!("{count} tests were skipped: {reason}");
-    }
-    outcome
+#[derive(Debug, Args)]
+pub struct Arguments {
+    /// Skip the tests that need Docker or create machines, and the slowest others
+    #[arg(long)]
+    quick: bool,
+    /// Simulator seeds; those after the first 200 run in an optimized build
+    #[arg(long, default_value_t = SEEDS, value_parser = clap::value_parser!(u64).range(SEEDS..))]
+    seeds: u64,
+    /// For the test runner: a filter, `--no-capture`, …
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    runner: Vec<String>,
 }
 
-/// Where cargo builds: as it was told, or below the workspace.
+impl Default for Arguments {
+    fn default() -> Arguments {
+        Arguments { quick: false, seeds: SEEDS, runner: Vec::new() }
+    }
+}
+
+pub fn all(root: &Path, arguments: &Arguments) -> Result<()> {
+    let Arguments { quick, seeds, runner } = arguments;
+    let mut tests = test_runner(root, *quick);
+    let mut reasons = Vec::new();
+    let mut set_up = |variable: &str, need: &str, prepare: &dyn Fn() -> Result<()>| -> Result<()> {
+        let Err(error) = (if *quick { Err(anyhow!("--quick")) } else { prepare() }) else { return Ok(()) };
+        ensure!(*quick || !in_ci(), "the tests that need {need} cannot run, and none may be skipped here: {error:#}");
+        let reason = format!("tests that need {need}: {error:#}");
+        eprintln!("skipping {reason}");
+        tests.env(variable, &reason);
+        reasons.push(reason);
+        Ok(())
+    };
+    set_up(SKIP_DOCKER, "Docker", &|| image::build(root))?;
+    set_up(SKIP_MACHINES, "machines", &docker::ensure_bed_programs)?;
+    if *quick {
+        docker::ensure_programs()?;
+    }
+    // Together with the tests: the binary alone would have its dependencies built again with fewer features.
+    run(&mut cargo(root, &["build", "--workspace", "--bins", "--tests"]))?;
+
+    let skipped = target(root).join("tests-skipped");
+    fs::write(&skipped, "").with_context(|| format!("cannot write {}", skipped.display()))?;
+    tests.args(runner).env(SKIPPED, &skipped).env(ORCA, target(root).join("debug/orca"));
+    let outcome = failures::run(tests);
+
+    let count = fs::read_to_string(&skipped)?.lines().count();
+    if count > 0 {
+        eprintln!("{count} of the tests shown as passed were skipped; {} lists them", skipped.display());
+        reasons.iter().for_each(|reason| eprintln!("  {reason}"));
+    }
+    outcome?;
+    ensure!(count == 0 || *quick || !in_ci(), "no test may be skipped in continuous integration");
+    if *seeds > SEEDS { sim::range(root, SEEDS, seeds - SEEDS) } else { Ok(()) }
+}
+
+fn test_runner(root: &Path, quick: bool) -> Command {
+    if has("nextest") {
+        return cargo(root, &["nextest", "run", "--workspace", "--profile", if quick { "quick" } else { "default" }]);
+    }
+    eprintln!("cargo-nextest is not installed (`cargo install --locked cargo-nextest`); using the slower `cargo test`");
+    cargo(root, &["test", "--workspace", "--no-fail-fast"])
+}
+
+/// Cargo's target directory.
 pub fn target(root: &Path) -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from)
 }

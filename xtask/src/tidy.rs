@@ -49,7 +49,7 @@ pub fn run(root: &Path) -> Result<()> {
 }
 
 /// What is, or would be, committed; from the root.
-fn files(root: &Path) -> Result<Vec<PathBuf>> {
+pub fn files(root: &Path) -> Result<Vec<PathBuf>> {
     let mut git = Command::new("git");
     git.current_dir(root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     let output = git.output().context("cannot run git")?;

@@ -458,7 +458,7 @@ impl Drop for Node {
             // Nobody to tell when standard error is gone.
             drop(writeln!(io::stderr(), "--- the log of {} ({})\n{log}", self.project, self.control()));
         }
-        if !orca_tests::docker::is_skipped() {
+        if orca_tests::docker::has_engine() {
             clean(&self.project);
         }
         // What a node has put into the kernel outlives it: the agent's `PINS`, and the number of its directory.

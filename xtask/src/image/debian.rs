@@ -1,0 +1,178 @@
+//! Images of real programs, assembled from Debian's packages. The packages are unpacked, not installed, and an image gets
+//! only the listed files and the shared libraries that they need.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::docker::{hash_of, import, is_current, is_installed, renew, run, run_for_text};
+
+const POSTGRES: &str = "usr/lib/postgresql/15";
+/// Starts like the official image: as root, then as `postgres`, with a new database if the volume is empty.
+const POSTGRES_START: &str = "chown postgres $PGDATA && chmod 700 $PGDATA && exec su postgres -c '\
+    export PATH=/bin:/usr/lib/postgresql/15/bin; \
+    if [ ! -s $PGDATA/PG_VERSION ]; then \
+        echo $POSTGRES_PASSWORD >/tmp/password && initdb --no-sync --pwfile /tmp/password --auth-local trust && \
+        echo host all all all scram-sha-256 >>$PGDATA/pg_hba.conf || exit; \
+    fi; \
+    exec postgres -h 0.0.0.0 -k /tmp -c jit=off'";
+
+/// Builds `orca-example/redis:7`, `orca-test/postgres:15` and `orca-test/orders:1`.
+pub fn build(root: &Path) -> Result<()> {
+    let built = root.join("target/images");
+    redis(&built)?;
+    postgres(&built)?;
+    orders(&built, &root.join("tests/acceptance/orders.py"))
+}
+
+fn redis(built: &Path) -> Result<()> {
+    const TAG: &str = "orca-example/redis:7";
+    let changes = [
+        r#"ENTRYPOINT ["/usr/bin/redis-server", "--bind", "0.0.0.0", "--protected-mode", "no", "--dir", "/data"]"#
+            .to_owned(),
+        "ENV PATH=/usr/bin".to_owned(),
+        "EXPOSE 6379".to_owned(),
+    ];
+    if is_current(TAG, 0, &changes) {
+        return Ok(());
+    }
+    let image = Image::unpack(&built.join("redis"), &["redis-server", "redis-tools"])?;
+    image.add_program("usr/bin/redis-check-rdb")?;
+    image.add_program("usr/bin/redis-cli")?;
+    // The server is the same program under another name.
+    symlink("redis-check-rdb", image.files.join("usr/bin/redis-server"))?;
+    fs::create_dir(image.files.join("data"))?;
+    import(&image.files, TAG, 0, &changes)
+}
+
+fn postgres(built: &Path) -> Result<()> {
+    const TAG: &str = "orca-test/postgres:15";
+    let changes = [
+        format!("CMD {}", serde_json::json!(["sh", "-c", POSTGRES_START])),
+        format!("ENV PATH=/bin:/{POSTGRES}/bin PGDATA=/var/lib/postgresql/data PGHOST=/tmp PGUSER=postgres"),
+        "EXPOSE 5432".to_owned(),
+    ];
+    if is_current(TAG, 0, &changes) {
+        return Ok(());
+    }
+    let image = Image::unpack(&built.join("postgres"), &["postgresql-15", "postgresql-client-15", "busybox-static"])?;
+    for program in
+        ["bin/postgres", "bin/initdb", "bin/psql", "bin/pg_isready", "lib/plpgsql.so", "lib/dict_snowball.so"]
+    {
+        image.add_program(&format!("{POSTGRES}/{program}"))?;
+    }
+    image.add_directory("usr/share/postgresql/15")?;
+    copy(&image.unpacked.join("bin/busybox"), &image.files.join("bin/busybox"))?;
+    for applet in ["sh", "su", "chown", "chmod"] {
+        symlink("busybox", image.files.join("bin").join(applet))?;
+    }
+    for directory in ["etc", "usr/share/zoneinfo", "var/lib/postgresql/data"] {
+        fs::create_dir_all(image.files.join(directory))?;
+    }
+    fs::write(image.files.join("etc/passwd"), "root:x:0:0::/:/bin/sh\npostgres:x:999:999::/tmp:/bin/sh\n")?;
+    fs::write(image.files.join("etc/group"), "root:x:0:\npostgres:x:999:\n")?;
+    import(&image.files, TAG, 0, &changes)
+}
+
+/// The web application of the acceptance test, with Python, gunicorn and psycopg2.
+fn orders(built: &Path, source: &Path) -> Result<()> {
+    const TAG: &str = "orca-test/orders:1";
+    let server = ["python3", "-m", "gunicorn", "--bind=0.0.0.0:8000", "--threads=4", "orders:application"];
+    let changes =
+        [format!("CMD {}", serde_json::json!(server)), "ENV PATH=/usr/bin".to_owned(), "WORKDIR /srv".to_owned()];
+    let inputs = hash_of(source)?;
+    if is_current(TAG, inputs, &changes) {
+        return Ok(());
+    }
+    let python = ["python3.11-minimal", "libpython3.11-minimal", "libpython3.11-stdlib"];
+    let libraries = ["python3-gunicorn", "python3-pkg-resources", "python3-psycopg2"];
+    let image = Image::unpack(&built.join("orders"), &[python, libraries].concat())?;
+    image.add_program("usr/bin/python3.11")?;
+    symlink("python3.11", image.files.join("usr/bin/python3"))?;
+    for directory in ["usr/lib/python3.11", "usr/lib/python3/dist-packages"] {
+        image.add_directory(directory)?;
+    }
+    for directory in ["usr/lib/python3.11/lib-dynload", "usr/lib/python3/dist-packages/psycopg2"] {
+        for entry in fs::read_dir(image.unpacked.join(directory))? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            if name.ends_with(".so") {
+                image.add_program(&format!("{directory}/{name}"))?;
+            }
+        }
+    }
+    copy(source, &image.files.join("srv/orders.py"))?;
+    import(&image.files, TAG, inputs, &changes)
+}
+
+/// The root directory of an image, and the unpacked packages that it is filled from.
+struct Image {
+    unpacked: PathBuf,
+    files: PathBuf,
+}
+
+impl Image {
+    fn unpack(directory: &Path, packages: &[&str]) -> Result<Image> {
+        ensure!(is_installed("apt-get"), "an image is built from Debian's {}, but this is not Debian", packages[0]);
+        renew(directory)?;
+        let [downloads, unpacked, files] = ["packages", "unpacked", "files"].map(|name| directory.join(name));
+        download(packages, &downloads)?;
+        for package in fs::read_dir(&downloads)? {
+            let package = package?.path();
+            if package.extension().is_some_and(|extension| extension == "deb") {
+                run(Command::new("dpkg").arg("--extract").args([&package, &unpacked]))?;
+            }
+        }
+        fs::create_dir_all(files.join("tmp"))?;
+        fs::set_permissions(files.join("tmp"), fs::Permissions::from_mode(0o1777))?;
+        Ok(Image { unpacked, files })
+    }
+
+    /// Adds a program or a shared library, with the libraries that it links to.
+    fn add_program(&self, program: &str) -> Result<()> {
+        let source = self.unpacked.join(program);
+        copy(&source, &self.files.join(program))?;
+        let triple = format!("{}-linux-gnu", std::env::consts::ARCH);
+        let search = std::env::join_paths(["usr/lib", "lib"].map(|lib| self.unpacked.join(lib).join(&triple)))?;
+        let listing = run_for_text(Command::new("ldd").arg(&source).env("LD_LIBRARY_PATH", search))?;
+        for line in listing.lines() {
+            ensure!(!line.contains("not found"), "{program} needs a library that is missing: {}", line.trim());
+            // `libm.so.6 => /lib/libm.so.6 (0x…)`, or `/lib64/ld-linux-x86-64.so.2 (0x…)` for the loader itself.
+            let path = line.split_once("=>").map_or(line, |(_, path)| path).trim();
+            let path = Path::new(path.rsplit_once(" (0x").map_or(path, |(path, _)| path));
+            if let Ok(inside) = path.strip_prefix(&self.unpacked).or_else(|_| path.strip_prefix("/")) {
+                copy(path, &self.files.join(inside))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_directory(&self, directory: &str) -> Result<()> {
+        let mut cp = Command::new("cp");
+        run(cp.current_dir(&self.unpacked).args(["--archive", "--parents", directory]).arg(&self.files))
+    }
+}
+
+/// Downloads the packages, and those of their dependencies that this machine lacks, without installing any.
+fn download(packages: &[&str], to: &Path) -> Result<()> {
+    fs::create_dir_all(to.join("partial"))?;
+    let archives = format!("Dir::Cache::archives={}", to.display());
+    let mut apt = Command::new("apt-get");
+    apt.args(["install", "--yes", "--no-install-recommends", "--download-only", "--reinstall"]);
+    // Works for an ordinary user too: only the downloads directory is written to.
+    apt.args(["-o", "Debug::NoLocking=1", "-o", &archives]).args(packages);
+    if run(&mut apt).is_err() {
+        run(Command::new("apt-get").arg("update")).context("cannot update the package lists")?;
+        run(&mut apt)?;
+    }
+    Ok(())
+}
+
+/// Copies a file, or the target of a link under the link's name.
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    fs::create_dir_all(to.parent().context("a file has a directory")?)?;
+    fs::copy(from, to).with_context(|| format!("cannot copy {}", from.display()))?;
+    Ok(())
+}

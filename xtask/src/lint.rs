@@ -1,0 +1,47 @@
+//! Linters and type checkers for the source that is not Rust.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::cargo::run;
+use crate::{docker, tidy};
+
+/// Scripts that predate these checks.
+const EXEMPT: [&str; 13] = [
+    "bench/backup.sh",
+    "bench/direct.sh",
+    "bench/figures.sh",
+    "bench/forward.sh",
+    "bench/kitchen.sh",
+    "bench/l4.sh",
+    "bench/mesh.sh",
+    "bench/module.sh",
+    "bench/proxy.sh",
+    "compose/tests/fixtures/workflow/init-data.sh",
+    "install.sh",
+    "tests/bed/src/machine.sh",
+    "tests/clients",
+];
+
+/// The extension of the files, a program from the Debian package of the same name, and its options.
+const CHECKS: [(&str, &str, &[&str]); 3] = [
+    ("sh", "shellcheck", &[]),
+    ("py", "flake8", &["--max-line-length=120"]),
+    ("py", "mypy", &["--strict", "--ignore-missing-imports", "--no-site-packages", "--cache-dir=target/mypy"]),
+];
+
+pub fn scripts(root: &Path) -> Result<()> {
+    let mut files = tidy::files(root)?;
+    files.retain(|file| !EXEMPT.iter().any(|exempt| file.starts_with(exempt)));
+    for (extension, program, options) in CHECKS {
+        let files: Vec<&PathBuf> =
+            files.iter().filter(|file| file.extension().is_some_and(|e| e == extension)).collect();
+        if !files.is_empty() {
+            docker::ensure_package(program, program)?;
+            run(Command::new(program).current_dir(root).args(options).args(files))?;
+        }
+    }
+    Ok(())
+}
