@@ -31,6 +31,8 @@ pub struct Setup {
 #[derive(Debug)]
 pub struct Pebble {
     setup: Setup,
+    /// The address that it listens on.
+    home: Ipv4Addr,
     place: TempDir,
     ports: [u16; 2],
     dns: Child,
@@ -40,9 +42,14 @@ pub struct Pebble {
 
 impl Pebble {
     pub fn start(setup: Setup) -> Pebble {
-        let (home, place) = (home(), tempfile::tempdir().expect("there is a place for temporary files"));
-        write_certificates(place.path());
-        let [api, management, dns_management] = free_ports();
+        Pebble::start_at(own_loopback(), setup)
+    }
+
+    /// Listens on this address of the host, for clients on test machines.
+    pub fn start_at(home: Ipv4Addr, setup: Setup) -> Pebble {
+        let place = tempfile::tempdir().expect("there is a place for temporary files");
+        write_certificates(home, place.path());
+        let [api, management, dns_management] = free_ports(home);
         let udp = UdpSocket::bind((home, 0)).and_then(|socket| socket.local_addr());
         let dns_port = udp.expect("there is a free port").port();
         let config = serde_json::json!({ "pebble": {
@@ -62,8 +69,8 @@ impl Pebble {
         command.args(["-dns01", &format!("{home}:{dns_port}")]);
         command.args(["-management", &format!("{home}:{dns_management}")]);
         let dns = run(&mut command, &place.path().join("dns.log"));
-        let mut pebble = Pebble { setup, place, ports: [api, management], dns, dns_port, process: None };
-        until_open(dns_management);
+        let mut pebble = Pebble { setup, home, place, ports: [api, management], dns, dns_port, process: None };
+        until_open(home, dns_management);
         pebble.resume();
         pebble
     }
@@ -78,7 +85,7 @@ impl Pebble {
 
     /// It comes back, at the same address, and knows no account of before.
     pub fn resume(&mut self) {
-        let home = home();
+        let home = self.home;
         let mut command = Command::new("pebble");
         command.arg("-config").arg(self.place.path().join("pebble.json"));
         command.args(["-dnsserver", &format!("{home}:{}", self.dns_port)]);
@@ -86,13 +93,13 @@ impl Pebble {
         command.env("PEBBLE_WFE_NONCEREJECT", self.setup.bad_nonces.to_string());
         self.process = Some(run(&mut command, &self.log()));
         for port in self.ports {
-            until_open(port);
+            until_open(home, port);
         }
     }
 
     /// What clients are configured with.
     pub fn directory(&self) -> String {
-        format!("https://{}:{}/dir", home(), self.ports[0])
+        format!("https://{}:{}/dir", self.home, self.ports[0])
     }
 
     /// Who has signed the certificate that it shows itself: another authority than the one it is.
@@ -104,7 +111,7 @@ impl Pebble {
     pub fn issuing_root(&self) -> String {
         let mut command = Command::new("curl");
         command.args(["--silent", "--fail", "--cacert"]).arg(self.root());
-        command.arg(format!("https://{}:{}/roots/0", home(), self.ports[1]));
+        command.arg(format!("https://{}:{}/roots/0", self.home, self.ports[1]));
         let output = command.output().expect("curl is missing; `cargo xtask test` installs it");
         assert!(output.status.success(), "pebble does not tell its root: {}", output.status);
         String::from_utf8(output.stdout).expect("PEM is text")
@@ -144,34 +151,34 @@ fn end(process: &mut Child) {
 }
 
 /// An address that only this process uses: ports of other tests are then never in the way, and nobody looks at ours.
-fn home() -> Ipv4Addr {
+fn own_loopback() -> Ipv4Addr {
     let [.., high, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, 130, high, low)
 }
 
-fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
+fn free_ports<const COUNT: usize>(home: Ipv4Addr) -> [u16; COUNT] {
     // All held until all are known, so that none is given twice.
-    let bound = [(); COUNT].map(|()| TcpListener::bind((home(), 0)).expect("there is a free port"));
+    let bound = [(); COUNT].map(|()| TcpListener::bind((home, 0)).expect("there is a free port"));
     bound.map(|listener| listener.local_addr().expect("it is bound").port())
 }
 
-fn until_open(port: u16) {
+fn until_open(home: Ipv4Addr, port: u16) {
     let deadline = Instant::now() + START_MAX;
-    while TcpStream::connect((home(), port)).is_err() {
+    while TcpStream::connect((home, port)).is_err() {
         assert!(Instant::now() < deadline, "nothing listens on port {port} after {START_MAX:?}");
         thread::sleep(PAUSE);
     }
 }
 
 /// For the authority's own API. One certificate that is both would not do: no client takes an authority for a server.
-fn write_certificates(place: &Path) {
+fn write_certificates(home: Ipv4Addr, place: &Path) {
     let key = || KeyPair::generate().expect("the operating system gives random bytes");
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "root of the test's ACME authority");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let issuing = key();
     let root = params.self_signed(&issuing).expect("a certificate of fixed form can be written");
-    let names = [home().to_string(), "localhost".to_owned()];
+    let names = [home.to_string(), "localhost".to_owned()];
     let mut own = CertificateParams::new(names).expect("these are names");
     own.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let own_key = key();

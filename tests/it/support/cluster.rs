@@ -51,6 +51,24 @@ impl Cluster {
         cluster
     }
 
+    /// Copies these images of the host's engine to every machine.
+    #[track_caller]
+    pub fn load_images(&self, tags: &[&str]) {
+        let archive = self.directory().join("more-images.tar");
+        docker(&[&["save", "--output", archive.to_str().unwrap()], tags].concat());
+        for machine in self.bed.machines() {
+            machine.load_images(&archive).unwrap();
+        }
+    }
+
+    /// Writes a file on a machine, and creates its directory.
+    #[track_caller]
+    pub fn write(&self, machine: u8, path: &str, content: impl AsRef<[u8]>) {
+        let mut command = self.machine(machine).command("install").unwrap();
+        command.args(["-D", "--mode=644", "/dev/stdin", path]);
+        Running::start(command, content.as_ref()).end().succeeded();
+    }
+
     pub fn bed(&self) -> &Bed {
         &self.bed
     }
@@ -137,7 +155,8 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for machine in self.bed.machines() {
-                let log = fs::read_to_string(machine.orca_log()).unwrap_or_default();
+                let journal = || machine.run("journalctl", &["--no-pager", "--output=short-precise", "--unit=orca*"]);
+                let log = fs::read_to_string(machine.orca_log()).or_else(|_| journal()).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().collect();
                 let end = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
                 eprintln!("--- orca on {}\n{end}", machine.name());

@@ -1,0 +1,275 @@
+//! A real application on the production install: the README's steps on three systemd machines behind ufw.
+//!
+//! The application is PostgreSQL, three replicas of a gunicorn application with a connection pool and migrations
+//! (`tests/acceptance/orders.py`), a Wasm service and a rate-limited exposed port. Clients write over HTTPS and read over
+//! HTTP through every node during all operations. No request may fail, and no acknowledged row may be lost.
+
+mod clients;
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, TcpStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use orca_test_bed::Init;
+use orca_tests::pebble::{self, Pebble};
+use rustls::ClientConfig;
+use serde_json::Value;
+
+use crate::support::{Cluster, PATIENCE, Ran, Running, requires_machines, wait_for, wait_until};
+use clients::{Clients, Request, http, https, trusting};
+
+const NODES: [u8; 3] = [1, 2, 3];
+const PROJECT: &str = "/root/shop";
+const SHOP: &str = "shop.example.test";
+const FEED_PORT: u16 = 7000;
+
+fn services(schema: u8) -> String {
+    format!(
+        r#"
+[[service]]
+name = "db"
+image = "orca-test/postgres:15"
+port = 5432
+stop_signal = "SIGINT"
+readiness = {{ exec = ["pg_isready", "--host=127.0.0.1"], timeout_secs = 20 }}
+env = {{ POSTGRES_PASSWORD = "${{secrets.DB_PASSWORD}}" }}
+volume = [{{ name = "data", path = "/var/lib/postgresql/data" }}]
+
+[[service]]
+name = "web"
+image = "orca-test/orders:1"
+port = 8000
+replicas = 3
+domain = "{SHOP}"
+readiness = {{ path = "/healthz", timeout_secs = 60 }}
+depends_on = ["db"]
+env = {{ SCHEMA = "{schema}", DATABASE_URL = "postgres://postgres:${{secrets.DB_PASSWORD}}@db/postgres" }}
+release = {{ command = ["python3", "-m", "orders"] }}
+
+[[service]]
+name = "status"
+module = "./probe.wasm"
+domain = "status.example.test"
+tls = "off"
+replicas = 2
+
+[[service]]
+name = "feed"
+image = "orca-test/app:1"
+port = 8080
+expose = ["{FEED_PORT}:8080/tcp"]
+rate_limit = {{ connections_per_second = 5 }}
+"#
+    )
+}
+
+struct Shop {
+    // Declared first: it listens on an address of the machines' network.
+    pebble: Pebble,
+    machines: Cluster,
+    trust: Arc<ClientConfig>,
+    begun: Instant,
+}
+
+#[test]
+fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() {
+    requires_machines!();
+    let shop = Shop::install();
+    shop.deploy_first();
+    shop.check_exposed_port();
+
+    let (nodes, trust) = (shop.addresses(), shop.trust.clone());
+    let write: Arc<Request> = Arc::new(move |node, order| https(&trust, node, SHOP, &format!("POST /orders/{order}")));
+    let read: Arc<Request> = Arc::new(|node, _| http(node, 80, "status.example.test", "GET /version"));
+    let (writers, readers) = (Clients::start(&nodes, &write), Clients::start(&nodes, &read));
+    let check = |step: &str| {
+        readers.check(step);
+        let written = writers.check(step);
+        shop.log(&format!("{step}: {} rows, slowest write {:.1?}", written.acknowledged.len(), written.slowest));
+        written
+    };
+    check("the start");
+
+    shop.deploy(2);
+    check("a deploy with a migration");
+    wait_until("writes by all three new replicas", PATIENCE, || {
+        writers.check("the deploy").bodies.iter().filter(|body| body.starts_with("2 ")).count() == 3
+    });
+
+    let before_backup = check("the rollout").acknowledged;
+    shop.orca(&["backup", "create"]).succeeded();
+    let under_load = shop.only_snapshot();
+    check("a backup");
+
+    shop.orca(&["-y", "restart", "shop/db"]).succeeded();
+    check("the replacement of the database");
+
+    let replicas = shop.replicas();
+    for operation in ["reload", "restart"] {
+        for node in NODES {
+            let before = shop.main_process(node);
+            shop.machines.run(node, &["systemctl", operation, "orca"]).succeeded();
+            assert_ne!(shop.main_process(node), before, "{operation} starts a new process");
+            shop.wait_for_all_nodes(node);
+            check(&format!("a {operation} of n{node}"));
+        }
+    }
+    assert_eq!(shop.replicas(), replicas, "a planned restart replaces no replica");
+
+    let acknowledged = writers.stop().acknowledged;
+    assert_eq!(shop.rows(), acknowledged);
+
+    shop.orca(&["backup", "create", "shop/db"]).succeeded();
+    shop.restore(&["--snapshot", &under_load]);
+    let restored = shop.rows();
+    assert!(restored.is_superset(&before_backup), "the backup has every row that was acknowledged before it");
+    assert!(restored.len() < acknowledged.len(), "the later rows are not in it");
+    shop.restore(&[]);
+    assert_eq!(shop.rows(), acknowledged);
+    for (order, node) in (1_000_000..).zip(nodes) {
+        write(node, order).unwrap();
+    }
+    readers.stop();
+
+    let events = shop.orca(&["events", "--json", "--last", "5000"]).succeeded().stdout;
+    assert!(events.contains("node_admitted") && !events.contains("node_dead"), "{events}");
+}
+
+impl Shop {
+    /// Follows "Several servers" in the README.
+    fn install() -> Shop {
+        let begun = Instant::now();
+        let machines = Cluster::machines(3, Init::Systemd);
+        machines.load_images(&["orca-test/postgres:15", "orca-test/orders:1"]);
+        // DNS points at a node that joined, so that the challenge is not served by the node that orders.
+        let setup = pebble::Setup { address: machines.machine(2).address(), http: 80, tls: 443, bad_nonces: 0 };
+        let pebble = Pebble::start_at(machines.bed().host(), setup);
+        for node in NODES {
+            machines.run(node, &["ufw", "--force", "enable"]).succeeded();
+            machines.write(node, "/etc/pebble.pem", std::fs::read(pebble.root()).unwrap());
+            let environment = "[Service]\nEnvironment=ORCA_ACME_ROOT=/etc/pebble.pem\n";
+            machines.write(node, "/etc/systemd/system/orca.service.d/pebble.conf", environment);
+
+            let mut install = vec!["install-service".to_owned(), "--open-firewall".to_owned()];
+            if node != 1 {
+                let command = machines.orca(1, &["token", "create", "--join"]).succeeded().stdout;
+                let token = command.split_whitespace().skip_while(|word| *word != "--token").nth(1).unwrap();
+                install.extend(["--leader", &machines.machine(1).control(), "--token", token].map(str::to_owned));
+            }
+            machines.orca(node, &install.iter().map(String::as_str).collect::<Vec<_>>()).succeeded();
+            machines.run(node, &["systemctl", "start", "orca"]).succeeded();
+            machines.machine(node).wait_until_healthy().unwrap();
+        }
+        let shop = Shop { trust: trusting(&pebble.issuing_root()), pebble, machines, begun };
+        shop.wait_for_all_nodes(3);
+        shop.log("installed");
+        shop
+    }
+
+    /// Follows "A service" and "Go live" in the README, and docs/backups.md.
+    fn deploy_first(&self) {
+        let settings = format!(
+            "[cluster]\nacme_email = \"ops@example.test\"\nacme_directory = \"{}\"\n\n\
+             [backup]\nrepository = \"/var/backups/orca\"\n",
+            self.pebble.directory()
+        );
+        self.machines.write(1, &format!("{PROJECT}/cluster.toml"), settings);
+        self.machines.write(1, &format!("{PROJECT}/probe.wasm"), include_bytes!("../fixtures/probe.wasm"));
+        let mut set = self.machines.machine(1).command("orca").unwrap();
+        set.args(["secrets", "set", "DB_PASSWORD", "--project", "shop"]);
+        Running::start(set, b"acceptance-password").end().succeeded();
+        self.deploy(1);
+
+        for node in self.addresses() {
+            wait_until("a trusted certificate", PATIENCE, || https(&self.trust, node, SHOP, "GET /healthz").is_ok());
+        }
+        self.orca(&["status"]).succeeded().prints(&[&format!("https://{SHOP}")]);
+        let nodes: BTreeSet<String> =
+            self.replicas_of("web").iter().map(|replica| replica["node"].to_string()).collect();
+        assert_eq!(nodes.len(), 3, "the application reaches `db` from every node");
+        self.log("deployed");
+    }
+
+    fn deploy(&self, schema: u8) {
+        self.machines.write(1, &format!("{PROJECT}/service.toml"), services(schema));
+        self.orca(&["deploy", "-y", "-f", PROJECT]).succeeded();
+    }
+
+    /// The port is reachable through every node, and eBPF forwards and limits its connections.
+    fn check_exposed_port(&self) {
+        let nodes = self.addresses();
+        for node in &nodes {
+            assert_eq!(http(*node, FEED_PORT, "feed", "GET /version").unwrap(), "1");
+        }
+        wait_until("connections and drops counted by the kernel", PATIENCE, || {
+            for node in nodes.iter().cycle().take(60) {
+                // A connection over the limit gets no response.
+                drop(TcpStream::connect_timeout(&(*node, FEED_PORT).into(), Duration::from_millis(10)));
+            }
+            let port = &self.status("feed")["ports"][format!("{FEED_PORT}/tcp")];
+            port["connections"].as_u64() > Some(0) && port["drops"]["over_connection_limit"].as_u64() > Some(0)
+        });
+    }
+
+    /// Waits until this node reports three live voters.
+    fn wait_for_all_nodes(&self, node: u8) {
+        wait_until("three live voters", PATIENCE, || {
+            let listed = self.machines.orca(node, &["nodes", "--json"]);
+            let is_well = |node: &&Value| node["condition"] == "alive" && node["votes"] == true;
+            listed.code == 0 && listed.json()["nodes"].as_array().unwrap().iter().filter(is_well).count() == 3
+        });
+    }
+
+    fn main_process(&self, node: u8) -> String {
+        self.machines.run(node, &["systemctl", "show", "--value", "--property=MainPID", "orca"]).succeeded().stdout
+    }
+
+    fn only_snapshot(&self) -> String {
+        let listed = self.orca(&["backup", "list", "shop/db", "--json"]).succeeded().json();
+        listed["volumes"][0]["snapshots"][0]["id"].as_str().unwrap_or_else(|| panic!("{listed}")).to_owned()
+    }
+
+    /// The command returns when the volume is replaced, and PostgreSQL recovers after that.
+    fn restore(&self, options: &[&str]) {
+        self.orca(&[&["-y", "backup", "restore", "shop/db"], options].concat()).succeeded();
+        wait_until("the restored database", PATIENCE, || self.status("db")["ready"] == 1);
+        self.log("a restore");
+    }
+
+    /// The ids in the table, read with `psql` in the database's container.
+    fn rows(&self) -> BTreeSet<u64> {
+        let selected = self.orca(&["exec", "shop/db", "--", "psql", "-At", "-c", "SELECT id FROM orders"]).succeeded();
+        selected.stdout.lines().map(|id| id.parse().unwrap()).collect()
+    }
+
+    /// The ids of all replicas of the project.
+    fn replicas(&self) -> BTreeSet<String> {
+        let all = ["db", "web", "status", "feed"].into_iter().flat_map(|service| self.replicas_of(service));
+        all.map(|replica| replica["id"].to_string()).collect()
+    }
+
+    fn replicas_of(&self, service: &str) -> Vec<Value> {
+        self.status(service)["replicas"].as_array().unwrap().clone()
+    }
+
+    fn status(&self, service: &str) -> Value {
+        let status = || self.orca(&["status", &format!("shop/{service}"), "--json"]);
+        // There is no status during an election.
+        let (status, _) = wait_for("a status", PATIENCE, || Some(status()).filter(|status| status.code == 0));
+        status.json()["services"][0].clone()
+    }
+
+    #[track_caller]
+    fn orca(&self, arguments: &[&str]) -> Ran {
+        self.machines.orca(1, arguments)
+    }
+
+    fn addresses(&self) -> [Ipv4Addr; 3] {
+        NODES.map(|node| self.machines.machine(node).address())
+    }
+
+    fn log(&self, step: &str) {
+        eprintln!("{:>6.1?} {step}", self.begun.elapsed());
+    }
+}
