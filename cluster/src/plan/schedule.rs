@@ -1,6 +1,10 @@
 //! Where a replica goes: filter by what it must have, choose by spread and room, explain every refusal.
 //! Resources are set aside, not hoped for: what a service names as its limit is taken off the node's total.
 //!
+//! Among nodes that spread the service equally well, the one with the least total load is chosen. A node's load is the share
+//! of its memory plus the share of its CPU that its replicas reserve. Every replica counts with a minimum of both, so that
+//! services without `resources` are spread too.
+//!
 //! A replica that is placed stays where it is. Only a node that is given up or drained makes it move.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +20,12 @@ use crate::waiting::NoRoom;
 /// The label that each node has without being given it: what its processor is, as images call it.
 const ARCHITECTURE: &str = "arch";
 
+/// The least memory and CPU that a replica counts with in a node's load. Nothing is reserved by these.
+const LOAD_MEMORY_MIN: Memory = Memory(512 << 20);
+const LOAD_CPU_MIN: Cpu = Cpu(500);
+/// Load is counted in millionths of a node's memory or CPU.
+const LOAD_SCALE: u128 = 1_000_000;
+
 /// What every node still has to give, kept while one plan places several replicas.
 #[derive(Debug, Clone)]
 pub struct Room<'a> {
@@ -29,6 +39,12 @@ pub struct Room<'a> {
 struct Used<'a> {
     memory: u64,
     cpu: u64,
+    /// The node's total memory and CPU, as last reported.
+    capacity: (Memory, Cpu),
+    /// Of the replicas that stay, and of the old ones that have no successor yet.
+    load: u64,
+    /// Of jobs and other containers that run once.
+    transient_load: u64,
     replicas: BTreeMap<&'a ServiceName, Count>,
 }
 
@@ -38,6 +54,9 @@ struct Count {
     all: u32,
     /// Those that are to stay. Spread is about these: in a rollout the others are about to go.
     staying: u32,
+    /// Old replicas that have no successor yet, and their load. Other services expect the successors on the same node.
+    outgoing: u32,
+    outgoing_load: u64,
 }
 
 /// By what a node is chosen; the least is the best.
@@ -50,6 +69,8 @@ struct Rank {
     /// Replicas with the same value of that label.
     beside: u32,
     here: u32,
+    /// With this replica.
+    load: u64,
     /// Also those that are about to go.
     all: u32,
     memory: u64,
@@ -57,11 +78,35 @@ struct Rank {
 
 impl<'a> Room<'a> {
     pub fn new(view: View<'a>) -> Room<'a> {
-        let mut nodes: BTreeMap<NodeId, Used<'_>> =
-            view.state.nodes.keys().map(|node| (*node, Used::default())).collect();
-        for placement in view.state.placements.values() {
-            if let (Some(used), Some((spec, stays))) = (nodes.get_mut(&placement.node), spec_of(view, placement)) {
-                used.take(&placement.service, spec, stays);
+        let empty = |node: &NodeId| {
+            let facts = view.inventory.observed(*node).map(|seen| &seen.facts);
+            let capacity = facts.map(|facts| (facts.memory, facts.cpu)).unwrap_or_default();
+            (*node, Used { capacity, ..Used::default() })
+        };
+        let mut nodes: BTreeMap<NodeId, Used<'_>> = view.state.nodes.keys().map(empty).collect();
+        for (name, deployed) in &view.state.services {
+            let mut missing = deployed.wanted() as usize;
+            let mut old = Vec::new();
+            for (_, placement) in view.state.placements_of(name) {
+                let (Some(used), Some((spec, stays))) = (nodes.get_mut(&placement.node), spec_of(view, placement))
+                else {
+                    continue;
+                };
+                used.take(name, spec, stays);
+                match placement.state {
+                    _ if stays => missing = missing.saturating_sub(1),
+                    PlacementState::Serve => old.push((placement.node, used.load_of(spec))),
+                    PlacementState::Once { .. } => used.transient_load += used.load_of(spec),
+                    PlacementState::Prepare | PlacementState::Drain { .. } | PlacementState::Stop { .. } => {}
+                }
+            }
+            // The oldest are replaced first.
+            for (node, load) in old.into_iter().rev().take(missing) {
+                let Some(used) = nodes.get_mut(&node) else { continue };
+                used.load += load;
+                let count = used.replicas.entry(name).or_default();
+                count.outgoing += 1;
+                count.outgoing_load += load;
             }
         }
         Room { view, nodes, volumes: BTreeMap::new() }
@@ -96,6 +141,7 @@ impl<'a> Room<'a> {
                 apart: value == Some(None),
                 beside: value.and_then(|value| beside.get(&value)).copied().unwrap_or(0),
                 here: count.staying,
+                load: used.load - count.outgoing_load + used.transient_load + used.load_of(spec),
                 all: count.all,
                 memory: used.memory,
             };
@@ -115,9 +161,22 @@ impl<'a> Room<'a> {
         if let Some(used) = self.nodes.get_mut(&node) {
             used.take(name, spec, true);
         }
+        self.release_outgoing(node, name);
         for volume in spec.named_volumes() {
             self.volumes.entry((name.project.clone(), volume.clone())).or_insert(node);
         }
+    }
+
+    /// A successor was placed on this node: one old replica, on the same node if there is one, no longer counts as load.
+    fn release_outgoing(&mut self, node: NodeId, name: &ServiceName) {
+        let has_outgoing = |used: &Used<'_>| used.replicas.get(name).is_some_and(|count| count.outgoing_load > 0);
+        let holders = self.nodes.iter_mut().filter(|(_, used)| has_outgoing(used));
+        let Some((_, used)) = holders.min_by_key(|(id, _)| **id != node) else { return };
+        let Some(count) = used.replicas.get_mut(name) else { return };
+        let one = count.outgoing_load / u64::from(count.outgoing);
+        count.outgoing -= 1;
+        count.outgoing_load -= one;
+        used.load -= one;
     }
 
     /// The nodes that have the service's volumes, its own and those that it shares: what is in one is on one node and
@@ -210,9 +269,20 @@ fn label<'a>(seen: &'a Observed, key: &str) -> Option<&'a str> {
 }
 
 impl<'a> Used<'a> {
+    /// The load that one replica adds to this node.
+    fn load_of(&self, spec: &Service) -> u64 {
+        let share = |part: u64, total: u64| u128::from(part.min(total).max(1)) * LOAD_SCALE / u128::from(total.max(1));
+        let memory = spec.resources.memory.map_or(LOAD_MEMORY_MIN.0, |memory| memory.0.max(LOAD_MEMORY_MIN.0));
+        let cpu = spec.resources.cpu.map_or(LOAD_CPU_MIN.0, |cpu| cpu.0.max(LOAD_CPU_MIN.0));
+        let (Memory(memory_total), Cpu(cpu_total)) = self.capacity;
+        let load = share(memory, memory_total) + share(cpu.into(), cpu_total.into());
+        u64::try_from(load).expect("each share is at most LOAD_SCALE")
+    }
+
     fn take(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
         self.memory += spec.resources.memory.map_or(0, |memory| memory.0);
         self.cpu += spec.resources.cpu.map_or(0, |cpu| u64::from(cpu.0));
+        self.load += u64::from(stays) * self.load_of(spec);
         let count = self.replicas.entry(name).or_default();
         count.all += 1;
         count.staying += u32::from(stays);
@@ -221,6 +291,7 @@ impl<'a> Used<'a> {
     fn give_back(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
         self.memory -= spec.resources.memory.map_or(0, |memory| memory.0);
         self.cpu -= spec.resources.cpu.map_or(0, |cpu| u64::from(cpu.0));
+        self.load -= u64::from(stays) * self.load_of(spec);
         let count = self.replicas.entry(name).or_default();
         count.all -= 1;
         count.staying -= u32::from(stays);
