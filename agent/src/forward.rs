@@ -1,14 +1,15 @@
 //! From a listening socket of this node to a ready replica, for bytes and datagrams of any protocol. One of this node comes
-//! first, of those the one with the fewest connections. Who gets one is the data plane's choice, by the same tables and the
-//! same rule as for requests, and a connection counts as in flight there: a replica that leaves is stopped when its
-//! connections have ended or its drain time is over.
+//! first. The data plane chooses the replica, by the same tables as for requests, and counts the connection as in flight
+//! there: while another replica serves, one that leaves is stopped when its connections have closed or its drain time is over.
 //!
-//! Where nobody is ready a caller waits as long as a request would, and is then refused with a reset. It never waits for
-//! nothing.
+//! If no replica is ready, a connection is held for a limited time and then reset. While the only replica is being replaced,
+//! it is held until the successor is ready.
 
 mod datagrams;
 mod module;
 mod proxy_protocol;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::net::SocketAddr;
@@ -42,6 +43,10 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 const CONNECT_ELSEWHERE_MAX: Duration = Duration::from_secs(3);
 /// Replicas that may refuse before a connection is given up.
 const REPLICAS_TRIED_MAX: usize = 3;
+/// Connections that wait for a replica at the same time; each has an open file. More are reset.
+const HELD_MAX: usize = 4096;
+/// Between two attempts to reach a replica that is missing from its own node's tables.
+const MISMATCH_PAUSE: Duration = Duration::from_millis(50);
 /// For each direction of a connection.
 const BUFFER: usize = 32 << 10;
 /// A peer that is gone without a word is noticed after some minutes.
@@ -220,7 +225,7 @@ impl Forward {
         }
     }
 
-    /// The way to the replica that should get this; nothing if none is ready within the time that a request would wait.
+    /// The way to the replica that should get this; nothing if none is ready within the hold time.
     async fn reach(&self, led: &Led, channel: Channel) -> Option<Way> {
         let Led { service, port, .. } = led;
         let began = Instant::now();
@@ -228,8 +233,9 @@ impl Forward {
         loop {
             // Before the look: what changes after it is seen.
             let changed = self.services.changed();
-            let Some(passage) = self.services.choose(service, &refused) else {
-                if timeout_at(began + self.services.hold(service), changed).await.is_err() {
+            let until = began + self.hold(service, channel);
+            let Some(passage) = self.services.choose_l4(service, &refused, channel) else {
+                if timeout_at(until, changed).await.is_err() {
                     return None;
                 }
                 refused.clear();
@@ -254,6 +260,17 @@ impl Forward {
             match connected {
                 Ok(Connected::Here(stream)) => return Some(Way::Connected(stream, passage)),
                 Ok(Connected::There(stream)) => return Some(Way::There(stream, passage)),
+                // Nodes apply tables at different moments: the replica's node has removed it already, or not added it yet.
+                Err(error) if error.kind() == io::ErrorKind::NotFound && Instant::now() < until => {
+                    if refused.contains(&passage.replica()) {
+                        drop(passage);
+                        refused.clear();
+                        tokio::time::sleep(MISMATCH_PAUSE).await;
+                    } else {
+                        refused.push(passage.replica());
+                    }
+                    continue;
+                }
                 Err(error) => {
                     debug!(%service, replica = %passage.replica(), %error, "a replica takes no connection");
                     passage.refused(&error);
@@ -264,6 +281,15 @@ impl Forward {
                 return None;
             }
             refused.push(passage.replica());
+        }
+    }
+
+    /// How long a caller may wait for a replica, from its arrival.
+    fn hold(&self, service: &ServiceName, channel: Channel) -> Duration {
+        match channel {
+            Channel::Stream if self.forwarded.choosing.len() > HELD_MAX => Duration::ZERO,
+            Channel::Stream => self.services.hold_connection(service),
+            Channel::Datagrams => self.services.hold(service),
         }
     }
 }

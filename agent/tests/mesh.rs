@@ -2,8 +2,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test ends where something is not as it should be")]
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,12 +11,14 @@ use std::time::{Duration, SystemTime};
 
 use http_body_util::BodyExt as _;
 use orca_agent::{Mesh, MeshConfig};
+use orca_cluster::certificate::KeyName;
 use orca_cluster::id::{ClusterId, NodeId, ReplicaId};
 use orca_cluster::route::{Reach, Upstream};
 use orca_cluster::spec::Protocol;
+use orca_cluster::spec::edge::Sticky;
 use orca_cluster::time::Timestamp;
 use orca_dataplane::neighbours::{Channel, Neighbours as _};
-use orca_dataplane::{Body, Config, DataPlane, ModuleError, Modules, Offered, WhenBusy};
+use orca_dataplane::{Body, Config, DataPlane, ModuleError, Modules, Offered, Opened, WhenBusy};
 use orca_wire::identity::{Authority, Identity, KeyRequest, ResetKey, SealingKey};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -69,9 +71,13 @@ fn identity(authority: &Authority, node: u64) -> Identity {
 
 impl Node {
     fn start(certified: Identity, listen: SocketAddr, resets: ResetKey) -> Node {
+        Node::with_workers(1, certified, listen, resets)
+    }
+
+    fn with_workers(workers: usize, certified: Identity, listen: SocketAddr, resets: ResetKey) -> Node {
         let mesh = Arc::new(Mesh::default());
         let neighbours = Some(mesh.clone() as Arc<_>);
-        let config = Config { http: vec![ANY], workers: 1, limits: limits(), neighbours, ..Default::default() };
+        let config = Config { http: vec![ANY], workers, limits: limits(), neighbours, ..Default::default() };
         let plane = DataPlane::start(config, Arc::new(Echo)).unwrap();
         let (identity, shown) = watch::channel(certified);
         let config = MeshConfig { listen, advertise: listen };
@@ -103,7 +109,9 @@ impl Cluster {
         tables.neighbours = others.map(|(number, other)| (NodeId(*number), other.address)).collect();
         let told = &self.nodes[&node];
         told.mesh.apply(&tables);
-        told.plane.apply(Arc::new(tables)).await;
+        // Sticky sessions need a key.
+        let keys = BTreeMap::from([(KeyName::Edge, b"the same on every node".to_vec().into())]);
+        told.plane.apply_with(Arc::new(tables), Arc::new(Opened { keys, ..Opened::default() })).await;
     }
 
     async fn tell_all(&self, replicas: &[Replica]) {
@@ -205,7 +213,50 @@ async fn a_proxy_reaches_replicas_of_another_node_as_it_does_its_own() {
 }
 
 #[tokio::test]
-async fn replicas_of_this_node_come_first_and_others_take_over() {
+async fn sixteen_workers_never_send_a_request_to_the_busiest_replica() {
+    let mut cluster = Cluster::new(3);
+    let certified = identity(&cluster.authority, 1);
+    cluster.nodes.insert(1, Node::with_workers(16, certified, ANY, SealingKey::generate().reset_key()));
+    let mut replicas = Vec::new();
+    for number in 1..=3 {
+        replicas.push((number, number, Reach::Here(serve(|_| std::future::pending()).await)));
+    }
+    cluster.tell_all(&replicas).await;
+    let loads = || {
+        let in_flight = traffic(&cluster.nodes[&1].plane).in_flight;
+        [1, 2, 3].map(|number| in_flight.get(&ReplicaId(number)).map_or(0, |busy| busy.requests))
+    };
+    // Each request has its own connection, which the kernel gives to any worker, and never gets a response.
+    let mut clients = Vec::new();
+    for sent in 1..=60 {
+        let before = loads();
+        let mut client = cluster.client(1).await;
+        client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+        clients.push(client);
+        until("the request is in flight", || loads().iter().sum::<u32>() == sent).await;
+        let after = loads();
+        let chosen = (0..3).find(|index| after[*index] > before[*index]).unwrap();
+        let is_busiest = (0..3).all(|other| other == chosen || before[other] < before[chosen]);
+        assert!(!is_busiest, "from {before:?} to {after:?}");
+    }
+}
+
+#[tokio::test]
+async fn new_sticky_sessions_go_to_other_nodes_too() {
+    let cluster = Cluster::new(2);
+    let replicas = [(1, 1, Reach::Here(named("near").await)), (2, 2, Reach::Here(named("far").await))];
+    cluster.tell(2, &replicas, |_| {}).await;
+    cluster.tell(1, &replicas, |upstream| upstream.edge.sticky = Sticky::Cookie).await;
+    let mut client = cluster.client(1).await;
+    let mut seen = BTreeSet::new();
+    for _ in 0..64 {
+        seen.insert(client.get("/").await.text().to_owned());
+    }
+    assert_eq!(seen.len(), 2, "{seen:?}");
+}
+
+#[tokio::test]
+async fn of_two_idle_replicas_the_local_one_is_chosen_and_the_other_takes_over() {
     let cluster = Cluster::new(2);
     let (near, far) = (named("near").await, named("far").await);
     cluster.tell_all(&[(1, 1, Reach::Here(near)), (2, 2, Reach::Here(far))]).await;

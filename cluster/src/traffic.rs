@@ -112,15 +112,31 @@ fn is_nothing(counters: &Counters) -> bool {
     *counters == Counters::default()
 }
 
-pub(crate) fn is_zero(count: &u64) -> bool {
-    *count == 0
+pub(crate) fn is_zero<T: Default + PartialEq>(count: &T) -> bool {
+    *count == T::default()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct InFlight {
+    /// Includes `connections` and `flows`, so that a leader of an earlier release drains those too.
     pub requests: u32,
     /// WebSockets and other upgraded connections.
     pub upgraded: u32,
+    /// TCP connections to an exposed port or a service name.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub connections: u32,
+    /// The same for UDP.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub flows: u32,
+}
+
+impl InFlight {
+    pub fn add(&mut self, other: InFlight) {
+        self.requests = self.requests.saturating_add(other.requests);
+        self.upgraded = self.upgraded.saturating_add(other.upgraded);
+        self.connections = self.connections.saturating_add(other.connections);
+        self.flows = self.flows.saturating_add(other.flows);
+    }
 }
 
 /// What a proxy that hands over to another on its node has counted and not finished. The other one reports it with its
@@ -327,9 +343,7 @@ impl Traffic {
             }
         }
         for (replica, before) in &before.in_flight {
-            let flight = self.in_flight.entry(*replica).or_default();
-            flight.requests = flight.requests.saturating_add(before.requests);
-            flight.upgraded = flight.upgraded.saturating_add(before.upgraded);
+            self.in_flight.entry(*replica).or_default().add(*before);
         }
         for (replica, before) in &before.faults {
             self.faults.entry(*replica).or_default().add(before);
@@ -437,7 +451,9 @@ mod tests {
             let revisions = counted.iter().map(|&(revision, requests)| (Revision(revision), counters(requests)));
             let service =
                 ServiceTraffic { revisions: revisions.collect(), retired: counters(2), unserved: counters(1) };
-            let flight = |&(replica, requests, upgraded)| (ReplicaId(replica), InFlight { requests, upgraded });
+            let flight = |&(replica, requests, upgraded)| {
+                (ReplicaId(replica), InFlight { requests, upgraded, ..InFlight::default() })
+            };
             Traffic {
                 started: Timestamp(started),
                 services: BTreeMap::from([(web.clone(), Arc::new(service))]),
@@ -463,7 +479,7 @@ mod tests {
 
     #[test]
     fn a_predecessor_that_ends_without_a_last_word_leaves_a_gap() {
-        let busy = BTreeMap::from([(ReplicaId(1), InFlight { requests: 1, upgraded: 0 })]);
+        let busy = BTreeMap::from([(ReplicaId(1), InFlight { requests: 1, ..InFlight::default() })]);
         for (is_final, gaps) in [(true, 0), (false, 1)] {
             let traffic = Traffic { in_flight: busy.clone(), ..Traffic::default() };
             let mut left = Legacy { is_choosing: true, is_final, traffic };

@@ -12,7 +12,7 @@ use crate::replica::Observed;
 use crate::spec::ExposedPort;
 use crate::state::{Node, NodeDuty, NodeRole, State, Window};
 use crate::time::Timestamp;
-use crate::traffic::{Counted, Counters, ProxyCount, Tally, Traffic};
+use crate::traffic::{Counted, Counters, InFlight, ProxyCount, Tally, Traffic};
 
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
@@ -104,12 +104,20 @@ impl View<'_> {
     /// Requests and upgraded connections that some proxy still has with this replica, and scheduled runs it has not
     /// ended.
     pub fn in_flight(&self, replica: ReplicaId) -> u64 {
-        let busy = self.inventory.all().filter_map(|(_, seen)| seen.traffic.in_flight.get(&replica));
-        let requests: u64 = busy.map(|busy| u64::from(busy.requests) + u64::from(busy.upgraded)).sum();
+        let busy = self.busy(replica);
+        let requests = u64::from(busy.requests) + u64::from(busy.upgraded);
         let service = self.state.placements.get(&replica).and_then(|p| self.state.services.get(&p.service));
         let records = service.into_iter().flat_map(|deployed| deployed.schedules.values());
         let runs = records.filter(|record| record.run.is_some_and(|run| run.replica == replica)).count();
         requests + runs as u64
+    }
+
+    /// A replica's open traffic, summed over all nodes.
+    pub fn busy(&self, replica: ReplicaId) -> InFlight {
+        let mut total = InFlight::default();
+        let reports = self.inventory.all().filter_map(|(_, seen)| seen.traffic.in_flight.get(&replica));
+        reports.for_each(|busy| total.add(*busy));
+        total
     }
 
     /// A service's counters, summed over all proxies.

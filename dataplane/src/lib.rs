@@ -305,6 +305,7 @@ impl DataPlane {
         let neighbours = config.neighbours.unwrap_or_else(|| Arc::new(NoNeighbours));
         let count = config.workers.max(1);
         let sources = Arc::new(Sources::default());
+        let services_book = Book::default();
         let mut workers = Vec::with_capacity(count);
         for index in 0..count {
             let of_scheme = |listeners, addresses, scheme| {
@@ -313,7 +314,7 @@ impl DataPlane {
             };
             let mut of_worker: Vec<_> = of_scheme(http, &addresses, Scheme::Http)?.collect();
             of_worker.extend(of_scheme(https, &secure_addresses, Scheme::Https)?);
-            let book = Arc::new(Book::default());
+            let book = Arc::new(services_book.sibling());
             let parts = worker::Parts {
                 limits: config.limits.clone(),
                 trusted_proxies: config.trusted_proxies.clone(),
@@ -336,7 +337,12 @@ impl DataPlane {
             secure_addresses,
             listeners: Mutex::new(listeners),
             certificates: Mutex::default(),
-            services: Services::new(Arc::downgrade(&modules), Arc::downgrade(&neighbours), config.limits.hold_time_max),
+            services: Services::new(
+                Arc::downgrade(&modules),
+                Arc::downgrade(&neighbours),
+                services_book,
+                config.limits.hold_time_max,
+            ),
             access_log,
             rulebook: Rulebook::new(),
             ordering: tokio::sync::Mutex::new(()),

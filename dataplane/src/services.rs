@@ -16,14 +16,18 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-use crate::l7::balance::{Candidate, Health, choose};
-use crate::l7::count::{Boarded, Book, Flight};
+use crate::l7::balance::{Candidate, Health, Locality, choose};
+use crate::l7::count::{Boarded, Book, Flight, Usage};
 use crate::l7::forward::is_our_shortage;
 use crate::l7::table::Target;
 use crate::neighbours::{Channel, Duplex, Neighbours, NoNeighbours};
 use crate::{Body, Modules, NoModules, Offered, WhenBusy};
 
 mod module;
+
+/// How long a TCP connection waits for the successor of a replica that is being replaced. `hold_secs` would often be too
+/// short: a database may need all of its stop grace, and then recover. The client's own timeout still applies.
+const CONNECTION_HOLD_MAX: Duration = Duration::from_secs(60);
 
 /// A handle; cheap to clone. It keeps neither a proxy nor modules running, so code that they call may hold it.
 #[derive(Debug, Clone)]
@@ -60,6 +64,14 @@ pub enum Here {
     Module,
 }
 
+/// The traffic that a replica is chosen for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Request,
+    LocalRequest,
+    L4(Channel),
+}
+
 #[derive(Debug, Default)]
 struct Table {
     services: HashMap<ServiceName, Service>,
@@ -73,6 +85,8 @@ struct Service {
     backends: Vec<Backend>,
     /// How long a request may wait for one, where there is none and may be soon.
     hold: Option<Duration>,
+    /// Its replica stops before the successor starts, and `hold_secs` is not 0.
+    is_replaced: bool,
     /// Other projects may use it too.
     internal: bool,
 }
@@ -101,7 +115,7 @@ impl fmt::Debug for Shared {
 /// No services.
 impl Default for Services {
     fn default() -> Services {
-        Services::new(Weak::<NoModules>::new(), Weak::<NoNeighbours>::new(), Duration::ZERO)
+        Services::new(Weak::<NoModules>::new(), Weak::<NoNeighbours>::new(), Book::default(), Duration::ZERO)
     }
 }
 
@@ -109,9 +123,10 @@ impl Services {
     pub(crate) fn new(
         modules: Weak<dyn Modules>,
         neighbours: Weak<dyn Neighbours>,
+        book: Book,
         hold_time_max: Duration,
     ) -> Services {
-        let (table, changed, book) = Default::default();
+        let (table, changed) = Default::default();
         let began = Instant::now();
         Services(Arc::new(Shared { table, changed, book, hold_time_max, began, modules, neighbours }))
     }
@@ -142,32 +157,65 @@ impl Services {
     /// The way to the replica that should get the next request; to one that is to be avoided only if there is no other.
     /// Nothing if none is ready.
     pub fn choose(&self, service: &ServiceName, avoid: &[ReplicaId]) -> Option<Passage> {
+        self.choose_as(Purpose::Request, service, avoid)
+    }
+
+    /// The same for a caller that can only [call](Passage::call) a module: a replica on another node is returned only if
+    /// this node has none.
+    pub fn choose_local(&self, service: &ServiceName, avoid: &[ReplicaId]) -> Option<Passage> {
+        self.choose_as(Purpose::LocalRequest, service, avoid)
+    }
+
+    /// The same for a TCP connection or a UDP flow. Replicas on this node are preferred.
+    pub fn choose_l4(&self, service: &ServiceName, avoid: &[ReplicaId], channel: Channel) -> Option<Passage> {
+        self.choose_as(Purpose::L4(channel), service, avoid)
+    }
+
+    fn choose_as(&self, purpose: Purpose, service: &ServiceName, avoid: &[ReplicaId]) -> Option<Passage> {
         let now = millis_since(self.0.began);
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
-        let Service { backends, .. } = table.services.get(service)?;
-        let candidate = |index: usize| {
-            let Backend { replica, target, revision, weight } = &backends[index];
-            let available = replica.health().is_available(now) && !avoid.contains(&replica.id);
-            let (weight, revision, is_far) = (*weight, *revision, target.node().is_some());
-            Candidate { weight, load: replica.flight.load(), available, revision, is_far }
+        let mut backends: Vec<&Backend> = table.services.get(service)?.backends.iter().collect();
+        let is_local = |backend: &&Backend| backend.target.node().is_none();
+        if purpose == Purpose::LocalRequest && backends.iter().any(is_local) {
+            backends.retain(is_local);
+        }
+        let (locality, usage) = match purpose {
+            Purpose::Request | Purpose::LocalRequest => (Locality::BreaksTie, Usage::Request),
+            Purpose::L4(Channel::Stream) => (Locality::Preferred, Usage::Connection),
+            Purpose::L4(Channel::Datagrams) => (Locality::Preferred, Usage::Flow),
         };
-        let chosen = choose(backends.len(), candidate, rand::random())?;
-        let Backend { replica, target, .. } = &backends[chosen];
+        let candidate = |index: usize| {
+            let Backend { replica, target, revision, weight } = backends[index];
+            let available = replica.health().is_available(now) && !avoid.contains(&replica.id);
+            let load = if usage == Usage::Request { replica.flight.load() } else { replica.flight.l4_load() };
+            Candidate { weight: *weight, load, available, revision: *revision, is_far: target.node().is_some() }
+        };
+        let chosen = choose(backends.len(), candidate, locality, rand::random())?;
+        let Backend { replica, target, .. } = backends[chosen];
         // Still under the lock: once other tables are applied, whoever was chosen by these is seen in flight.
-        let boarded = replica.flight.board();
+        let boarded = replica.flight.board(usage);
         let (replica, services) = (Arc::clone(replica), Arc::clone(&self.0));
         Some(Passage { replica, target: *target, services, _boarded: boarded })
     }
 
-    /// Counts something as in flight at a replica that it has reached by another way, for as long as what is returned lives.
+    /// Counts a TCP connection that the kernel carries to a replica, until the result is dropped.
     pub fn board(&self, replica: ReplicaId) -> Boarded {
-        self.0.book.flight(replica).board()
+        self.0.book.flight(replica).board(Usage::Connection)
     }
 
     /// How long a request may wait for a replica of this service, from its beginning: as long as a client's.
     pub fn hold(&self, service: &ServiceName) -> Duration {
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
         table.services.get(service).and_then(|service| service.hold).unwrap_or_default()
+    }
+
+    /// The same for a TCP connection, which waits longer while the service's replica is being replaced.
+    pub fn hold_connection(&self, service: &ServiceName) -> Duration {
+        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let Some(Service { hold: Some(hold), is_replaced, .. }) = table.services.get(service) else {
+            return Duration::ZERO;
+        };
+        if *is_replaced { CONNECTION_HOLD_MAX.max(*hold) } else { *hold }
     }
 
     /// Completes when there are other tables than when it was called.
@@ -217,7 +265,9 @@ impl Table {
                 });
             }
             let hold = upstream.absence.may_end_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
-            services.insert(name.clone(), Service { backends, hold, internal: upstream.endpoint.internal });
+            let is_replaced = upstream.hold.is_some_and(|hold| !hold.is_zero());
+            services
+                .insert(name.clone(), Service { backends, hold, is_replaced, internal: upstream.endpoint.internal });
         }
         Table { services, replicas, here }
     }

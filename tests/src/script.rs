@@ -100,6 +100,15 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             world.kill_container(rest.parse().expect("kill r1"));
             return None;
         }
+        "connect" => {
+            world.connect(&service(rest, world));
+            return None;
+        }
+        // How many replicas and jobs each node has.
+        "load" => {
+            let count = |id: &NodeId| world.state.placements.values().filter(|placed| placed.node == *id).count();
+            return Some(world.nodes.keys().map(|id| count(id).to_string()).collect::<Vec<_>>().join("/"));
+        }
         "kill-agent" => {
             world.kill_agent(node(world, rest));
             return None;
@@ -364,6 +373,7 @@ fn spec(words: &str) -> String {
             "readiness" | "liveness" => writeln!(tables, "[service.{key}]\npath = \"{value}\"\ninterval_secs = 1"),
             "node" | "spread" => writeln!(tables, "[service.placement]\n{key} = \"{value}\""),
             "memory" => writeln!(tables, "[service.resources]\nmemory = \"{value}\""),
+            "cpu" => writeln!(tables, "[service.resources]\ncpu = {value}"),
             other => panic!("`{other}` is no word of a deploy"),
         };
     }

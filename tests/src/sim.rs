@@ -530,6 +530,7 @@ impl World {
                 Order::Propose(command) => {
                     invariant::availability::check(self, &command);
                     invariant::served::check_drains(self, &command);
+                    invariant::drained::note_unserved(self, &command);
                     let (term, delay) = (self.term, self.rng.random_range(1..30));
                     self.at(delay, Happening::Commit { term, command });
                 }
@@ -710,8 +711,30 @@ impl World {
         }
     }
 
+    /// Every node opens a pooled connection to each replica of a service.
+    pub fn connect(&mut self, service: &ServiceName) {
+        for node in self.nodes.values_mut().filter(|node| node.brain.is_some()) {
+            for backend in node.tables.services.get(service).iter().flat_map(|upstream| &upstream.backends) {
+                *node.runtime.connections.entry(backend.replica).or_default() += 1;
+            }
+        }
+    }
+
+    fn close_connections_of_exited(&mut self) {
+        if self.nodes.values().all(|node| node.runtime.connections.is_empty()) {
+            return;
+        }
+        let containers = self.nodes.values().flat_map(|node| &node.runtime.containers);
+        let running: Vec<ReplicaId> =
+            containers.filter(|(_, container)| container.running.is_some()).map(|(id, _)| *id).collect();
+        for node in self.nodes.values_mut() {
+            node.runtime.connections.retain(|replica, _| running.contains(replica));
+        }
+    }
+
     /// Every proxy gets some requests.
     fn requests(&mut self) {
+        self.close_connections_of_exited();
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
             let Some(node) = self.nodes.get_mut(&id) else { continue };

@@ -33,7 +33,7 @@ async fn answer(request: Request<Incoming>, service: &ServiceName, services: &Se
     let mut refused = Vec::new();
     loop {
         let changed = services.changed();
-        let Some(passage) = services.choose(service, &refused) else {
+        let Some(passage) = services.choose_local(service, &refused) else {
             if timeout_at(until, changed).await.is_err() {
                 return refusal(StatusCode::SERVICE_UNAVAILABLE, "the service has no ready replica");
             }

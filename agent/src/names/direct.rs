@@ -288,7 +288,7 @@ impl Follower {
         let before = std::mem::replace(&mut self.ready, ready);
         self.leaving.retain(|replica, _| !self.ready.contains_key(replica));
         for (replica, (service, port)) in before {
-            if self.ready.contains_key(&replica) || !near::keeps_connections(&self.tables, &service) {
+            if self.ready.contains_key(&replica) || !self.tables.services.contains_key(&service) {
                 continue;
             }
             match timeout(ENGINE_TIME_MAX, self.docker.process(replica)).await {

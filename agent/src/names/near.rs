@@ -52,12 +52,6 @@ pub fn ready<'a>(
     ready
 }
 
-/// Whether a replica that leaves is to keep its neighbours' connections as long as a rollout allows. Where there is no other
-/// replica, new callers wait for its end; and connections to databases and the like are never closed by those who made them.
-pub fn keeps_connections(tables: &Tables, service: &ServiceName) -> bool {
-    tables.services.get(service).is_some_and(|upstream| !upstream.backends.is_empty())
-}
-
 /// Whether a connection to a container comes from its neighbours, and not from this host, whose own are counted where they
 /// are made. `near` are the networks that the container is in, `host` is what this node is called there.
 pub fn is_from_neighbour(remote: IpAddr, near: &[IpNet], host: &[IpAddr]) -> bool {

@@ -6,6 +6,9 @@
 //! stopped only when every proxy has acknowledged that it gets no more requests and what it had has ended (or its
 //! drain time since then is over); a revision that does not get ready never costs a replica of the one before.
 //!
+//! TCP connections and UDP flows are drained only while another replica serves. Clients never close pooled connections,
+//! so without another replica the drain would only extend the outage; the process closes them at its stop signal.
+//!
 //! Where two replicas may not run at once, the old one ends before the new one starts, and requests wait meanwhile. So
 //! that this takes no longer than it must, the new one is prepared first: its image is there and its container is made
 //! before the old one leaves the tables. What cannot be prepared costs nothing.
@@ -138,7 +141,7 @@ pub fn next<'a>(
     };
     pass.sort();
     pass.pin();
-    pass.see_off();
+    pass.see_off(tables);
     pass.complete_receipts();
     if let Some(removal) = deployed.removal {
         match route::awaited(view, tables, name) {
@@ -213,7 +216,8 @@ impl<'a> Pass<'a> {
     }
 
     /// Take the replicas that leave one step further.
-    fn see_off(&mut self) {
+    fn see_off(&mut self, tables: &Tables) {
+        let is_served = tables.services.get(self.name).is_some_and(|upstream| !upstream.backends.is_empty());
         for standing in self.leaving.clone() {
             let replica = standing.id;
             match standing.placement.state {
@@ -224,7 +228,9 @@ impl<'a> Pass<'a> {
                     // A proxy that takes over the tables late may have given it a request just before.
                     let unrouted = self.view.inventory.unrouted_since(replica);
                     let until = unrouted.unwrap_or(self.view.now) + self.spec.deploy.drain_timeout;
-                    let in_flight = self.view.in_flight(replica);
+                    let busy = self.view.busy(replica);
+                    let skipped = if is_served { 0 } else { u64::from(busy.connections) + u64::from(busy.flows) };
+                    let in_flight = self.view.in_flight(replica).saturating_sub(skipped);
                     let ended = in_flight == 0 && self.view.acknowledged(since);
                     // Of a node that is not heard, nobody knows what its own proxy does.
                     let over = unrouted.is_some() && self.view.now >= until && !standing.silent;

@@ -117,7 +117,7 @@ mod tests {
                     ..ServiceTraffic::default()
                 };
                 let name = |service: u8| format!("app/s{service}").parse().unwrap();
-                let flight = |requests| InFlight { requests, upgraded: 0 };
+                let flight = |requests| InFlight { requests, ..InFlight::default() };
                 Observed {
                     at: Timestamp(at),
                     replicas: replicas

@@ -1,6 +1,7 @@
-//! Which replica gets a request, and which one is left alone for a while. Two are drawn by weight and the less
-//! loaded of them is taken: nearly as good as knowing the least loaded of all, without herding everyone onto it.
-//! Replicas on this node come first, until they have much more to do than those on others.
+//! Load balancing by two random choices: two different replicas are drawn, and the one with less load gets the request.
+//! That is nearly as good as the least loaded of all, and the proxies of several nodes do not converge on one replica.
+//! During a canary the revision is drawn first, by weight alone, so that load and locality do not change its share.
+//!
 //! A replica that fails several times in a row is ejected for a time that doubles; when all are ejected none is,
 //! since then the fault is more likely ours, and trying beats refusing.
 
@@ -13,8 +14,8 @@ const FAILURES_TO_EJECT: u32 = 3;
 const EJECTION_MIN: Duration = Duration::from_secs(1);
 const EJECTION_MAX: Duration = Duration::from_secs(30);
 
-/// A replica on this node is taken as long as it has at most so many times the load of one elsewhere, and these requests
-/// more: the way to another node costs about half as much again as the whole request, and a queue costs more than that.
+/// With [`Locality::Preferred`], a local replica is chosen while its load is at most this factor times the load of a
+/// remote one, plus this margin.
 const NEAR_LOAD_FACTOR: u64 = 3;
 const NEAR_LOAD_MORE: u64 = 8;
 
@@ -22,7 +23,7 @@ const NEAR_LOAD_MORE: u64 = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
     pub weight: u16,
-    /// Requests it is serving for us now.
+    /// Its requests in flight from this node, over all workers.
     pub load: u32,
     pub available: bool,
     pub revision: Revision,
@@ -30,65 +31,76 @@ pub struct Candidate {
     pub is_far: bool,
 }
 
+/// The effect of a replica's node on the choice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Locality {
+    /// None. For a new sticky session, which outlasts the present load.
+    Ignored,
+    /// Of two replicas with equal load the local one is chosen. For HTTP requests.
+    BreaksTie,
+    /// Local replicas are chosen until they have much more load. For TCP and UDP, which the kernel keeps local too.
+    Preferred,
+}
+
 /// Chooses one of the candidates by two random numbers; nothing only if there are none.
-pub fn choose<F>(count: usize, candidate: F, random: [u32; 2]) -> Option<usize>
+pub fn choose<F>(count: usize, candidate: F, locality: Locality, random: [u32; 2]) -> Option<usize>
 where
     F: Fn(usize) -> Candidate,
 {
     if count == 1 {
         return Some(0);
     }
-    let all = || (0..count).map(|index| (index, candidate(index)));
-    let some_available = all().any(|(_, c)| c.available);
-    let counts = |c: &Candidate| c.available || !some_available;
-    if !all().any(|(_, c)| c.is_far) {
-        return less_loaded(all, counts, random).map(|(index, _)| index);
-    }
-    // What is on trial gets its share wherever its replicas are; only among them the nearer ones come first.
-    let (_, drawn) = draw(all(), counts, random[0])?;
-    // Otherwise all weights are 1. In a trial they may be equal, too.
-    let is_trial = all().any(|(_, c)| c.weight > 1);
-    let is_meant = |c: &Candidate| counts(c) && (!is_trial || c.revision == drawn.revision);
-    // The first number has been used: what is left of it depends on the revision.
-    let random = random.map(|number| number.wrapping_mul(0x9E37_79B9));
-    let near = less_loaded(all, |c| is_meant(c) && !c.is_far, random);
-    let far = less_loaded(all, |c| is_meant(c) && c.is_far, random);
-    match (near, far) {
-        (Some((near, a)), Some((far, b))) => {
-            let is_enough = u64::from(a.load) <= NEAR_LOAD_FACTOR * u64::from(b.load) + NEAR_LOAD_MORE;
-            Some(if is_enough { near } else { far })
-        }
-        (near, far) => near.or(far).map(|(index, _)| index),
-    }
+    let all = (0..count).map(|index| (index, candidate(index)));
+    let some_available = all.clone().any(|(_, c)| c.available);
+    let usable = all.clone().filter(|(_, c)| c.available || !some_available);
+    let first = draw(usable.clone(), random[0])?;
+    // Outside a canary all weights are 1.
+    let is_canary = all.clone().any(|(_, c)| c.weight > 1);
+    let peers = usable.filter(|(_, c)| !is_canary || c.revision == first.1.revision);
+    let (index, _) = match locality {
+        Locality::Ignored => better(first, peers, random[1], |c| (c.load, false)),
+        Locality::BreaksTie => better(first, peers, random[1], |c| (c.load, c.is_far)),
+        Locality::Preferred => local_first(peers, random)?,
+    };
+    Some(index)
 }
 
-/// Draws two of those that count, and takes the one with less load.
-fn less_loaded<All: Iterator<Item = (usize, Candidate)> + Clone>(
-    all: impl Fn() -> All,
-    counts: impl Fn(&Candidate) -> bool,
+/// Draws a second candidate, different from the first, and returns the one with the lower cost. The first wins a tie.
+fn better(
+    first: (usize, Candidate),
+    peers: impl Iterator<Item = (usize, Candidate)> + Clone,
+    random: u32,
+    cost: impl Fn(&Candidate) -> (u32, bool),
+) -> (usize, Candidate) {
+    let second = draw(peers.filter(|(index, _)| *index != first.0), random);
+    second.filter(|second| cost(&second.1) < cost(&first.1)).unwrap_or(first)
+}
+
+fn local_first(
+    peers: impl Iterator<Item = (usize, Candidate)> + Clone,
     random: [u32; 2],
 ) -> Option<(usize, Candidate)> {
-    let (first, a) = draw(all(), &counts, random[0])?;
-    let (second, b) = draw(all(), &counts, random[1])?;
-    // Load by weight, compared without dividing. A tie goes to the first drawn, so without load each one's share is
-    // exactly its weight's. With load it is not: whoever has less for its weight gets more. Beside replicas with
-    // WebSockets open, a canary with a weight of 20 % got 26 % of the requests.
-    let a_share = u64::from(a.load) * u64::from(b.weight.max(1));
-    let b_share = u64::from(b.load) * u64::from(a.weight.max(1));
-    Some(if b_share < a_share { (second, b) } else { (first, a) })
+    // The high bits of the first number have selected the revision.
+    let random = random.map(|number| number.wrapping_mul(0x9E37_79B9));
+    let best = |is_far: bool| {
+        let side = peers.clone().filter(move |(_, c)| c.is_far == is_far);
+        Some(better(draw(side.clone(), random[0])?, side, random[1], |c| (c.load, false)))
+    };
+    match (best(false), best(true)) {
+        (Some(near), Some(far)) => {
+            let is_enough = u64::from(near.1.load) <= NEAR_LOAD_FACTOR * u64::from(far.1.load) + NEAR_LOAD_MORE;
+            Some(if is_enough { near } else { far })
+        }
+        (near, far) => near.or(far),
+    }
 }
 
-/// Each as often as its weight says.
-fn draw<All: Iterator<Item = (usize, Candidate)> + Clone>(
-    all: All,
-    counts: impl Fn(&Candidate) -> bool,
-    random: u32,
-) -> Option<(usize, Candidate)> {
-    let counted = || all.clone().filter(|(_, c)| counts(c));
-    let total: u64 = counted().map(|(_, c)| u64::from(c.weight.max(1))).sum();
+/// Draws one candidate, with a probability proportional to its weight.
+fn draw(mut all: impl Iterator<Item = (usize, Candidate)> + Clone, random: u32) -> Option<(usize, Candidate)> {
+    let total: u64 = all.clone().map(|(_, c)| u64::from(c.weight.max(1))).sum();
     // The high half of the product is uniform below `total`.
     let mut point = (u64::from(random) * total) >> 32;
-    counted().find(|(_, c)| {
+    all.find(|(_, c)| {
         let weight = u64::from(c.weight.max(1));
         let hit = point < weight;
         point = point.saturating_sub(weight);
@@ -136,41 +148,58 @@ mod tests {
     const NEAR: Candidate = Candidate { weight: 1, load: 0, available: true, revision: Revision(1), is_far: false };
     const FAR: Candidate = Candidate { is_far: true, ..NEAR };
 
+    const LOCALITIES: [Locality; 3] = [Locality::Ignored, Locality::BreaksTie, Locality::Preferred];
+
     /// How often each is chosen, of 10,000 times.
-    fn shares<const N: usize>(all: [Candidate; N]) -> [u32; N] {
+    fn shares<const N: usize>(locality: Locality, all: [Candidate; N]) -> [u32; N] {
         let mut shares = [0; N];
-        for number in 0..10_000_u64 {
-            // Spread evenly, and each number independent of the other.
-            let random = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-            let random = [(random >> 32) as u32, (random as u32).reverse_bits()];
-            shares[choose(N, |index| all[index], random).expect("there are some")] += 1;
+        for number in 0..10_000_u32 {
+            // A grid over both random numbers, with enough different values of the first for its low bits to vary.
+            let random = [number * (u32::MAX / 10_000), (number % 100) * (u32::MAX / 100) + u32::MAX / 200];
+            shares[choose(N, |index| all[index], locality, random).expect("there are some")] += 1;
         }
         shares
     }
 
-    #[test]
-    fn replicas_of_this_node_come_first_until_they_have_much_more_to_do() {
-        assert_eq!(shares([NEAR, FAR, FAR])[0], 10_000);
-        assert_eq!(shares([Candidate { load: 8, ..NEAR }, FAR])[0], 10_000);
-        assert_eq!(shares([Candidate { load: 9, ..NEAR }, FAR])[0], 0);
-        assert_eq!(shares([Candidate { load: 38, ..NEAR }, Candidate { load: 10, ..FAR }])[0], 10_000);
-        assert_eq!(shares([Candidate { available: false, ..NEAR }, FAR])[0], 0);
-        let [a, b] = shares([FAR, FAR]);
-        assert!(a.abs_diff(b) < 200, "{a} {b}");
+    #[track_caller]
+    fn assert_about<const N: usize>(shares: [u32; N], expected: [u32; N]) {
+        assert!(shares.iter().zip(expected).all(|(share, expected)| share.abs_diff(expected) < 100), "{shares:?}");
     }
 
     #[test]
-    fn what_is_on_trial_gets_its_share_wherever_it_is() {
-        let new = |candidate: Candidate| Candidate { weight: 200, revision: Revision(2), ..candidate };
-        let old = |candidate: Candidate| Candidate { weight: 400, ..candidate };
-        for (near, far) in [(NEAR, FAR), (FAR, NEAR)] {
-            let shares = shares([old(NEAR), old(FAR), new(near), new(far)]);
-            let on_trial = shares[2] + shares[3];
-            assert!(on_trial.abs_diff(3_333) < 100, "{shares:?}");
-            assert_eq!((shares[1], shares[2].min(shares[3])), (0, 0), "and the nearer of each comes first");
+    fn locality_only_breaks_a_tie_between_the_two_that_are_drawn() {
+        let shares = |all| shares(Locality::BreaksTie, all);
+        assert_about(shares([NEAR, FAR, FAR]), [6_667, 1_667, 1_667]);
+        assert_about(shares([Candidate { load: 1, ..NEAR }, FAR, FAR]), [0, 5_000, 5_000]);
+    }
+
+    #[test]
+    fn new_sessions_are_spread_evenly_over_idle_replicas_and_avoid_busy_ones() {
+        assert_about(shares(Locality::Ignored, [NEAR, FAR, FAR]), [3_333; 3]);
+        assert_about(shares(Locality::Ignored, [NEAR, FAR, Candidate { load: 1, ..FAR }]), [5_000, 5_000, 0]);
+    }
+
+    #[test]
+    fn connections_stay_on_this_node_until_its_replicas_have_much_more_load() {
+        let local = |near, far| shares(Locality::Preferred, [near, far])[0];
+        assert_eq!(local(Candidate { load: 8, ..NEAR }, FAR), 10_000);
+        assert_eq!(local(Candidate { load: 9, ..NEAR }, FAR), 0);
+        assert_eq!(local(Candidate { load: 38, ..NEAR }, Candidate { load: 10, ..FAR }), 10_000);
+        assert_eq!(local(Candidate { available: false, ..NEAR }, FAR), 0);
+    }
+
+    #[test]
+    fn a_canary_gets_its_share_regardless_of_node_and_load() {
+        for locality in LOCALITIES {
+            for (old, new) in [(NEAR, NEAR), (NEAR, FAR), (FAR, NEAR)] {
+                for (old_load, new_load) in [(0, 0), (50, 0), (0, 50)] {
+                    let old = Candidate { weight: 400, load: old_load, ..old };
+                    let new = Candidate { weight: 200, load: new_load, revision: Revision(2), ..new };
+                    let shares = shares(locality, [old, old, new]);
+                    assert!(shares[2].abs_diff(2_000) <= 1, "{locality:?}: {shares:?}");
+                }
+            }
         }
-        let shares = shares([old(NEAR), old(FAR), new(FAR)]);
-        assert!(shares[2].abs_diff(2_000) < 100, "{shares:?}");
     }
 
     fn candidates() -> impl Strategy<Value = Vec<Candidate>> {
@@ -188,8 +217,10 @@ mod tests {
     proptest! {
         #[test]
         fn an_ejected_one_is_chosen_only_when_all_are(all in candidates(), random in any::<[u32; 2]>()) {
-            let chosen = choose(all.len(), |index| all[index], random).expect("there are candidates");
-            prop_assert!(all[chosen].available || all.iter().all(|c| !c.available));
+            for locality in LOCALITIES {
+                let chosen = choose(all.len(), |index| all[index], locality, random).expect("there are candidates");
+                prop_assert!(all[chosen].available || all.iter().all(|c| !c.available));
+            }
         }
 
         #[test]
@@ -199,7 +230,7 @@ mod tests {
             let candidate = |index: usize| Candidate { weight: weights[index], ..NEAR };
             let total: u64 = weights.iter().map(|&w| u64::from(w)).sum();
             let point = (u64::from(random[0]) * total) >> 32;
-            let chosen = choose(weights.len(), candidate, random).expect("there are candidates");
+            let chosen = choose(weights.len(), candidate, Locality::BreaksTie, random).expect("there are candidates");
             let before: u64 = weights[..chosen].iter().map(|&w| u64::from(w)).sum();
             prop_assert!(before <= point && point < before + u64::from(weights[chosen]));
         }
@@ -209,13 +240,14 @@ mod tests {
     fn of_two_the_less_loaded_is_taken() {
         let loads = [9, 3];
         let candidate = |index: usize| Candidate { load: loads[index], ..NEAR };
-        assert_eq!(choose(2, candidate, [0, u32::MAX]), Some(1));
-        assert_eq!(choose(2, candidate, [u32::MAX, 0]), Some(1));
+        for random in [[0, 0], [0, u32::MAX], [u32::MAX, 0]] {
+            assert_eq!(choose(2, candidate, Locality::BreaksTie, random), Some(1));
+        }
     }
 
     #[test]
     fn nobody_to_choose_from_is_none() {
-        assert_eq!(choose(0, |_| unreachable!(), [0, 0]), None);
+        assert_eq!(choose(0, |_| unreachable!(), Locality::BreaksTie, [0, 0]), None);
     }
 
     #[test]

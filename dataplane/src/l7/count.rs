@@ -1,6 +1,9 @@
 //! What is counted, where. Each worker counts in cells of its own, one for each service and revision, so no cache
 //! line is fought over; reading adds the workers up. A cell is locked once when a request ends, by its own worker,
 //! so the lock is free but for the moment someone reads, and what is read is of one moment.
+//!
+//! The exception is a replica's load, one counter that all workers share: with 16 workers and 6 requests in flight, each
+//! worker alone would see idle replicas only.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
@@ -9,7 +12,7 @@ use std::time::Duration;
 
 use orca_cluster::id::{ReplicaId, Revision, ServiceName};
 use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::{Counters, Fault, Faults, HISTOGRAM_BUCKETS, Histogram, Traffic, bucket_of};
+use orca_cluster::traffic::{Counters, Fault, Faults, HISTOGRAM_BUCKETS, Histogram, InFlight, Traffic, bucket_of};
 
 /// Revisions of a service that are counted apart although no replica of theirs is in the tables, the newest first: what is
 /// on trial may be away for a moment.
@@ -101,24 +104,68 @@ impl Cell {
 pub struct Flight {
     requests: AtomicU32,
     upgraded: AtomicU32,
+    connections: AtomicU32,
+    flows: AtomicU32,
+    /// Requests and upgraded connections from all workers of this node.
+    load: Arc<AtomicU32>,
     faults: Mutex<Faults>,
+}
+
+/// The kinds of traffic that a [`Flight`] counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Usage {
+    Request,
+    Upgraded,
+    /// A TCP connection to an exposed port or a service name.
+    Connection,
+    /// The same for UDP.
+    Flow,
 }
 
 /// Holds a place in [`Flight`] for as long as it lives.
 #[derive(Debug)]
 pub struct Boarded {
     flight: Arc<Flight>,
-    upgraded: bool,
+    usage: Usage,
+}
+
+impl Usage {
+    /// A TCP connection may be idle for days, and most of those to local replicas bypass this process: they are no measure
+    /// of the load that a request meets.
+    fn is_load(self) -> bool {
+        match self {
+            Usage::Request | Usage::Upgraded => true,
+            Usage::Connection | Usage::Flow => false,
+        }
+    }
 }
 
 impl Flight {
-    pub fn board(self: &Arc<Flight>) -> Boarded {
-        self.requests.fetch_add(1, Ordering::Relaxed);
-        Boarded { flight: Arc::clone(self), upgraded: false }
+    pub fn board(self: &Arc<Flight>, usage: Usage) -> Boarded {
+        self.counter(usage).fetch_add(1, Ordering::Relaxed);
+        if usage.is_load() {
+            self.load.fetch_add(1, Ordering::Relaxed);
+        }
+        Boarded { flight: Arc::clone(self), usage }
     }
 
+    /// HTTP requests and upgraded connections from the whole node.
     pub fn load(&self) -> u32 {
-        self.requests.load(Ordering::Relaxed).saturating_add(self.upgraded.load(Ordering::Relaxed))
+        self.load.load(Ordering::Relaxed)
+    }
+
+    /// TCP connections and UDP flows.
+    pub fn l4_load(&self) -> u32 {
+        self.connections.load(Ordering::Relaxed).saturating_add(self.flows.load(Ordering::Relaxed))
+    }
+
+    fn counter(&self, usage: Usage) -> &AtomicU32 {
+        match usage {
+            Usage::Request => &self.requests,
+            Usage::Upgraded => &self.upgraded,
+            Usage::Connection => &self.connections,
+            Usage::Flow => &self.flows,
+        }
     }
 }
 
@@ -130,7 +177,8 @@ impl Boarded {
 
     /// The request has become an upgraded connection. Never counted as neither, so a drain cannot miss it.
     pub fn upgrade(&mut self) {
-        if !std::mem::replace(&mut self.upgraded, true) {
+        if self.usage == Usage::Request {
+            self.usage = Usage::Upgraded;
             self.flight.upgraded.fetch_add(1, Ordering::Relaxed);
             self.flight.requests.fetch_sub(1, Ordering::Release);
         }
@@ -139,8 +187,10 @@ impl Boarded {
 
 impl Drop for Boarded {
     fn drop(&mut self) {
-        let place = if self.upgraded { &self.flight.upgraded } else { &self.flight.requests };
-        place.fetch_sub(1, Ordering::Relaxed);
+        self.flight.counter(self.usage).fetch_sub(1, Ordering::Relaxed);
+        if self.usage.is_load() {
+            self.flight.load.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -155,6 +205,8 @@ pub struct Book {
     /// Requests refused before it was known which service they are for, or by its rules, by why. All reasons are words of ours.
     refused: Mutex<BTreeMap<&'static str, u64>>,
     choosers: AtomicUsize,
+    /// Each replica's load counter, shared by the books of one node. Locked when tables change.
+    loads: Arc<Mutex<BTreeMap<ReplicaId, Arc<AtomicU32>>>>,
 }
 
 /// A request's place among those that wait for a replica.
@@ -222,6 +274,11 @@ fn is_idle(cell: &Arc<Cell>) -> bool {
 }
 
 impl Book {
+    /// An empty book for another worker of the same node.
+    pub fn sibling(&self) -> Book {
+        Book { loads: Arc::clone(&self.loads), ..Book::default() }
+    }
+
     /// A place to wait, for a request of so many bytes, unless so many or so much waits already. One worker gives out the
     /// places of its book.
     pub fn hold(self: &Arc<Book>, bytes: usize, held_max: usize, held_bytes_max: usize) -> Option<Held> {
@@ -265,7 +322,11 @@ impl Book {
 
     pub fn flight(&self, replica: ReplicaId) -> Arc<Flight> {
         let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(pages.flights.entry(replica).or_default())
+        let new = || {
+            let mut loads = self.loads.lock().unwrap_or_else(PoisonError::into_inner);
+            Arc::new(Flight { load: Arc::clone(loads.entry(replica).or_default()), ..Flight::default() })
+        };
+        Arc::clone(pages.flights.entry(replica).or_insert_with(new))
     }
 
     /// Forgets replicas that nobody but this book knows any more, and adds up or forgets what was counted of revisions
@@ -274,6 +335,7 @@ impl Book {
         let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
         let Pages { services, flights, prunes } = &mut *pages;
         flights.retain(|_, flight| Arc::strong_count(flight) > 1);
+        self.loads.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, load| Arc::strong_count(load) > 1);
         *prunes += 1;
         let mut gone = Vec::new();
         for (name, cells) in services.iter_mut() {
@@ -308,10 +370,11 @@ impl Book {
             if !faults.counts.is_empty() {
                 traffic.faults.entry(*replica).or_default().add(&faults);
             }
-            if requests > 0 || upgraded > 0 {
-                let all = traffic.in_flight.entry(*replica).or_default();
-                all.requests += requests;
-                all.upgraded += upgraded;
+            let (connections, flows) =
+                (flight.connections.load(Ordering::Acquire), flight.flows.load(Ordering::Acquire));
+            let busy = InFlight { requests: requests + connections + flows, upgraded, connections, flows };
+            if busy != InFlight::default() {
+                traffic.in_flight.entry(*replica).or_default().add(busy);
             }
         }
     }

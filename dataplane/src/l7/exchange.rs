@@ -21,7 +21,7 @@ use super::access_log::Line;
 use super::aside::Mark;
 use super::compress::Encoder;
 use super::connection::Connection;
-use super::count::{self, Boarded, Ended};
+use super::count::{self, Boarded, Ended, Usage};
 use super::grpc::{self, Code};
 use super::table::{Backend, Replica, Service};
 use super::turn::Turn;
@@ -127,7 +127,7 @@ impl Exchange {
     /// the choice and its being counted.
     pub fn attempted(&mut self, backend: &Backend) {
         self.cell = Some(Arc::clone(&backend.cell));
-        self.boarded = Some(backend.replica.flight.board());
+        self.boarded = Some(backend.replica.flight.board(Usage::Request));
         self.replica = Some(backend.replica.id);
         if let Some(line) = &mut self.line {
             line.revision = Some(backend.revision);

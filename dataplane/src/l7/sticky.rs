@@ -38,6 +38,8 @@ pub struct Sessions {
 pub enum Wish {
     #[default]
     Any,
+    /// The client has no session yet, and stays with the replica that it gets.
+    NewSession,
     /// To this one, where the session is.
     Replica(ReplicaId),
     /// The session's replica is gone. It moves once only if it does not go to one that will be replaced next.
@@ -68,7 +70,7 @@ impl Sessions {
 
     /// Where a request's session is.
     pub fn wish(&self, request: &HeaderMap) -> Wish {
-        let mut wish = Wish::Any;
+        let mut wish = Wish::NewSession;
         for part in parts(request) {
             let Some(replica) = part.strip_prefix(self.service.as_bytes()) else { continue };
             match self.replicas.iter().find(|(_, code)| code.as_bytes() == replica) {
@@ -158,7 +160,7 @@ mod tests {
         assert_eq!(old.wish(&request), Wish::Replica(ReplicaId(2)));
         assert_eq!(sessions("shop/web", &[3, 2, 4]).wish(&request), Wish::Replica(ReplicaId(2)));
         assert_eq!(sessions("shop/web", &[3, 4]).wish(&request), Wish::Newest);
-        assert_eq!(sessions("shop/api", &[1, 2, 3]).wish(&request), Wish::Any);
+        assert_eq!(sessions("shop/api", &[1, 2, 3]).wish(&request), Wish::NewSession);
     }
 
     #[test]
@@ -182,7 +184,7 @@ mod tests {
             cookie = returned(&service.cookie(ReplicaId(index as u64 % 2 + 1), &request(&[&cookie]), false).unwrap());
         }
         let wishes: Vec<Wish> = all.iter().map(|service| service.wish(&request(&[&cookie]))).collect();
-        let expected = |index: u64| if index < 2 { Wish::Any } else { Wish::Replica(ReplicaId(index % 2 + 1)) };
+        let expected = |index: u64| if index < 2 { Wish::NewSession } else { Wish::Replica(ReplicaId(index % 2 + 1)) };
         assert_eq!(wishes, (0..all.len() as u64).map(expected).collect::<Vec<_>>());
     }
 

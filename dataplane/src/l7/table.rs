@@ -19,7 +19,7 @@ use orca_cluster::spec::{self, Protocol};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::balance::{Candidate, Health, choose};
+use super::balance::{Candidate, Health, Locality, choose};
 use super::certificate::Certificates;
 use super::count::{self, Book, Flight};
 use super::https::{Need, Rule};
@@ -268,7 +268,7 @@ impl Service {
         let available = || self.backends.iter().filter(|backend| is_available(backend));
         let mut newest = None;
         match wish {
-            Wish::Any => {}
+            Wish::Any | Wish::NewSession => {}
             Wish::Replica(id) => {
                 if let Some(backend) = available().find(|backend| backend.replica.id == id) {
                     return Some(backend);
@@ -294,7 +294,8 @@ impl Service {
                 is_far: backend.target.node().is_some(),
             }
         };
-        choose(self.backends.len(), candidate, random).map(|index| &self.backends[index])
+        let locality = if wish == Wish::Any { Locality::BreaksTie } else { Locality::Ignored };
+        choose(self.backends.len(), candidate, locality, random).map(|index| &self.backends[index])
     }
 }
 

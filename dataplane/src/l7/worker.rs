@@ -1,5 +1,5 @@
-//! One core's worth of proxy: a thread with its own runtime, listeners, table, pools and counters. Nothing on the
-//! way of a request is shared with another worker. Orders come in over a channel and are carried out between two
+//! One core's worth of proxy: a thread with its own runtime, listeners, table, pools and counters. Of a request's
+//! path, only the replicas' load is shared with other workers. Orders come in over a channel and are carried out between two
 //! polls, so a worker uses either the old table or the new one and never both: when it has acknowledged a table,
 //! every choice it makes is from that table.
 

@@ -2,8 +2,13 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use orca_cluster::id::ReplicaId;
+use orca_cluster::id::{NodeId, ReplicaId};
+use orca_cluster::route::{Reach, Upstream};
+use orca_cluster::traffic::InFlight;
+use orca_dataplane::neighbours::Channel;
 
 use crate::world::*;
 
@@ -40,6 +45,7 @@ async fn a_replica_that_is_avoided_or_refuses_again_and_again_is_left_alone() {
         assert_eq!(chosen(&[R2]), R1);
     }
     let refused = services.choose(&service(), &[R2]).unwrap();
+    let _equal_load = services.choose(&service(), &[R1]).unwrap();
     until("it is left alone", || {
         (0..3).for_each(|_| refused.refused(&io::ErrorKind::ConnectionRefused.into()));
         (0..20).all(|_| chosen(&[]) == R2)
@@ -62,6 +68,41 @@ async fn the_less_loaded_of_two_gets_more() {
     let to_second = (0..400).filter(|_| services.choose(&service(), &[]).unwrap().replica() == R2).count();
     // 300 are expected, and 200 if load were not looked at; either way 250 is five deviations away.
     assert!(to_second > 250, "{to_second} of 400");
+}
+
+#[tokio::test]
+async fn connections_and_flows_are_reported_separately_and_as_part_of_requests() {
+    let plane = proxy(&[(1, address(1))]).await;
+    let services = plane.services();
+    let l4 = |channel| services.choose_l4(&service(), &[], channel).unwrap();
+    let open = (services.choose(&service(), &[]), l4(Channel::Stream), services.board(R1), l4(Channel::Datagrams));
+    assert_eq!(traffic(&plane).in_flight[&R1], InFlight { requests: 4, upgraded: 0, connections: 2, flows: 1 });
+    drop(open);
+    assert!(traffic(&plane).in_flight.is_empty());
+}
+
+#[tokio::test]
+async fn a_connection_waits_longer_than_a_request_only_during_a_replacement() {
+    let plane = proxy(&[]).await;
+    for (hold_secs, request, connection) in [(None, 2, 2), (Some(10), 10, 60), (Some(0), 0, 0)] {
+        let hold = hold_secs.map(Duration::from_secs);
+        plane.apply(Arc::new(tables_with(Upstream { hold, ..upstream(&[]) }))).await;
+        let services = plane.services();
+        let held = (services.hold(&service()).as_secs(), services.hold_connection(&service()).as_secs());
+        assert_eq!(held, (request, connection), "{hold_secs:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_caller_of_modules_gets_a_local_replica_however_busy_it_is() {
+    let plane = proxy(&[]).await;
+    let mut both = upstream(&[(1, address(1)), (2, address(2))]);
+    (both.backends[0].reach, both.backends[1].reach) = (Reach::Module, Reach::Via(NodeId(2)));
+    plane.apply(Arc::new(tables_with(both))).await;
+    let services = plane.services();
+    let busy: Vec<_> = (0..20).map(|_| services.choose_local(&service(), &[]).unwrap()).collect();
+    assert!(busy.iter().all(|passage| passage.replica() == R1));
+    assert_eq!(services.choose(&service(), &[]).unwrap().replica(), R2, "other callers use both nodes");
 }
 
 #[tokio::test]

@@ -349,7 +349,7 @@ mod tests {
 
     /// What is left when so many requests are in flight.
     fn left(requests: u32) -> Legacy {
-        let busy = InFlight { requests, upgraded: 0 };
+        let busy = InFlight { requests, ..InFlight::default() };
         let in_flight = [(ReplicaId(7), busy)].into_iter().filter(|(_, busy)| busy.requests > 0).collect();
         let traffic = Traffic { started: Timestamp(3), in_flight, ..Traffic::default() };
         Legacy { is_choosing: requests > 0, is_final: requests == 0, traffic }

@@ -234,8 +234,8 @@ pub fn update() -> Vec<Progress> {
     service.state = ServiceState::Updating;
     service.rollout = Some(rollout(5, 4));
     let mut olds: Vec<ReplicaStatus> = [1, 2].map(|id| replica(id, 4, Phase::Ready)).to_vec();
-    olds[0].in_flight = InFlight { requests: 200, upgraded: 14 };
-    olds[1].in_flight = InFlight { requests: 31, upgraded: 0 };
+    olds[0].in_flight = InFlight { requests: 200, upgraded: 14, ..InFlight::default() };
+    olds[1].in_flight = InFlight { requests: 31, ..InFlight::default() };
     let begun = ServiceStatus { replicas: olds.clone(), ..service.clone() };
 
     let mut new = replica(3, 5, Phase::Ready);

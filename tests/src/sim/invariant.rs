@@ -10,7 +10,7 @@
 //! | 6 what is unchanged causes no action | [`unchanged`] |
 //! | 7 a term's first judgement comes when every node was heard or had the time to be | [`first_judgement`] |
 //! | 8 when faults stop, the world settles as asked, and nobody emits anything | [`settled`] |
-//! | 11 a replica is stopped only when its requests have ended or its drain time, without new ones, is over | [`drained`] |
+//! | 11 a replica is stopped only when its requests, and its connections if another replica serves, have ended or its drain time is over | [`drained`] |
 //! | 12 a due time is begun at most once, and never what was skipped | [`schedule`] |
 //! | 13 a route that was served stays served as long as a replica of its service can | [`served`] |
 //! | 14 a request never reaches another service's replica | [`reached`] |
@@ -47,6 +47,8 @@ pub struct Ledger {
     pub drains: BTreeMap<ReplicaId, Timestamp>,
     /// Replicas that leave and whose node was given up meanwhile: nobody waits for those.
     pub lost: BTreeSet<ReplicaId>,
+    /// Replicas that the leader stopped while no other replica of their service was ready.
+    pub unserved: BTreeSet<ReplicaId>,
     /// When a node was last not there, or not heard.
     pub away: Timestamp,
     /// Which service had a ready replica for each route, by the newest tables.

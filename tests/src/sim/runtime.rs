@@ -30,6 +30,8 @@ pub struct Runtime {
     pub containers: BTreeMap<ReplicaId, Container>,
     requests: BTreeMap<u64, Request>,
     requests_begun: u64,
+    /// Idle TCP connections from this node to each replica. Only the replica closes them, when it exits.
+    pub connections: BTreeMap<ReplicaId, u32>,
     counted: BTreeMap<ServiceName, Arc<ServiceTraffic>>,
     /// Named volumes: they stay when their container goes, unless it is told to take them along.
     pub volumes: BTreeSet<String>,
@@ -268,6 +270,10 @@ impl Runtime {
         for request in self.requests.values() {
             in_flight.entry(request.replica).or_default().requests += 1;
         }
+        for (replica, connections) in &self.connections {
+            let pooled = InFlight { requests: *connections, connections: *connections, ..InFlight::default() };
+            in_flight.entry(*replica).or_default().add(pooled);
+        }
         in_flight
     }
 
@@ -304,6 +310,7 @@ impl Runtime {
     /// The proxy's process is gone, and with it its connections and counters.
     pub fn proxy_lost(&mut self) {
         self.requests.clear();
+        self.connections.clear();
         self.counted.clear();
         self.containers.retain(|_, container| !container.module);
     }

@@ -24,6 +24,9 @@ pub fn act(world: &mut World) -> Option<u64> {
         0 => None,
         n => Some(services[world.rng.random_range(0..n)].clone()),
     };
+    if let Some(service) = any.as_ref().filter(|_| world.rng.random_bool(0.5)) {
+        world.connect(service);
+    }
     let command = match (world.rng.random_range(0..15), any) {
         (13, Some(service)) => {
             let command = ["fail", "ok"][world.rng.random_range(0..2)].to_owned();

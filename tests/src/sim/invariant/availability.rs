@@ -45,7 +45,7 @@ fn adopted(world: &World, command: &Command) -> State {
 }
 
 /// Replicas that serve and that the leader believes ready, on nodes it hears.
-fn ready(world: &World, state: &State, name: &ServiceName) -> u32 {
+pub(super) fn ready(world: &World, state: &State, name: &ServiceName) -> u32 {
     let Some(leader) = &world.leader else { return 0 };
     let count = state
         .placements_of(name)

@@ -1,16 +1,20 @@
 use std::time::Duration;
 
+use orca_cluster::command::Command;
 use orca_cluster::id::{NodeId, ReplicaId};
 use orca_cluster::node::Task;
-use orca_cluster::state::PlacementState;
+use orca_cluster::plan::Step;
+use orca_cluster::state::{Placement, PlacementState};
+use orca_cluster::traffic::InFlight;
 
+use super::availability::ready;
 use crate::sim::{Node, World};
 
 /// What the leader decided before it heard a node again may still be carried out so much later.
 const UNDER_WAY_MAX: Duration = Duration::from_secs(1);
 
 /// (11) When we stop a replica that served, no proxy has a request of it any more, or none could give it a new one for as
-/// long as its drain time.
+/// long as its drain time. The same holds for TCP connections, unless no other replica was ready.
 pub fn check(world: &World, on: NodeId, task: &Task) {
     let Task::Stop { replica, .. } = task else { return };
     // One that is restarted because it is not alive, or that the state has already forgotten, was not drained.
@@ -28,14 +32,28 @@ pub fn check(world: &World, on: NodeId, task: &Task) {
     };
     let deployed = world.state.services.get(&placement.service);
     let timeout = deployed.map(|deployed| deployed.spec().deploy.drain_timeout).unwrap_or_default();
+    let is_unserved = world.invariants.unserved.contains(replica);
+    let awaited = |busy: &InFlight| if is_unserved { busy.requests - busy.connections } else { busy.requests };
     let in_flight: u32 =
-        world.nodes.values().filter_map(|node| node.runtime.in_flight().get(replica).map(|busy| busy.requests)).sum();
+        world.nodes.values().filter_map(|node| node.runtime.in_flight().get(replica).map(awaited)).sum();
     let excused = world.invariants.lost.contains(replica) || world.now.since(world.invariants.away) < UNDER_WAY_MAX;
     if in_flight > 0 && world.now.since(*drained) < timeout && !excused {
         let since = world.now.since(*drained).as_secs_f64();
         world.broken(&format!(
             "{replica} on {on} is stopped with {in_flight} requests in flight, {since:.1} s after it could get a new one"
         ));
+    }
+}
+
+/// Remembers the replicas that a proposal stops while the leader knows of no other that can serve.
+pub fn note_unserved(world: &mut World, command: &Command) {
+    let Command::Adopt { steps, .. } = command else { return };
+    for step in steps {
+        let Step::Stop { replica, .. } = step else { continue };
+        let Some(Placement { service, .. }) = world.state.placements.get(replica) else { continue };
+        if world.state.services[service].wanted() == 0 || ready(world, &world.state, service) == 0 {
+            world.invariants.unserved.insert(*replica);
+        }
     }
 }
 
