@@ -207,7 +207,7 @@ impl Agent {
         let left = CancellationToken::new();
         let services = dataplane.services();
         let direct = Direct::start(switch.clone(), docker.clone(), services, left.clone(), &mut answering);
-        let names = Names::start(direct, docker.clone(), carriers, legacy.is_some(), &mut answering);
+        let names = Names::start(direct, switch.clone(), docker.clone(), carriers, legacy.is_some(), &mut answering);
         let ports = expose::Config {
             own: dataplane.addresses().iter().map(SocketAddr::port).collect(),
             is_successor: legacy.is_some(),

@@ -12,7 +12,7 @@ mod proxy_protocol;
 mod tests;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -57,8 +57,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Who is let in, and to which service.
 #[derive(Debug, Clone)]
 pub enum Door {
-    /// The virtual address of a service, for those who may use it by its name.
-    Name { service: ServiceName, callers: Arc<Callers> },
+    /// The virtual addresses of services, for those who may use them by name. The destination identifies the service.
+    Name(Arc<Callers>),
     /// A port of this node that leads to a service, for clients.
     Port(ExposedPort),
 }
@@ -166,7 +166,8 @@ impl Forward {
     }
 
     async fn forward(self, caller: TcpStream, from: SocketAddr, choosing: TaskTrackerToken) {
-        let Some(led) = self.admit(from).await else {
+        let Ok(to) = caller.local_addr() else { return reset(&caller) };
+        let Some(led) = self.admit(from, to).await else {
             debug!(door = ?self.door, %from, "refused: it is not open to this caller");
             return reset(&caller);
         };
@@ -175,7 +176,7 @@ impl Forward {
         drop(choosing);
         self.count.fetch_add(1, Ordering::Relaxed);
         let header = match led.is_announced {
-            true => caller.local_addr().map(|to| proxy_protocol::header(from, to)).unwrap_or_default(),
+            true => proxy_protocol::header(from, to),
             false => Vec::new(),
         };
         let ended = match way {
@@ -202,12 +203,15 @@ enum Way {
 
 impl Forward {
     /// Where this caller is led; nothing if the door is not open to it.
-    async fn admit(&self, from: SocketAddr) -> Option<Led> {
+    async fn admit(&self, from: SocketAddr, to: SocketAddr) -> Option<Led> {
         let tables = Arc::clone(&self.tables.borrow());
         match &self.door {
-            Door::Name { service, callers } => {
-                let (range, upstream) = (tables.service_cidr?, tables.services.get(service)?);
-                let caller = callers.who(from.ip(), range).await;
+            Door::Name(callers) => {
+                let (service, upstream) = tables.services.iter().find(|(_, upstream)| {
+                    let endpoint = &upstream.endpoint;
+                    endpoint.address.map(IpAddr::V4) == Some(to.ip()) && endpoint.port == Some(to.port())
+                })?;
+                let caller = callers.who(from.ip(), tables.service_cidr?).await;
                 let led = || Led { service: service.clone(), port: None, is_announced: false };
                 caller.may_use(service, &upstream.endpoint).then(led)
             }

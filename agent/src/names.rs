@@ -13,6 +13,7 @@
 mod answer;
 mod direct;
 mod near;
+mod open;
 mod outside;
 mod route;
 mod server;
@@ -25,7 +26,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use orca_cluster::id::{ReplicaId, ServiceName};
+use orca_cluster::id::ReplicaId;
 use orca_cluster::network;
 use orca_cluster::route::Tables;
 use orca_dataplane::Services;
@@ -37,14 +38,15 @@ use tracing::info;
 pub use answer::tests::upstream;
 
 pub use self::direct::Direct;
-use self::outside::Outside;
-use self::virtual_port::Forwarders;
+use self::open::Open;
 use crate::callers::Callers;
 use crate::docker::{Docker, Naming};
+use crate::expose::Switch;
 use crate::forward::{Door, Forward, Forwarded};
-use crate::socket::Share;
 
 const FAULT_RETRY: Duration = Duration::from_secs(30);
+/// How often the setting of `orca dataplane on|off` is read.
+const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two looks for containers that were made before names were answered.
 const LOOK_PAUSE: Duration = Duration::from_secs(30);
 
@@ -52,9 +54,17 @@ const LOOK_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Default)]
 pub struct Names {
     tables: watch::Sender<Arc<Tables>>,
-    fault: Arc<Mutex<Option<String>>>,
+    status: Arc<Mutex<Status>>,
     nearsighted: Arc<Mutex<BTreeSet<ReplicaId>>>,
     direct: Direct,
+}
+
+#[derive(Debug, Default)]
+struct Status {
+    /// Why containers do not find services of other nodes.
+    fault: Option<String>,
+    /// Why the ports of services are bound on the host.
+    not_steered: Option<String>,
 }
 
 /// What all parts share.
@@ -65,6 +75,7 @@ struct World {
     forwarded: Forwarded,
     callers: Arc<Callers>,
     direct: Direct,
+    switch: Switch,
     /// Another process of this node answers still, and is about to hand over.
     is_successor: bool,
     /// Addresses of services at which another program would answer.
@@ -72,9 +83,9 @@ struct World {
 }
 
 impl World {
-    /// What is behind the virtual address of a service.
-    fn forward(&self, service: &ServiceName) -> Forward {
-        let door = Door::Name { service: service.clone(), callers: Arc::clone(&self.callers) };
+    /// The forwarder behind the virtual addresses.
+    fn forward(&self) -> Forward {
+        let door = Door::Name(Arc::clone(&self.callers));
         let (services, tables, forwarded) = (self.services.clone(), self.tables.clone(), self.forwarded.clone());
         Forward { door, services, tables, forwarded, count: Arc::default() }
     }
@@ -104,18 +115,20 @@ impl Names {
     /// Follows the tables until the set of tasks is dropped. Connections that are forwarded then go on as long as the process.
     pub fn start(
         direct: Direct,
+        switch: Switch,
         docker: Docker,
         carriers: (Services, Forwarded),
         is_successor: bool,
         tasks: &mut JoinSet<()>,
     ) -> Names {
         let callers = Callers::of_engine(docker.clone());
-        Names::start_for(callers, direct, docker, carriers, is_successor, tasks)
+        Names::start_for(callers, direct, switch, docker, carriers, is_successor, tasks)
     }
 
     fn start_for(
         callers: Callers,
         direct: Direct,
+        switch: Switch,
         docker: Docker,
         (services, forwarded): (Services, Forwarded),
         is_successor: bool,
@@ -123,9 +136,9 @@ impl Names {
     ) -> Names {
         let (names, callers) = (Names { direct: direct.clone(), ..Names::default() }, Arc::new(callers));
         let (tables, taken) = (names.tables.subscribe(), RwLock::default());
-        let world = World { tables, services, forwarded, callers, direct, is_successor, taken };
+        let world = World { tables, services, forwarded, callers, direct, switch, is_successor, taken };
         docker.set_naming(Naming::Pending);
-        tasks.spawn(follow(Arc::new(world), docker.clone(), Arc::clone(&names.fault)));
+        tasks.spawn(follow(Arc::new(world), docker.clone(), Arc::clone(&names.status)));
         tasks.spawn(look_for_nearsighted(docker, Arc::clone(&names.nearsighted)));
         names
     }
@@ -136,9 +149,13 @@ impl Names {
         self.tables.send_replace(tables);
     }
 
-    /// How containers reach replicas near them, in words.
+    /// How containers reach replicas near them, and why service ports are bound on the host if they are.
     pub fn connects(&self) -> Option<String> {
-        self.direct.told()
+        let not_steered = self.status.lock().unwrap_or_else(PoisonError::into_inner).not_steered.clone();
+        let bound = not_steered.map(|why| {
+            format!("service ports and port 53 conflict with host processes that listen on all addresses: {why}")
+        });
+        self.direct.told().into_iter().chain(bound).reduce(|direct, bound| format!("{direct}; {bound}"))
     }
 
     /// Containers that know services of this node only.
@@ -148,7 +165,7 @@ impl Names {
 
     /// Why containers do not find services of other nodes.
     pub fn fault(&self) -> Option<String> {
-        self.fault.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.status.lock().unwrap_or_else(PoisonError::into_inner).fault.clone()
     }
 }
 
@@ -162,7 +179,7 @@ async fn look_for_nearsighted(docker: Docker, found: Arc<Mutex<BTreeSet<ReplicaI
     }
 }
 
-async fn follow(world: Arc<World>, docker: Docker, fault: Arc<Mutex<Option<String>>>) {
+async fn follow(world: Arc<World>, docker: Docker, status: Arc<Mutex<Status>>) {
     let mut tables = world.tables.clone();
     let mut open: Option<Open> = None;
     // What is there before the first are applied says nothing.
@@ -171,18 +188,17 @@ async fn follow(world: Arc<World>, docker: Docker, fault: Arc<Mutex<Option<Strin
     }
     loop {
         let now = Arc::clone(&tables.borrow_and_update());
-        let mut retry = None;
+        let (mut retry, is_off) = (None, world.switch.is_off());
         match now.service_cidr {
-            Some(range) if open.as_ref().is_some_and(|open| open.range == range) => {}
+            Some(range) if open.as_ref().is_some_and(|open| open.range == range && open.is_off == is_off) => {}
             // A leader of before gives no addresses.
             None => {
                 open = None;
+                open::unpin(&world);
                 docker.set_naming(Naming::Aliases);
             }
             Some(range) => {
-                // Its sockets are closed before others take their place.
-                drop(open.take());
-                let opened = Open::new(range, &world);
+                let (opened, not_steered) = Open::new(range, open.take(), &world).await;
                 let problem = opened.as_ref().err().map(|error| orca_wire::cause::chain(error));
                 docker.set_naming(match &opened {
                     Ok(_) => Naming::Resolver(network::resolver(range)),
@@ -190,25 +206,38 @@ async fn follow(world: Arc<World>, docker: Docker, fault: Arc<Mutex<Option<Strin
                 });
                 open = opened.ok();
                 retry = problem.is_some().then_some(FAULT_RETRY);
-                let mut fault = fault.lock().unwrap_or_else(PoisonError::into_inner);
-                if *fault != problem {
+                let mut status = status.lock().unwrap_or_else(PoisonError::into_inner);
+                let not_steered = not_steered.map(|why| orca_wire::cause::chain(&why));
+                if let Some(why) = not_steered.as_ref().filter(|_| status.not_steered != not_steered) {
+                    info!(why, "the ports of services are bound on the host");
+                }
+                status.not_steered = not_steered;
+                if status.fault != problem {
                     match &problem {
                         Some(problem) => info!(error = problem, "containers find services of this node only"),
                         None => info!(%range, "containers find services of every node"),
                     }
-                    *fault = problem;
+                    status.fault = problem;
                 }
             }
         }
         if let Some(open) = &mut open {
-            let taken = open.forwarders.follow(&now, &world);
+            let taken = open.listeners.follow(open.range, &now, &world);
             retry = (!taken.is_empty()).then_some(FAULT_RETRY);
             *world.taken.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(taken);
         }
         tokio::select! {
             changed = tables.changed() => if changed.is_err() { return },
             () = sleep(retry) => {}
+            () = switched(&world.switch, open.as_ref().map_or(is_off, |open| open.is_off)) => {}
         }
+    }
+}
+
+/// Returns when eBPF has been enabled or disabled.
+async fn switched(switch: &Switch, was_off: bool) {
+    while switch.is_off() == was_off {
+        tokio::time::sleep(SWITCH_INTERVAL).await;
     }
 }
 
@@ -219,41 +248,11 @@ async fn sleep(time: Option<Duration>) {
     }
 }
 
-/// A range that this node answers for. Dropped, it does not any more.
-#[derive(Debug)]
-struct Open {
-    range: Ipv4Net,
-    forwarders: Forwarders,
-    _resolver: JoinSet<()>,
-}
-
-impl Open {
-    fn new(range: Ipv4Net, world: &Arc<World>) -> Result<Open, Fault> {
-        // Loopback is local as it is.
-        if !range.network().is_loopback() {
-            if let Some(taken) = route::overlapping(range) {
-                return Err(Fault::Overlap { range, taken });
-            }
-            route::make_local(range).map_err(|source| Fault::of(range, source))?;
-        }
-        let resolver = network::resolver(range);
-        // A service may have the port on all addresses of the node. Ours comes before it.
-        let is_exposed = world.tables.borrow().exposed.keys().any(|port| port.number.get() == server::PORT);
-        let share = if world.is_successor || is_exposed { Share::WithOwn } else { Share::Nobody };
-        let listening = server::listen(resolver, share).map_err(|source| match source.kind() {
-            io::ErrorKind::AddrInUse => Fault::Taken(resolver),
-            _ => Fault::of(range, source),
-        })?;
-        let mut tasks = JoinSet::new();
-        server::serve(listening, world, &Arc::new(Outside::new(resolver)), &mut tasks);
-        Ok(Open { range, forwarders: Forwarders::default(), _resolver: tasks })
-    }
-}
-
 impl Fault {
     fn of(range: Ipv4Net, source: io::Error) -> Fault {
         match source.kind() {
             io::ErrorKind::PermissionDenied => Fault::NotPrivileged(range),
+            io::ErrorKind::AddrInUse => Fault::Taken(network::resolver(range)),
             _ => Fault::Failed { range, source },
         }
     }

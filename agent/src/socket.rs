@@ -1,14 +1,19 @@
 //! Sockets that a successor can share: this process takes a port that nobody has, and then lets its own successor, and
 //! nobody who does not say that it is one, listen on it too. So there is no moment at which nobody does.
 
+mod steered;
+
 use std::io::{self, IoSliceMut};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener as StdTcpListener, UdpSocket as StdUdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener as StdTcpListener, UdpSocket as StdUdpSocket};
+use std::os::fd::{AsFd, BorrowedFd};
 
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery};
 use socket2::{Domain, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::{TcpListener, UdpSocket};
+
+use self::steered::Replies;
 
 const BACKLOG: i32 = 1024;
 /// The largest datagram, and the most that the kernel joins.
@@ -49,14 +54,21 @@ pub fn on_all<T>(port: u16, open: impl Fn(SocketAddr) -> io::Result<T>) -> io::R
 #[derive(Debug)]
 pub struct Datagrams {
     socket: UdpSocket,
-    state: UdpSocketState,
+    kind: Kind,
+}
+
+#[derive(Debug)]
+enum Kind {
+    Bound { state: UdpSocketState, local: SocketAddr },
+    Steered(Replies),
 }
 
 #[derive(Debug)]
 pub struct Received {
     pub datagram: Vec<u8>,
     pub from: SocketAddr,
-    pub to: Option<IpAddr>,
+    /// The destination that the client used.
+    pub to: SocketAddr,
 }
 
 impl Datagrams {
@@ -64,39 +76,56 @@ impl Datagrams {
         let state = UdpSocketState::new((&socket).into())?;
         // It was made for QUIC, which sends nothing that the network would have to take apart. Others do.
         sockopt::set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::WANT)?;
-        Ok(Datagrams { socket, state })
+        Ok(Datagrams { kind: Kind::Bound { state, local: socket.local_addr()? }, socket })
+    }
+
+    /// For an IPv4 socket that receives datagrams for [other destinations](steered). `unused` is a local address without traffic.
+    pub fn steered(socket: UdpSocket, unused: Ipv4Addr) -> io::Result<Datagrams> {
+        steered::prepare(&socket)?;
+        Ok(Datagrams { socket, kind: Kind::Steered(Replies::open(unused)?) })
     }
 
     /// The next ones, which the kernel may give several of at once; all are from one client.
     pub async fn receive(&self) -> io::Result<Vec<Received>> {
-        loop {
-            self.socket.readable().await?;
-            // Taken only when there is one: most sockets hear little.
-            let mut space = vec![0; BATCH_BYTES];
-            let mut meta = [RecvMeta::default()];
-            let receive = || self.state.recv((&self.socket).into(), &mut [IoSliceMut::new(&mut space)], &mut meta);
-            match self.socket.try_io(Interest::READABLE, receive) {
-                Ok(_) => {
-                    let [RecvMeta { addr: from, len, stride, dst_ip: to, .. }] = meta;
-                    let one = |datagram: &[u8]| Received { datagram: datagram.to_vec(), from, to };
-                    let received = &space[..len];
-                    // An empty one is one, too.
-                    return Ok(match received.is_empty() {
-                        true => vec![one(received)],
-                        false => received.chunks(stride.max(1)).map(one).collect(),
-                    });
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error),
-            }
-        }
+        // The buffer is allocated only when there is a datagram: most sockets receive few.
+        self.socket.async_io(Interest::READABLE, || self.try_receive(&mut vec![0; BATCH_BYTES])).await
     }
 
-    /// Sends from this address of the node.
-    pub async fn send(&self, contents: &[u8], destination: SocketAddr, src_ip: Option<IpAddr>) -> io::Result<()> {
-        let transmit = Transmit { destination, ecn: None, contents, segment_size: None, src_ip };
-        let send = || self.state.try_send((&self.socket).into(), &transmit);
-        self.socket.async_io(Interest::WRITABLE, send).await
+    fn try_receive(&self, space: &mut [u8]) -> io::Result<Vec<Received>> {
+        let Kind::Bound { state, local } = &self.kind else { return Ok(vec![steered::receive(&self.socket, space)?]) };
+        let mut meta = [RecvMeta::default()];
+        state.recv((&self.socket).into(), &mut [IoSliceMut::new(space)], &mut meta)?;
+        let [RecvMeta { addr: from, len, stride, dst_ip, .. }] = meta;
+        let to = SocketAddr::new(dst_ip.unwrap_or(local.ip()), local.port());
+        let one = |datagram: &[u8]| Received { datagram: datagram.to_vec(), from, to };
+        let received = &space[..len];
+        // An empty one is one, too.
+        Ok(match received.is_empty() {
+            true => vec![one(received)],
+            false => received.chunks(stride.max(1)).map(one).collect(),
+        })
+    }
+
+    /// Sends a reply. `source` is the destination of the request.
+    pub async fn send(&self, contents: &[u8], destination: SocketAddr, source: SocketAddr) -> io::Result<()> {
+        match (&self.kind, source, destination) {
+            (Kind::Bound { state, .. }, ..) => {
+                let src_ip = Some(source.ip()).filter(|address| !address.is_unspecified());
+                let transmit = Transmit { destination, ecn: None, contents, segment_size: None, src_ip };
+                let send = || state.try_send((&self.socket).into(), &transmit);
+                self.socket.async_io(Interest::WRITABLE, send).await
+            }
+            (Kind::Steered(replies), SocketAddr::V4(source), SocketAddr::V4(destination)) => {
+                replies.send(contents, source, destination)
+            }
+            (Kind::Steered(_), ..) => Err(io::ErrorKind::InvalidInput.into()),
+        }
+    }
+}
+
+impl AsFd for Datagrams {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 }
 

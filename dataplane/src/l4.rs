@@ -13,6 +13,7 @@
 //! that leads to it, so one in several networks needs its default route there.
 
 pub mod direct;
+pub mod lookup;
 mod network;
 mod pins;
 mod plan;

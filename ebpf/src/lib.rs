@@ -12,6 +12,7 @@ pub mod decide;
 pub mod direct;
 pub mod gcra;
 pub mod hash;
+pub mod lookup;
 pub mod maglev;
 pub mod packet;
 pub mod relay;

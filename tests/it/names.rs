@@ -102,3 +102,54 @@ fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
     wait_until("Orca to be back", PATIENCE, || machine.machine(1).is_healthy());
     assert_eq!((kept.ask("/version"), fetch(&web, "/version").stdout.trim()), ("2".to_owned(), "2"));
 }
+
+#[test]
+fn a_service_and_a_host_process_use_the_same_port() {
+    requires_machines!();
+    let machine = Cluster::start(1, 0);
+    // Version 2 is the host process, on 0.0.0.0:8080. Version 1 is the service.
+    let start_host_process = || {
+        machine
+            .run(1, &["docker", "run", "--detach", "--name", "host", "--network", "host", "orca-test/app:2"])
+            .succeeded();
+        wait_until("the host process", PATIENCE, || version(&machine, "host", "127.0.0.1:8080") == "2");
+    };
+    start_host_process();
+    // The caller is in another project, so its connections pass through the forwarder.
+    machine.deploy(1, &(service("api", "1") + "internal = true\n")).succeeded();
+    let other = machine.machine(1).directory().join("orca/other.toml");
+    fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();
+    machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).succeeded();
+    let web = container(&machine, "other/web");
+    let api = Talk::start(&machine, &web, "api.it:8080").hear();
+    assert!(api.starts_with("10.212."), "{api}");
+    assert_eq!(version(&machine, &web, &api), "1");
+
+    machine.run(1, &["docker", "rm", "--force", "host"]).succeeded();
+    start_host_process();
+    assert_eq!((version(&machine, &web, &api), version(&machine, "host", &api)), ("1".to_owned(), "1".to_owned()));
+
+    machine.machine(1).kill(Part::Orca).unwrap();
+    let refused = version(&machine, &web, &api);
+    assert!(refused.contains("refused"), "{refused}");
+    machine.machine(1).restart().unwrap();
+    wait_until("the service", PATIENCE, || {
+        let version = version(&machine, &web, &api);
+        assert_ne!(version, "2", "the host process received a connection for the service");
+        version == "1"
+    });
+
+    machine.orca(1, &["dataplane", "off"]).succeeded();
+    wait_until("the reason in `orca doctor`", PATIENCE, || {
+        machine.orca(1, &["doctor"]).stdout.contains("eBPF is disabled on this node")
+    });
+}
+
+/// The version of the test application that a container reaches at an address, or the error.
+fn version(machine: &Cluster, container: &str, address: &str) -> String {
+    machine
+        .run(1, &["docker", "exec", container, "/orca-test-app", "fetch", address, "/version"])
+        .stdout
+        .trim()
+        .to_owned()
+}

@@ -95,7 +95,7 @@ pub fn connections(table: &str) -> impl Iterator<Item = (SocketAddr, SocketAddr)
 }
 
 /// The local addresses of the sockets in LISTEN in `/proc/net/tcp` or `/proc/net/tcp6`.
-fn listening(table: &str) -> impl Iterator<Item = SocketAddr> {
+pub fn listening(table: &str) -> impl Iterator<Item = SocketAddr> {
     table.lines().skip(1).filter_map(|line| {
         let mut words = line.split_ascii_whitespace().skip(1);
         let (local, state) = (words.next()?, words.nth(1)?);

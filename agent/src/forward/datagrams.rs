@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -17,11 +17,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::{Forward, Led, PAUSE, Way};
+use super::{Door, Forward, Led, PAUSE, Way};
 use crate::socket::{Datagrams, Received};
 
 /// A conversation in which nobody has said anything for so long is over.
 const IDLE_MAX: Duration = Duration::from_secs(60);
+/// For each exposed port and each service.
 const CONVERSATIONS_MAX: usize = 4096;
 /// Datagrams that wait for a replica; more are lost, as they are everywhere.
 const WAITING_MAX: usize = 64;
@@ -35,12 +36,17 @@ impl Forward {
     /// Takes datagrams for as long as it is polled.
     pub async fn datagrams(self, socket: Datagrams) {
         let socket = Arc::new(socket);
-        let mut conversations = Conversations::new();
+        let mut by_destination: HashMap<Option<SocketAddr>, Conversations> = HashMap::new();
         loop {
             match socket.receive().await {
                 Ok(received) => {
                     for one in received {
-                        self.take(one, &socket, &mut conversations);
+                        // One socket receives for all services. The clients of one must not evict those of another.
+                        let destination = matches!(self.door, Door::Name(_)).then_some(one.to);
+                        if !by_destination.contains_key(&destination) {
+                            by_destination.retain(|_, known| known.values().any(|(sender, _)| !sender.is_closed()));
+                        }
+                        self.take(one, &socket, by_destination.entry(destination).or_default());
                     }
                 }
                 Err(error) => {
@@ -79,7 +85,7 @@ impl Forward {
         conversations.insert(from, (sender, now));
         let (socket, forward) = (Arc::clone(socket), self.clone());
         tokio::spawn(async move {
-            if let Some(led) = forward.admit(from).await {
+            if let Some(led) = forward.admit(from, to).await {
                 forward.count.fetch_add(1, Ordering::Relaxed);
                 Conversation { socket, from, to, received, tables: forward.tables.clone() }.run(&led, &forward).await;
             }
@@ -91,7 +97,7 @@ struct Conversation {
     socket: Arc<Datagrams>,
     from: SocketAddr,
     /// Answers come from where the question went.
-    to: Option<IpAddr>,
+    to: SocketAddr,
     received: mpsc::Receiver<Datagram>,
     tables: watch::Receiver<Arc<Tables>>,
 }

@@ -213,7 +213,7 @@ impl Follower {
                 order = orders.recv() => match order {
                     Some(Order::Apply(tables, done)) => {
                         self.tables = tables;
-                        if !std::mem::replace(&mut self.has_begun, true) && self.pins.exists() {
+                        if !std::mem::replace(&mut self.has_begun, true) && Kernel::is_pinned(&self.pins) {
                             self.resume().await;
                         }
                         self.apply().await;
@@ -330,7 +330,7 @@ impl Follower {
         *self.seen.write().unwrap_or_else(PoisonError::into_inner) = Seen::default();
         self.ready.clear();
         self.leaving.clear();
-        take_out(self.kernel.take(), self.pins.clone(), Kernel::remove).await;
+        take_out(self.kernel.take(), self.pins.clone(), Kernel::detach).await;
     }
 
     /// Leads the programs of a container from now on, if it is one of ours.

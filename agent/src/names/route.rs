@@ -1,8 +1,12 @@
 //! One route for all virtual addresses. As `ip route replace local 10.212.0.0/16 dev lo` does, it makes every address of the
 //! range this node's own: one can listen on each, and none has to be added. It stays when the process ends, so that
 //! whoever calls a service meanwhile is refused at once instead of waiting for an answer.
+//!
+//! Its source address is 127.0.0.1. Otherwise a host process would send from the virtual address that it calls, and the
+//! `sk_lookup` program would refuse the replies to its unconnected UDP sockets.
 
 use std::io;
+use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use rustix::net::netlink::SocketAddrNetlink;
@@ -23,6 +27,7 @@ const RT_SCOPE_HOST: u8 = 254;
 const RTN_LOCAL: u8 = 2;
 const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
+const RTA_PREFSRC: u16 = 7;
 /// Loopback is the first interface of every network namespace.
 const LOOPBACK: u32 = 1;
 const AF_INET: u8 = 2;
@@ -40,13 +45,17 @@ pub(super) fn make_local(range: Ipv4Net) -> io::Result<()> {
     }
 }
 
-/// `struct nlmsghdr`, `struct rtmsg` and two attributes, in the machine's byte order.
+/// `struct nlmsghdr`, `struct rtmsg` and three attributes, in the machine's byte order.
 fn request(range: Ipv4Net) -> Vec<u8> {
     let route =
         [AF_INET, range.prefix_len(), 0, 0, RT_TABLE_LOCAL, RTPROT_STATIC, RT_SCOPE_HOST, RTN_LOCAL, 0, 0, 0, 0];
     let attribute = |kind: u16, value: [u8; 4]| [&8u16.to_ne_bytes()[..], &kind.to_ne_bytes(), &value].concat();
-    let body = [&route[..], &attribute(RTA_DST, range.network().octets()), &attribute(RTA_OIF, LOOPBACK.to_ne_bytes())]
-        .concat();
+    let attributes = [
+        attribute(RTA_DST, range.network().octets()),
+        attribute(RTA_OIF, LOOPBACK.to_ne_bytes()),
+        attribute(RTA_PREFSRC, Ipv4Addr::LOCALHOST.octets()),
+    ];
+    let body = [&route[..], &attributes.concat()].concat();
     let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_REPLACE | NLM_F_CREATE;
     let length = u32::try_from(16 + body.len()).unwrap_or(u32::MAX);
     let (sequence, port) = (1u32, 0u32);
@@ -65,6 +74,22 @@ fn request(range: Ipv4Net) -> Vec<u8> {
 fn outcome(answer: &[u8]) -> Option<i32> {
     let kind = u16::from_ne_bytes(answer.get(4..6)?.try_into().ok()?);
     (kind == NLMSG_ERROR).then(|| answer.get(16..20)?.try_into().ok().map(i32::from_ne_bytes))?
+}
+
+/// An address of a network interface that is in the range. An interface with a /32 address has no route that would show it.
+pub(super) fn host_address_in(range: Ipv4Net) -> Option<Ipv4Addr> {
+    if range.network().is_loopback() {
+        return Some(range.network());
+    }
+    // Each address is followed by its routes, one on each line.
+    let trie = std::fs::read_to_string("/proc/thread-self/net/fib_trie").unwrap_or_default();
+    let mut address = None;
+    trie.lines().map(str::trim).find_map(|line| {
+        if let Some(leaf) = line.strip_prefix("|-- ") {
+            address = leaf.parse::<Ipv4Addr>().ok();
+        }
+        address.filter(|address| line == "/32 host LOCAL" && range.contains(address))
+    })
 }
 
 /// A network that this node reaches by another way, and that has addresses of the range. In words.

@@ -1,12 +1,11 @@
 //! The resolver's sockets. A packet is answered as soon as it can be; one that has to go outside waits on its own.
 
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -14,7 +13,7 @@ use tokio::time::timeout;
 use super::World;
 use super::answer::{Reply, failure, reply};
 use super::outside::{Outside, Transport};
-use crate::socket::{self, Share};
+use crate::socket::{Datagrams, Received};
 
 pub(super) const PORT: u16 = 53;
 /// Queries under way at once: Docker's own resolver asks no more for one container.
@@ -27,41 +26,36 @@ const DATAGRAM_MAX: usize = 4096;
 /// After a fault of the socket itself, such as no more files.
 const PAUSE: Duration = Duration::from_millis(50);
 
-pub(super) struct Listening {
-    datagrams: UdpSocket,
-    connections: TcpListener,
+/// Answers queries on these sockets until the returned tasks are dropped.
+pub(super) fn serve(sockets: (TcpListener, Datagrams), resolver: Ipv4Addr, world: &Arc<World>) -> JoinSet<()> {
+    let ((connections, datagrams), outside) = (sockets, Arc::new(Outside::new(resolver)));
+    let mut tasks = JoinSet::new();
+    tasks.spawn(serve_datagrams(datagrams, Arc::clone(world), Arc::clone(&outside)));
+    tasks.spawn(serve_connections(connections, Arc::clone(world), outside));
+    tasks
 }
 
-pub(super) fn listen(resolver: Ipv4Addr, share: Share) -> io::Result<Listening> {
-    let (connections, datagrams) = socket::both((resolver, PORT).into(), share)?;
-    Ok(Listening { datagrams, connections })
-}
-
-pub(super) fn serve(listening: Listening, world: &Arc<World>, outside: &Arc<Outside>, tasks: &mut JoinSet<()>) {
-    let Listening { datagrams, connections } = listening;
-    tasks.spawn(serve_datagrams(datagrams, Arc::clone(world), Arc::clone(outside)));
-    tasks.spawn(serve_connections(connections, Arc::clone(world), Arc::clone(outside)));
-}
-
-async fn serve_datagrams(socket: UdpSocket, world: Arc<World>, outside: Arc<Outside>) {
+async fn serve_datagrams(socket: Datagrams, world: Arc<World>, outside: Arc<Outside>) {
     let (socket, places) = (Arc::new(socket), Arc::new(Semaphore::new(QUERIES_MAX)));
-    let mut packet = [0; DATAGRAM_MAX];
     loop {
-        let Ok((length, from)) = socket.recv_from(&mut packet).await else {
+        let Ok(received) = socket.receive().await else {
             tokio::time::sleep(PAUSE).await;
             continue;
         };
-        // With more than that under way, clients ask again by themselves.
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
-        let query = packet[..length].to_vec();
-        let (socket, world, outside) = (Arc::clone(&socket), Arc::clone(&world), Arc::clone(&outside));
-        tokio::spawn(async move {
-            if let Some(answer) = answer(&query, from, Transport::Datagram, &world, &outside).await {
-                // Whoever has gone does not need it.
-                let _ = socket.send_to(&answer, from).await;
-            }
-            drop(place);
-        });
+        for Received { datagram: mut query, from, to } in received {
+            // With more than that under way, clients ask again by themselves.
+            let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
+            query.truncate(DATAGRAM_MAX);
+            query.shrink_to_fit();
+            let (socket, world, outside) = (Arc::clone(&socket), Arc::clone(&world), Arc::clone(&outside));
+            tokio::spawn(async move {
+                if let Some(answer) = answer(&query, from, Transport::Datagram, &world, &outside).await {
+                    // Whoever has gone does not need it.
+                    let _ = socket.send(&answer, from, to).await;
+                }
+                drop(place);
+            });
+        }
     }
 }
 

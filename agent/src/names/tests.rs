@@ -1,5 +1,7 @@
 //! Names with real sockets, in network namespaces of the test's own: one is the node, another one a container.
 
+mod steered;
+
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
@@ -26,6 +28,25 @@ const IN_SHOP: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 2);
 const IN_BLOG: Ipv4Addr = Ipv4Addr::new(172, 31, 0, 2);
 const STRANGE: Ipv4Addr = Ipv4Addr::new(172, 29, 0, 2);
 
+/// The data directory of a node. Its programs are removed from the kernel with it.
+struct Directory(tempfile::TempDir);
+
+impl Directory {
+    fn new() -> Directory {
+        Directory(tempfile::tempdir().unwrap())
+    }
+
+    fn switch(&self) -> Switch {
+        Switch::of(self.0.path().to_owned())
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        self.switch().clear().unwrap();
+    }
+}
+
 fn ip(arguments: &str) {
     let ended = Command::new("ip").args(arguments.split(' ')).output().expect("iproute2 is installed");
     assert!(ended.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&ended.stderr));
@@ -44,6 +65,7 @@ fn in_namespace<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 
 /// Names of a node whose tables are given, and the container next to it, which does what it is told.
 fn beside_a_node(
+    is_steered: bool,
     tables: impl FnOnce() -> Tables + Send + 'static,
     container: impl FnOnce(&Container) + Send + 'static,
 ) {
@@ -67,6 +89,8 @@ fn beside_a_node(
             ip(&format!("address add {address}/24 dev n0"));
         }
         ip("link set n0 up");
+        let directory = Directory::new();
+        directory.switch().turn(is_steered).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let neighbours: Arc<dyn Neighbours> = Arc::new(Echo);
@@ -85,6 +109,7 @@ fn beside_a_node(
             let names = Names::start_for(
                 callers,
                 Direct::default(),
+                directory.switch(),
                 docker.clone(),
                 (dataplane.services(), Default::default()),
                 false,
@@ -179,7 +204,7 @@ fn replica(says: &'static str) -> Reach {
         }
     });
     thread::spawn(move || {
-        let mut question = [0; 512];
+        let mut question = vec![0; 65_536];
         while let Ok((length, from)) = socket.recv_from(&mut question) {
             socket.send_to(&[says.as_bytes(), b" ", &question[..length]].concat(), from).unwrap();
         }
@@ -197,9 +222,12 @@ fn is_root() -> bool {
 
 #[test]
 fn containers_reach_services_by_name_wherever_their_replicas_are() {
-    if !is_root() {
-        return;
+    if is_root() {
+        [true, false].into_iter().for_each(reach_services);
     }
+}
+
+fn reach_services(is_steered: bool) {
     let services = || {
         let near = upstream(endpoint(16, false), &[Reach::Here("172.30.0.9:6379".parse().unwrap())]);
         let far = upstream(endpoint(18, true), &[Reach::Via(NodeId(2))]);
@@ -220,7 +248,7 @@ fn containers_reach_services_by_name_wherever_their_replicas_are() {
             ("shop/far", far),
         ])
     };
-    beside_a_node(services, |container| {
+    beside_a_node(is_steered, services, move |container| {
         assert_eq!(container.look_up(IN_SHOP, "near."), "NoError 172.30.0.9 1s");
         assert_eq!(container.look_up(IN_SHOP, "cache."), "NoError 10.212.0.17 1s");
         assert_eq!(container.look_up(IN_BLOG, "far.shop."), "NoError 10.212.0.18 1s");
@@ -229,7 +257,10 @@ fn containers_reach_services_by_name_wherever_their_replicas_are() {
         assert_eq!(container.ask(IN_SHOP, "10.212.0.17:6379", "get a").unwrap(), "cache get a");
         assert_eq!(container.ask(IN_BLOG, "10.212.0.18:6379", "get b").unwrap(), "n2 r1\nget b");
         assert_eq!(container.ask(IN_SHOP, "10.212.0.19:80", "get c").unwrap(), "web get c");
-        assert_eq!(container.look_up(IN_SHOP, "shadowed."), "ServFail");
+        match is_steered {
+            true => assert_eq!(container.ask(IN_SHOP, "10.212.0.20:81", "get d").unwrap(), "web get d"),
+            false => assert_eq!(container.look_up(IN_SHOP, "shadowed."), "ServFail"),
+        }
         // Of another project; of none.
         let refused = |from: Ipv4Addr, to: &str| container.ask(from, to, "get a").unwrap_err().kind();
         assert_eq!(refused(IN_BLOG, "10.212.0.17:6379"), io::ErrorKind::ConnectionReset);
@@ -266,7 +297,7 @@ fn a_service_without_a_ready_replica_has_a_name_and_refuses() {
         Arc::make_mut(&mut stopped).absence = orca_cluster::route::Absence::Stopped;
         tables([("shop/stopped", stopped)])
     };
-    beside_a_node(services, |container| {
+    beside_a_node(true, services, |container| {
         assert_eq!(container.look_up(IN_SHOP, "stopped.shop."), "NoError 10.212.0.16 1s");
         let refused = container.ask(IN_SHOP, "10.212.0.16:6379", "get a").unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionReset);

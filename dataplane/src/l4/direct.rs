@@ -26,7 +26,7 @@ use super::tables::{Layout, Raw, quiesce};
 use super::{Unavailable, load, refused, unloaded};
 
 /// The programs, as `cargo xtask ebpf` built them.
-static OBJECT: &[u8] = aya::include_bytes_aligned!("direct.o");
+pub(super) static OBJECT: &[u8] = aya::include_bytes_aligned!("direct.o");
 /// The first kernel that says which network namespace a socket is in, as its programs know it.
 const VERSION_MIN: (u8, u8) = (5, 14);
 const PROGRAMS: [&str; 7] =
@@ -36,6 +36,9 @@ const LAYOUTS: [Layout; 3] = [
     ("REPLICAS", size_of::<Key>(), size_of::<Replicas>(), SERVICES_MAX),
     ("PEERS", size_of::<Peer>(), size_of::<Remote>(), PEERS_MAX),
 ];
+
+/// The subdirectory of the pins that belongs to the [socket lookup](super::lookup) program.
+pub(super) const LOOKUP_PINS: &str = "lookup";
 
 type Key = orca_ebpf::direct::Service;
 
@@ -109,7 +112,9 @@ impl Direct {
             quiesce();
         }
         // Those of another version have done their part now.
-        self.pins.settle().map_err(MapError::IoError)
+        let own = self.pins.path("");
+        let others = own.parent().map(directories).unwrap_or_default();
+        others.iter().filter(|other| **other != own).try_for_each(fs::remove_dir_all).map_err(MapError::IoError)
     }
 
     /// From now on, the programs in this network namespace are led. It must be a container's.
@@ -127,10 +132,30 @@ impl Direct {
         self.callers.insert(theirs, u32::from(network).to_be(), 0).map_err(io::Error::other)
     }
 
-    /// Takes everything out of the kernel that is kept under these pins, whoever put it there.
+    /// Whether a process has left programs for direct connections under these pins.
+    pub fn is_pinned(pins: &Path) -> bool {
+        directories(pins).iter().any(|directory| fs::read_dir(directory).is_ok_and(|mut files| files.next().is_some()))
+    }
+
+    /// Removes the programs for direct connections, and keeps the [socket lookup](super::lookup) program.
+    pub fn detach(pins: &Path) -> io::Result<()> {
+        directories(pins).iter().try_for_each(fs::remove_dir_all)?;
+        match fs::remove_dir(pins) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty) => Ok(()),
+            removed => removed,
+        }
+    }
+
+    /// Takes everything out of the kernel that is kept under these pins, including the socket lookup program.
     pub fn remove(pins: &Path) -> io::Result<()> {
         Pins::remove(pins, |_| {})
     }
+}
+
+/// The pin directories of all table layouts and network namespaces.
+fn directories(pins: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(pins).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_name() != LOOKUP_PINS).map(|entry| entry.path()).collect()
 }
 
 /// Nothing if it has more replicas than there is room for.

@@ -1,8 +1,12 @@
 //! The programs that see what sockets connect to, of all processes in a control group. They ask [`orca_ebpf::direct`], and
 //! touch only the sockets of containers that the loader has named. They can forbid nothing.
+//!
+//! The object also contains the [socket lookup](lookup) program.
 
 #![no_std]
 #![no_main]
+
+mod lookup;
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, bpf_sock_addr};

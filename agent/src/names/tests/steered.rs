@@ -1,0 +1,195 @@
+//! Virtual addresses beside host processes that listen on all addresses. The test's thread is the host and the client.
+
+use tokio::runtime::Runtime;
+
+use super::*;
+
+const CACHE: &str = "10.212.0.17:6379";
+
+/// One Orca process. Dropping it closes its sockets and leaves its pins, as `kill -9` does.
+struct Process {
+    names: Names,
+    _tasks: JoinSet<()>,
+    _dataplane: DataPlane,
+    _runtime: Runtime,
+}
+
+impl Process {
+    /// Serves `cache.shop` with a replica that prefixes its responses with `says`.
+    fn start(directory: &Directory, says: &'static str, is_successor: bool) -> Process {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let (names, tasks, dataplane) = runtime.block_on(async {
+            let config =
+                orca_dataplane::Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Default::default() };
+            let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+            let (docker, mut tasks) = (no_engine(), JoinSet::new());
+            let (callers, carriers) = (Callers::of_networks(Vec::new()), (dataplane.services(), Default::default()));
+            let (direct, switch) = (Direct::default(), directory.switch());
+            let names = Names::start_for(callers, direct, switch, docker.clone(), carriers, is_successor, &mut tasks);
+            let tables = Arc::new(tables([("shop/cache", upstream(endpoint(17, false), &[replica(says)]))]));
+            dataplane.apply(Arc::clone(&tables)).await;
+            names.apply(tables).await;
+            docker.naming().await;
+            (names, tasks, dataplane)
+        });
+        Process { names, _tasks: tasks, _dataplane: dataplane, _runtime: runtime }
+    }
+}
+
+fn on_a_host(test: impl FnOnce(&Directory) + Send + 'static) {
+    if is_root()
+        && let Err(panicked) = in_namespace(|| test(&Directory::new())).join()
+    {
+        std::panic::resume_unwind(panicked);
+    }
+}
+
+/// The sockets of a host process on 0.0.0.0.
+fn wildcard(port: u16) -> (TcpListener, UdpSocket) {
+    let address = (Ipv4Addr::UNSPECIFIED, port);
+    (TcpListener::bind(address).unwrap(), UdpSocket::bind(address).unwrap())
+}
+
+fn tcp(to: &str) -> Result<String, io::ErrorKind> {
+    Container.ask(Ipv4Addr::UNSPECIFIED, to, "ping").map_err(|error| error.kind())
+}
+
+/// The response and its source. The socket is not connected.
+fn udp(to: &str, request: &[u8]) -> (Vec<u8>, String) {
+    let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.send_to(request, to).unwrap();
+    let mut response = vec![0; 65_536];
+    let (length, from) = socket.recv_from(&mut response).unwrap();
+    (response[..length].to_vec(), from.to_string())
+}
+
+#[track_caller]
+fn assert_served(says: &str) {
+    assert_eq!(tcp(CACHE), Ok(format!("{says} ping")));
+    assert_eq!(udp(CACHE, b"ping"), (format!("{says} ping").into_bytes(), CACHE.to_owned()));
+    let (response, from) = udp("10.212.0.1:53", &query("cache.shop.", RecordType::A));
+    assert_eq!((words(&response).as_str(), from.as_str()), ("NoError 10.212.0.17 1s", "10.212.0.1:53"));
+}
+
+#[track_caller]
+fn assert_refused(to: &str) {
+    assert_eq!(tcp(to), Err(io::ErrorKind::ConnectionRefused));
+    let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.connect(to).unwrap();
+    socket.send(b"ping").unwrap();
+    assert_eq!(socket.recv(&mut [0; 8]).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+}
+
+#[track_caller]
+fn wait_until(condition: impl Fn() -> bool) {
+    let deadline = std::time::Instant::now() + PATIENCE;
+    while !condition() {
+        assert!(std::time::Instant::now() < deadline, "the condition did not become true");
+        thread::park_timeout(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn host_processes_and_services_use_the_same_ports_in_either_start_order() {
+    on_a_host(|directory| {
+        let first = (wildcard(6379), wildcard(53));
+        let orca = Process::start(directory, "cache", false);
+        assert_eq!((orca.names.fault(), orca.names.connects()), (None, None));
+        assert_served("cache");
+        drop(first);
+
+        let ((listener, socket), _resolver) = (wildcard(6379), wildcard(53));
+        assert_served("cache");
+        // The host process still gets the traffic for the host's own addresses.
+        let client = TcpStream::connect("127.0.0.1:6379").unwrap();
+        assert_eq!(listener.accept().unwrap().1, client.local_addr().unwrap());
+        UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"host", "127.0.0.1:6379").unwrap();
+        assert_eq!(socket.recv(&mut [0; 8]).unwrap(), 4);
+
+        // A response that exceeds the MTU.
+        ip("link set lo mtu 1500");
+        assert_eq!(udp(CACHE, &[b'x'; 9000]).0, [&b"cache "[..], &[b'x'; 9000]].concat());
+    });
+}
+
+#[test]
+fn a_virtual_address_never_reaches_a_host_process() {
+    on_a_host(|directory| {
+        let _host = (wildcard(6379), wildcard(53), wildcard(22));
+        let orca = Process::start(directory, "first", false);
+        for no_service in ["10.212.0.17:22", "10.212.0.1:22", "10.212.0.17:53", "10.212.255.254:6379"] {
+            assert_refused(no_service);
+        }
+        drop(orca);
+        assert_refused(CACHE);
+        assert_refused("10.212.0.1:53");
+        let orca = Process::start(directory, "second", false);
+        assert_served("second");
+
+        drop(orca);
+        directory.switch().clear().unwrap();
+        assert!(!directory.switch().pins_of_containers().exists());
+        wait_until(|| TcpStream::connect(CACHE).is_ok());
+    });
+}
+
+#[test]
+fn a_successor_takes_the_traffic_and_its_predecessor_serves_again_if_it_fails() {
+    on_a_host(|directory| {
+        let _host = wildcard(6379);
+        let old = Process::start(directory, "old", false);
+        let failing = Process::start(directory, "failing", true);
+        assert_served("failing");
+        drop(failing);
+        assert_served("old");
+        let _new = Process::start(directory, "new", true);
+        assert_served("new");
+        drop(old);
+        assert_served("new");
+    });
+}
+
+#[test]
+fn a_second_server_does_not_take_the_range_until_the_first_has_exited() {
+    on_a_host(|directory| {
+        let (first, other) = (Process::start(directory, "first", false), Directory::new());
+        let second = Process::start(&other, "second", false);
+        wait_until(|| second.names.fault().is_some_and(|fault| fault.contains("another Orca server")));
+        assert_served("first");
+        drop((first, second));
+
+        // The program that the first one left would refuse the traffic for bound sockets.
+        other.switch().turn(false).unwrap();
+        let _second = Process::start(&other, "second", false);
+        wait_until(|| tcp(CACHE).is_ok());
+        assert_served("second");
+    });
+}
+
+#[test]
+fn disabling_ebpf_binds_the_ports_and_reports_why() {
+    on_a_host(|directory| {
+        let orca = Process::start(directory, "cache", false);
+        directory.switch().turn(false).unwrap();
+        wait_until(|| orca.names.connects().is_some_and(|how| how.contains("orca dataplane on")));
+        assert_served("cache");
+        assert_eq!(UdpSocket::bind("0.0.0.0:6379").unwrap_err().kind(), io::ErrorKind::AddrInUse);
+
+        directory.switch().turn(true).unwrap();
+        wait_until(|| UdpSocket::bind("0.0.0.0:6379").is_ok());
+        assert_served("cache");
+    });
+}
+
+#[test]
+fn a_host_address_in_the_range_stays_reachable() {
+    on_a_host(|directory| {
+        ip("address add 10.212.7.7/32 dev lo");
+        let _ssh = wildcard(22);
+        let orca = Process::start(directory, "cache", false);
+        wait_until(|| orca.names.connects().is_some_and(|how| how.contains("10.212.7.7, an address of this host")));
+        TcpStream::connect("10.212.7.7:22").unwrap();
+    });
+}

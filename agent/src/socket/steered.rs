@@ -1,0 +1,100 @@
+//! A UDP socket that receives datagrams for other addresses and ports than its own, from an
+//! [`sk_lookup` program](orca_dataplane::l4::lookup).
+//!
+//! A reply must come from the address and port that the client used. A UDP socket can choose its source address but not its
+//! source port, and binding that port would conflict with host processes. Replies are therefore sent through a raw socket.
+
+use std::io::{self, IoSlice};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::fd::AsRawFd as _;
+
+use socket2::{Domain, MsgHdr, Protocol, SockAddr, SockRef, Socket, Type};
+use tokio::net::UdpSocket;
+
+use super::Received;
+
+const HEADER_LENGTH: usize = 8;
+/// All services share the socket. The kernel limits the value to `net.core.rmem_max`.
+const RECEIVE_BUFFER: usize = 4 << 20;
+
+/// One control message. It has the layout of `CMSG_SPACE` for payloads that are aligned to at most `cmsghdr`.
+#[repr(C)]
+struct Control<T> {
+    header: libc::cmsghdr,
+    payload: T,
+}
+
+/// The socket for replies.
+#[derive(Debug)]
+pub struct Replies(Socket);
+
+impl Replies {
+    /// Needs CAP_NET_RAW. A raw socket receives a copy of each datagram for its address, so `unused` is a local address without
+    /// traffic.
+    pub fn open(unused: Ipv4Addr) -> io::Result<Replies> {
+        let socket = Socket::new(Domain::IPV4, Type::from(libc::SOCK_RAW), Some(Protocol::UDP))?;
+        socket.set_nonblocking(true)?;
+        socket.set_recv_buffer_size(0)?;
+        socket.bind(&SocketAddr::from((unused, 0)).into())?;
+        Ok(Replies(socket))
+    }
+
+    /// Sends a datagram from a local address and any port. The kernel fragments it if necessary.
+    pub fn send(&self, contents: &[u8], source: SocketAddrV4, destination: SocketAddrV4) -> io::Result<()> {
+        let length = u16::try_from(HEADER_LENGTH + contents.len()).map_err(io::Error::other)?;
+        // The checksum is optional in IPv4 (RFC 768), and the datagram does not leave this host.
+        let header = [source.port(), destination.port(), length, 0].map(u16::to_be_bytes);
+        let mut control = [0_u8; size_of::<Control<libc::in_pktinfo>>()];
+        // SAFETY: the buffer has the size of a `Control`, and the writes are unaligned writes of its fields. CMSG_LEN only
+        // computes a length.
+        unsafe {
+            let place = control.as_mut_ptr().cast::<Control<libc::in_pktinfo>>();
+            (&raw mut (*place).header.cmsg_len)
+                .write_unaligned(libc::CMSG_LEN(size_of::<libc::in_pktinfo>() as u32) as _);
+            (&raw mut (*place).header.cmsg_level).write_unaligned(libc::IPPROTO_IP);
+            (&raw mut (*place).header.cmsg_type).write_unaligned(libc::IP_PKTINFO);
+            (&raw mut (*place).payload.ipi_spec_dst.s_addr).write_unaligned(u32::from(*source.ip()).to_be());
+        }
+        let address = SockAddr::from(SocketAddrV4::new(*destination.ip(), 0));
+        let buffers = [IoSlice::new(header.as_flattened()), IoSlice::new(contents)];
+        match self.0.sendmsg(&MsgHdr::new().with_addr(&address).with_buffers(&buffers).with_control(&control), 0) {
+            // A full queue drops the datagram, as on any network.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => Ok(()),
+            sent => sent.map(drop),
+        }
+    }
+}
+
+/// Makes the kernel report the original destination of each datagram.
+pub fn prepare(socket: &UdpSocket) -> io::Result<()> {
+    SockRef::from(socket).set_recv_buffer_size(RECEIVE_BUFFER)?;
+    let (on, length): (libc::c_int, _) = (1, size_of::<libc::c_int>() as libc::socklen_t);
+    // SAFETY: the descriptor is open while `socket` is borrowed, and the kernel reads `length` bytes, the size of `on`.
+    let result = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IP, libc::IP_RECVORIGDSTADDR, (&raw const on).cast(), length)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Receives one datagram from a [prepared](prepare) socket, without blocking.
+pub fn receive(socket: &UdpSocket, space: &mut [u8]) -> io::Result<Received> {
+    // SAFETY: these C structures consist of integers and pointers, for which zero is a valid value.
+    let (mut message, mut from, mut control): (libc::msghdr, libc::sockaddr_in, Control<libc::sockaddr_in>) =
+        unsafe { std::mem::zeroed() };
+    let mut buffer = libc::iovec { iov_base: space.as_mut_ptr().cast(), iov_len: space.len() };
+    (message.msg_name, message.msg_namelen) = ((&raw mut from).cast(), size_of_val(&from) as libc::socklen_t);
+    (message.msg_iov, message.msg_iovlen) = (&raw mut buffer, 1);
+    (message.msg_control, message.msg_controllen) = ((&raw mut control).cast(), size_of_val(&control) as _);
+    // SAFETY: every pointer in `message` refers to a live, exclusively borrowed value of the length given beside it.
+    let length = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, 0) };
+    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
+    if (control.header.cmsg_level, control.header.cmsg_type) != (libc::IPPROTO_IP, libc::IP_ORIGDSTADDR) {
+        return Err(io::Error::other("the kernel did not report the destination of a datagram"));
+    }
+    Ok(Received { datagram: space[..length].to_vec(), from: address(from), to: address(control.payload) })
+}
+
+fn address(address: libc::sockaddr_in) -> SocketAddr {
+    (Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)), u16::from_be(address.sin_port)).into()
+}
