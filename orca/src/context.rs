@@ -4,7 +4,11 @@
 //! ```text
 //!   ~/.config/orca/contexts.toml              or $ORCA_CONTEXT
 //!   ~/.config/orca/identities/prod/token      or identity.pem
+//!   ~/.config/orca/identities/prod/servers    the addresses that the cluster last reported
 //! ```
+//!
+//! Several versions of the CLI may share the file, and released ones refuse it if it has a key that they do not know. New
+//! data therefore goes into files beside it. This version accepts unknown keys and keeps them when it rewrites the file.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -22,30 +26,33 @@ use crate::moment;
 /// Where a server of this machine listens unless told otherwise.
 pub const LOCAL: &str = "127.0.0.1:6880";
 const TOKEN_FILE: &str = "token";
+const SERVERS_FILE: &str = "servers";
 
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Contexts {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current: Option<String>,
     #[serde(default)]
     pub contexts: BTreeMap<String, Entry>,
+    #[serde(flatten)]
+    unknown: toml::Table,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
     /// `host:port` of some of its servers, as people gave them.
     pub addresses: Vec<String>,
     /// Of all its servers, as one of them last told. They are tried after the others, which may be the only ones that
-    /// lead there from here.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// lead there from here. Stored in [`SERVERS_FILE`]; one release wrote the key, and the one before refuses it.
+    #[serde(default, skip_serializing)]
     pub servers: Vec<String>,
     /// The fingerprint of the cluster's certificate authority.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authority: Option<String>,
     /// Where the token or the identity is; relative to the directory of this file.
     pub identity: PathBuf,
+    #[serde(flatten)]
+    unknown: toml::Table,
 }
 
 /// The credentials of a context.
@@ -237,14 +244,34 @@ impl ContextFile {
                 return Err(Failure::input(format!("{} cannot be read", self.path.display())).why(error.to_string()));
             }
         };
-        toml::from_str(&text).map_err(|error| {
+        let mut contexts: Contexts = toml::from_str(&text).map_err(|error| {
             let failure = Failure::input(format!("{} is not a list of contexts", self.path.display()));
             let failure = error.to_string().trim_end().lines().fold(failure, |failure, line| failure.why(line));
             failure.fix("correct it, or delete it and add the contexts again")
-        })
+        })?;
+        for (name, entry) in contexts.contexts.iter_mut().filter(|(_, entry)| entry.servers.is_empty()) {
+            entry.servers = self.servers(name);
+        }
+        Ok(contexts)
+    }
+
+    /// Nothing for a name that cannot be a directory, which a file edited by hand may have.
+    fn servers_file(&self, name: &str) -> Option<PathBuf> {
+        is_name(name).then(|| self.directory().join("identities").join(name).join(SERVERS_FILE))
+    }
+
+    /// The list is a cache: if it cannot be read, the next command learns it again.
+    fn servers(&self, name: &str) -> Vec<String> {
+        let text = self.servers_file(name).and_then(|path| std::fs::read_to_string(path).ok());
+        text.unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
     fn save(&self, contexts: &Contexts) -> Result<(), Failure> {
+        for (name, entry) in &contexts.contexts {
+            if let Some(path) = self.servers_file(name).filter(|_| self.servers(name) != entry.servers) {
+                file::replace(&path, entry.servers.join("\n").as_bytes()).map_err(not_written)?;
+            }
+        }
         let text = toml::to_string(contexts).expect("names, addresses and paths can be written as TOML");
         file::replace(&self.path, text.as_bytes()).map_err(not_written)
     }
@@ -279,7 +306,8 @@ impl ContextFile {
                 }
             }
         };
-        contexts.contexts.insert(name.to_owned(), Entry { addresses, servers: Vec::new(), authority, identity });
+        let entry = Entry { addresses, servers: Vec::new(), authority, identity, unknown: toml::Table::new() };
+        contexts.contexts.insert(name.to_owned(), entry);
         if make_current || contexts.current.is_none() {
             contexts.current = Some(name.to_owned());
         }
@@ -398,6 +426,34 @@ mod tests {
         assert_eq!(told(&["10.0.0.7:6880"]), ["gate:1", "10.0.0.7:6880"], "those that left are forgotten");
         file.learn("another", vec!["10.0.0.8:6880".to_owned()]).unwrap();
         assert_eq!(file.load().unwrap().contexts.len(), 1);
+    }
+
+    #[test]
+    fn a_rewrite_keeps_unknown_keys_and_adds_none_that_a_release_refuses() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = around(directory.path()).file().unwrap();
+        let table = |text: &str| text.parse::<toml::Table>().unwrap();
+        let written = || table(&std::fs::read_to_string(file.path()).unwrap());
+        let prod = "[contexts.prod]\naddresses = ['a:1']\nidentity = 'identities/prod'\n";
+
+        // As the release that had `servers` wrote it.
+        std::fs::write(file.path(), format!("{prod}servers = ['b:1']\n")).unwrap();
+        assert_eq!(file.load().unwrap().contexts["prod"].all(), ["a:1", "b:1"]);
+        file.make_current("prod").unwrap();
+        assert_eq!(file.load().unwrap().contexts["prod"].all(), ["a:1", "b:1"]);
+        file.learn("prod", vec!["c:1".to_owned(), "d:1".to_owned()]).unwrap();
+        assert_eq!(file.load().unwrap().contexts["prod"].all(), ["a:1", "c:1", "d:1"]);
+        assert_eq!(written(), table(&format!("current = 'prod'\n{prod}")));
+
+        let later =
+            format!("theme = 'dark'\n{prod}used = 2030-01-01\n[contexts.prod.proxy]\nport = 1\n[alias]\nd = ['x']");
+        std::fs::write(file.path(), &later).unwrap();
+        file.make_current("prod").unwrap();
+        assert_eq!(written(), table(&format!("current = 'prod'\n{later}")));
+
+        // A context that is replaced may be another cluster.
+        file.add("prod", vec!["e:1".to_owned()], Credential::Token(&token()), true).unwrap();
+        assert_eq!(file.load().unwrap().contexts["prod"].all(), ["e:1"]);
     }
 
     #[test]
