@@ -103,6 +103,7 @@ pub struct Modules {
 #[derive(Debug)]
 pub struct Agent {
     tasks: JoinSet<()>,
+    session: Session,
     resolver: Resolver,
     #[expect(dead_code, reason = "it is kept, not used")]
     resuming: docker::Resuming,
@@ -268,8 +269,14 @@ impl Agent {
         }
         tasks.spawn(driver.run());
         tasks.spawn(shipping);
-        tasks.spawn(session.run(servers, reports_sent, goals, errands));
-        Ok(Agent { tasks, resolver, resuming })
+        tasks.spawn(session.clone().run(servers, reports_sent, goals, errands));
+        Ok(Agent { tasks, session, resolver, resuming })
+    }
+
+    /// Tells the servers that this process is about to stop on request, so that they wait for the node to return before
+    /// they replace its replicas. Takes at most a second.
+    pub async fn announce_restart(&self) {
+        self.session.announce_restart().await;
     }
 
     /// Ends, but for what containers find services by: that goes on until this is dropped.

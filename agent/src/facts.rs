@@ -11,6 +11,7 @@ use std::sync::OnceLock;
 
 use orca_cluster::replica::Facts;
 use orca_cluster::resource::{Cpu, Memory};
+use orca_cluster::version::ClusterVersion;
 
 use self::cgroup::{Groups, Limits};
 
@@ -21,6 +22,7 @@ pub fn host(data: &Path) -> Facts {
     // A directory that is yet to be made is on the disk of the one above.
     let disk = data.ancestors().find_map(|directory| rustix::fs::statvfs(directory).ok());
     Facts {
+        cluster_version_max: ClusterVersion::NEWEST,
         host_name: name.nodename().to_string_lossy().into_owned(),
         architecture: image_architecture(std::env::consts::ARCH).to_owned(),
         kernel: name.release().to_string_lossy().into_owned(),

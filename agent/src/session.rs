@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -16,8 +17,9 @@ use orca_cluster::secret::Opaque;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, IdentityError, KeyRequest};
-use orca_wire::message::agent::{AgentRequest, Attach, Blob, Errand, FromAgent, Renewed, ToAgent};
+use orca_wire::message::agent::{AgentRequest, Attach, Blob, Errand, FromAgent, Noted, Renewed, ToAgent};
 use orca_wire::stream::StreamError;
+use orca_wire::version::RESTART_NOTICE;
 use orca_wire::{Connection, Endpoint, Plane, Stream, Wanted};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -37,6 +39,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Between two signs of life to a server.
 const HERE_EVERY: Duration = Duration::from_secs(1);
+/// How long a server may take to confirm a restart notice. One that is unreachable must not delay the restart much.
+const NOTICE_MAX: Duration = Duration::from_secs(1);
 
 /// Where the servers are: told by any of them, and kept on disk for the next start.
 #[derive(Debug)]
@@ -107,6 +111,8 @@ pub struct Session {
     /// Where others reach this node, if it is a server.
     address: Option<String>,
     connected: Arc<Connected>,
+    /// A restart was announced, and has to be announced again in every new session.
+    is_restarting: Arc<AtomicBool>,
     silence_max: Duration,
 }
 
@@ -151,7 +157,21 @@ struct Ends {
 
 impl Session {
     pub fn new(endpoint: Endpoint, address: Option<String>) -> Session {
-        Session { endpoint, address, connected: Arc::default(), silence_max: SILENCE_MAX }
+        Session {
+            endpoint,
+            address,
+            connected: Arc::default(),
+            is_restarting: Arc::default(),
+            silence_max: SILENCE_MAX,
+        }
+    }
+
+    /// Tells every connected server that this node is restarting: any of them may be the next leader.
+    pub async fn announce_restart(&self) {
+        self.is_restarting.store(true, Ordering::SeqCst);
+        let notices: JoinSet<()> =
+            self.connected.borrow().values().map(|held| notify_restart(held.connection.clone())).collect();
+        notices.join_all().await;
     }
 
     /// The bytes of a module; nothing if no server that is reached has them.
@@ -290,6 +310,10 @@ impl Session {
                 connected.values_mut().for_each(|other| other.leads &= !leads);
                 connected.insert(server, held);
             });
+            // The server forgets an earlier notice when a session begins, which is before it says whether it leads.
+            if self.is_restarting.load(Ordering::SeqCst) {
+                tokio::spawn(notify_restart(connection.clone()));
+            }
         };
         hold(false);
         let Stream { mut sender, mut receiver } = stream;
@@ -380,6 +404,15 @@ impl Session {
     }
 }
 
+async fn notify_restart(server: Connection) {
+    if !server.agreed().features.contains(RESTART_NOTICE) {
+        return;
+    }
+    if let Err(error) = server.request::<_, Noted>(&AgentRequest::Restarting, NOTICE_MAX).await {
+        info!(server = %server.remote_address(), error = chain(&error), "a server did not confirm the restart notice");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use orca_cluster::goal::GoalChanges;
@@ -443,7 +476,7 @@ mod tests {
         let digest = match request {
             AgentRequest::Module { digest } => digest,
             AgentRequest::Attach(_) => return stream.closed().await,
-            AgentRequest::Renew { .. } => panic!("{request:?}"),
+            AgentRequest::Renew { .. } | AgentRequest::Restarting => panic!("{request:?}"),
         };
         stream.send(&Blob::Here { size: 6 }).await.unwrap();
         stream.send_bytes(b"abc").await.unwrap();

@@ -15,6 +15,7 @@ mod secret;
 pub mod service;
 mod token;
 pub mod unplaced;
+mod version;
 mod webhook;
 
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ use crate::spec::size::TooLong;
 use crate::spec::{Allowance, ExposedPort, Exposure, Host, Route, Settings, change};
 use crate::state::{Cluster, DataKey, JoinToken, NodeDuty, NodeRole, Removal, State, Token};
 use crate::time::Timestamp;
+use crate::version::ClusterVersion;
 use crate::webhook::Update as WebhookUpdate;
 use preview::PutPreview;
 use put::{PutOutcome, PutServices};
@@ -173,6 +175,11 @@ pub enum Command {
     Announce(Vec<Announcement>),
     /// Those who get events outside the cluster are done with all up to these.
     Notified(Progress),
+    /// Every node of the state at `parent` supports this version.
+    RaiseVersion {
+        parent: Generation,
+        to: ClusterVersion,
+    },
     /// The command within, if what it makes stays within these limits.
     Limited {
         limits: Limits,
@@ -191,6 +198,8 @@ pub struct Founding {
     /// The first administrator's.
     pub token: (TokenId, Token),
     pub node: NewNode,
+    #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
+    pub version: ClusterVersion,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -448,6 +457,7 @@ impl Change<'_> {
             Command::Backup(update) => self.update_backups(*update),
             Command::Announce(announcements) => self.announce(announcements),
             Command::Notified(progress) => Ok(self.notified(progress)),
+            Command::RaiseVersion { parent, to } => self.raise_version(parent, to),
             Command::Limited { limits, command } => self.carry_out_within(&limits, *command),
         }
     }
@@ -456,7 +466,8 @@ impl Change<'_> {
         if self.state.cluster.is_some() {
             return Err(Refusal::Founded);
         }
-        let Founding { id, name, ca_certificate, ca_key, root, data_key, token, node } = founding;
+        let Founding { id, name, ca_certificate, ca_key, root, data_key, token, node, version } = founding;
+        self.state.version = version;
         self.say(Kind::ClusterFounded, None, format!("cluster {name} founded"));
         self.state.cluster = Some(Cluster { id, name, founded: self.wall(), ca_certificate, ca_key, root });
         // One use: the CA's key.

@@ -12,6 +12,7 @@ use crate::id::{NodeId, ReplicaId};
 use crate::replica::{Observed, ReplicaReport};
 use crate::time::{Timestamp, WallClock};
 use crate::traffic::Traffic;
+use crate::version::ClusterVersion;
 
 /// Nodes report this often when nothing happens, or say that they are there.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,6 +22,9 @@ pub const REPORT_PAUSE: Duration = Duration::from_millis(10);
 pub const SUSPECT_AFTER: Duration = Duration::from_millis(2_500);
 /// Silent for so long, it is dead: its replicas are placed elsewhere.
 pub const DEAD_AFTER: Duration = Duration::from_millis(5_500);
+/// Replaces [`DEAD_AFTER`] for a node that has announced a restart: it may drain for 10 s, and then has to stop and start
+/// on a machine that may be slow. It still becomes suspect as usual, since the machine may be shutting down.
+pub const RESTART_GRACE: Duration = Duration::from_secs(30);
 /// Silent for so long, a node is late. By that it is seen that several fall silent at once before the first is suspect.
 pub const LATE_AFTER: Duration = Duration::from_millis(1_500);
 /// A term's first judgement waits so long at most for the first report of a node that is in touch.
@@ -39,12 +43,23 @@ pub struct Inventory {
     nodes: BTreeMap<NodeId, Heard>,
     /// When each node was last in touch. Of a new leader these may be from before its term.
     contacts: BTreeMap<NodeId, Timestamp>,
+    /// When each node that is restarting announced it.
+    restarts: BTreeMap<NodeId, Timestamp>,
+    /// The cluster version that each node has reported in its current session.
+    supports: BTreeMap<NodeId, Support>,
     /// The servers that vote, if that was said.
     voters: Option<BTreeSet<NodeId>>,
     /// Since when no proxy that is heard has given each replica that drains anything new.
     unrouted: BTreeMap<ReplicaId, Timestamp>,
     /// Of the leader's machine.
     clock: WallClock,
+}
+
+/// The newest cluster version that a node supports, and the time of the first report that said so.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Support {
+    pub version: ClusterVersion,
+    pub since: Timestamp,
 }
 
 #[derive(Debug, Clone)]
@@ -59,8 +74,8 @@ struct Heard {
 
 impl Inventory {
     pub fn new(began: Timestamp) -> Inventory {
-        let (nodes, contacts, voters, unrouted, clock) = Default::default();
-        Inventory { began, nodes, contacts, voters, unrouted, clock }
+        let (nodes, contacts, restarts, supports, voters, unrouted, clock) = Default::default();
+        Inventory { began, nodes, contacts, restarts, supports, voters, unrouted, clock }
     }
 
     /// The clock of the leader's machine shows `wall` now.
@@ -76,6 +91,25 @@ impl Inventory {
     pub fn note_contact(&mut self, node: NodeId, at: Timestamp) {
         let last = self.contacts.entry(node).or_insert(at);
         *last = at.max(*last);
+    }
+
+    /// Exactly these nodes are restarting, each since the given time.
+    pub fn note_restarts(&mut self, restarts: BTreeMap<NodeId, Timestamp>) {
+        self.restarts = restarts;
+    }
+
+    pub fn is_restarting(&self, node: NodeId) -> bool {
+        self.restarts.contains_key(&node)
+    }
+
+    /// The node has a new session, and may run another binary than before.
+    pub fn note_session(&mut self, node: NodeId) {
+        self.supports.remove(&node);
+    }
+
+    /// Nothing until the node has reported in its current session.
+    pub fn support(&self, node: NodeId) -> Option<Support> {
+        self.supports.get(&node).copied()
     }
 
     /// These servers vote. True if that is news.
@@ -110,6 +144,10 @@ impl Inventory {
     /// A report, [in our time](Inventory::in_our_time).
     pub fn record(&mut self, node: NodeId, observed: Observed, now: Timestamp) {
         let ahead = self.ahead(node, &observed, now);
+        let version = observed.facts.cluster_version_max;
+        if self.support(node).is_none_or(|support| support.version != version) {
+            self.supports.insert(node, Support { version, since: now });
+        }
         let observed = Arc::new(observed);
         let mut ended = Vec::new();
         if let Some(before) = self.nodes.remove(&node) {
@@ -186,12 +224,19 @@ impl Inventory {
         self.silence(node, now) >= SUSPECT_AFTER
     }
 
+    /// When the node counts as dead if it stays silent. The grace of a restart does not begin again with a new leader.
+    pub fn dead_at(&self, node: NodeId) -> Timestamp {
+        let usual = self.silent_from(node) + DEAD_AFTER;
+        let Some(&announced) = self.restarts.get(&node) else { return usual };
+        usual.max(self.contact(node).map_or(announced, |contact| contact.max(announced)) + RESTART_GRACE)
+    }
+
     /// When one of these nodes becomes suspect or dead if it stays silent, or is waited for no longer.
     pub fn deadline(&self, nodes: impl Iterator<Item = NodeId>, now: Timestamp) -> Option<Timestamp> {
         let moments = |node| {
             let from = self.silent_from(node);
             let first = self.heard(node).is_none().then_some(self.began + REPORTS_WITHIN);
-            [Some(from + SUSPECT_AFTER), Some(from + DEAD_AFTER), first]
+            [Some(from + SUSPECT_AFTER), Some(self.dead_at(node)), first]
         };
         nodes.flat_map(moments).flatten().filter(|at| *at > now).min()
     }

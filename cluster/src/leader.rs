@@ -17,7 +17,7 @@ use crate::goal::{Duty, Forwarding, Goal, ReplicaGoal, Workload, attempt_goal, r
 use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, ServiceName};
 use crate::inventory::Inventory;
 use crate::plan::outage::Outages;
-use crate::plan::{cron, job, plan, preview, rollout, route};
+use crate::plan::{cron, job, plan, preview, rollout, route, version};
 use crate::replica::{Observed, Phase, ReplicaReport, share};
 use crate::route::{Tables, Upstream};
 use crate::secret::SecretName;
@@ -165,6 +165,11 @@ impl Leader {
         self.inventory.note_contact(node, at);
     }
 
+    /// Exactly these nodes have announced a restart, each at the given time, and have not connected again since.
+    pub fn handle_restarts(&mut self, restarts: BTreeMap<NodeId, Timestamp>) {
+        self.inventory.note_restarts(restarts);
+    }
+
     /// These servers vote. One that leaves is not removed before it has no vote any more.
     pub fn handle_voters(&mut self, voters: BTreeSet<NodeId>, now: Timestamp) {
         if self.inventory.note_voters(voters) {
@@ -208,6 +213,7 @@ impl Leader {
     /// A node has connected (again): what it was sent before may not have arrived.
     pub fn handle_connected(&mut self, node: NodeId) {
         self.goals.remove(&node);
+        self.inventory.note_session(node);
     }
 
     /// The last proposal was applied, refused or lost. If it was applied, the state that has it was handed in
@@ -247,6 +253,7 @@ impl Leader {
             cron::deadline(view),
             job::deadline(view),
             preview::deadline(view),
+            version::deadline(view),
             self.outages.deadline(now),
         ]
         .into_iter()
@@ -293,6 +300,11 @@ impl Leader {
         self.note_drains(now);
         if self.proposing {
             // What to propose next is not asked before it is known what came of this.
+            return;
+        }
+        if let Some(raise) = version::next(self.view(&self.recent, now)) {
+            self.proposing = true;
+            self.orders.push_back(Order::Propose(raise));
             return;
         }
         self.recent = Arc::new(self.measure_recent());

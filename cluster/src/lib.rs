@@ -27,6 +27,7 @@ pub mod preview;
 pub mod rotation;
 pub mod secret;
 pub mod state;
+pub mod version;
 pub mod webhook;
 
 pub mod port_traffic;

@@ -11,6 +11,7 @@ pub mod preview;
 pub mod rollout;
 pub mod route;
 pub mod schedule;
+pub mod version;
 pub mod voters;
 pub mod webhook;
 

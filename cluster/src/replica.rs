@@ -19,6 +19,7 @@ use crate::spec::ExposedPort;
 use crate::spec::size::TooLong;
 use crate::time::Timestamp;
 use crate::traffic::Traffic;
+use crate::version::ClusterVersion;
 pub use changes::Changes;
 
 /// Everything a node has to say, whole each time: the leader keeps the newest and nothing older.
@@ -160,6 +161,9 @@ pub struct Facts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh: Option<SocketAddr>,
     pub version: String,
+    /// The newest cluster version that it supports.
+    #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
+    pub cluster_version_max: ClusterVersion,
     /// What its operator says of it, for `placement.labels`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,

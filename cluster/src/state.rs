@@ -25,6 +25,7 @@ use crate::secret::{
 use crate::spec::{ExposedPort, Route, Service, Settings};
 use crate::time::Timestamp;
 use crate::traffic::{Counted, Tally};
+use crate::version::ClusterVersion;
 use crate::webhook::Webhooks;
 use attempt::Attempts;
 pub use placements::Placements;
@@ -38,6 +39,9 @@ pub const REVISIONS_KEPT: usize = 20;
 pub struct State {
     /// Rises by one with every change.
     pub generation: Generation,
+    /// Limits what may be stored; see [`version`](crate::version).
+    #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
+    pub version: ClusterVersion,
     pub cluster: Option<Cluster>,
     pub settings: Settings,
     pub nodes: BTreeMap<NodeId, Node>,

@@ -20,6 +20,7 @@ use crate::spec::{Source, Strategy};
 use crate::state::{Deployed, Direction, NodeDuty, NodeRole, PlacementState, Receipt, ScheduleRecord, Window};
 use crate::time::Timestamp;
 use crate::traffic::InFlight;
+use crate::version::ClusterVersion;
 use crate::view::View;
 use crate::waiting::Waiting;
 use crate::why::{self, CRASH_LOOP_AFTER, Diagnosis};
@@ -55,6 +56,9 @@ pub struct NodeStatus {
     /// Services whose volumes are on it: their replicas stay, also if it is drained.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keeps: Vec<ServiceName>,
+    /// The cluster version in effect. The newest one that the node supports is in its facts.
+    #[serde(default)]
+    pub cluster_version: ClusterVersion,
     /// What it last said of itself: its version, its engine, its size.
     pub facts: Option<Facts>,
 }
@@ -224,6 +228,7 @@ fn nodes(view: View<'_>) -> Vec<NodeStatus> {
                 last_heard: view.inventory.contact(*id).map(|at| view.inventory.clock().at(at)),
                 replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
                 keeps: view.state.kept_on(*id).cloned().collect(),
+                cluster_version: view.state.version,
                 facts: view.inventory.observed(*id).map(|seen| seen.facts.clone()),
             }
         })

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, Revision, ServiceName};
-use crate::inventory::{DEAD_AFTER, Inventory, LATE_AFTER, REPORTS_WITHIN};
+use crate::inventory::{Inventory, LATE_AFTER, REPORTS_WITHIN};
 use crate::port_traffic::PortTraffic;
 use crate::replica::Observed;
 use crate::spec::ExposedPort;
@@ -51,7 +51,7 @@ impl View<'_> {
 
     /// Whether a node has been silent for so long that its replicas should be placed elsewhere.
     pub fn is_lost(&self, node: NodeId) -> bool {
-        self.inventory.silence(node, self.now) >= DEAD_AFTER && !self.is_cut_off()
+        self.now >= self.inventory.dead_at(node) && !self.is_cut_off()
     }
 
     /// Whether enough is known to judge: each node has said what runs there, or is silent, or had its time. Before that, a

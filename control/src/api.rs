@@ -21,6 +21,7 @@ pub mod service;
 pub mod snapshot;
 pub mod status;
 pub mod token;
+pub mod version;
 pub mod webhook;
 
 use std::io;
@@ -191,6 +192,7 @@ impl Core {
             ProposeError::NotLeader { .. } | ProposeError::NoQuorum => no_quorum(error.to_string()),
             ProposeError::Unknown(_) => plain(Reason::TimedOut, error.to_string(), None),
             ProposeError::TooLarge { .. } => invalid(error.to_string(), Some("deploy fewer services at a time")),
+            ProposeError::Unsupported(error) => version::unsupported(self, *error),
             ProposeError::Fatal(fatal) => ended(fatal),
         })?;
         Ok(match committed.applied {
@@ -279,11 +281,16 @@ pub fn shown(connection: &Connection) -> Option<&TokenId> {
 /// Serves one connection of the client plane to its end, or to the end of its token.
 pub async fn serve(core: Arc<Core>, token: TokenId, connection: Connection) {
     let source = connection.remote_address();
-    let (asked, id) = (core.clone(), token.clone());
+    let (asked, id, ours) = (core.clone(), token.clone(), connection.clone());
     let serving = connection.serve(move |request: Request, stream| {
         let (core, token) = (asked.clone(), id.clone());
+        let admitted = version::admit(&core, &ours, &request);
         async move {
-            if let Err(error) = forward::answer(&core, &token, source, request, stream).await {
+            let answered = match admitted {
+                Ok(()) => forward::answer(&core, &token, source, request, stream).await,
+                Err(refused) => reply(stream, Err(refused)).await,
+            };
+            if let Err(error) = answered {
                 debug!(%source, error = chain(&error), "a request ended early");
             }
         }

@@ -203,6 +203,8 @@ impl Driver {
     }
 
     fn note_contacts(&self, brain: &mut Leader) {
+        // First: a restart that ends after this has its contact below.
+        brain.handle_restarts(self.inbox.restarts());
         for (node, at) in self.inbox.contacts() {
             brain.handle_contact(node, at);
         }
@@ -303,7 +305,7 @@ async fn propose(raft: Raft, entry: Entry) {
             warn!(error = chain(&error), "a decision could not be written");
             sleep(PROPOSAL_PAUSE).await;
         }
-        Err(error @ (ProposeError::TooLarge { .. } | ProposeError::Fatal(_))) => {
+        Err(error @ (ProposeError::TooLarge { .. } | ProposeError::Unsupported(_) | ProposeError::Fatal(_))) => {
             error!(error = chain(&error), "a decision could not be written");
             sleep(PROPOSAL_PAUSE).await;
         }

@@ -17,6 +17,7 @@ use orca_cluster::id::{ClusterId, Label, NodeId};
 use orca_cluster::secret::{Scope, TokenId};
 use orca_cluster::state::{Role, Token as TokenRecord};
 use orca_cluster::time::Timestamp;
+use orca_cluster::version::ClusterVersion;
 use orca_wire::cause::chain;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{
@@ -209,6 +210,7 @@ pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<F
         data_key,
         token: (token.id.clone(), first_user),
         node: NewNode::server(config.node_name.clone(), advertise.clone(), sealing.public().clone()),
+        version: ClusterVersion::NEWEST,
     };
     let member = Member { id: RaftId(FOUNDER), name: config.node_name.clone(), address: advertise };
     let founded = Founded {

@@ -23,6 +23,8 @@ struct Shared {
     held: Held,
     /// When each node was last heard here, as leader or not.
     contacts: BTreeMap<NodeId, Timestamp>,
+    /// When each node announced a restart, until its next session begins.
+    restarts: BTreeMap<NodeId, Timestamp>,
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +44,8 @@ impl Inbox {
     /// A node has a session with the leader of this term: what it was sent before may not have arrived.
     pub fn connected(&self, term: Term, node: NodeId) {
         self.put(term, |held| {
+            // A report from the session before may come from another binary.
+            held.reports.remove(&node);
             held.connected.insert(node);
         });
     }
@@ -54,6 +58,25 @@ impl Inbox {
     /// When each node was last heard.
     pub fn contacts(&self) -> BTreeMap<NodeId, Timestamp> {
         self.with(|shared| shared.contacts.clone())
+    }
+
+    /// The node has announced a restart, at this time of the steady clock.
+    pub fn restarting(&self, node: NodeId, at: Timestamp) {
+        self.with(|shared| shared.restarts.insert(node, at));
+        self.filled.notify_one();
+    }
+
+    /// A session of the node begins, which ends a restart.
+    pub fn attached(&self, node: NodeId, at: Timestamp) {
+        self.with(|shared| {
+            shared.restarts.remove(&node);
+            shared.contacts.insert(node, at)
+        });
+    }
+
+    /// The nodes that are restarting, and since when.
+    pub fn restarts(&self) -> BTreeMap<NodeId, Timestamp> {
+        self.with(|shared| shared.restarts.clone())
     }
 
     /// A node's last session is over: what it said last says nothing about later.

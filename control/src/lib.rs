@@ -289,6 +289,8 @@ impl Control {
 
         let published = Driver::overview(&raft);
         let (vault, sessions, inbox) = (Arc::new(vault), Sessions::default(), Arc::new(Inbox::default()));
+        // This server has missed any restart notice, and nodes need a moment to notice that it is back.
+        raft.state().nodes.keys().for_each(|node| inbox.restarting(*node, clock::steady()));
         let core = Arc::new(Core {
             raft: raft.clone(),
             peers,
@@ -405,6 +407,13 @@ impl Control {
             };
             if timeout(LAST_ANSWERS_MAX, answered).await.is_err() {
                 debug!("some requests are cut off");
+            }
+            if ended.is_ok() {
+                // While the connections to the other servers are open; otherwise they wait for an election timeout.
+                tokio::select! {
+                    transferred = raft.transfer_leader() => debug!(?transferred, "leadership was offered"),
+                    ((), ()) = async { tokio::join!(&mut connections, &mut http) } => {}
+                }
             }
             end.send_replace(Some(why));
             if timeout(GOODBYES_MAX, async { tokio::join!(connections, http) }).await.is_err() {

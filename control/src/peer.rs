@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use orca_cluster::version::ClusterVersion;
 use orca_wire::cause::chain;
 use orca_wire::message::peer::PeerRequest;
 use orca_wire::stream::StreamError;
@@ -63,6 +64,11 @@ impl Peers {
         let connection = self.connection(server.id, &server.address, purpose).await?;
         let opened = connection.open(request).await;
         opened.map_err(|error| CallError::Unreachable(format!("{}: {}", server.name, chain(&error))))
+    }
+
+    /// The newest cluster version that both this server and the other one support.
+    pub async fn cluster_version(&self, server: &Member) -> Result<ClusterVersion, CallError> {
+        Ok(self.connection(server.id, &server.address, Use::Requests).await?.agreed().cluster_version())
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut HashMap<(RaftId, Use), Connection>) -> T) -> T {

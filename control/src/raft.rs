@@ -8,6 +8,7 @@
 //! majority confirmed it in this term. And a [`Fatal`] ends this handle: the store refuses all further writes,
 //! and only opening it again tells what is on disk.
 
+mod change;
 pub mod codec;
 mod log;
 mod machine;
@@ -29,8 +30,8 @@ use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, Lineari
 use openraft::vote::leader_id_std;
 use openraft::{ChangeMembers, Config, Instant as _, ReadPolicy, ServerState, SnapshotPolicy};
 use orca_cluster::command::{Applied, Entry};
-use orca_cluster::limit::json_bytes;
 use orca_cluster::state::State;
+use orca_cluster::version::{Unsupported, stored};
 use orca_wire::cause::chain;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Handle, Runtime};
@@ -38,6 +39,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
+pub use self::change::Change;
 use self::codec::{CodecError, Identity};
 use self::log::Log;
 use self::machine::Machine;
@@ -157,16 +159,6 @@ pub enum Leads {
     At(Member),
 }
 
-/// A proposal, as openraft carries it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Change(pub Entry);
-
-impl fmt::Display for Change {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("change")
-    }
-}
-
 #[derive(Debug, Clone)]
 pub struct RaftConfig {
     pub id: RaftId,
@@ -233,6 +225,9 @@ pub enum ProposeError {
     Unknown(Doubt),
     #[error("the change has {bytes} bytes, and the limit is {ENTRY_BYTES_MAX}")]
     TooLarge { bytes: usize },
+    /// Nothing was proposed: some node may not understand the entry.
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
     #[error(transparent)]
     Fatal(#[from] Fatal),
 }
@@ -406,10 +401,13 @@ impl Raft {
         }
     }
 
-    /// Proposes an entry, and returns when it is committed, applied here, and found in [`Raft::state`].
+    /// Proposes an entry, and returns when it is committed, applied here, and found in [`Raft::state`]. Every proposal
+    /// passes through here, so this is where the cluster version is enforced.
     pub async fn propose(&self, entry: Entry) -> Result<Committed, ProposeError> {
-        let change = Change(entry);
-        let bytes = usize::try_from(json_bytes(&change.0)).unwrap_or(usize::MAX);
+        // The version never falls, so a state that is behind errs on the safe side.
+        stored::command(&entry.command).check(self.state().version)?;
+        let change = Change::from(entry);
+        let bytes = change.bytes();
         if bytes > ENTRY_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes });
         }
@@ -479,7 +477,7 @@ impl Raft {
             }
         }
         match node.get_snapshot().await.map_err(|error| Fatal::Failed(error.to_string().into()))? {
-            Some(snapshot) => Ok(codec::encode(&codec::Snapshot::new(&snapshot.meta, &snapshot.snapshot))),
+            Some(snapshot) => Ok(codec::encode(&codec::Snapshot::new(&snapshot.meta, &*snapshot.snapshot))),
             None => Err(Fatal::Failed("there is no snapshot after one was made".into())),
         }
     }

@@ -22,7 +22,7 @@ use crate::{StartError, open_authority};
 pub enum RestoreError {
     #[error("{} contains a node already; restore into an empty data directory (--data-dir DIR)", .0.display())]
     NotEmpty(PathBuf),
-    #[error("this file is no snapshot of a cluster")]
+    #[error("this file cannot be read as a snapshot of a cluster")]
     File(#[from] CodecError),
     #[error("the snapshot contains no cluster")]
     NoCluster,

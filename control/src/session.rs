@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use orca_cluster::command::{Command, Entry};
@@ -13,8 +14,9 @@ use orca_cluster::id::NodeId;
 use orca_cluster::replica::Observed;
 use orca_cluster::secret::Opaque;
 use orca_cluster::state::{NodeRole, State};
+use orca_cluster::version::ClusterVersion;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::{AgentRequest, Blob, Errand, FromAgent, Renewed, ToAgent};
+use orca_wire::message::agent::{AgentRequest, Blob, Errand, FromAgent, Noted, Renewed, ToAgent};
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
 use tokio::io::AsyncReadExt as _;
@@ -30,6 +32,9 @@ use crate::vault::Vault;
 
 /// Bytes of a module read from disk at a time.
 const CHUNK_LENGTH: usize = 64 * 1024;
+
+/// An agent dials again at once when its connection is closed, so a refusal is delayed to keep both logs readable.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(3);
 
 /// The connected agents. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -139,6 +144,15 @@ impl AgentPlane {
             return;
         };
         let mut states = self.raft.watch();
+        let supported = connection.agreed().cluster_version();
+        let current = states.borrow().version;
+        if supported < current {
+            warn!(%node, %supported, %current, "a node is refused: its orca does not support the cluster version");
+            tokio::time::sleep(REFUSAL_PAUSE).await;
+            connection.close(&format!("{}; install the current orca", too_old(supported, current)));
+            return;
+        }
+        let mut versions = states.clone();
         let (plane, ours) = (self, connection.clone());
         let serving = connection.serve(move |request: AgentRequest, stream| {
             let (plane, connection) = (plane.clone(), ours.clone());
@@ -150,6 +164,11 @@ impl AgentPlane {
                     }
                     AgentRequest::Module { digest } => send_module(&plane.blobs, &digest, stream).await,
                     AgentRequest::Renew { request } => stream.answer(&plane.renew(node, &request)).await,
+                    AgentRequest::Restarting => {
+                        info!(%node, "a node is restarting");
+                        plane.inbox.restarting(node, steady());
+                        stream.answer(&Noted).await
+                    }
                 };
                 if let Err(error) = served {
                     debug!(%node, error = chain(&error), "a request of an agent ended early");
@@ -160,6 +179,8 @@ impl AgentPlane {
             end = serving => debug!(%node, %end, "an agent's connection ended"),
             // Without a sender Raft has ended, which says nothing about the node.
             Ok(_) = states.wait_for(|state| !state.nodes.contains_key(&node)) => connection.close(REMOVED),
+            // It was downgraded while the raise was being committed. Its next connection is told why it is refused.
+            Ok(_) = versions.wait_for(|state| supported < state.version) => connection.close("the cluster version was raised"),
         }
     }
 
@@ -172,6 +193,7 @@ impl AgentPlane {
         stream: Stream,
     ) -> Result<(), StreamError> {
         let (serial, mut goals) = self.sessions.open(node, connection);
+        self.inbox.attached(node, steady());
         let _session = Closing { sessions: self.sessions.clone(), inbox: self.inbox.clone(), node, serial };
         let Stream { mut sender, mut receiver } = stream;
         let (mut leadership, mut states) = (self.raft.leadership(), self.raft.watch());
@@ -306,6 +328,11 @@ impl AgentPlane {
 pub const REMOVED: &str = "this node was removed from the cluster; to add it again, stop Orca there, delete its \
                            data directory, and join it with a new token";
 
+/// The message for a machine whose binary cannot be a node of this cluster.
+pub fn too_old(supported: ClusterVersion, current: ClusterVersion) -> String {
+    format!("the cluster is at version {current}, but the orca on this machine supports only version {supported}")
+}
+
 /// `host:port` of each server.
 pub fn servers_of(state: &State) -> BTreeMap<NodeId, String> {
     let servers = state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server);
@@ -357,7 +384,6 @@ impl Drop for Closing {
 #[cfg(test)]
 pub mod tests {
     use std::net::Ipv4Addr;
-    use std::time::Duration;
 
     use orca_cluster::id::{ClusterId, ServiceName};
     use orca_wire::identity::{Authority, KeyRequest};

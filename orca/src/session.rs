@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use orca_cluster::id::{Label, ReplicaId, ServiceName};
 use orca_cluster::status::Status;
+use orca_cluster::version::Requirement;
 use orca_wire::client::ClientError;
 use orca_wire::endpoint::{DialError, Stranger};
 use orca_wire::message::client::{Reason, Refused, Request, Response};
@@ -175,6 +176,7 @@ impl Session {
         let mut nobody_leads = None;
         // Each server is asked once at most.
         for _ in 0..=self.addresses.len() {
+            self.check_server(request).await?;
             match self.client.request(request, self.deadline).await {
                 // It may be the one that is cut off, and nothing was done.
                 Ok(Response::Refused(refused)) if refused.reason == Reason::NoQuorum && self.client.pass_over() => {
@@ -190,6 +192,28 @@ impl Session {
         Err(nobody_leads.map_or_else(|| Failure::new(Exit::NoQuorum, "no server takes this request"), Failure::from))
     }
 
+    /// Fails if the server in use would ignore a part of the request because it does not know that part.
+    async fn check_server(&self, request: &Request) -> Result<(), Failure> {
+        let Requirement { version, subject } = request.requirement();
+        if version.is_first() {
+            return Ok(());
+        }
+        let server = self.client.connection(CONNECT).await.map_err(|error| self.failure(error))?;
+        if server.agreed().cluster_version() >= version {
+            return Ok(());
+        }
+        let address = server.remote_address();
+        let name = match self.client.request(&Request::Nodes, self.deadline).await {
+            Ok(Response::Nodes { nodes }) => nodes.into_iter().find(|node| node.address == address.to_string()),
+            // The address alone identifies the server too.
+            Ok(_) | Err(_) => None,
+        };
+        let server = name.map_or_else(|| format!("the server at {address}"), |node| node.name);
+        let message = format!("{subject} needs cluster version {version}, but an older orca runs on {server}");
+        let hint = Some("upgrade orca on every node; `orca nodes` shows their versions".to_owned());
+        Err(Refused { reason: Reason::Conflict, message, hint, unfit: Vec::new() }.into())
+    }
+
     /// The server in use does not answer any more: the next request goes to one that does.
     pub fn leave_server(&self) {
         self.client.pass_over();
@@ -203,6 +227,7 @@ impl Session {
     }
 
     pub async fn stream(&self, request: &Request) -> Result<Stream, Failure> {
+        self.check_server(request).await?;
         self.client.open(request, CONNECT).await.map_err(|error| self.failure(error))
     }
 

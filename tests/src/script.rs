@@ -16,10 +16,12 @@ use std::time::Duration;
 use orca_cluster::command::preview::PutPreview;
 use orca_cluster::command::{Applied, Command};
 use orca_cluster::id::{Label, NodeId};
+use orca_cluster::plan::version::explain;
 use orca_cluster::preview::{self, PREVIEWS_MAX, Wish};
 use orca_cluster::state::NodeDuty;
 use orca_cluster::status;
 use orca_cluster::time::Timestamp;
+use orca_cluster::version::ClusterVersion;
 use orca_cluster::view::View;
 
 use crate::sim::workload::{project, put};
@@ -53,8 +55,11 @@ pub fn run(story: &str) -> String {
                     continue;
                 }
                 if let Some(count) = command.strip_prefix("nodes ") {
+                    // `nodes 3 version=1` is a cluster of an older release.
+                    let older = count.split_once(" version=").map(|(count, number)| (count, version(number)));
+                    let (count, version) = older.unwrap_or((count, ClusterVersion::NEWEST));
                     let nodes = count.parse().expect("a number of nodes");
-                    let mut fresh = World::new(Setup { seed: 1, nodes, faults: Faults::default() });
+                    let mut fresh = World::at_version(Setup { seed: 1, nodes, faults: Faults::default() }, version);
                     fresh.advance(Duration::from_secs(2));
                     world = Some(fresh);
                     continue;
@@ -112,6 +117,25 @@ fn step(world: &mut World, command: &str) -> Option<String> {
         "kill-agent" => {
             world.kill_agent(node(world, rest));
             return None;
+        }
+        // An announced restart that takes so many seconds: `restart-agent n2 12`, or `restart-agent n2 12 version=2`.
+        "restart-agent" => {
+            let (rest, binary) =
+                rest.split_once(" version=").map_or((rest, None), |(rest, n)| (rest, Some(version(n))));
+            let (name, seconds) = rest.split_once(' ').expect("restart-agent n2 12");
+            let after = Duration::from_secs(seconds.parse().expect("a number of seconds"));
+            world.restart_agent(node(world, name), after, binary);
+            return None;
+        }
+        // The cluster version, and why it is not the newest.
+        "version" => {
+            let (leader, recent) = (world.leader.as_ref().expect("somebody leads"), BTreeMap::new());
+            let (state, inventory, sent) = (&*world.state, leader.inventory(), leader.sent());
+            let why = explain(View { state, inventory, sent, recent: &recent, now: world.now }, ClusterVersion::NEWEST);
+            return Some(match state.version {
+                ClusterVersion::NEWEST => state.version.to_string(),
+                older => format!("{older}: {}; {}", why.cause, why.next_step),
+            });
         }
         "cut-off" => {
             world.cut_off(node(world, rest));
@@ -322,6 +346,10 @@ fn step(world: &mut World, command: &str) -> Option<String> {
         Applied::Unchanged { .. } => Some("unchanged".to_owned()),
         Applied::Refused(refusal) => Some(format!("refused: {refusal}")),
     }
+}
+
+fn version(number: &str) -> ClusterVersion {
+    ClusterVersion(number.parse().expect("a cluster version"))
 }
 
 fn label(text: &str) -> Label {

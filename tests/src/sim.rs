@@ -26,6 +26,7 @@ use orca_cluster::secret::{Opaque, SealingPublicKey};
 use orca_cluster::state::{NodeDuty, PlacementState, State};
 use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::Traffic;
+use orca_cluster::version::{ClusterVersion, stored};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -86,6 +87,10 @@ pub struct Node {
     ahead: i64,
     /// What its operator says of it.
     pub labels: BTreeMap<String, String>,
+    /// The newest cluster version that its binary supports.
+    supports: ClusterVersion,
+    /// When it announced a restart, until its next agent starts.
+    restarting: Option<Timestamp>,
     /// When a control node last heard of it, with a report or without one.
     contact: Option<Timestamp>,
     pub runtime: Runtime,
@@ -207,6 +212,11 @@ const GOAL_RETRY: u64 = 500;
 
 impl World {
     pub fn new(setup: Setup) -> World {
+        World::at_version(setup, ClusterVersion::NEWEST)
+    }
+
+    /// A cluster whose nodes all run a release of this version.
+    pub fn at_version(setup: Setup, version: ClusterVersion) -> World {
         let Setup { seed, nodes, faults } = setup;
         let mut world = World {
             seed,
@@ -240,6 +250,8 @@ impl World {
                 name,
                 ahead,
                 labels: BTreeMap::new(),
+                supports: version,
+                restarting: None,
                 contact: None,
                 runtime: Runtime::default(),
                 ledger: None,
@@ -263,6 +275,7 @@ impl World {
         }
         world.commit(workload::data_key(&world), Actor::Orca);
         world.commit(workload::set_secret(&world), Actor::Orca);
+        world.commit(Command::RaiseVersion { parent: world.state.generation, to: version }, Actor::Orca);
         world.at(0, Happening::Elect);
         world.at(50, Happening::Requests);
         world
@@ -327,6 +340,9 @@ impl World {
     }
 
     fn commit(&mut self, command: Command, actor: Actor) -> Applied {
+        if let Err(error) = stored::command(&command).check(self.state.version) {
+            self.broken(&format!("a command was proposed too early: {error}"));
+        }
         let entry = Entry { at: self.now, actor, source: None, command };
         let mut state = State::clone(&self.state);
         self.log.push(entry.clone());
@@ -514,6 +530,7 @@ impl World {
         }
         self.leader = Some(leader);
         self.leader_wakes = None;
+        self.tell_restarts();
         self.run_leader();
     }
 
@@ -582,6 +599,14 @@ impl World {
         node.wakes = None;
         let life = node.life;
         let engine_down = node.runtime.engine_down;
+        if node.restarting.take().is_some() {
+            // The same session that ends the restart is a sign of life.
+            node.contact = Some(self.now);
+            if let Some(leader) = &mut self.leader {
+                leader.handle_contact(id, self.now);
+            }
+            self.tell_restarts();
+        }
         self.tell(format!("agent of {id} starts"));
         if !engine_down {
             self.list(id, 20);
@@ -679,6 +704,7 @@ impl World {
                 true => Engine::Unreachable { reason: "connection refused".to_owned() },
             },
             labels: node.labels.clone(),
+            cluster_version_max: node.supports,
             ..Facts::default()
         };
         // The first report of a session, to a leader it did not know before, makes it send its goal again.
@@ -922,6 +948,28 @@ impl World {
         }
         let delay = self.rng.random_range(100..2_000);
         self.at(delay, Happening::AgentStarts { node: id });
+    }
+
+    /// Stops the agent after a restart notice, and starts it again after this time, with another binary if one is given.
+    pub fn restart_agent(&mut self, id: NodeId, after: Duration, binary: Option<ClusterVersion>) {
+        self.tell(format!("agent of {id} announces a restart and stops"));
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.supports = binary.unwrap_or(node.supports);
+            node.restarting = Some(self.now);
+            node.brain = None;
+            node.life += 1;
+            node.runtime.proxy_lost();
+        }
+        self.tell_restarts();
+        self.run_leader();
+        self.at(after.as_millis() as u64, Happening::AgentStarts { node: id });
+    }
+
+    /// Every control node gets the notices, so every leader knows them.
+    fn tell_restarts(&mut self) {
+        if let Some(leader) = &mut self.leader {
+            leader.handle_restarts(self.nodes.values().filter_map(|node| Some((node.id, node.restarting?))).collect());
+        }
     }
 
     pub fn kill_container(&mut self, replica: ReplicaId) {

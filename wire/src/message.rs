@@ -6,3 +6,4 @@ pub mod backup;
 pub mod client;
 pub mod mesh;
 pub mod peer;
+mod requirement;

@@ -7,14 +7,18 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use orca_cluster::version::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 /// The newest version of the protocol this program speaks, and the oldest.
 const NEWEST: u32 = 1;
 const OLDEST: u32 = 1;
 
-/// What this program can do that others of the same version may not know yet. None so far.
-const FEATURES: &[&str] = &[];
+/// The feature of a server that understands [`Restarting`](crate::message::agent::AgentRequest::Restarting).
+pub const RESTART_NOTICE: &str = "restart-notice";
+
+/// What this program can do that others of the same version may not know yet, besides its cluster versions.
+const FEATURES: &[&str] = &[RESTART_NOTICE];
 
 /// What one side speaks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +38,7 @@ impl Hello {
             software: format!("orca {}", env!("CARGO_PKG_VERSION")),
             oldest: OLDEST,
             newest: NEWEST,
-            features: FEATURES.iter().map(|&name| name.to_owned()).collect(),
+            features: FEATURES.iter().map(|&name| name.to_owned()).chain(later_versions().map(feature)).collect(),
         }
     }
 
@@ -58,6 +62,22 @@ impl fmt::Display for Hello {
 pub struct Agreed {
     pub version: u32,
     pub features: BTreeSet<String>,
+}
+
+impl Agreed {
+    /// The newest cluster version that both sides support.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        later_versions().rfind(|version| self.features.contains(&feature(*version))).unwrap_or(ClusterVersion::V1)
+    }
+}
+
+/// The cluster versions that this program supports, without the first: its releases name no feature.
+fn later_versions() -> impl DoubleEndedIterator<Item = ClusterVersion> {
+    (ClusterVersion::V2.0..=ClusterVersion::NEWEST.0).map(ClusterVersion)
+}
+
+fn feature(version: ClusterVersion) -> String {
+    format!("cluster-version-{version}")
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -113,6 +133,14 @@ mod tests {
     fn releases_too_far_apart_part_and_the_message_names_both() {
         let text = speaks(1, 2, &[]).agree(&speaks(3, 4, &[])).unwrap_err().to_string();
         assert!(text.contains("orca 0.2 (protocol 1 to 2)") && text.contains("orca 0.4 (protocol 3 to 4)"), "{text}");
+    }
+
+    #[test]
+    fn the_cluster_version_of_a_connection_is_the_newest_that_both_sides_support() {
+        let with = |other: &Hello| Hello::own().agree(other).unwrap().cluster_version();
+        assert_eq!(with(&speaks(1, 1, &[])), ClusterVersion::V1);
+        assert_eq!(with(&Hello::own()), ClusterVersion::NEWEST);
+        assert_eq!(with(&speaks(1, 1, &["cluster-version-2", "cluster-version-200"])), ClusterVersion::V2);
     }
 
     #[test]

@@ -44,6 +44,7 @@ impl Limits {
             | Command::RunOnce { .. }
             | Command::StopAttempt { .. }
             | Command::RemovePreview { .. }
+            | Command::RaiseVersion { .. }
             | Command::Limited { .. } => command,
         }
     }

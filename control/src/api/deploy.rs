@@ -19,7 +19,7 @@ use orca_wire::message::agent::{Errand, Images};
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tracing::warn;
 
-use super::{Answer, Core, blob, certificate, failed, invalid, not_found, refused};
+use super::{Answer, Core, blob, certificate, failed, invalid, not_found, refused, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::blob::Upload;
 use crate::clock::steady;
@@ -36,6 +36,7 @@ pub(super) const LOOKS_MAX: u32 = 20;
 pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
     core.authorise(caller, Verb::Plan, Object::Project(&deploy.project.name))?;
     let is_picked = !deploy.only.is_empty();
+    version::require(core, deploy.requirement()).await?;
     let mut put = put(deploy)?;
     let state = core.read().await?;
     put.settings = new_settings(core, caller, &state, put.settings.map(|settings| *settings))?.map(Box::new);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::secret::TokenId;
+use orca_cluster::version::Unsupported;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
@@ -14,7 +15,7 @@ use orca_wire::stream::{PassError, StreamError};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::{Core, answer_shown, plain};
+use super::{Core, answer_shown, plain, version};
 use crate::raft::{Leads, Member};
 
 /// How long a request looks for a leader that takes it: an election, twice.
@@ -39,6 +40,8 @@ enum Passed {
     Refused(String),
     /// It may have done it, and did not say so.
     Lost(String),
+    /// It is too old for the request, which was not sent.
+    Older(Unsupported),
     /// The client is gone.
     Unwanted(StreamError),
 }
@@ -74,6 +77,7 @@ pub async fn answer(
                 sleep(PAUSE).await;
                 continue;
             }
+            Passed::Older(error) => version::older_leader(&leader, error),
             Passed::Refused(why) => unreachable(&leader, &why),
             Passed::Lost(why) => lost(&leader, &why),
         };
@@ -95,6 +99,15 @@ pub fn lost(leader: &Member, why: &str) -> Refused {
 }
 
 async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Stream) -> Passed {
+    let requirement = forward.request.requirement();
+    if let Err(error) = requirement.check(core.raft.state().version) {
+        match core.peers.cluster_version(leader).await {
+            // It knows which nodes prevent the raise.
+            Ok(supported) if supported >= requirement.version => {}
+            Ok(_) => return Passed::Older(error),
+            Err(error) => return Passed::Refused(error.to_string()),
+        }
+    }
     let is_lasting = forward.request.is_lasting();
     let request = PeerRequest::Forward(Box::new(forward));
     let opened = tokio::select! {

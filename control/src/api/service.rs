@@ -7,12 +7,13 @@ use orca_cluster::id::{Revision, ServiceName};
 use orca_cluster::spec::{Settings, change, check};
 use orca_wire::message::client::Response;
 
-use super::{Answer, Core, deploy, invalid, refused};
+use super::{Answer, Core, deploy, invalid, refused, version};
 use crate::auth::{Caller, Object, Verb};
 
 /// What [`set_settings`] would do.
 pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> Answer {
     core.authorise(caller, Verb::Plan, Object::Cluster)?;
+    version::require(core, orca_cluster::version::spec::settings(&settings)).await?;
     let state = core.read().await?;
     let settings = deploy::new_settings(core, caller, &state, Some(settings))?;
     let outcome = settings.map(|settings| PutOutcome {

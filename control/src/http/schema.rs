@@ -233,6 +233,7 @@ const SHAPES: &[(&str, Shape)] = &[
             ("last_heard", "integer?"),
             ("replicas", "integer"),
             ("keeps?", "[string]"),
+            ("cluster_version", "integer"),
             ("facts", "Facts?"),
         ]),
     ),
@@ -252,6 +253,7 @@ const SHAPES: &[(&str, Shape)] = &[
             ("containers", "any"),
             ("proxy", "[string]"),
             ("version", "string"),
+            ("cluster_version_max?", "integer"),
             ("labels?", "{string}"),
             ("fault?", "string"),
             // How the node gets on with the collectors that it sends log lines to.

@@ -5,11 +5,12 @@
 //! [frame](crate::store::frame). JSON, because the entries hold people's specifications, which must be readable
 //! in ten years, and because at this size nothing is gained by another. `tests/golden` holds one of each.
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::vote::leader_id_std;
-use orca_cluster::command;
 use orca_cluster::state::State;
+use orca_cluster::version::{ClusterVersion, stored};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,8 @@ use crate::store::frame::{self, FrameError, Kind};
 pub enum CodecError {
     #[error("the {what} is damaged: {error}")]
     Damaged { what: &'static str, error: FrameError },
+    #[error("the {what} was written by a newer orca (cluster version {found}); install that version or a later one")]
+    Newer { what: &'static str, found: u8 },
     #[error("the {what} is intact but makes no sense")]
     Meaningless {
         what: &'static str,
@@ -66,7 +69,7 @@ pub struct Entry {
 #[serde(rename_all = "snake_case")]
 pub enum Payload {
     Blank,
-    Change(command::Entry),
+    Change(Change),
     Membership(Membership),
 }
 
@@ -132,6 +135,11 @@ pub enum Appended {
 pub trait Framed {
     const KIND: Kind;
     const WHAT: &'static str;
+
+    /// The oldest cluster version that can read this value without loss.
+    fn version(&self) -> ClusterVersion {
+        ClusterVersion::V1
+    }
 }
 
 macro_rules! framed {
@@ -144,7 +152,6 @@ macro_rules! framed {
 }
 
 framed! {
-    Entry: Entry, "log entry";
     Vote: Vote, "vote";
     Committed: Committed, "record of what is committed";
     Purged: Purged, "record of what was purged";
@@ -152,14 +159,39 @@ framed! {
     Response: Response, "answer of a peer";
 }
 
-impl<S> Framed for Snapshot<S> {
-    const KIND: Kind = Kind::Snapshot;
-    const WHAT: &'static str = "snapshot";
+impl Framed for Entry {
+    const KIND: Kind = Kind::Entry;
+    const WHAT: &'static str = "log entry";
+
+    fn version(&self) -> ClusterVersion {
+        match &self.payload {
+            Payload::Blank | Payload::Membership(_) => ClusterVersion::V1,
+            Payload::Change(change) => stored::format(&change.entry().command),
+        }
+    }
 }
 
-impl<S> Framed for Request<S> {
+impl<S: Borrow<State>> Framed for Snapshot<S> {
+    const KIND: Kind = Kind::Snapshot;
+    const WHAT: &'static str = "snapshot";
+
+    fn version(&self) -> ClusterVersion {
+        let state: &State = self.state.borrow();
+        state.version
+    }
+}
+
+impl<S: Borrow<State>> Framed for Request<S> {
     const KIND: Kind = Kind::Request;
     const WHAT: &'static str = "request of a peer";
+
+    fn version(&self) -> ClusterVersion {
+        match &self.ask {
+            Ask::Append { entries, .. } => entries.iter().map(Framed::version).max().unwrap_or(ClusterVersion::V1),
+            Ask::Snapshot { snapshot, .. } => snapshot.version(),
+            Ask::PreVote(_) | Ask::Vote(_) | Ask::Transfer { .. } => ClusterVersion::V1,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -170,11 +202,16 @@ pub struct Purged(pub LogId);
 
 pub fn encode<T: Framed + Serialize>(value: &T) -> Vec<u8> {
     let payload = serde_json::to_vec(value).expect("our types have string keys and no fallible serialisers");
-    frame::seal(T::KIND, &payload)
+    frame::seal_for(value.version(), T::KIND, &payload)
 }
 
 pub fn decode<T: Framed + DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    let payload = frame::open(T::KIND, bytes).map_err(|error| CodecError::Damaged { what: T::WHAT, error })?;
+    let payload = frame::open(T::KIND, bytes).map_err(|error| match error {
+        FrameError::Newer { found } => CodecError::Newer { what: T::WHAT, found },
+        FrameError::Short(_) | FrameError::Checksum | FrameError::Kind { .. } => {
+            CodecError::Damaged { what: T::WHAT, error }
+        }
+    })?;
     serde_json::from_slice(payload).map_err(|source| CodecError::Meaningless { what: T::WHAT, source })
 }
 
@@ -230,7 +267,7 @@ impl From<RaftEntry> for Entry {
     fn from(entry: RaftEntry) -> Entry {
         let payload = match entry.payload {
             RaftPayload::Blank => Payload::Blank,
-            RaftPayload::Normal(Change(change)) => Payload::Change(change),
+            RaftPayload::Normal(change) => Payload::Change(change),
             RaftPayload::Membership(membership) => Payload::Membership((&membership).into()),
         };
         Entry { term: *entry.log_id.leader_id, index: entry.log_id.index, payload }
@@ -242,7 +279,7 @@ impl TryFrom<Entry> for RaftEntry {
     fn try_from(entry: Entry) -> Result<RaftEntry, CodecError> {
         let payload = match entry.payload {
             Payload::Blank => RaftPayload::Blank,
-            Payload::Change(change) => RaftPayload::Normal(Change(change)),
+            Payload::Change(change) => RaftPayload::Normal(change),
             Payload::Membership(membership) => RaftPayload::Membership(membership.try_into()?),
         };
         Ok(RaftEntry { log_id: RaftLogId::new_term_index(entry.term, entry.index), payload })

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::codec::{self, Snapshot};
 use super::log::damaged;
-use super::{Change, RaftLogId, RaftPayload, RaftSnapshot, RaftSnapshotMeta, RaftStoredMembership, Types};
+use super::{RaftLogId, RaftPayload, RaftSnapshot, RaftSnapshotMeta, RaftStoredMembership, Types};
 use crate::store::{Kept, Store};
 
 #[derive(Debug)]
@@ -57,11 +57,11 @@ impl RaftStateMachine<Types> for Machine {
             let at = entry.log_id();
             let applied = match entry.payload {
                 RaftPayload::Blank => None,
-                RaftPayload::Normal(Change(change)) => {
+                RaftPayload::Normal(change) => {
                     let state = Arc::make_mut(&mut self.state);
                     // A panic would end openraft's worker quietly and leave every proposer waiting; as an error
                     // it ends the process, loudly.
-                    let applied = catch_unwind(AssertUnwindSafe(|| state.apply(at.index, change)));
+                    let applied = catch_unwind(AssertUnwindSafe(|| state.apply(at.index, change.into_entry())));
                     Some(applied.map_err(|_| {
                         io::Error::other(format!("applying entry {} panicked; this is a bug in Orca", at.index))
                     })?)

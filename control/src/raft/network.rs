@@ -4,6 +4,7 @@
 //! whether to ask again. The transport vouches for *who* is at the other end, and both ends check that it is who
 //! was meant: an address may have passed to another node, and a node may only vote and lead in its own name.
 
+use std::borrow::Borrow;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -107,7 +108,7 @@ pub struct Client<T> {
 }
 
 impl<T: PeerTransport> Client<T> {
-    async fn ask<S: serde::Serialize>(
+    async fn ask<S: serde::Serialize + Borrow<State>>(
         &self,
         kind: RPCTypes,
         lane: Lane,

@@ -7,9 +7,14 @@
 //!
 //! The checksum covers everything behind it. The kind is inside, so that a vote put where an entry belongs is
 //! damage and not a strange entry. These six bytes never change; what the payload means is the version's to say.
+//!
+//! The version is the oldest cluster version that can read the payload without loss. Every release checks it, so an older
+//! binary refuses a store, a snapshot or a peer's request that contains newer data.
 
-/// The version this program writes, and the newest it reads.
-pub const VERSION: u8 = 1;
+use orca_cluster::version::ClusterVersion;
+
+/// The newest version that this program reads.
+pub const VERSION: u8 = ClusterVersion::NEWEST.0;
 
 const HEADER_BYTES: usize = 6;
 
@@ -39,10 +44,15 @@ pub enum FrameError {
     Kind { found: u8, expected: Kind },
 }
 
+/// Seals a payload that every release can read.
 pub fn seal(kind: Kind, payload: &[u8]) -> Vec<u8> {
+    seal_for(ClusterVersion::V1, kind, payload)
+}
+
+pub fn seal_for(version: ClusterVersion, kind: Kind, payload: &[u8]) -> Vec<u8> {
     let mut frame = Vec::with_capacity(HEADER_BYTES + payload.len());
     frame.extend_from_slice(&[0; 4]);
-    frame.push(VERSION);
+    frame.push(version.0);
     frame.push(kind as u8);
     frame.extend_from_slice(payload);
     let checksum = crc32c::crc32c(&frame[4..]);

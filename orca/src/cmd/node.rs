@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use orca_cluster::human::count;
 use orca_cluster::state::NodeDuty;
-use orca_cluster::status::{NodeStatus, Status};
+use orca_cluster::status::{NodeCondition, NodeStatus, Status};
+use orca_cluster::version::ClusterVersion;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -27,16 +28,19 @@ const AGAIN: Duration = Duration::from_millis(500);
 pub async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct Nodes {
+        cluster_version: ClusterVersion,
         nodes: Vec<NodeStatus>,
     }
     let nodes = match session(global).await?.ask(&Request::Nodes).await? {
         Response::Nodes { nodes } => nodes,
         other => return Err(unexpected(&other)),
     };
+    let cluster_version = nodes.first().map(|node| node.cluster_version).unwrap_or_default();
     if output.json {
-        output.object("nodes", &Nodes { nodes });
+        output.object("nodes", &Nodes { cluster_version, nodes });
     } else {
         output.lines(&screen::members(&output.screen(moment::now()), &nodes));
+        output.lines(&[Text::of(Ink::Dim, version_line(cluster_version, &nodes))]);
         if nodes.iter().filter(|node| node.votes).count() == 2 {
             output.notice(&Text::of(
                 Ink::Dim,
@@ -45,6 +49,23 @@ pub async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure>
         }
     }
     done()
+}
+
+/// The cluster version and, during an upgrade, the nodes that do not support the next one.
+fn version_line(current: ClusterVersion, nodes: &[NodeStatus]) -> String {
+    let supported = |node: &NodeStatus| node.facts.as_ref().map_or(current, |facts| facts.cluster_version_max);
+    let Some(newest) = nodes.iter().map(supported).max().filter(|newest| *newest > current) else {
+        return format!("Cluster version {current}");
+    };
+    let waits = |node: &&NodeStatus| supported(node) < newest || node.condition != NodeCondition::Alive;
+    let names: Vec<&str> = nodes.iter().filter(waits).map(|node| node.name.as_str()).collect();
+    match names.is_empty() {
+        true => format!("Cluster version {current}; it is about to be raised to {newest}"),
+        false => format!(
+            "Cluster version {current}; it is raised to {newest} when the new orca runs on {}",
+            names.join(", ")
+        ),
+    }
 }
 
 pub async fn drain(args: DrainArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {

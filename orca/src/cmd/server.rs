@@ -142,6 +142,9 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
             ended = server.until_told() => ended.map(|()| None),
             asked = asked => asked.map(Some).map_err(|error| Failure::from_error(Exit::General, &error)),
         };
+        if ended.is_ok() {
+            server.agent.announce_restart().await;
+        }
         match (ended, door) {
             (Ok(Some(successor)), Ok(door)) => server.hand_over(door, successor).await,
             (Ok(_), _) => {

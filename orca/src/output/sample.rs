@@ -154,6 +154,7 @@ pub fn node() -> NodeStatus {
         last_heard: Some(at(0)),
         replicas: 4,
         keeps: Vec::new(),
+        cluster_version: Default::default(),
         facts: Some(Facts {
             cpu: Cpu(8000),
             memory: Memory(16 << 30),

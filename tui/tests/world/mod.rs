@@ -99,6 +99,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         last_heard: Some(at(if condition == NodeCondition::Alive { 0 } else { 12 })),
         replicas: 4,
         keeps: Vec::new(),
+        cluster_version: Default::default(),
         facts: Some(Facts {
             cpu: Cpu(8_000),
             memory: Memory(16 << 30),

@@ -65,7 +65,14 @@ pub enum AgentRequest {
     Renew {
         request: Opaque,
     },
+    /// This process is about to stop, and the node expects to be back soon. Answered by [`Noted`]. Sent only to a server
+    /// with the feature [`RESTART_NOTICE`](crate::version::RESTART_NOTICE).
+    Restarting,
 }
+
+/// The server has recorded a restart notice.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Noted;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

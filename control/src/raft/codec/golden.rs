@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use orca_cluster::command::put::PutServices;
-use orca_cluster::command::{Announcement, Applied, Command};
+use orca_cluster::command::{self, Announcement, Applied, Command};
 use orca_cluster::event::{Actor, Kind as EventKind};
 use orca_cluster::limit::Limits;
 use orca_cluster::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName};
@@ -120,10 +120,10 @@ fn sample<T: Framed + Serialize + DeserializeOwned>(name: &'static str, value: T
 }
 
 fn samples() -> Vec<Sample> {
-    let later = later_changes().into_iter().map(|(name, change)| sample(name, entry(Payload::Change(change))));
+    let later = later_changes().into_iter().map(|(name, change)| sample(name, entry(Payload::Change(change.into()))));
     let first = vec![
         sample("entry-blank", entry(Payload::Blank)),
-        sample("entry-change", entry(Payload::Change(change()))),
+        sample("entry-change", entry(Payload::Change(change().into()))),
         sample("entry-membership", entry(Payload::Membership(membership()))),
         sample("vote", VOTE),
         sample("committed", Committed(Some(AT))),
@@ -136,7 +136,7 @@ fn samples() -> Vec<Sample> {
                 vote: VOTE,
                 previous: Some(LogId { term: 3, index: 6 }),
                 committed: None,
-                entries: vec![entry(Payload::Change(change()))],
+                entries: vec![entry(Payload::Change(change().into()))],
             }),
         ),
         sample("request-pre-vote", request(Ask::PreVote(ballot()))),
@@ -156,7 +156,7 @@ fn samples() -> Vec<Sample> {
 }
 
 fn path(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.v{}", frame::VERSION))
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.v1"))
 }
 
 #[test]
@@ -176,14 +176,16 @@ fn golden_files_are_read_and_written_as_ever() {
 fn a_specification_of_before_there_was_a_key_means_its_default() {
     let golden = fs::read(path("entry-put-services")).unwrap();
     let Payload::Change(entry) = decode::<Entry>(&golden).unwrap().payload else { panic!("it is a change") };
-    let Command::PutServices(PutServices { services, .. }) = entry.command else { panic!("it is a deploy") };
+    let Command::PutServices(PutServices { services, .. }) = entry.into_entry().command else {
+        panic!("it is a deploy")
+    };
     let seconds: Vec<u64> = services.values().map(|service| service.response_timeout().as_secs()).collect();
     assert_eq!(seconds, [60, 90]);
 }
 
 #[test]
 fn what_openraft_gets_back_is_what_it_gave() {
-    for payload in [Payload::Blank, Payload::Change(change()), Payload::Membership(membership())] {
+    for payload in [Payload::Blank, Payload::Change(change().into()), Payload::Membership(membership())] {
         let raft = RaftEntry::try_from(entry(payload)).unwrap();
         let there = encode(&Entry::from(raft.clone()));
         let back = RaftEntry::try_from(decode::<Entry>(&there).unwrap()).unwrap();
@@ -226,12 +228,45 @@ fn a_rule_that_has_become_stricter_does_not_keep_the_store_from_opening() {
     let mut state = State::default();
     for (index, command) in (1..).zip([Command::PutServices(put), Command::SetSettings(Box::new(settings))]) {
         let entry = command::Entry { command, ..change() };
-        let stored = encode(&Entry { term: 1, index, payload: Payload::Change(entry) });
+        let stored = encode(&Entry { term: 1, index, payload: Payload::Change(entry.into()) });
         let Payload::Change(entry) = decode::<Entry>(&stored).unwrap().payload else { panic!("it was a change") };
-        assert!(matches!(state.apply(index, entry), Applied::Done { .. }));
+        assert!(matches!(state.apply(index, entry.into_entry()), Applied::Done { .. }));
     }
     let snapshot = Snapshot { state: state.clone(), ..snapshot() };
     assert_eq!(decode::<Snapshot>(&encode(&snapshot)).unwrap().state, state);
+}
+
+#[test]
+fn an_entry_is_stored_and_forwarded_with_the_fields_that_this_build_does_not_know() {
+    let change = r#"{"later":[1, 2],"at":1,"actor":"orca","source":null,"command":{"stop":{"service":"a/b","how":0}}}"#;
+    let received =
+        frame::seal(Kind::Entry, format!(r#"{{"term":3,"index":7,"payload":{{"change":{change}}}}}"#).as_bytes());
+    let held = RaftEntry::try_from(decode::<Entry>(&received).unwrap()).unwrap();
+    assert_eq!(encode(&Entry::from(held.clone())), received);
+    let append = Ask::Append { vote: VOTE, previous: None, committed: None, entries: vec![held.into()] };
+    let Ask::Append { entries, .. } = decode::<Request>(&encode(&request(append))).unwrap().ask else { panic!() };
+    assert_eq!(encode(&entries[0]), received);
+}
+
+#[test]
+fn everything_that_contains_a_raise_has_a_format_that_older_releases_refuse() {
+    let command = Command::RaiseVersion { parent: State::default().generation, to: ClusterVersion::V2 };
+    let raise = command::Entry { command, ..change() };
+    let mut state = State::default();
+    state.apply(AT.index, raise.clone());
+    let (raise, raised) = (entry(Payload::Change(raise.into())), Snapshot { state, ..snapshot() });
+    let entries = vec![entry(Payload::Blank), raise.clone()];
+    let frames = [
+        encode(&raise),
+        encode(&raised),
+        encode(&request(Ask::Append { vote: VOTE, previous: None, committed: None, entries })),
+        encode(&request(Ask::Snapshot { vote: VOTE, snapshot: Box::new(raised.clone()) })),
+    ];
+    assert_eq!(frames.map(|frame| frame[4]), [2; 4]);
+
+    let future = State { version: ClusterVersion(frame::VERSION + 1), ..State::default() };
+    let refused = decode::<Snapshot>(&encode(&Snapshot { state: future, ..raised })).unwrap_err();
+    assert!(matches!(refused, CodecError::Newer { .. }), "{refused}");
 }
 
 #[test]

@@ -1,0 +1,353 @@
+//! The cluster version that each command and each step of the leader needs. No pattern here has `..` or a `_` arm: see
+//! [`version`](super) for what to do when a new field or variant stops the build.
+
+use super::{ClusterVersion, Requirement, spec};
+use crate::command::preview::PutPreview;
+use crate::command::put::PutServices;
+use crate::command::{Announcement, Command, Founding, NewNode};
+use crate::limit::Limits;
+use crate::plan::Step;
+use crate::secret::Role;
+use crate::state::attempt::{AttemptResult, Cancelled, Purpose};
+use crate::state::{
+    Baseline, Failure, JoinToken, NodeDuty, NodeRole, Outcome, Receipt, RunEnding, Token, Trial, Window,
+};
+use crate::traffic::{Counters, Fault, ProxyCount, Tally};
+use crate::{backup, certificate, webhook};
+
+/// The oldest version whose nodes can read a log entry with this command. For the commands that set the version, it is
+/// newer than the version that they need to be proposed.
+pub fn format(value: &Command) -> ClusterVersion {
+    if let Command::RaiseVersion { parent: _, to } = value {
+        return *to;
+    }
+    if let Command::Found(founding) = value {
+        return founding.version;
+    }
+    command(value).version
+}
+
+/// The version that the cluster must have before this command is proposed.
+pub fn command(value: &Command) -> Requirement {
+    match value {
+        Command::Found(value) => founding(value),
+        Command::Admit(node) => new_node(node),
+        Command::CreateJoinToken { id: _, token } => join_token(token),
+        Command::SetNodeDuty { node: _, duty } => node_duty(duty),
+        Command::SetSettings(settings) => spec::settings(settings),
+        Command::PutServices(put) => put_services(put),
+        Command::Adopt { parent: _, steps, announcements } => {
+            Requirement::all(steps.iter().map(step).chain(announcements.iter().map(announcement)))
+        }
+        Command::CreateToken { id: _, token } => self::token(token),
+        Command::Certificate(update) => certificate_update(update),
+        Command::Webhook(update) => webhook_update(update),
+        Command::PutPreview(preview) => put_preview(preview),
+        Command::Backup(update) => backup_update(update),
+        Command::Announce(announcements) => Requirement::all(announcements.iter().map(announcement)),
+        Command::Limited { limits, command } => self::limits(limits).max(self::command(command)),
+        // The leader proposes it only when every node can read it.
+        Command::RaiseVersion { parent: _, to: _ } => Requirement::NONE,
+        Command::RemoveNode { node: _ }
+        | Command::MoveNode { node: _, address: _ }
+        | Command::Scale { service: _, replicas: _ }
+        | Command::Stop { service: _ }
+        | Command::Start { service: _ }
+        | Command::Restart { service: _, pull: _ }
+        | Command::Remove { service: _, volumes: _ }
+        | Command::RunOnce { service: _, command: _ }
+        | Command::StopAttempt { service: _, attempt: _ }
+        | Command::Promote { service: _ }
+        | Command::Rollback { service: _, to: _ }
+        | Command::AddDataKey(_)
+        | Command::NewDataKey { key: _, rotates: _ }
+        | Command::SetSecret { name: _, version: _, value: _ }
+        | Command::RemoveSecret { name: _, if_unused: _ }
+        | Command::RotateDataKey { key: _, values: _ }
+        | Command::ResealSecrets { key: _, values: _ }
+        | Command::FinishRotation { key: _ }
+        | Command::RevokeToken { id: _ }
+        | Command::RemovePreview { project: _ }
+        | Command::Notified(_) => Requirement::NONE,
+    }
+}
+
+fn step(value: &Step) -> Requirement {
+    match value {
+        Step::Begin { service: _, baseline } => self::baseline(baseline),
+        Step::Try { service: _, trial } => self::trial(trial),
+        Step::GiveUp { service: _, failure, receipt } => {
+            self::failure(failure).max(Requirement::all(receipt.as_deref().map(self::receipt)))
+        }
+        Step::Settle { service: _, receipt } => self::receipt(receipt),
+        Step::Complete { service: _, revision: _, after } => window(after),
+        Step::Ran { service: _, cron: _, due: _, ending } => run_ending(ending),
+        Step::AddAttempt { service: _, purpose, tries: _ } => self::purpose(purpose),
+        Step::CancelAttempt { service: _, number: _, cancelled } => self::cancelled(cancelled),
+        Step::EndAttempt { service: _, number: _, result } => attempt_result(result),
+        Step::Place { service: _, node: _ }
+        | Step::Prepare { service: _, node: _ }
+        | Step::Start { replica: _ }
+        | Step::Drain { replica: _ }
+        | Step::Stop { replica: _, erase: _ }
+        | Step::Forget { replica: _ }
+        | Step::Pin { service: _, revision: _, digest: _ }
+        | Step::Promote { service: _, because: _ }
+        | Step::Recover { service: _ }
+        | Step::Down { service: _ }
+        | Step::Up { service: _ }
+        | Step::Erase { service: _, node: _ }
+        | Step::Schedule { service: _, next: _ }
+        | Step::Reset { service: _, cron: _, next: _ }
+        | Step::Run { service: _, cron: _, due: _, replica: _, next: _ }
+        | Step::Skip { service: _, cron: _, due: _, reason: _, next: _ }
+        | Step::RunDue { service: _, cron: _, due: _, next: _ }
+        | Step::PlaceAttempt { service: _, number: _, node: _ }
+        | Step::Clock { ahead: _, set: _ }
+        | Step::Route { route: _, service: _ }
+        | Step::Delete { service: _ }
+        | Step::AnnouncePreview { project: _ }
+        | Step::EndPreview { project: _ }
+        | Step::ForgetPreview { project: _ }
+        | Step::Bury { node: _ }
+        | Step::Revive { node: _ }
+        | Step::Remove { node: _ } => Requirement::NONE,
+    }
+}
+
+fn founding(value: &Founding) -> Requirement {
+    let Founding { id: _, name: _, ca_certificate: _, ca_key: _, root: _, data_key: _, token: _, node, version: _ } =
+        value;
+    new_node(node)
+}
+
+fn new_node(value: &NewNode) -> Requirement {
+    let NewNode { name: _, address: _, sealing_key: _, role, token: _, root: _ } = value;
+    node_role(role)
+}
+
+fn node_role(value: &NodeRole) -> Requirement {
+    match value {
+        NodeRole::Server | NodeRole::Agent => Requirement::NONE,
+    }
+}
+
+fn node_duty(value: &NodeDuty) -> Requirement {
+    match value {
+        NodeDuty::Serve | NodeDuty::Drain | NodeDuty::Leave => Requirement::NONE,
+    }
+}
+
+fn join_token(value: &JoinToken) -> Requirement {
+    let JoinToken { hash: _, role, created: _, expires: _, used: _ } = value;
+    Requirement::all(role.iter().map(node_role))
+}
+
+fn token(value: &Token) -> Requirement {
+    let Token { name: _, hash: _, role, project: _, created: _, expires: _ } = value;
+    self::role(role)
+}
+
+fn role(value: &Role) -> Requirement {
+    match value {
+        Role::Viewer | Role::Deployer | Role::Admin => Requirement::NONE,
+    }
+}
+
+fn put_services(value: &PutServices) -> Requirement {
+    let PutServices {
+        project: _,
+        services,
+        prune: _,
+        replace: _,
+        if_generation: _,
+        settings,
+        recalls: _,
+        images: _,
+        built: _,
+        addresses: _,
+    } = value;
+    Requirement::all([
+        Requirement::all(services.values().map(spec::service)),
+        Requirement::all(settings.as_deref().map(spec::settings)),
+    ])
+}
+
+fn put_preview(value: &PutPreview) -> Requirement {
+    let PutPreview { name: _, from: _, lifetime: _, limit: _, put } = value;
+    put_services(put)
+}
+
+fn announcement(value: &Announcement) -> Requirement {
+    let Announcement { kind, service: _, replica: _, text: _ } = value;
+    spec::event_kind(kind)
+}
+
+fn limits(value: &Limits) -> Requirement {
+    let Limits {
+        projects: _,
+        services: _,
+        tokens: _,
+        secrets: _,
+        secret_bytes: _,
+        scope_secrets: _,
+        scope_secret_bytes: _,
+        goal_bytes: _,
+    } = value;
+    Requirement::NONE
+}
+
+fn certificate_update(value: &certificate::Update) -> Requirement {
+    match value {
+        certificate::Update::Own(_)
+        | certificate::Update::Account(_)
+        | certificate::Update::Begin { host: _ }
+        | certificate::Update::Show { host: _, challenge: _ }
+        | certificate::Update::Issue { host: _, issued: _ }
+        | certificate::Update::RenewAt { host: _, at: _ }
+        | certificate::Update::Fail { host: _, failure: _ }
+        | certificate::Update::Retry { host: _ }
+        | certificate::Update::Forget { host: _ } => Requirement::NONE,
+    }
+}
+
+fn webhook_update(value: &webhook::Update) -> Requirement {
+    match value {
+        webhook::Update::Add { id: _, webhook: _ }
+        | webhook::Update::Remove { id: _ }
+        | webhook::Update::Take { id: _, delivery: _, push: _ }
+        | webhook::Update::Ask { id: _ }
+        | webhook::Update::Finish { id: _, since: _, handled: _ } => Requirement::NONE,
+    }
+}
+
+fn backup_update(value: &backup::Update) -> Requirement {
+    match value {
+        backup::Update::Key(_)
+        | backup::Update::Begin { what: _, at: _ }
+        | backup::Update::Written { node: _, repository: _ }
+        | backup::Update::Stopping(_)
+        | backup::Update::Resume
+        | backup::Update::Made(_)
+        | backup::Update::Failed { volume: _, why: _ }
+        | backup::Update::Drilled { volume: _, drill: _ }
+        | backup::Update::Restored { service: _, snapshots: _ }
+        | backup::Update::StateMade(_)
+        | backup::Update::StateFailed { why: _ }
+        | backup::Update::StateDrilled(_) => Requirement::NONE,
+    }
+}
+
+fn baseline(value: &Baseline) -> Requirement {
+    let Baseline { at: _, tally, before } = value;
+    Requirement::all([self::tally(tally), window(before)])
+}
+
+fn trial(value: &Trial) -> Requirement {
+    let Trial { since: _, tried, settled } = value;
+    Requirement::all([tally(tried), tally(settled)])
+}
+
+fn receipt(value: &Receipt) -> Requirement {
+    let Receipt {
+        revision: _,
+        from: _,
+        outcome,
+        started: _,
+        ended: _,
+        replaced: _,
+        before,
+        during,
+        after,
+        failure,
+        gap_ms: _,
+        tally,
+    } = value;
+    Requirement::all([
+        self::outcome(outcome),
+        window(before),
+        window(during),
+        Requirement::all(after.iter().map(window)),
+        Requirement::all(failure.iter().map(self::failure)),
+        self::tally(tally),
+    ])
+}
+
+fn outcome(value: &Outcome) -> Requirement {
+    match value {
+        Outcome::Done | Outcome::RolledBack | Outcome::Failed => Requirement::NONE,
+    }
+}
+
+fn window(value: &Window) -> Requirement {
+    let Window { from: _, to: _, requests: _, errors: _, unserved: _, cut: _, moved: _, p99_us: _, at_least: _ } =
+        value;
+    Requirement::NONE
+}
+
+fn failure(value: &Failure) -> Requirement {
+    let Failure { cause: _, evidence: _, fix: _, asked: _ } = value;
+    Requirement::NONE
+}
+
+fn tally(value: &Tally) -> Requirement {
+    Requirement::all(value.0.values().map(proxy_count))
+}
+
+fn proxy_count(value: &ProxyCount) -> Requirement {
+    let ProxyCount { started: _, gaps: _, counted } = value;
+    counters(counted)
+}
+
+fn counters(value: &Counters) -> Requirement {
+    let Counters { requests: _, statuses: _, cut: _, moved: _, latency: _, latency_total_us: _, unserved: _, faults } =
+        value;
+    Requirement::all(faults.keys().map(fault))
+}
+
+fn fault(value: &Fault) -> Requirement {
+    match value {
+        Fault::NoResponse
+        | Fault::Late
+        | Fault::Syntax
+        | Fault::SpaceBeforeColon
+        | Fault::HeadTooLarge
+        | Fault::Length
+        | Fault::LengthAndEncoding
+        | Fault::Encoding
+        | Fault::HeadCut
+        | Fault::Switch
+        | Fault::Chunk
+        | Fault::BodyCut => Requirement::NONE,
+    }
+}
+
+fn run_ending(value: &RunEnding) -> Requirement {
+    match value {
+        RunEnding::Done
+        | RunEnding::Failed { reason: _ }
+        | RunEnding::Skipped { reason: _ }
+        | RunEnding::Unknown { reason: _ } => Requirement::NONE,
+    }
+}
+
+fn purpose(value: &Purpose) -> Requirement {
+    match value {
+        Purpose::Release | Purpose::Job { due: _ } | Purpose::Command { command: _ } => Requirement::NONE,
+    }
+}
+
+fn cancelled(value: &Cancelled) -> Requirement {
+    match value {
+        Cancelled::TimedOut { after_secs: _ } | Cancelled::Because { reason: _ } => Requirement::NONE,
+    }
+}
+
+fn attempt_result(value: &AttemptResult) -> Requirement {
+    match value {
+        AttemptResult::Cancelled(reason) => cancelled(reason),
+        AttemptResult::Exited { code: _, out_of_memory: _, last_lines: _ }
+        | AttemptResult::NotBegun { reason: _ }
+        | AttemptResult::Unknown { reason: _ } => Requirement::NONE,
+    }
+}

@@ -1,0 +1,43 @@
+//! Refusals that are due to the [cluster version](orca_cluster::version).
+
+use orca_cluster::plan::version::{Explanation, explain};
+use orca_cluster::version::{Requirement, Unsupported};
+use orca_wire::Connection;
+use orca_wire::message::client::{Refused, Request};
+
+use super::{Core, conflict};
+use crate::clock::steady;
+use crate::raft::Member;
+use crate::session::too_old;
+
+/// Refuses early, so that a plan fails in the same way as the change would.
+pub async fn require(core: &Core, requirement: Requirement) -> Result<(), Refused> {
+    if requirement.check(core.raft.state().version).is_ok() {
+        return Ok(());
+    }
+    // A new leader may not have applied the raise yet.
+    requirement.check(core.read().await?.version).map_err(|error| unsupported(core, error))
+}
+
+/// Names the nodes that prevent the raise.
+pub fn unsupported(core: &Core, error: Unsupported) -> Refused {
+    let overview = core.overview.borrow().clone();
+    let Explanation { cause, next_step } = explain(overview.view(steady()), error.required.version);
+    conflict(format!("{error}: {cause}"), &next_step)
+}
+
+/// The refusal of a request that an older leader would carry out without the parts that it does not know.
+pub fn older_leader(leader: &Member, error: Unsupported) -> Refused {
+    let hint = format!("upgrade orca on {}; `orca nodes` shows any other node that needs it", leader.name);
+    conflict(format!("{error}: an older orca runs on {}", leader.name), &hint)
+}
+
+/// Refuses a machine that asks to join with a binary that is too old. The server that the machine is connected to
+/// checks this, because only that server has seen its handshake.
+pub fn admit(core: &Core, connection: &Connection, request: &Request) -> Result<(), Refused> {
+    let (supported, current) = (connection.agreed().cluster_version(), core.raft.state().version);
+    match matches!(request, Request::Join(_)) && supported < current {
+        true => Err(conflict(too_old(supported, current), "install the current orca on this machine and join again")),
+        false => Ok(()),
+    }
+}
