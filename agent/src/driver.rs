@@ -132,6 +132,7 @@ impl Driver {
         Facts {
             containers: engine.clone(),
             proxy: self.dataplane.addresses(),
+            https: self.dataplane.secure_addresses(),
             mesh: self.mesh.advertised(),
             version: self.version.clone(),
             labels: self.labels.clone(),

@@ -157,6 +157,9 @@ pub struct Facts {
     pub disk_available: Memory,
     pub containers: Engine,
     pub proxy: Vec<SocketAddr>,
+    /// Where its proxy serves HTTPS.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub https: Vec<SocketAddr>,
     /// Where other nodes reach its mesh.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh: Option<SocketAddr>,

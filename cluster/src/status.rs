@@ -91,6 +91,9 @@ pub struct ServiceStatus {
     pub replicas: Vec<ReplicaStatus>,
     /// As people write them: `shop.example.com/api/*`; `/*` is any host.
     pub routes: Vec<String>,
+    /// The routes whose host has a certificate that clients trust, so that HTTP redirects to HTTPS.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub https_routes: Vec<String>,
     /// The ports that it exposes, and what came to them on all nodes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: PortsTraffic,
@@ -269,6 +272,7 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         wanted: deployed.wanted(),
         ready,
         routes: spec.routes.iter().map(ToString::to_string).collect(),
+        https_routes: certificate::https_routes(view.state, spec),
         ports: spec.expose.keys().map(|port| (*port, view.port(*port))).collect(),
         schedules: deployed.schedules.clone(),
         backups: backup::of_service(view.state, name, deployed),

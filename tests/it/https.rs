@@ -72,6 +72,7 @@ fn a_domain_is_served_under_a_certificate_that_browsers_accept_within_seconds() 
     deploying.end().succeeded();
     assert!(took < ISSUED_MAX * 4, "{took:?}: on a quiet machine it takes less than {ISSUED_MAX:?}");
 
+    node.orca(&["status", "web"]).succeeded().prints(&[&format!("https://web.test:{}/", site.https.port())]);
     let plain = request(node.proxy(), "GET", "/version", &[("host", "web.test")], b"").unwrap();
     assert_eq!(plain.status, 308, "now that clients trust it");
     let certs = node.json(&["certs"]);

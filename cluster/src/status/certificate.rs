@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::certificate::{Failure, Untrusted};
 use crate::id::ServiceName;
 use crate::plan::certificate;
-use crate::spec::Host;
 use crate::spec::edge::Tls;
+use crate::spec::{Host, Service};
 use crate::state::State;
 use crate::time::Timestamp;
 
@@ -42,6 +42,16 @@ pub enum Origin {
     Own,
     /// From the edge's own authority.
     Edge,
+}
+
+/// The routes of a service whose host has a certificate from the ACME authority or from a service.
+pub fn https_routes(state: &State, spec: &Service) -> Vec<String> {
+    let services = state.services.values().filter(|deployed| deployed.removal.is_none());
+    let own = certificate::own_hosts(services.map(|deployed| deployed.spec()));
+    let is_issued = |name: &String| state.certificates.hosts.get(name).is_some_and(|record| record.issued.is_some());
+    let is_certified = |host: &Host| own.contains(host) || matches!(host, Host::Exact(name) if is_issued(name));
+    let routes = spec.routes.iter().filter(|route| spec.edge.tls != Tls::Off && is_certified(&route.host));
+    routes.map(ToString::to_string).collect()
 }
 
 pub fn certificates(state: &State) -> Vec<CertificateStatus> {

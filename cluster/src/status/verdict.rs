@@ -182,6 +182,7 @@ mod tests {
             ready: 1,
             replicas: Vec::new(),
             routes: Vec::new(),
+            https_routes: Vec::new(),
             ports: BTreeMap::new(),
             schedules: BTreeMap::new(),
             backups: Vec::new(),

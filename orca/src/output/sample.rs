@@ -79,6 +79,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         ready: 1,
         replicas: Vec::new(),
         routes: Vec::new(),
+        https_routes: Vec::new(),
         ports: BTreeMap::new(),
         rollout: None,
         waiting: Vec::new(),

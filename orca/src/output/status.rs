@@ -185,15 +185,17 @@ pub fn state(state: ServiceState) -> (Ink, &'static str, &'static str) {
 
 /// Where its routes can be asked from a browser.
 pub fn urls(service: &ServiceStatus, nodes: &[NodeStatus]) -> Vec<String> {
-    service.routes.iter().map(|route| url(route, nodes)).collect()
+    service.routes.iter().map(|route| url(route, service.https_routes.contains(route), nodes)).collect()
 }
 
-fn url(route: &str, nodes: &[NodeStatus]) -> String {
+fn url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
     let proxy = nodes.iter().find_map(|node| Some((node, *node.facts.as_ref()?.proxy.first()?)));
-    let port = match proxy {
-        Some((_, proxy)) if proxy.port() != 80 => format!(":{}", proxy.port()),
-        Some(_) | None => String::new(),
+    let https = nodes.iter().find_map(|node| node.facts.as_ref()?.https.first()).filter(|_| is_https);
+    let (scheme, port) = match https {
+        Some(https) => ("https", Some(https.port()).filter(|port| *port != 443)),
+        None => ("http", proxy.map(|(_, proxy)| proxy.port()).filter(|port| *port != 80)),
     };
+    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
     let (host, path) = route.split_at(route.find('/').unwrap_or(route.len()));
     let host = match (host, proxy) {
         ("", Some((node, proxy))) => proxy_host(node, proxy),
@@ -205,7 +207,7 @@ fn url(route: &str, nodes: &[NodeStatus]) -> String {
         Some(prefix) => prefix,
         None => path,
     };
-    format!("http://{host}{port}{path}")
+    format!("{scheme}://{host}{port}{path}")
 }
 
 fn proxy_host(node: &NodeStatus, proxy: SocketAddr) -> String {

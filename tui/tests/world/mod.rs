@@ -71,6 +71,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         ready: u32::try_from(ready).unwrap(),
         replicas,
         routes: Vec::new(),
+        https_routes: Vec::new(),
         ports: BTreeMap::new(),
         schedules: BTreeMap::new(),
         rollout: None,

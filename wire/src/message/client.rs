@@ -814,6 +814,7 @@ mod tests {
             ready,
             replicas: Vec::new(),
             routes: Vec::new(),
+            https_routes: Vec::new(),
             ports: BTreeMap::new(),
             schedules: BTreeMap::new(),
             backups: Vec::new(),
