@@ -109,7 +109,7 @@ impl fmt::Display for Origin {
         match self {
             Origin::File(path) => write!(f, "{}", path.display()),
             Origin::Variable => f.write_str(UNSEAL_KEY_VARIABLE),
-            Origin::Server => f.write_str("the data directory of this server"),
+            Origin::Server => f.write_str("the sealing key of this server"),
         }
     }
 }

@@ -9,6 +9,7 @@ mod introduce;
 mod keeper;
 mod memory;
 pub mod place;
+mod sealing;
 
 use std::fs::File;
 use std::io;
@@ -201,6 +202,7 @@ impl Server {
             false => None,
         };
         let lock = lock(&data)?;
+        let sealing_file = sealing::secure(&data, unseal_file.as_deref());
         let machine = Machine::now();
         // The proxy's port first: it is the likeliest to be taken, and nothing has been made yet.
         let modules_runtime = Background(Some(wasm::runtime(machine.threads()).map_err(|error| failed(&error))?));
@@ -231,7 +233,7 @@ impl Server {
         let config = orca_agent::Config {
             keys: data.join("node"),
             runtime_directory: PathBuf::from("/run/orca"),
-            state_directories: std::iter::once(data.clone()).chain(unseal_file).collect(),
+            state_directories: std::iter::once(data.clone()).chain(unseal_file).chain(sealing_file).collect(),
             docker_socket: socket_from_environment(),
             servers: Servers::open(data.join(place::SERVERS_FILE), own),
             address: listens.map(|_| advertise.clone()),
@@ -672,7 +674,7 @@ fn start_proxy(
 }
 
 /// Where HTTPS is served unless it is told otherwise: beside a usual port of HTTP, at the usual one of HTTPS.
-fn https_beside(http: SocketAddr) -> Option<SocketAddr> {
+pub fn https_beside(http: SocketAddr) -> Option<SocketAddr> {
     let port = match http.port() {
         PORT_PUBLIC => 443,
         PORT_UNPRIVILEGED => 8443,

@@ -31,6 +31,8 @@ pub enum SealError {
     Sealed,
     #[error("{} is damaged; remove it and the node's identity, and join again", path.display())]
     Damaged { path: PathBuf },
+    #[error("the sealing key {} of this node is missing; restore it, or remove the node and join again", path.display())]
+    Missing { path: PathBuf },
     #[error(transparent)]
     File(#[from] PrivateFileError),
 }
@@ -69,12 +71,20 @@ impl SealingKey {
         SealingKey { public: SealingPublicKey(Opaque(public.0)), private }
     }
 
+    /// The file of the key in a node's directory. It may be a symbolic link to a place outside the data directory.
+    pub fn file(directory: &Path) -> PathBuf {
+        directory.join(FILE)
+    }
+
     /// The key in the directory; made there the first time.
     pub fn load_or_create(directory: &Path) -> Result<SealingKey, SealError> {
-        let path = directory.join(FILE);
+        let path = SealingKey::file(directory);
         match file::read(&path) {
             Ok(text) => SealingKey::parse(&text).ok_or(SealError::Damaged { path }),
             Err(PrivateFileError::Missing { .. }) => {
+                if let Ok(path) = std::fs::read_link(&path) {
+                    return Err(SealError::Missing { path });
+                }
                 let key = SealingKey::generate();
                 file::create(&path, key.text().as_bytes())?;
                 Ok(key)
