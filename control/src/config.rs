@@ -80,7 +80,7 @@ impl Layout {
         self.root.join("node")
     }
 
-    /// The first administrator's identity, for the owner of this machine.
+    /// An administrator's identity, for the owner of this machine.
     pub fn admin(&self) -> PathBuf {
         self.root.join("admin")
     }

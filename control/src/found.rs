@@ -37,13 +37,13 @@ const FOUNDER: u64 = 2;
 
 /// A certificate stands for a token and is worthless without it, so it may last as long as the token, which does not
 /// expire. Ten years is as long as the authority itself.
-const FIRST_USER_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60 - 24 * 60 * 60);
+pub(crate) const FIRST_USER_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60 - 24 * 60 * 60);
 
 /// The name of the first token.
-const FIRST_USER: &str = "admin";
+pub(crate) const FIRST_USER: &str = "admin";
 
 /// The name of the token that is made for a restored cluster.
-const RESTORER: &str = "restorer";
+pub(crate) const RESTORER: &str = "restorer";
 
 /// What is shown once, to the person who started the first server.
 pub struct Founded {

@@ -43,6 +43,7 @@ mod clock;
 mod disk;
 mod edge_authority;
 mod git;
+mod local_admin;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -500,6 +501,9 @@ fn unsealed(
         true => renewed(&authority, &identity, layout, endpoint)?,
         false => identity,
     };
+    if let Err(error) = local_admin::ensure(&authority, &raft.state(), layout, now()) {
+        warn!(error = chain(&*error), "cannot save the local admin identity; `orca` needs a context on this server");
+    }
     let blobs = Blobs::open(layout.modules())?;
     blobs.sweep(&api::deploy::modules(&raft.state()))?;
     Ok(Opened { vault, unseal, authority, identity, blobs })
