@@ -104,6 +104,11 @@ impl Ledger {
         }
     }
 
+    /// Reads the file of another process, and leaves it alone if it cannot be decoded.
+    pub fn peek(&self) -> Option<Goal> {
+        decode(&file::read_within(&self.path, LENGTH_MAX).ok()?).ok()
+    }
+
     pub fn writer(&self) -> Writer {
         Writer { ledger: self.clone(), last: None }
     }

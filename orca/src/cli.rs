@@ -209,6 +209,8 @@ pub enum ClientCommand {
     },
     /// Run Orca on this machine from now on, as a systemd service
     InstallService(Box<InstallArgs>),
+    /// Remove the systemd service, its routes, eBPF programs and firewall rules
+    Uninstall(UninstallArgs),
     /// Print completions for a shell
     Completions(CompletionsArgs),
     /// Print versions
@@ -313,8 +315,27 @@ pub struct InstallArgs {
     /// Discard the settings of the installed unit, except --data-dir and --unseal-key [default: keep them]
     #[arg(long)]
     pub reset: bool,
+    /// Add the ufw or firewalld rules that this node needs [default: print them]
+    #[arg(long)]
+    pub open_firewall: bool,
+    /// Under sudo, do not start a new service and do not save a context for the invoking user
+    #[arg(long)]
+    pub no_context: bool,
+    /// Under sudo, the invoking user's file of contexts [default: ~/.config/orca/contexts.toml]
+    #[arg(long, value_name = "FILE")]
+    pub context_file: Option<PathBuf>,
     #[command(flatten)]
     pub server: ServerArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct UninstallArgs {
+    /// Also delete the data directory, after a confirmation
+    #[arg(long)]
+    pub purge: bool,
+    /// The data directory, if no unit is installed [default: that of the unit, else /var/lib/orca]
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
 }
 
 impl InstallArgs {
@@ -1267,6 +1288,7 @@ impl Command {
             | ClientCommand::Doctor(_)
             | ClientCommand::Context { .. }
             | ClientCommand::InstallService(_)
+            | ClientCommand::Uninstall(_)
             | ClientCommand::Version
             | ClientCommand::Update(_) => true,
         }
@@ -1388,10 +1410,11 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "install-service",
         &[
             "orca install-service",
-            "orca install-service --leader 10.0.0.5:6880",
+            "orca install-service --open-firewall --leader 10.0.0.5:6880",
             "orca install-service --http 0.0.0.0:8080",
         ],
     ),
+    ("uninstall", &["orca uninstall", "orca uninstall --purge"]),
     ("completions", &["orca completions bash"]),
     ("notify test", &["orca notify test"]),
     ("version", &["orca version"]),
@@ -1411,6 +1434,7 @@ fn exits(path: &str) -> Vec<Exit> {
         "generate" => exits.extend(asks),
         "import compose" => exits.push(Exit::Changes),
         "install-service" | "join" | "tui" => exits.extend(asks),
+        "uninstall" => exits.extend([Exit::Unauthorised, Exit::NotFound]),
         "context add" => exits.extend(asks.into_iter().chain([Exit::Conflict])),
         "context use" | "context list" => exits.extend(names),
         "plan" => exits.extend(asks.iter().chain(&names).copied().chain([Exit::Changes, Exit::Conflict])),

@@ -39,7 +39,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use crate::cli::{ClientCommand, Global, Imports, Nodes, ServerCommand, Snapshots};
-use crate::context::{Surroundings, choose};
+use crate::context::{Chosen, Surroundings, choose};
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
 use crate::session::Session;
@@ -99,6 +99,7 @@ pub async fn run(command: ClientCommand, global: &Global, output: &Output) -> Re
         ClientCommand::Doctor(args) => doctor::run(args, global, output).await,
         ClientCommand::Context { command } => context::run(command, output).await,
         ClientCommand::InstallService(args) => install::run(*args, output).await,
+        ClientCommand::Uninstall(args) => install::uninstall::run(&args, output),
         ClientCommand::Completions(args) => complete::run(&args, output),
         ClientCommand::Version => version::run(global, output).await,
         ClientCommand::Tui => tui::run(global, output).await,
@@ -118,14 +119,19 @@ async fn patient_session(global: &Global) -> Result<Session, Failure> {
 
 async fn opened(global: &Global, answer: Option<Duration>) -> Result<Session, Failure> {
     let around = Surroundings::read();
-    let chosen = match choose(global.context.as_deref(), &around) {
-        // No context is chosen. On the machine that founded a cluster as a service, that one is meant.
-        Err(failure) if failure.exit == Exit::Unreachable => up::own_server().ok_or(failure)?,
-        chosen => chosen?,
-    };
-    let session = Session::open(chosen, answer).await?;
+    let session = Session::open(chosen(global, &around)?, answer).await?;
     session.learn_servers(around);
     Ok(session)
+}
+
+/// The cluster of the chosen context; without one, the cluster of the server on this machine.
+fn chosen(global: &Global, around: &Surroundings) -> Result<Chosen, Failure> {
+    match choose(global.context.as_deref(), around) {
+        Err(failure) if failure.exit == Exit::Unreachable => {
+            install::installed_server().or_else(up::own_server).ok_or(failure)
+        }
+        chosen => chosen,
+    }
 }
 
 fn done() -> Result<ExitCode, Failure> {

@@ -165,7 +165,8 @@ fn whoever_stops_waiting_is_told_that_it_goes_on() {
 const WITHOUT_JSON: [&str; 5] = ["completions", "exec", "join", "server", "tui"];
 /// They need more than one machine or one with systemd (see `cluster`), containers (`compose` and `job`), other files, or
 /// a list of releases (`env`).
-const ELSEWHERE: [&str; 8] = ["down", "import", "install-service", "job", "node", "proxy", "run", "update"];
+const ELSEWHERE: [&str; 9] =
+    ["down", "import", "install-service", "job", "node", "proxy", "run", "uninstall", "update"];
 
 #[test]
 fn every_command_speaks_json() {

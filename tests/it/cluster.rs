@@ -1,6 +1,6 @@
 //! Several machines: what one alone cannot show.
 
-use orca_test_bed::{Init, Part};
+use orca_test_bed::Init;
 
 use crate::support::{Cluster, Load, PATIENCE, Rates, container, requires_machines, wait_until};
 
@@ -25,7 +25,7 @@ fn a_service_is_installed_started_by_systemd_and_comes_back_when_it_is_killed() 
         let shown = machines.run(1, &["systemctl", "show", "--value", "--property=NRestarts", "orca"]).succeeded();
         shown.stdout.trim().parse::<u32>().unwrap()
     };
-    machines.machine(1).kill(Part::Orca).unwrap();
+    machines.run(1, &["systemctl", "kill", "--signal=KILL", "orca"]).succeeded();
     wait_until("a start after a kill", PATIENCE, || restarts() == 1 && machines.machine(1).is_healthy());
     drop(load);
     assert_eq!(ids(&machines), before, "containers are Docker's");

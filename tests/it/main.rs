@@ -18,6 +18,7 @@ mod faults;
 mod files;
 mod grpc;
 mod https;
+mod install;
 mod job;
 mod module;
 mod names;

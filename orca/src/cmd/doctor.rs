@@ -14,11 +14,11 @@ use orca_cluster::resource::Memory;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use super::done;
 use super::server::place::default_data_dir;
 use super::server::{PORT_PUBLIC, PORT_UNPRIVILEGED};
+use super::{chosen, done, install};
 use crate::cli::{DoctorArgs, Global};
-use crate::context::{Surroundings, choose};
+use crate::context::Surroundings;
 use crate::exit::{Exit, Failure};
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, megabytes};
@@ -32,8 +32,17 @@ pub async fn run(args: DoctorArgs, global: &Global, output: &Output) -> Result<E
     let around = Surroundings::read();
     let mut findings = vec![docker()];
     findings.extend(args.unseal_key.as_deref().map(unseal_key));
-    let (reached, server) = cluster(global, &around).await;
-    let runs_here = reached.first().is_some_and(|finding| finding.ok);
+    let machine = install::check::machine();
+    findings.extend(machine.findings);
+    let is_unconfigured = chosen(global, &around).is_err_and(|failure| failure.exit == Exit::Unreachable);
+    let (reached, server) = match is_unconfigured && machine.is_agent {
+        true => {
+            let message = "not checked, because this machine is an agent and has no context";
+            (vec![Finding::note("cluster", message, "run `orca doctor` on a server")], Vec::new())
+        }
+        false => cluster(global, &around).await,
+    };
+    let runs_here = machine.is_running || reached.first().is_some_and(|finding| finding.ok);
     findings.extend(reached);
     if !runs_here {
         // A server that runs says this of itself, and of where its data is.
@@ -72,7 +81,7 @@ async fn cluster(global: &Global, around: &Surroundings) -> (Vec<Finding>, Vec<F
     const SUBJECT: &str = "cluster";
     let began = Instant::now();
     let asked = async {
-        let chosen = choose(global.context.as_deref(), around)?;
+        let chosen = chosen(global, around)?;
         let origin = chosen.origin.clone();
         let session = Session::open(chosen, global.timeout).await?;
         match session.ask(&Request::Whoami).await? {

@@ -1,12 +1,17 @@
 //! `install-service`: runs Orca on this machine as a systemd unit. Running it again updates the unit and keeps its
 //! settings. With `--leader`, the machine joins a cluster first.
 
+pub mod check;
+mod firewall;
 mod installed;
 mod migrate;
 mod settings;
+mod sudo;
 mod syntax;
 mod system;
+pub mod uninstall;
 mod unit;
+mod user;
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,25 +19,32 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use orca_agent::ledger::Ledger;
+use orca_cluster::route::Tables;
 use orca_control::UnsealSource;
 use rustix::process::geteuid;
 use serde::Serialize;
 
 use super::server::{agent_identity, place};
-use super::{done, join};
+use super::{done, join, up};
 use crate::cli::{InstallArgs, ServerArgs};
-use crate::exit::{Exit, Failure};
+use crate::context::{Chosen, Surroundings};
+use crate::exit::Failure;
 use crate::output::Output;
 use crate::output::text::{Ink, Text};
+use firewall::Rule;
 use installed::{Installed, Process};
 use settings::Merged;
 use unit::Unit;
+use user::User;
 
 /// Exists while systemd is the service manager: sd_booted(3).
 const SYSTEMD: &str = "/run/systemd/system";
 /// A binary below these directories is used where it is; any other is copied to [`PROGRAM`].
 const PROGRAMS: [&str; 3] = ["/usr/bin", "/usr/local/bin", "/opt"];
 const PROGRAM: &str = "/usr/local/bin/orca";
+/// The default data directory of root.
+const DATA: &str = "/var/lib/orca";
 /// The default address of a first server, so that other machines can join it.
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 6880);
 
@@ -50,6 +62,13 @@ struct Report {
     /// The `systemctl` command that applies the installation, if one is needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<Next>,
+    /// The commands that were run to open the firewall.
+    firewall_opened: Vec<String>,
+    /// The commands that allow the traffic that the firewall may still block.
+    firewall_missing: Vec<String>,
+    /// The context that was saved for the user who invoked sudo.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    context: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -62,6 +81,9 @@ enum Next {
 
 pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     check_machine(&args.server)?;
+    if !geteuid().is_root() {
+        return repeat_with_sudo(&args, output);
+    }
     let before = Installed::find()?;
     let earlier = before.as_ref().map(Installed::command).transpose()?.map(|(_, server)| server);
     let has_log_format = std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--log-format"));
@@ -73,13 +95,22 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
         server.listen.get_or_insert(LISTEN);
     }
 
-    let mut cluster = None;
     if process.is_none() {
         prepare_data(&data)?;
-        if let Some(leader) = &args.leader {
-            let token = join::token(args.token.as_deref())?;
-            cluster = Some(Box::pin(join::enrol(leader, &token, args.role(), &server)).await?.cluster);
-        }
+    }
+    let joins = args.leader.as_ref().filter(|_| process.is_none());
+    let token = joins.map(|_| join::token(args.token.as_deref())).transpose()?;
+    // Before joining, because the leader probes the address of this machine.
+    let listen = match joins {
+        Some(_) if !data.join(place::LISTEN_FILE).exists() => server.listen.unwrap_or(LISTEN),
+        Some(_) | None => place::listen(&server, &data),
+    };
+    let needs = firewall::needs(&server, listen, tables(&data).as_ref());
+    let firewall_opened = if args.open_firewall { open_firewall(&needs, output)? } else { Vec::new() };
+    let firewall_missing = missing_rules(&needs, output);
+    let mut cluster = None;
+    if let Some((leader, token)) = joins.zip(token) {
+        cluster = Some(Box::pin(join::enrol(leader, &token, args.role(), &server)).await?.cluster);
     } else if args.leader.is_some() {
         output.warn("--leader is ignored, because this machine already runs a node");
     }
@@ -92,15 +123,93 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
         migration: migrate::commands(&data),
         data,
     };
-    let next = next_step(before.as_ref().zip(process.as_ref()), &unit, &server);
+    let mut next = next_step(before.as_ref().zip(process.as_ref()), &unit, &server);
     create_log_directory(&server)?;
     let installed = write_unit(&unit, before.as_ref())?;
     for file in installed.overrides() {
         output.warn(&format!("{file} overrides the command or the user of the unit; edit or remove it"));
     }
-    let file = installed::file(unit.name);
-    show(&Report { unit: unit.name, file, cluster, arguments: unit.arguments, kept, next }, output);
+    let mut context = None;
+    if let Some(user) = User::invoking(args.context_file).filter(|_| !args.no_context) {
+        // A token needs a running server. A unit that an operator has stopped stays stopped.
+        if before.is_none() {
+            system::run(&["systemctl", "start", unit.name]).map_err(|failure| failure.more("journalctl -u orca"))?;
+            next = None;
+        }
+        context = Box::pin(save_context(&user, &unit, next, output)).await?;
+    }
+    let (unit, file, arguments) = (unit.name, installed::file(unit.name), unit.arguments);
+    let report = Report { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing, context };
+    show(&report, before.is_none(), output);
     done()
+}
+
+/// Access to the server of the installed unit, for those who can read its data directory.
+pub fn installed_server() -> Option<Chosen> {
+    let (_, server) = Installed::find().ok()??.command().ok()?;
+    up::server_of(&server.data_dir?)
+}
+
+/// The routing tables that the node has last received.
+fn tables(data: &Path) -> Option<Tables> {
+    Ledger::in_directory(&data.join("agent")).peek().map(|goal| goal.tables)
+}
+
+fn repeat_with_sudo(args: &InstallArgs, output: &Output) -> Result<ExitCode, Failure> {
+    // sudo removes the variables that hold the token and the place of the user's contexts.
+    let around = Surroundings::read();
+    let file = around.file().ok().and_then(|file| std::path::absolute(file.path()).ok());
+    let file = file.filter(|_| args.context_file.is_none());
+    let extra = file.map(|file| vec!["--context-file".into(), file.into_os_string()]).unwrap_or_default();
+    let token = args.token.as_ref().or(around.token.as_ref()).filter(|_| args.leader.is_some());
+    sudo::repeat(&extra, token.map(String::as_str), output)
+}
+
+/// Adds the missing rules, and returns their commands.
+fn open_firewall(needs: &[firewall::Need], output: &Output) -> Result<Vec<String>, Failure> {
+    let found = firewall::inspect(needs)?;
+    if found.active.is_empty() {
+        output.warn("--open-firewall changes nothing, because neither ufw nor firewalld is active");
+        return Ok(Vec::new());
+    }
+    let rules: Vec<Rule> = found.gaps.into_iter().map(|gap| gap.rule).collect();
+    firewall::open(needs, &rules)?;
+    Ok(rules.iter().map(Rule::shown).collect())
+}
+
+/// Warns of the rules that are missing, and returns their commands. The warning comes first, because a join may fail without them.
+fn missing_rules(needs: &[firewall::Need], output: &Output) -> Vec<String> {
+    let found = firewall::inspect(needs).unwrap_or_else(|failure| {
+        output.warn(&format!("the firewall was not checked: {}: {}", failure.message, failure.why.join(" ")));
+        firewall::Inspection::default()
+    });
+    if !found.gaps.is_empty() {
+        let active = found.active.join(" and ");
+        output.warn(&format!("{active} blocks traffic that Orca needs; --open-firewall adds these rules:"));
+        found.gaps.iter().for_each(|gap| output.complain(&format!("  {}  # {}\n", gap.rule.shown(), gap.need.purpose)));
+    }
+    found.gaps.iter().map(|gap| gap.rule.shown()).collect()
+}
+
+async fn save_context(
+    user: &User,
+    unit: &Unit,
+    next: Option<Next>,
+    output: &Output,
+) -> Result<Option<String>, Failure> {
+    let Some(server) = up::server_of(&unit.data).filter(|_| next != Some(Next::Start)) else {
+        let step = match unit.name {
+            unit::AGENT => "an agent cannot create tokens; use `orca context add` with a token from a server",
+            _ => "repeat this command when the updated service is running",
+        };
+        output.notice(&Text::plain(format!("No context was saved for {}: {step}", user.name)));
+        return Ok(None);
+    };
+    user.save_context(&unit.program, server).await.map(Some).map_err(|failure| {
+        failure
+            .why(format!("the service is installed, but no context was saved for {}", user.name))
+            .fix("repeat this command, or use `sudo orca`")
+    })
 }
 
 /// Checks the preconditions before anything is changed.
@@ -111,9 +220,6 @@ fn check_machine(server: &ServerArgs) -> Result<(), Failure> {
     }
     if server.take_over {
         return Err(Failure::input("a service cannot start with --take-over").fix("leave it out"));
-    }
-    if !geteuid().is_root() {
-        return Err(Failure::new(Exit::Unauthorised, "only root can install a service").fix("repeat it with sudo"));
     }
     Ok(())
 }
@@ -134,17 +240,22 @@ fn set_locations(server: &mut ServerArgs) -> Result<PathBuf, Failure> {
 
 /// Creates the data directory or gives it to root, unless a server that was started by hand uses it.
 fn prepare_data(data: &Path) -> Result<(), Failure> {
-    let lock = fs::File::open(data).map(|directory| directory.try_lock());
-    if matches!(lock, Ok(Err(fs::TryLockError::WouldBlock))) {
-        return Err(Failure::general(format!("{} is in use by a server that systemd did not start", data.display()))
-            .fix("stop that server (its containers keep running), then repeat this command with the server's flags"));
-    }
+    check_unused(data).map_err(|failure| failure.fix("pass the flags of that server to `orca install-service`"))?;
     migrate::transfer(data);
     if data.exists() {
         fs::set_permissions(data, fs::Permissions::from_mode(0o700))
             .map_err(|error| Failure::general(format!("cannot protect {}", data.display())).why(error.to_string()))?;
     }
     place::lock(data).map(drop)
+}
+
+fn check_unused(data: &Path) -> Result<(), Failure> {
+    let lock = fs::File::open(data).map(|directory| directory.try_lock());
+    if matches!(lock, Ok(Err(fs::TryLockError::WouldBlock))) {
+        return Err(Failure::general(format!("{} is in use by a server that systemd did not start", data.display()))
+            .fix("stop that server (its containers keep running), and repeat this command"));
+    }
+    Ok(())
 }
 
 fn create_log_directory(server: &ServerArgs) -> Result<(), Failure> {
@@ -191,18 +302,22 @@ fn write_unit(unit: &Unit, before: Option<&Installed>) -> Result<Installed, Fail
     Ok(Installed { name: unit.name, text })
 }
 
-fn show(report: &Report, output: &Output) {
+fn show(report: &Report, is_new: bool, output: &Output) {
     if output.json {
         return output.object("service", report);
     }
-    let Report { unit, file, cluster, arguments, kept, next } = report;
+    let Report { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing: _, context } = report;
+    firewall_opened.iter().for_each(|command| output.print(&format!("Opened the firewall: {command}\n")));
     if let Some(cluster) = cluster {
         output.print(&format!("This machine is a node of cluster `{cluster}`.\n"));
     }
     output.print(&format!("{} is installed, and starts with the machine.\n", file.display()));
-    output.notice(&Text::plain(format!("Settings: {}", arguments.join(" "))));
+    if let Some(context) = context {
+        output.print(&format!("Your context for this cluster is `{context}`; `orca` works without sudo.\n"));
+    }
+    output.notice(&Text::plain(format!("Settings: {}", system::shell_line(arguments))));
     if !kept.is_empty() {
-        output.notice(&Text::plain(format!("Kept from the earlier unit: {}", kept.join(" "))));
+        output.notice(&Text::plain(format!("Kept from the earlier unit: {}", system::shell_line(kept))));
     }
     if !orca_agent::docker::socket_from_environment().exists() {
         output.warn("Docker is not running on this machine; until it is, the node runs Wasm services only");
@@ -211,6 +326,8 @@ fn show(report: &Report, output: &Output) {
         Some(Next::Start) => format!("Start it now: systemctl start {unit}"),
         Some(Next::Restart) => format!("To apply the new settings: systemctl restart {unit}"),
         Some(Next::Reload) => format!("To switch to the new binary: systemctl reload {unit}"),
+        None if is_new => format!("{unit} is running"),
+        None if !firewall_opened.is_empty() => format!("{unit} is already running and needs no restart"),
         None => format!("{unit} is already running; nothing has changed"),
     };
     output.notice(&Text::of(Ink::Dim, next));

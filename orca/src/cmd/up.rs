@@ -121,9 +121,13 @@ fn of_data(data: &Path, address: String, identity: Identity) -> Chosen {
 
 /// The server of this machine, for those who may read its data: they need no context for it.
 pub fn own_server() -> Option<Chosen> {
-    let data = server::place::default_data_dir().ok()?;
-    let identity = administrator(&data).ok()?;
-    Some(of_data(&data, server::place::written_address(&data)?.to_string(), identity))
+    server_of(&server::place::default_data_dir().ok()?)
+}
+
+/// The server that runs on this data directory.
+pub fn server_of(data: &Path) -> Option<Chosen> {
+    let identity = administrator(data).ok()?;
+    Some(of_data(data, server::place::written_address(data)?.to_string(), identity))
 }
 
 /// Who founded the cluster: whoever may read the data directory may act for them.

@@ -52,7 +52,12 @@ impl Installed {
 
     /// The lines with environment variables that an operator added. One of them may hold the unseal key.
     pub fn environment(&self) -> Vec<String> {
-        syntax::lines(&self.text).into_iter().filter(|line| line.starts_with("Environment")).collect()
+        let is_generated =
+            |line: &str| line.trim_start_matches("Environment=").trim_start_matches('"').starts_with(unit::CONTEXTS);
+        syntax::lines(&self.text)
+            .into_iter()
+            .filter(|line| line.starts_with("Environment") && !is_generated(line))
+            .collect()
     }
 
     pub fn process(&self) -> Option<Process> {

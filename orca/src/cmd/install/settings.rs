@@ -120,3 +120,40 @@ fn settings(server: &ServerArgs) -> Vec<Setting> {
     );
     settings
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALL: &str = "--data-dir /srv/orca --unseal-key /k --name n1 --label zone=a --label disk=ssd \
+                       --listen 10.0.0.5:6880 --advertise 10.0.0.5:6880 --http 0.0.0.0:80 --https 0.0.0.0:443 \
+                       --trusted-proxy 10.0.0.0/8 --module-memory 1Gi --access-log /var/log/a.log --log-format json";
+
+    fn merged(earlier: &str, given: &str) -> String {
+        let earlier = parse(&earlier.split_whitespace().map(str::to_owned).collect::<Vec<_>>()).unwrap();
+        let command = InstallArgs::augment_args(clap::Command::new("install-service").no_binary_name(true));
+        let args = InstallArgs::from_arg_matches(&command.get_matches_from(given.split_whitespace())).unwrap();
+        match merge(Some(&earlier), &args, given.contains(LOG_FORMAT)) {
+            Ok(merged) => arguments(&merged.server).join(" "),
+            Err(failure) => failure.message.clone(),
+        }
+    }
+
+    #[test]
+    fn every_setting_is_kept_unless_it_is_replaced_or_removed() {
+        assert_eq!(merged(ALL, ""), ALL);
+        assert_eq!(merged("", ALL), ALL);
+        assert_eq!(merged(ALL, ALL), ALL);
+        assert_eq!(merged(ALL, "--reset --name n2"), "--data-dir /srv/orca --unseal-key /k --name n2");
+        let earlier = "--label zone=a --label disk=ssd --listen 10.0.0.5:1 --trusted-proxy 10.0.0.1 --log-format json";
+        assert_eq!(
+            merged(earlier, "--label zone=b --listen 10.0.0.6:1 --trusted-proxy 10.0.0.2 --log-format text"),
+            "--label disk=ssd --label zone=b --listen 10.0.0.6:1 --trusted-proxy 10.0.0.1/32 --trusted-proxy 10.0.0.2/32"
+        );
+        assert_eq!(
+            merged(earlier, "--remove-label zone --remove-trusted-proxy 10.0.0.1"),
+            "--label disk=ssd --listen 10.0.0.5:1 --log-format json"
+        );
+        assert_eq!(merged(earlier, "--remove-label rack"), "the installed unit has no --label rack");
+    }
+}

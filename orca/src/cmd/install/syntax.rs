@@ -95,3 +95,43 @@ fn unescaped(chars: &mut std::str::Chars<'_>) -> Option<char> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_are_quoted_for_systemd() {
+        let words = ["/srv/orca", "zone=50%", "$HOME", "my data", "a\"b\\c", "", "a\nb"].map(str::to_owned);
+        assert_eq!(command_line(&words), r#"/srv/orca zone=50%% $$HOME "my data" "a\"b\\c" "" "a\x0ab""#);
+    }
+
+    #[test]
+    fn a_unit_that_was_edited_by_hand_is_read() {
+        let text = "ExecStart=/bin/old\n; note\nExecStart = /bin/orca server \\\n# note\n  --label='a=b c' \\\n --name n\\s1\n";
+        let line = value(text, "ExecStart").unwrap();
+        assert_eq!(words(&line).unwrap(), ["/bin/orca", "server", "--label=a=b c", "--name", "n 1"]);
+        for line in ["orca $FLAGS", "orca --name %H", "orca \"open", "orca \\q", "orca \\"] {
+            assert!(words(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn random_words_survive_a_round_trip_and_random_lines_cause_no_panic() {
+        let alphabet: Vec<char> = "ax0=-/ \t\n\r\"'\\%$#;é".chars().collect();
+        for seed in 0..2000_u64 {
+            let mut state = seed;
+            let mut below = |bound: usize| {
+                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                (state >> 33) as usize % bound
+            };
+            let given: Vec<String> =
+                (0..=below(4)).map(|_| (0..below(8)).map(|_| alphabet[below(alphabet.len())]).collect()).collect();
+            let text = format!("[Service]\nExecStart={}\nRestart=always\n", command_line(&given));
+            assert_eq!(words(&value(&text, "ExecStart").unwrap()), Ok(given.clone()), "seed {seed}");
+            if let Ok(read) = words(&given.concat()) {
+                assert_eq!(words(&command_line(&read)), Ok(read), "seed {seed}");
+            }
+        }
+    }
+}

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::exit::Failure;
@@ -13,7 +13,7 @@ pub fn run(words: &[impl AsRef<str>]) -> Result<String, Failure> {
     let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
     let line = words.join(" ");
     // Callers parse the output, so it must not be translated.
-    let output = Command::new(words[0]).args(&words[1..]).env("LC_ALL", "C").env_remove("LANGUAGE").output();
+    let output = Command::new(locate(words[0])).args(&words[1..]).env("LC_ALL", "C").env_remove("LANGUAGE").output();
     let output = output.map_err(|error| Failure::general(format!("cannot run `{line}`")).why(error.to_string()))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
@@ -47,4 +47,26 @@ pub fn remove(file: &Path) -> Result<(), Failure> {
         }
         _ => Ok(()),
     }
+}
+
+pub fn is_installed(program: &str) -> bool {
+    locate(program).is_file()
+}
+
+/// Searches `PATH` and then the system directories, which are not in the `PATH` of every root shell.
+fn locate(program: &str) -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
+    let mut files = directories.filter(|directory| directory.is_absolute()).map(|directory| directory.join(program));
+    files.find(|file| file.is_file()).unwrap_or_else(|| Path::new("/usr/bin").join(program))
+}
+
+/// A command as it is typed in a POSIX shell.
+pub fn shell_line(words: &[String]) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/.,:=_-+@".contains(c);
+    let quoted = |word: &String| match !word.is_empty() && word.chars().all(is_plain) {
+        true => word.clone(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    };
+    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
 }

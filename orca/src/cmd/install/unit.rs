@@ -13,6 +13,8 @@ pub const SERVER: &str = "orca";
 /// On a machine that only runs services. Either name works for both.
 pub const AGENT: &str = "orca-agent";
 pub const NAMES: [&str; 2] = [SERVER, AGENT];
+/// The one variable that the unit sets itself.
+pub const CONTEXTS: &str = "ORCA_CONTEXT=";
 
 #[derive(Debug)]
 pub struct Unit {
@@ -32,6 +34,7 @@ impl Unit {
         let other = NAMES.into_iter().find(|other| other != name).unwrap_or_default();
         let command = [&[program.display().to_string(), "server".to_owned()], arguments.as_slice()].concat();
         let command = syntax::command_line(&command);
+        let contexts = syntax::path(format!("{CONTEXTS}{}", data.join("contexts.toml").display()).as_ref());
         let data = syntax::path(data);
         let migration = migration.iter().map(|words| format!("ExecStartPre=-{}", syntax::command_line(words)));
         let extra: String = environment.iter().cloned().chain(migration).map(|line| line + "\n").collect();
@@ -53,6 +56,8 @@ StartLimitIntervalSec=0
 Type=notify
 NotifyAccess=all
 User=root
+# A new cluster must not change the contexts in the home directory of root.
+Environment={contexts}
 {extra}ExecStart={command}
 Restart=always
 RestartSec=100ms
@@ -78,4 +83,28 @@ Alias={other}.service
 /// The lines of a unit that determine how the service runs. Migration commands have no effect after their first run.
 pub fn directives(text: &str) -> Vec<String> {
     syntax::lines(text).into_iter().filter(|line| !line.starts_with("ExecStartPre=-")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn migration_commands_precede_the_server_and_do_not_count_as_a_change() {
+        let unit = Unit {
+            name: AGENT,
+            program: "/usr/local/bin/orca".into(),
+            arguments: vec!["--data-dir".to_owned(), "/srv/my $data".to_owned()],
+            data: "/srv/my $data".into(),
+            environment: vec!["Environment=ORCA_LOG=debug".to_owned()],
+            migration: vec![vec!["chown".to_owned(), "0:0".to_owned(), "/srv/my $data".to_owned()]],
+        };
+        let text = unit.text();
+        let service = "Environment=ORCA_LOG=debug\nExecStartPre=-chown 0:0 \"/srv/my $$data\"\n\
+                       ExecStart=/usr/local/bin/orca server --data-dir \"/srv/my $$data\"\n";
+        for part in [service, "\nRequiresMountsFor=\"/srv/my $data\"\n", "\nAlias=orca.service\n"] {
+            assert!(text.contains(part), "no `{part}` in {text}");
+        }
+        assert_eq!(directives(&text), directives(&Unit { migration: Vec::new(), ..unit }.text()));
+    }
 }

@@ -1,0 +1,57 @@
+//! Repeats the current command under sudo.
+
+use std::ffi::OsString;
+use std::io::Write as _;
+use std::process::{Command, ExitCode, Stdio};
+
+use crate::exit::{Exit, Failure};
+use crate::output::Output;
+use crate::output::text::{Ink, Text};
+
+/// Runs this command line, followed by `extra`, as root, and returns its exit code. The join token goes to standard
+/// input, because sudo writes its arguments to the system log.
+pub fn repeat(extra: &[OsString], token: Option<&str>, output: &Output) -> Result<ExitCode, Failure> {
+    let failed = |error: std::io::Error| {
+        Failure::new(Exit::Unauthorised, "this command requires root, and sudo cannot be run")
+            .why(error.to_string())
+            .fix("run it as root")
+    };
+    output.notice(&Text::of(Ink::Dim, "This requires root; running it with sudo."));
+    let mut sudo = Command::new("sudo");
+    sudo.arg("--").arg(std::env::current_exe().map_err(failed)?);
+    sudo.args(without_token(std::env::args_os().skip(1))).args(extra);
+    if token.is_some() {
+        sudo.stdin(Stdio::piped());
+    }
+    let mut child = sudo.spawn().map_err(failed)?;
+    if let Some((mut input, token)) = child.stdin.take().zip(token) {
+        // If sudo has already exited, its message and exit code tell why.
+        let _ = input.write_all(token.as_bytes());
+    }
+    let code = child.wait().map_err(failed)?.code().and_then(|code| u8::try_from(code).ok());
+    Ok(code.map_or(Exit::Interrupted.into(), ExitCode::from))
+}
+
+fn without_token(mut arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut kept = Vec::new();
+    while let Some(argument) = arguments.next() {
+        if argument == "--token" {
+            arguments.next();
+        } else if !argument.as_encoded_bytes().starts_with(b"--token=") {
+            kept.push(argument);
+        }
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_token_is_not_passed_as_an_argument() {
+        for line in ["install-service --token secret --leader a", "install-service --leader a --token=secret"] {
+            assert_eq!(without_token(line.split(' ').map(OsString::from)), ["install-service", "--leader", "a"]);
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Gives the user who ran the installation through sudo a context with an admin token of their own.
+//!
+//! The context is written by `orca context add`, run as that user. Root never writes to a directory that the user controls.
+
+use std::io::Write as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use orca_cluster::secret::TokenName;
+use orca_cluster::state::Role;
+use orca_wire::message::client::{CreateToken, Request, Response};
+
+use super::system;
+use crate::context::Chosen;
+use crate::exit::Failure;
+use crate::session::{Session, unexpected};
+
+#[derive(Debug)]
+pub struct User {
+    pub name: String,
+    uid: u32,
+    gid: u32,
+    home: PathBuf,
+    /// The file of contexts, if the user's environment is known.
+    contexts: Option<PathBuf>,
+}
+
+impl User {
+    /// The user who invoked sudo, unless that is root.
+    pub fn invoking(contexts: Option<PathBuf>) -> Option<User> {
+        let uid = std::env::var("SUDO_UID").ok()?.parse::<u32>().ok().filter(|uid| *uid != 0)?;
+        let entry = system::run(&["getent", "passwd", &uid.to_string()]).ok()?;
+        let [name, _, _, gid, _, home, _] = entry.trim_end().split(':').collect::<Vec<_>>()[..] else { return None };
+        Some(User { name: name.to_owned(), uid, gid: gid.parse().ok()?, home: home.into(), contexts })
+    }
+
+    /// Saves a context for the cluster of the local server, unless the user has a working one. Returns its name.
+    pub async fn save_context(&self, program: &Path, server: Chosen) -> Result<String, Failure> {
+        let address = server.addresses.first().cloned().unwrap_or_default();
+        let session = Session::open(server, None).await?;
+        let context = match session.ask(&Request::Whoami).await? {
+            // With part of the id, because clusters are named after hosts, and two may have the same name.
+            Response::Whoami { cluster, cluster_id, .. } => format!("{cluster:.50}-{cluster_id:.6}"),
+            other => return Err(unexpected(&other)),
+        };
+        if self.run(program, &["--context", &context, "nodes"], "").is_ok() {
+            return Ok(context);
+        }
+        let request =
+            CreateToken { name: self.token_name(&session).await?, role: Role::Admin, project: None, expires: None };
+        let (id, token) = match session.ask(&Request::CreateToken(request)).await? {
+            Response::Token { id, text } => (id, text),
+            other => return Err(unexpected(&other)),
+        };
+        if let Err(failure) =
+            self.run(program, &["context", "add", &context, "--replace", "--address", &address], &token)
+        {
+            session.ask(&Request::RevokeToken { id }).await?;
+            return Err(failure);
+        }
+        Ok(context)
+    }
+
+    /// The user's name, followed by a number if a token already has that name.
+    async fn token_name(&self, session: &Session) -> Result<String, Failure> {
+        let taken = match session.ask(&Request::ListTokens).await? {
+            Response::Tokens { tokens } => tokens,
+            other => return Err(unexpected(&other)),
+        };
+        let base = Some(format!("{:.32}", self.name.to_lowercase())).filter(|name| TokenName::new(name).is_ok());
+        let base = base.unwrap_or_else(|| format!("user-{}", self.uid));
+        let mut names = std::iter::once(base.clone()).chain((2..).map(|number| format!("{base}-{number}")));
+        Ok(names.find(|name| taken.iter().all(|token| token.name != *name)).expect("there is always another number"))
+    }
+
+    /// Runs `orca` as this user.
+    fn run(&self, program: &Path, arguments: &[&str], input: &str) -> Result<(), Failure> {
+        let failure = || Failure::general(format!("`{}` failed for the user {}", arguments.join(" "), self.name));
+        let mut command = Command::new(program);
+        command.args(arguments).uid(self.uid).gid(self.gid).current_dir("/").env_clear().env("HOME", &self.home);
+        command.envs(self.contexts.iter().map(|file| ("ORCA_CONTEXT", file)));
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let ended = command.spawn().and_then(|mut child| {
+            if let Some(mut stdin) = child.stdin.take() {
+                // If the command has already exited, its message tells why.
+                let _ = stdin.write_all(input.as_bytes());
+            }
+            child.wait_with_output()
+        });
+        let ended = ended.map_err(|error| failure().why(error.to_string()))?;
+        match ended.status.success() {
+            true => Ok(()),
+            false => Err(String::from_utf8_lossy(&ended.stderr).lines().map(str::trim).fold(failure(), Failure::why)),
+        }
+    }
+}
