@@ -246,7 +246,7 @@ async fn listen(
             Err(format!("{} listens there", holder.unwrap_or_else(|| "another program".to_owned())))
         }
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            Err("the server may not open ports below 1024; start it as root, or with CAP_NET_BIND_SERVICE".to_owned())
+            Err("permission denied; a port below 1024 requires the capability CAP_NET_BIND_SERVICE".to_owned())
         }
         Err(error) => Err(error.to_string()),
     }

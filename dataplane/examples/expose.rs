@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 
-use orca_dataplane::l4::{Backend, Config, Exposed, Kernel, Protocol};
+use orca_dataplane::l4::{Backend, Config, Exposed, Kernel, Protocol, XdpMode};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let words: Vec<String> = std::env::args().skip(1).collect();
@@ -17,7 +17,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         [pins, device, port, address] => (pins.into(), device.clone(), port.parse()?, address.parse()?),
         _ => return Err("usage: expose PINS [DEVICE PORT BACKEND:PORT]".into()),
     };
-    let mut kernel = Kernel::open(&Config { pins, devices: vec![device], addresses: Vec::new() })?;
+    let mut kernel = Kernel::open(&Config { pins, devices: vec![device], addresses: Vec::new(), xdp: XdpMode::Auto })?;
     let exposed = Exposed {
         port,
         protocol: Protocol::Tcp,

@@ -12,40 +12,43 @@
 //! that clients use. Fragments and packets with IP options are left to the host too. A container must answer by the cable
 //! that leads to it, so one in several networks needs its default route there.
 
+mod clsact;
 pub mod direct;
+mod hook;
 pub mod lookup;
+mod netlink;
 mod network;
 mod pins;
 mod plan;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod unavailable;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use aya::maps::MapError;
-use aya::programs::{ProgramError, SchedClassifier, Xdp};
-use aya::util::KernelVersion;
-use aya::{Ebpf, EbpfError, EbpfLoader};
+use aya::programs::{SchedClassifier, Xdp};
+use aya::{Ebpf, EbpfLoader};
 use ipnet::IpNet;
 pub use orca_ebpf::relay::PORTS as RELAY_PORTS;
 use orca_ebpf::{Counts, Endpoint, Port, Service};
 pub use orca_ebpf::{Protocol, Reason};
 
+pub use hook::{Hook, TcAttachment, XdpMode};
 use network::{Network, Witness};
 use pins::{AttachError, Pins};
 use plan::{Balanced, Held, Remembered, Surroundings, Way};
 use tables::{Layout, Tables};
+pub use unavailable::Unavailable;
+use unavailable::{describe, not_created, refused, unloaded};
 
 /// The programs, as `cargo xtask ebpf` built them.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("l4/kernel.o");
-/// The first kernel where several programs can see a device's packets, and be replaced between two of them.
-const VERSION_MIN: (u8, u8) = (6, 6);
 /// Some network cards begin anew when they get a program, and look for the other end of their cable.
 const RESTART_TIME_MAX: Duration = Duration::from_secs(8);
 
@@ -57,30 +60,22 @@ pub struct Config {
     pub devices: Vec<String>,
     /// The addresses by which other nodes know this one. Clients are sent on from these alone.
     pub addresses: Vec<IpAddr>,
+    pub xdp: XdpMode,
 }
 
 /// The programs at work, and the one who may write their tables. Dropping it changes nothing for the packets.
 #[derive(Debug)]
 pub struct Kernel {
-    level: Level,
+    xdp: XdpMode,
+    /// The result of loading the XDP program, once a device has needed it.
+    xdp_loaded: Option<Result<(), String>>,
+    hooks: Vec<Hook>,
     devices: Vec<String>,
     addresses: Vec<IpAddr>,
     pins: Pins,
     programs: Ebpf,
     tables: Tables,
     held: Held,
-}
-
-/// How early packets are dropped that are over a limit.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Level {
-    /// In the network card's driver, before the kernel has done anything for them.
-    Driver,
-    /// Where they reach the kernel's network code.
-    Entrance {
-        /// What keeps it from being done in the driver.
-        why: String,
-    },
 }
 
 /// A port that clients reach on every address of this node.
@@ -140,25 +135,6 @@ pub struct Counters {
     pub drops: [(Reason, u64); Reason::COUNT],
 }
 
-/// Why the kernel cannot do it.
-#[derive(Debug, thiserror::Error)]
-pub enum Unavailable {
-    #[error("this process may not load programs into the kernel; start it as root, or with CAP_BPF and CAP_NET_ADMIN")]
-    NoPermission,
-    #[error("the kernel is version {found}, and this needs {}.{}", needed.0, needed.1)]
-    TooOld { found: String, needed: (u8, u8) },
-    #[error("`{}` cannot hold what must outlive this process", path.display())]
-    NoFileSystem { path: PathBuf, source: io::Error },
-    #[error("no cgroup2 file system is mounted")]
-    NoControlGroups,
-    #[error("there is no network device `{0}`")]
-    NoDevice(String),
-    #[error("the host's network cannot be read")]
-    NoNetwork(#[source] io::Error),
-    #[error("the kernel refuses the programs")]
-    Refused(#[source] Box<dyn std::error::Error + Send + Sync>),
-}
-
 /// Why the kernel's tables are not as asked for. Those that were there before go on.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
@@ -183,10 +159,10 @@ pub enum ApplyError {
 impl Kernel {
     /// Takes over what an earlier process left, or begins. Programs of an earlier version are replaced between two packets.
     pub fn open(config: &Config) -> Result<Kernel, Unavailable> {
-        let version = KernelVersion::current().map_err(refused)?;
-        if version < KernelVersion::new(VERSION_MIN.0, VERSION_MIN.1, 0) {
-            return Err(Unavailable::TooOld { found: version.to_string(), needed: VERSION_MIN });
-        }
+        Kernel::open_object(config, OBJECT)
+    }
+
+    fn open_object(config: &Config, object: &[u8]) -> Result<Kernel, Unavailable> {
         let network = Network::read().map_err(Unavailable::NoNetwork)?;
         let mut devices = config.devices.clone();
         // Other nodes send clients there.
@@ -197,21 +173,41 @@ impl Kernel {
         }
         let external = external(&network, &devices)?;
         let pins = Pins::open(&config.pins)?;
-        let mut programs = load(&pins, OBJECT, &tables::LAYOUTS)?;
+        let mut programs = load(&pins, object, &tables::LAYOUTS)?;
         for name in ["enter", "guard_and_enter", "leave"] {
             classifier(&mut programs, name).load().map_err(unloaded)?;
         }
-        guard(&mut programs).load().map_err(unloaded)?;
         let tables = Tables::take(&mut programs).map_err(refused)?;
         let held = tables.read().map_err(refused)?;
-        let (addresses, level) = (config.addresses.clone(), Level::Driver);
-        let mut kernel = Kernel { level, devices, addresses, pins, programs, tables, held };
-        kernel.attach(&network, &external).map_err(refused)?;
+        let (addresses, xdp) = (config.addresses.clone(), config.xdp);
+        let mut kernel =
+            Kernel { xdp, xdp_loaded: None, hooks: Vec::new(), devices, addresses, pins, programs, tables, held };
+        kernel.attach(&network, &external).map_err(|error| Unavailable::NotAttached(error.into()))?;
         Ok(kernel)
     }
 
-    pub fn level(&self) -> &Level {
-        &self.level
+    /// The hook of each external device.
+    pub fn hooks(&self) -> &[Hook] {
+        &self.hooks
+    }
+
+    /// The same as one line of text.
+    pub fn summary(&self) -> String {
+        hook::summary(&self.hooks)
+    }
+
+    /// Attaches or detaches XDP as this mode requires. Connections are not affected, except that some drivers reset the link.
+    pub fn set_xdp(&mut self, mode: XdpMode) -> Result<(), ApplyError> {
+        if self.xdp == mode {
+            return Ok(());
+        }
+        let network = Network::read().map_err(ApplyError::Network)?;
+        let before = std::mem::replace(&mut self.xdp, mode);
+        let attached = self.attach(&network, &self.present(&network));
+        attached.map_err(|source| {
+            self.xdp = before;
+            ApplyError::Attach { device: self.devices.join("`, `"), source }
+        })
     }
 
     /// Makes the tables say this and nothing else. `nodes` are the addresses of all others: what they send on is let in.
@@ -219,13 +215,19 @@ impl Kernel {
     pub fn apply(&mut self, exposed: &[Exposed], nodes: &BTreeSet<IpAddr>) -> Result<Vec<Unreached>, ApplyError> {
         let network = Network::read().map_err(ApplyError::Network)?;
         let (cables, unreached) = self.cables(&network, exposed)?;
-        let present = |name: &String| Some((network.device(name)?.0, name.clone()));
-        let external: Vec<_> = self.devices.iter().filter_map(present).collect();
+        let external = self.present(&network);
         let watched = self.pins.devices("enter").map_err(ApplyError::Pins)?;
         // A device that went away and came back is another one.
         if external.iter().any(|(device, _)| !watched.contains(device)) {
             let attached = self.attach(&network, &external);
             attached.map_err(|source| ApplyError::Attach { device: self.devices.join("`, `"), source })?;
+        }
+        // Unlike a link, a filter is lost when another program replaces the device's qdisc.
+        for hook in self.hooks.iter().filter(|hook| hook.tc == TcAttachment::Clsact) {
+            let Some((device, _)) = network.device(&hook.device) else { continue };
+            let program = classifier(&mut self.programs, entry_program(hook.is_xdp));
+            let attached = self.pins.attach("enter", (device, &hook.device), program);
+            attached.map_err(|source| ApplyError::Attach { device: hook.device.clone(), source })?;
         }
         let external: Vec<u32> = external.into_iter().map(|(device, _)| device).collect();
         let ways = self.ways(&network, &external, exposed);
@@ -299,9 +301,10 @@ impl Kernel {
         Ok(counters.collect())
     }
 
-    /// Takes everything out of the kernel that is kept under these pins, whoever put it there.
+    /// Takes everything out of the kernel that is kept under these pins, whoever put it there. A clsact filter in another
+    /// network namespace than the caller's stays attached, and passes every packet.
     pub fn remove(pins: &Path) -> io::Result<()> {
-        // The kernel detaches programs a little later. Without services they do nothing meanwhile.
+        // Without services the programs do nothing, including those that cannot be detached immediately.
         Pins::remove(pins, |directory| {
             if let Err(error) = tables::stop(directory) {
                 tracing::debug!(%error, directory = %directory.display(), "exposed ports end when their programs do");
@@ -309,27 +312,31 @@ impl Kernel {
         })
     }
 
+    /// The external devices that exist.
+    fn present(&self, network: &Network) -> Vec<(u32, String)> {
+        self.devices.iter().filter_map(|name| Some((network.device(name)?.0, name.clone()))).collect()
+    }
+
     /// Attaches the programs to the devices that clients come by, and to no others. Those at containers are replaced.
     fn attach(&mut self, network: &Network, external: &[(u32, String)]) -> Result<(), AttachError> {
-        self.level = Level::Driver;
         let kind = |device: &u32| network.devices.get(device).and_then(|found| found.kind.as_deref());
         let has_vlan = external.iter().any(|(device, _)| kind(device) == Some("vlan"));
+        self.hooks.clear();
         for (device, name) in external {
-            let is_cable = network.devices.get(device).is_some_and(|device| device.kind.as_deref() == Some("veth"));
-            let in_driver = match is_cable {
-                true => Err(format!("`{name}` is a virtual cable, which would copy every packet for it")),
-                // The driver cannot tell by which of its networks a packet came.
-                false if has_vlan => {
-                    self.pins.detach("guard", *device)?;
-                    Err(format!("`{name}` may take VLAN tags off before"))
-                }
-                false => self.attach_to_driver(*device, name),
-            };
-            let program = if in_driver.is_ok() { "enter" } else { "guard_and_enter" };
-            self.pins.attach("enter", (*device, name), classifier(&mut self.programs, program))?;
-            if let (Err(why), Level::Driver) = (in_driver, &self.level) {
-                self.level = Level::Entrance { why };
+            // A device that does not name its driver is treated as having an unknown one.
+            let driver = network::driver(name).ok();
+            let candidate = hook::Candidate { kind: kind(device), driver: driver.as_deref(), has_vlan };
+            let choice = hook::choose(self.xdp, &candidate);
+            let choice = choice.and_then(|reason| self.attach_to_driver(*device).map(|()| reason));
+            let is_xdp = choice.is_ok();
+            // XDP is attached before this and detached after it, so that limits apply to every packet during a change.
+            let program = classifier(&mut self.programs, entry_program(is_xdp));
+            let tc = self.pins.attach("enter", (*device, name), program)?;
+            if !is_xdp {
+                self.pins.detach("guard", *device)?;
             }
+            let (Ok(reason) | Err(reason)) = choice;
+            self.hooks.push(Hook { device: name.clone(), is_xdp, tc, reason });
         }
         for program in ["guard", "enter"] {
             let is_external = |device: &u32| external.iter().any(|(found, _)| found == device);
@@ -340,7 +347,7 @@ impl Kernel {
         for device in self.pins.devices("leave")? {
             match network.devices.get(&device) {
                 Some(found) => {
-                    self.pins.attach("leave", (device, &found.name), classifier(&mut self.programs, "leave"))?
+                    self.pins.attach("leave", (device, &found.name), classifier(&mut self.programs, "leave"))?;
                 }
                 None => self.pins.detach("leave", device)?,
             }
@@ -350,20 +357,20 @@ impl Kernel {
 
     /// Some drivers accept a program and then lose packets. So a neighbour that answered before must still answer; if there is
     /// none, nobody can tell. An error says in words why it cannot be there.
-    fn attach_to_driver(&mut self, device: u32, name: &str) -> Result<(), String> {
-        let failed = |error: &dyn fmt::Display| format!("the driver of `{name}` cannot: {error}");
+    fn attach_to_driver(&mut self, device: u32) -> Result<(), String> {
+        let load = || guard(&mut self.programs).load().map_err(|error| hook::not_loaded(&unloaded(error)));
+        self.xdp_loaded.get_or_insert_with(load).clone()?;
+        let failed = |error: &dyn std::error::Error| format!("attaching XDP failed: {}", describe(error));
         let is_there = self.pins.devices("guard").is_ok_and(|devices| devices.contains(&device));
         let witness = if is_there { None } else { Witness::find(device).map_err(|error| failed(&error))? };
         let is_new = self.pins.attach_to_driver("guard", device, guard(&mut self.programs));
         let is_new = is_new.map_err(|error| failed(&error))?;
         let Some(witness) = witness.filter(|_| is_new) else { return Ok(()) };
-        let why = match witness.answers(RESTART_TIME_MAX) {
-            Ok(true) => return Ok(()),
-            Ok(false) => format!("the driver of `{name}` accepts it, and then no packets arrive"),
-            Err(error) => failed(&error),
-        };
-        self.pins.detach("guard", device).map_err(|error| failed(&error))?;
-        Err(why)
+        match witness.answers(RESTART_TIME_MAX) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err("the driver accepts XDP, and then no packets arrive".to_owned()),
+            Err(error) => Err(failed(&error)),
+        }
     }
 
     /// How the kernel can send clients on to other nodes. To be recognised there, they must come from an address of this
@@ -437,12 +444,7 @@ fn load(pins: &Pins, object: &[u8], layouts: &[Layout]) -> Result<Ebpf, Unavaila
         for (name, ..) in layouts {
             loader.map_pin_path(name, pins.path(name));
         }
-        let programs = loader.load(object).map_err(|error| match error {
-            EbpfError::MapError(MapError::CreateError { io_error, .. }) if is_denied(&io_error) => {
-                Unavailable::NoPermission
-            }
-            error => refused(error),
-        })?;
+        let programs = loader.load(object).map_err(not_created)?;
         let fit = tables::fit(&programs, layouts).map_err(refused)?;
         Ok((programs, fit))
     };
@@ -464,26 +466,7 @@ fn guard(programs: &mut Ebpf) -> &mut Xdp {
     programs.program_mut("guard").expect("the object has it").try_into().expect("it is of this kind")
 }
 
-fn unloaded(error: ProgramError) -> Unavailable {
-    match error {
-        ProgramError::LoadError { io_error, .. } if is_denied(&io_error) => Unavailable::NoPermission,
-        error => refused(error),
-    }
-}
-
-fn is_denied(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::PermissionDenied
-}
-
-fn refused(error: impl std::error::Error + Send + Sync + 'static) -> Unavailable {
-    Unavailable::Refused(Box::new(error))
-}
-
-impl fmt::Display for Level {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Level::Driver => f.write_str("balances in the kernel and drops in the network driver"),
-            Level::Entrance { why } => write!(f, "balances and drops in the kernel, not in the network driver: {why}"),
-        }
-    }
+/// The tc program of an external device. Without XDP it also enforces the limits.
+fn entry_program(has_xdp: bool) -> &'static str {
+    if has_xdp { "enter" } else { "guard_and_enter" }
 }

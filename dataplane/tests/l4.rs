@@ -1,5 +1,5 @@
-//! The kernel's balancing between network namespaces: clients, a node with a bridge, and two containers on it. It needs
-//! root, and says so where there is none.
+//! The kernel's balancing between network namespaces: clients, a node with a bridge, and two containers on it.
+//! Without root the tests are counted as skipped.
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 
@@ -7,8 +7,12 @@
 mod canary;
 #[path = "l4/direct.rs"]
 mod direct;
+#[path = "l4/qemu.rs"]
+mod qemu;
 #[path = "l4/relay.rs"]
 mod relay;
+#[path = "l4/skip.rs"]
+mod skip;
 #[path = "l4/world.rs"]
 mod world;
 
@@ -17,7 +21,7 @@ use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use orca_dataplane::l4::{Exposed, Kernel, Level, Protocol, Reason};
+use orca_dataplane::l4::{Exposed, Kernel, Protocol, Reason, XdpMode};
 use world::*;
 
 #[test]
@@ -228,16 +232,40 @@ fn it_drops_in_the_driver_where_there_is_one() {
     let Some(world) = World::new() else { return };
     let config = world.with_tap();
     let kernel = world.node.inside(|| Kernel::open(&config)).unwrap();
-    assert_eq!(kernel.level(), &Level::Driver);
+    assert!(kernel.hooks()[0].is_xdp, "{}", kernel.summary());
     drop(kernel);
     // Once more, over what is pinned.
     let mut kernel = world.node.inside(|| Kernel::open(&config)).unwrap();
-    assert_eq!(kernel.level(), &Level::Driver);
+    assert!(kernel.hooks()[0].is_xdp, "{}", kernel.summary());
     // And over a device that went away and came back.
     world.node.ip("link del dev tap0");
     world.with_tap();
     world.apply(&mut kernel, &[]);
-    assert_eq!(kernel.level(), &Level::Driver);
+    assert!(kernel.hooks()[0].is_xdp, "{}", kernel.summary());
     Kernel::remove(&config.pins).unwrap();
     assert!(!config.pins.exists());
+}
+
+#[test]
+fn a_change_of_the_xdp_mode_attaches_and_detaches_immediately() {
+    let Some(world) = World::new() else { return };
+    let config = world.with_tap();
+    let mut kernel = world.node.inside(|| Kernel::open(&config)).unwrap();
+    for (mode, is_xdp, reason) in [
+        (XdpMode::Off, false, "xdp = \"off\""),
+        (XdpMode::On, true, "xdp = \"on\""),
+        (XdpMode::Auto, false, "the tun driver is not known"),
+        (XdpMode::On, true, "xdp = \"on\""),
+    ] {
+        world.node.inside(|| kernel.set_xdp(mode)).unwrap();
+        let hook = &kernel.hooks()[0];
+        assert!(hook.is_xdp == is_xdp && hook.reason.starts_with(reason), "{mode:?}: {hook}");
+        assert_eq!(world.node.output("ip link show dev tap0").contains("prog/xdp"), is_xdp, "{mode:?}");
+    }
+    // As after an upgrade from a release that attached XDP wherever the driver accepted it.
+    drop(kernel);
+    let config = orca_dataplane::l4::Config { xdp: XdpMode::Auto, ..config };
+    world.node.inside(|| Kernel::open(&config)).unwrap();
+    assert!(!world.node.output("ip link show dev tap0").contains("prog/xdp"));
+    Kernel::remove(&config.pins).unwrap();
 }

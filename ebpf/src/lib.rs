@@ -316,6 +316,15 @@ impl Address {
         Address([0, 0, 0xffff_u32.to_be(), address])
     }
 
+    /// Copies the address word by word. A plain copy out of a map can become a call of `memmove`.
+    #[inline(always)]
+    pub fn load(&self) -> Address {
+        let Address([a, b, c, d]) = self;
+        // SAFETY: a reference is valid for reads and aligned.
+        let word = |word: &u32| unsafe { core::ptr::read_volatile(word) };
+        Address([word(a), word(b), word(c), word(d)])
+    }
+
     /// Written out, because comparing arrays is a call of a function in the kernel.
     #[inline(always)]
     pub const fn is(&self, other: &Address) -> bool {

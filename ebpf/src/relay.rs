@@ -164,8 +164,8 @@ fn connect(relays: &impl Relays, packet: &Packet, index: Index, node: &Backend, 
     let hash = hash::address(&ends.source, u64::from(ends.source_port) | u64::from(ends.port.port) << 16) as u32;
     // As answers have them.
     let mut back = Ends {
-        source: node.endpoint.address,
-        destination: node.front.address,
+        source: node.endpoint.address.load(),
+        destination: node.front.address.load(),
         source_port: u32::from(packet.port.port),
         port: packet.port,
     };

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use object::{Object as _, ObjectSection as _, ObjectSymbol as _, RelocationTarget, SectionKind, SymbolKind};
 
 use crate::cargo::{cargo, run};
 use crate::docker::run_for_text;
@@ -28,6 +29,10 @@ const LINKER_VERSION: &str = "0.13.0";
 /// Below the target directory.
 const TOOLS: &str = "ebpf-tools";
 const TARGET: &str = "bpfel-unknown-none";
+/// The size of a BPF instruction, and the first two bytes of a BPF-to-BPF call: `BPF_JMP | BPF_CALL` with the source register
+/// `BPF_PSEUDO_CALL`.
+const INSTRUCTION: usize = 8;
+const CALL: [u8; 2] = [0x85, 0x10];
 
 /// Builds the objects and writes them where they are committed.
 pub fn build(root: &Path) -> Result<()> {
@@ -38,6 +43,7 @@ pub fn build(root: &Path) -> Result<()> {
     let linker = linker(root).context("the linker was installed and does not run")?;
     for (program, path) in OBJECTS {
         let object = compile(root, &linker, program)?;
+        ensure_no_calls(&object).with_context(|| format!("{path} was not written"))?;
         fs::write(root.join(path), &object).with_context(|| format!("could not write {path}"))?;
         eprintln!("{path} ({} KB)", object.len().div_ceil(1000));
     }
@@ -54,6 +60,10 @@ pub fn check(root: &Path) -> Result<()> {
         committed.lines().any(|line| line == sources),
         "the kernel's programs were built from other sources; run `cargo xtask ebpf`"
     );
+    for (_, path) in OBJECTS {
+        let object = fs::read(root.join(path)).with_context(|| format!("could not read {path}"))?;
+        ensure_no_calls(&object).context(path)?;
+    }
     let here = compiler().and_then(|compiler| {
         let linker = linker(root).context("there is no linker for it; `cargo xtask ebpf` installs one")?;
         Ok((record(root, &compiler, &linker)?, linker))
@@ -75,6 +85,42 @@ pub fn check(root: &Path) -> Result<()> {
             eprintln!("the kernel's programs: their sources are the same; they were not built again: {error:#}");
         }
     }
+    Ok(())
+}
+
+/// Fails if a program calls another BPF function. Older verifiers count more stack for a call chain than the kernel of the
+/// build machine may, so such a program can load here and be rejected on a user's machine.
+fn ensure_no_calls(object: &[u8]) -> Result<()> {
+    let file = object::File::parse(object).context("not an ELF object")?;
+    let mut calls = Vec::new();
+    // `.text` holds no programs, only functions that they could call.
+    for section in
+        file.sections().filter(|section| section.kind() == SectionKind::Text && section.name() != Ok(".text"))
+    {
+        let offsets = (0_u64..).step_by(INSTRUCTION).zip(section.data()?.chunks(INSTRUCTION));
+        for (offset, _) in offsets.filter(|(_, instruction)| instruction.starts_with(&CALL)) {
+            let caller = file.symbols().find(|symbol| {
+                let range = symbol.address()..symbol.address() + symbol.size();
+                symbol.kind() == SymbolKind::Text
+                    && symbol.section_index() == Some(section.index())
+                    && range.contains(&offset)
+            });
+            let callee = section.relocations().find_map(|(at, relocation)| match relocation.target() {
+                RelocationTarget::Symbol(symbol) if at == offset => file.symbol_by_index(symbol).ok(),
+                _ => None,
+            });
+            let [caller, callee] = [caller, callee].map(|symbol| {
+                let name = symbol.and_then(|symbol| symbol.name().ok()).filter(|name| !name.is_empty());
+                name.map_or_else(|| "a function".to_owned(), |name| format!("`{name}`"))
+            });
+            calls.push(format!("{caller} calls {callee} at instruction {}", offset / INSTRUCTION as u64));
+        }
+    }
+    ensure!(
+        calls.is_empty(),
+        "BPF-to-BPF calls are not allowed: {}; mark functions #[inline(always)], and copy or clear memory word by word",
+        calls.join(", ")
+    );
     Ok(())
 }
 
@@ -171,4 +217,23 @@ fn compile(root: &Path, linker: &Path, program: &str) -> Result<Vec<u8>> {
 
 fn tools(root: &Path) -> PathBuf {
     target(root).join(TOOLS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_committed_objects_have_no_calls_and_one_would_be_found() {
+        let read = |path| fs::read(crate::root().join(path)).unwrap();
+        for (_, path) in OBJECTS {
+            ensure_no_calls(&read(path)).unwrap();
+        }
+        let mut changed = read(OBJECTS[0].1);
+        let file = object::File::parse(changed.as_slice()).unwrap();
+        let (start, _) = file.section_by_name("xdp.frags").unwrap().file_range().unwrap();
+        changed[start as usize..][..CALL.len()].copy_from_slice(&CALL);
+        let error = ensure_no_calls(&changed).unwrap_err().to_string();
+        assert!(error.contains("`guard` calls a function at instruction 0"), "{error}");
+    }
 }

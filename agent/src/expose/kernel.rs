@@ -248,7 +248,7 @@ impl InKernel {
         let devices = routes::of_clients();
         // By which the others know whom this node sends on.
         let addresses = self.mesh.advertised().map(|mesh| mesh.ip().to_canonical()).into_iter().collect();
-        let config = l4::Config { pins: self.pins.clone(), devices, addresses };
+        let config = l4::Config { pins: self.pins.clone(), devices, addresses, xdp: l4::XdpMode::Auto };
         let opened =
             match config.devices.is_empty() {
                 true => Err("this node has no default route, so it is not known which network device clients come by"
@@ -259,7 +259,7 @@ impl InKernel {
                 },
             };
         let told = match &opened {
-            Ok(kernel) => kernel.level().to_string(),
+            Ok(kernel) => kernel.summary(),
             Err(why) => format!("passes connections on in Orca's own process: {why}"),
         };
         if self.told.as_ref() != Some(&told) {

@@ -17,7 +17,6 @@ use std::thread;
 use aya::Ebpf;
 use aya::maps::{HashMap, MapData, MapError};
 use aya::programs::CgroupSockAddr;
-use aya::util::KernelVersion;
 use orca_ebpf::direct::{CALLERS_MAX, PEERS_MAX, Peer, Remote, Replicas, SERVICES_MAX};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
@@ -27,8 +26,6 @@ use super::{Unavailable, load, refused, unloaded};
 
 /// The programs, as `cargo xtask ebpf` built them.
 pub(super) static OBJECT: &[u8] = aya::include_bytes_aligned!("direct.o");
-/// The first kernel that says which network namespace a socket is in, as its programs know it.
-const VERSION_MIN: (u8, u8) = (5, 14);
 const PROGRAMS: [&str; 7] =
     ["connect4", "connect6", "sendmsg4", "recvmsg4", "recvmsg6", "getpeername4", "getpeername6"];
 const LAYOUTS: [Layout; 3] = [
@@ -73,10 +70,7 @@ impl std::fmt::Debug for Direct {
 impl Direct {
     /// Takes over what an earlier process left below these pins, or begins.
     pub fn open(pins: &Path) -> Result<Direct, Unavailable> {
-        let version = KernelVersion::current().map_err(refused)?;
-        if version < KernelVersion::new(VERSION_MIN.0, VERSION_MIN.1, 0) {
-            return Err(Unavailable::TooOld { found: version.to_string(), needed: VERSION_MIN });
-        }
+        cookie().map_err(|source| Unavailable::Unsupported { feature: "SO_NETNS_COOKIE (Linux 5.14)", source })?;
         let root = control_groups()?;
         let pins = Pins::open(pins)?;
         let mut programs = load(&pins, OBJECT, &LAYOUTS)?;

@@ -16,16 +16,16 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use aya::EbpfLoader;
 use aya::maps::{Array, HashMap, MapData, MapError, SockMap};
 use aya::programs::SkLookup;
 use aya::programs::links::{FdLink, PinnedLink};
-use aya::{EbpfError, EbpfLoader};
 use ipnet::Ipv4Net;
 use orca_ebpf::lookup::{self, ANY_PORT};
 
 use super::direct::{LOOKUP_PINS, OBJECT};
 use super::pins::Pins;
-use super::{Unavailable, is_denied, refused, unloaded};
+use super::{Unavailable, not_created, refused, unloaded};
 
 /// An attached program. Dropping it leaves the program attached; [`Lookup::remove`] unpins it.
 pub struct Lookup {
@@ -75,12 +75,7 @@ impl Lookup {
         Pins::open(pins)?;
         // The object also has the tables of direct connections, which are large and are not used here.
         let loaded = EbpfLoader::new().map_max_entries("CALLERS", 1).map_max_entries("PEERS", 1).load(OBJECT);
-        let mut object = loaded.map_err(|error| match error {
-            EbpfError::MapError(MapError::CreateError { io_error, .. }) if is_denied(&io_error) => {
-                Unavailable::NoPermission
-            }
-            error => refused(error),
-        })?;
+        let mut object = loaded.map_err(not_created)?;
         let mut map = |name| object.take_map(name).expect("the object has all tables");
         let mut bounds: Array<_, [u32; 2]> = map("RANGE").try_into().map_err(refused)?;
         let mut socket_table: SockMap<_> = map("SOCKETS").try_into().map_err(refused)?;

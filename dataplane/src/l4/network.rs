@@ -1,13 +1,16 @@
 //! What the host's network looks like, as the kernel tells it by rtnetlink, and which cable leads to a container.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read as _, Write as _};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use rustix::net::{AddressFamily, SocketType};
+use rustix::net::AddressFamily;
+
+use super::netlink::{Attributes, REPLACE, WHOLE_LIST, ask, number, put_attribute};
 
 /// How long to wait for containers to tell where they are. They do it within a millisecond, or never.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
@@ -201,12 +204,8 @@ fn probe(device: u32, address: IpAddr, hardware: &[u8]) -> io::Result<()> {
     message.extend(device.to_ne_bytes());
     message.extend(NUD_PROBE.to_ne_bytes());
     message.extend([0, 0]);
-    for (kind, value) in [(NDA_DST, &octets[..]), (NDA_LLADDR, hardware)] {
-        message.extend((4 + value.len() as u16).to_ne_bytes());
-        message.extend(kind.to_ne_bytes());
-        message.extend(value);
-        message.resize(message.len().next_multiple_of(4), 0);
-    }
+    put_attribute(&mut message, NDA_DST, &octets);
+    put_attribute(&mut message, NDA_LLADDR, hardware);
     ask(NEW_NEIGHBOUR, REPLACE, &message, |_| {})
 }
 
@@ -217,6 +216,25 @@ pub fn source_for(address: IpAddr) -> io::Result<IpAddr> {
     // Nothing is sent.
     socket.connect((address, DISCARD))?;
     Ok(socket.local_addr()?.ip())
+}
+
+/// The name of a device's driver, as `ethtool -i` prints it. Unlike sysfs, this follows the thread's network namespace.
+pub fn driver(device: &str) -> io::Result<String> {
+    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)?;
+    let mut info = [0_u8; DRIVER_INFO_SIZE];
+    info[..4].copy_from_slice(&ETHTOOL_GDRVINFO.to_ne_bytes());
+    // SAFETY: the structure consists of integers and a pointer, for which 0 is valid.
+    let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
+    for (place, byte) in request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(device.bytes()) {
+        *place = byte as libc::c_char;
+    }
+    request.ifr_ifru.ifru_data = info.as_mut_ptr().cast();
+    // SAFETY: the name ends with a zero, and `info` has the size that the kernel writes for this command.
+    if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // The name follows the command and has 32 bytes.
+    Ok(text(&info[4..36]))
 }
 
 /// Makes the host look for an address, and the bridge learn where it is.
@@ -244,6 +262,9 @@ fn neighbours(kind: Kind) -> io::Result<Vec<Neighbour>> {
     Ok(neighbours)
 }
 
+// From linux/ethtool.h: the command, and the size of `struct ethtool_drvinfo`.
+const ETHTOOL_GDRVINFO: u32 = 3;
+const DRIVER_INFO_SIZE: usize = 196;
 // From linux/rtnetlink.h, linux/if_link.h, linux/if_addr.h and linux/neighbour.h.
 const IFLA_IFNAME: u16 = 3;
 const IFLA_MTU: u16 = 4;
@@ -260,15 +281,6 @@ const NUD_PROBE: u16 = 16;
 /// `NUD_REACHABLE | NUD_STALE | NUD_DELAY | NUD_PROBE`.
 const NUD_SEEN: u16 = 2 | 4 | 8 | 16;
 const NEW_NEIGHBOUR: u16 = 28;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-/// `NLM_F_REQUEST | NLM_F_DUMP`.
-const WHOLE_LIST: u16 = 0x301;
-/// `NLM_F_REQUEST | NLM_F_ACK | NLM_F_REPLACE | NLM_F_CREATE`.
-const REPLACE: u16 = 0x505;
-const HEADER: usize = 16;
-/// The kernel fills at most this much at once.
-const BUFFER: usize = 64 << 10;
 
 /// What can be listed.
 #[derive(Debug, Clone, Copy)]
@@ -301,57 +313,6 @@ fn dump(kind: Kind, mut each: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
             each(fixed, attributes);
         }
     })
-}
-
-/// Asks the kernel, and calls `each` with every part of its answer.
-fn ask(request: u16, flags: u16, content: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
-    let domain = socket2::Domain::from(i32::from(AddressFamily::NETLINK.as_raw()));
-    let kind = socket2::Type::from(SocketType::RAW.as_raw() as i32);
-    let mut socket = socket2::Socket::new(domain, kind, None)?;
-    let mut question = Vec::new();
-    question.extend_from_slice(&((HEADER + content.len()) as u32).to_ne_bytes());
-    question.extend_from_slice(&request.to_ne_bytes());
-    question.extend_from_slice(&flags.to_ne_bytes());
-    question.resize(HEADER, 0);
-    question.extend_from_slice(content);
-    socket.write_all(&question)?;
-    let mut buffer = vec![0; BUFFER];
-    loop {
-        let length = socket.read(&mut buffer)?;
-        let mut rest = &buffer[..length];
-        while rest.len() >= HEADER {
-            let (length, answer) = (number(rest) as usize, u16::from_ne_bytes([rest[4], rest[5]]));
-            let Some(message) = rest.get(HEADER..length) else { return Err(io::ErrorKind::InvalidData.into()) };
-            match answer {
-                NLMSG_DONE => return Ok(()),
-                // An error of 0 says that it is done.
-                NLMSG_ERROR if number(message) == 0 => return Ok(()),
-                NLMSG_ERROR => return Err(io::Error::from_raw_os_error(-(number(message) as i32))),
-                _ => each(message),
-            }
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        }
-    }
-}
-
-/// Types and values of a list of attributes.
-struct Attributes<'a>(&'a [u8]);
-
-impl<'a> Iterator for Attributes<'a> {
-    type Item = (u16, &'a [u8]);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let [a, b, c, d, ..] = *self.0 else { return None };
-        let length = usize::from(u16::from_ne_bytes([a, b]));
-        let value = self.0.get(4..length)?;
-        self.0 = self.0.get(length.next_multiple_of(4)..).unwrap_or_default();
-        // The upper bits say how the value is written.
-        Some((u16::from_ne_bytes([c, d]) & 0x3fff, value))
-    }
-}
-
-fn number(bytes: &[u8]) -> u32 {
-    bytes.first_chunk().map_or(0, |bytes| u32::from_ne_bytes(*bytes))
 }
 
 fn text(bytes: &[u8]) -> String {

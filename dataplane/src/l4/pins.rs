@@ -1,10 +1,16 @@
 //! What outlives this process: tables and attached programs are pinned as files of the BPF file system. Each network
 //! namespace and each layout of the tables has its own directory below the node's, so that nothing is reused that means
 //! something else.
+//!
+//! A [clsact filter](super::clsact) cannot be pinned. A symbolic link whose target is the filter's handle takes the place of
+//! the pin. It is created before the filter and removed after it, so that no filter exists without a record.
 
+use std::ffi::CString;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use aya::pin::PinError;
@@ -19,21 +25,31 @@ use rustix::fs::statfs;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount};
 
-use super::Unavailable;
+use super::clsact::Filter;
+use super::hook::TcAttachment;
+use super::unavailable::{Unavailable, denied};
 
 /// Where it is mounted on every system that has it.
 const FILE_SYSTEM: &str = "/sys/fs/bpf";
 /// `BPF_FS_MAGIC` of linux/magic.h.
 const MAGIC: u32 = 0xcafe_4a11;
+/// Commands of bpf(2).
+const BPF_OBJ_GET: libc::c_long = 7;
+const BPF_LINK_DETACH: libc::c_long = 34;
 
 /// Why a program does not see a device's packets.
 #[derive(Debug, thiserror::Error)]
-#[error(transparent)]
 pub enum AttachError {
+    #[error(transparent)]
     Program(#[from] ProgramError),
+    #[error(transparent)]
     Link(#[from] LinkError),
+    #[error(transparent)]
     Pin(#[from] PinError),
+    #[error(transparent)]
     File(#[from] io::Error),
+    #[error("the kernel has no tcx, and adding a clsact filter (modules sch_ingress and cls_bpf) failed")]
+    Clsact(#[source] io::Error),
 }
 
 /// The directory of this namespace and layout.
@@ -47,12 +63,15 @@ pub struct Pins {
 impl Pins {
     pub fn open(node: &Path) -> Result<Pins, Unavailable> {
         let failed = |source: io::Error| match source.kind() {
-            io::ErrorKind::PermissionDenied => Unavailable::NoPermission,
+            io::ErrorKind::PermissionDenied => denied(format!("access to `{}`", node.display()), source),
             _ => Unavailable::NoFileSystem { path: node.to_owned(), source },
         };
         let is_mounted = |path: &Path| statfs(path).is_ok_and(|found| found.f_type as u32 == MAGIC);
         if node.starts_with(FILE_SYSTEM) && !is_mounted(Path::new(FILE_SYSTEM)) {
-            mount("bpf", FILE_SYSTEM, "bpf", MountFlags::empty(), None).map_err(|error| failed(error.into()))?;
+            mount("bpf", FILE_SYSTEM, "bpf", MountFlags::empty(), None).map_err(|error| match error {
+                Errno::PERM => denied(format!("mounting {FILE_SYSTEM}, which needs CAP_SYS_ADMIN,"), error.into()),
+                error => failed(error.into()),
+            })?;
         }
         let namespace = fs::metadata("/proc/thread-self/ns/net").map_err(failed)?.ino();
         let directory = node.join(format!("{}-{namespace}", orca_ebpf::LAYOUT));
@@ -114,26 +133,40 @@ impl Pins {
     }
 
     pub fn detach(&self, program: &str, device: u32) -> io::Result<()> {
-        match fs::remove_file(self.link(program, device)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        detach(&self.link(program, device))
     }
 
     /// Lets a program see what comes in by a device. If another version of it is there, it is replaced between two packets.
-    pub fn attach(&self, name: &str, device: (u32, &str), program: &mut SchedClassifier) -> Result<(), AttachError> {
+    pub fn attach(
+        &self,
+        name: &str,
+        device: (u32, &str),
+        program: &mut SchedClassifier,
+    ) -> Result<TcAttachment, AttachError> {
         let path = self.link(name, device.0);
-        let is_replaced = replace(&path, |old: SchedClassifierLink| {
-            let id = program.attach_to_link(old)?;
-            program.take_link(id)
-        })?;
-        if is_replaced {
-            return Ok(());
+        let filter = match recorded_filter(&path) {
+            Some(filter) => filter,
+            None if attach_with_tcx(&path, device.1, program)? => return Ok(TcAttachment::Tcx),
+            None => {
+                let filter = Filter { device: device.0, handle: self.filter_handle(name) };
+                symlink(filter.handle.to_string(), &path)?;
+                filter
+            }
+        };
+        if let Err(error) = filter.attach(program.fd()?.as_fd(), name) {
+            // A record without a filter would pass for an attached program.
+            detach(&path)?;
+            return Err(AttachError::Clsact(error));
         }
-        let options = TcAttachOptions::TcxOrder(LinkOrder::default());
-        let id = program.attach_with_options(device.1, TcAttachType::Ingress, options)?;
-        FdLink::try_from(program.take_link(id)?)?.pin(path)?;
-        Ok(())
+        Ok(TcAttachment::Clsact)
+    }
+
+    /// Differs between nodes, layouts and namespaces, so that their filters coexist on a device as tcx links do.
+    fn filter_handle(&self, program: &str) -> u32 {
+        let names = self.directory.iter().rev().take(2).flat_map(|name| name.as_bytes());
+        let hash = names.chain(program.as_bytes()).fold(0, |hash, byte| orca_ebpf::hash::mix(hash ^ u64::from(*byte)));
+        // With 0 the kernel would choose a handle.
+        hash as u32 | 1
     }
 
     /// The same, in the driver. True if the device had none before.
@@ -148,7 +181,7 @@ impl Pins {
         }
         // A device has one program. That of another layout gives way; without it, the limits are off for a moment.
         for other in &self.others {
-            let _ = fs::remove_file(other.join(format!("{name}{LINK}{device}")));
+            detach(&other.join(format!("{name}{LINK}{device}")))?;
         }
         let id = program.attach_to_if_index(device, XdpMode::Driver)?;
         FdLink::try_from(program.take_link(id)?)?.pin(path)?;
@@ -178,8 +211,65 @@ const LINK: &str = "-at-";
 fn clear(directory: &Path) -> io::Result<()> {
     let mut files = fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     files.sort_by_key(|file| !file.to_string_lossy().contains(LINK));
-    files.iter().try_for_each(fs::remove_file)?;
+    files.iter().try_for_each(|file| detach(file))?;
     fs::remove_dir(directory)
+}
+
+/// Removes a pin, and detaches the program if it is that of a link or a filter.
+fn detach(path: &Path) -> io::Result<()> {
+    match recorded_filter(path) {
+        Some(filter) => filter.remove()?,
+        None if device_of(path).is_some() => detach_link(path),
+        None => {}
+    }
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+fn device_of(path: &Path) -> Option<u32> {
+    path.file_name()?.to_str()?.split_once(LINK)?.1.parse().ok()
+}
+
+fn recorded_filter(path: &Path) -> Option<Filter> {
+    Some(Filter { device: device_of(path)?, handle: fs::read_link(path).ok()?.to_str()?.parse().ok()? })
+}
+
+/// Detaches a pinned link now. Removing the pin also does, but later, and until then the device accepts no other XDP program.
+/// For that reason a failure here is harmless.
+fn detach_link(path: &Path) {
+    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return };
+    // The start of `union bpf_attr` for each command: a path, a descriptor and flags; then a descriptor alone.
+    let get = [path.as_ptr() as u64, 0];
+    // SAFETY: the kernel reads no more than the given sizes, and the path outlives the call. A result that is not negative is a
+    // new descriptor that nothing else owns.
+    unsafe {
+        let link = libc::syscall(libc::SYS_bpf, BPF_OBJ_GET, get.as_ptr(), size_of_val(&get));
+        if link >= 0 {
+            let link = OwnedFd::from_raw_fd(link as i32);
+            let detach = [link.as_raw_fd()];
+            libc::syscall(libc::SYS_bpf, BPF_LINK_DETACH, detach.as_ptr(), size_of_val(&detach));
+        }
+    }
+}
+
+/// False if the kernel has no tcx. Its version does not show that, because distributions backport it.
+fn attach_with_tcx(path: &Path, device: &str, program: &mut SchedClassifier) -> Result<bool, AttachError> {
+    let is_replaced = replace(path, |old: SchedClassifierLink| {
+        let id = program.attach_to_link(old)?;
+        program.take_link(id)
+    })?;
+    if is_replaced {
+        return Ok(true);
+    }
+    let options = TcAttachOptions::TcxOrder(LinkOrder::default());
+    let id = match program.attach_with_options(device, TcAttachType::Ingress, options) {
+        Err(error) if matches!(errno(&error), Some(Errno::INVAL | Errno::OPNOTSUPP)) => return Ok(false),
+        id => id?,
+    };
+    FdLink::try_from(program.take_link(id)?)?.pin(path)?;
+    Ok(true)
 }
 
 /// Has a program take the place of the version whose link is pinned there. False if there is none, or none any more since
@@ -192,7 +282,8 @@ fn replace<L: TryFrom<FdLink, Error = LinkError>>(
     match take_over(old.try_into()?) {
         // It is still pinned, so it stays when we let go of it.
         Ok(_) => Ok(true),
-        Err(error) if is_gone(&error) => {
+        // The device is gone.
+        Err(error) if errno(&error) == Some(Errno::NOLINK) => {
             fs::remove_file(path)?;
             Ok(false)
         }
@@ -210,8 +301,7 @@ fn pinned(path: &Path) -> Result<Option<FdLink>, LinkError> {
     }
 }
 
-/// Whether the device went away that a program was attached to.
-fn is_gone(error: &ProgramError) -> bool {
-    let ProgramError::SyscallError(SyscallError { io_error, .. }) = error else { return false };
-    io_error.raw_os_error() == Some(Errno::NOLINK.raw_os_error())
+fn errno(error: &ProgramError) -> Option<Errno> {
+    let ProgramError::SyscallError(SyscallError { io_error, .. }) = error else { return None };
+    Errno::from_io_error(io_error)
 }

@@ -304,10 +304,3 @@ fn data(map: &Map) -> &MapData {
         _ => unreachable!("our tables are of these kinds"),
     }
 }
-
-#[cfg(test)]
-impl Tables {
-    pub fn set_relayed(&mut self, ends: Ends, relay: Relay) -> Result<(), MapError> {
-        self.relayed.insert(Raw(ends), Raw(relay), 0)
-    }
-}

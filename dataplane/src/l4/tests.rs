@@ -1,5 +1,5 @@
-//! Single packets through the programs, as the kernel runs them, and what they should be afterwards. It needs root, and says
-//! so where there is none.
+//! Single packets through the programs, as the kernel runs them, and what they should be afterwards. Without root
+//! they are counted as skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -16,10 +16,12 @@ use super::plan::{Held, Remembered, Surroundings, Way, plan};
 use super::tables::Tables;
 use super::{Backend, Exposed, Node, OBJECT, Protocol, classifier, guard};
 
-mod cost;
 mod golden;
+mod loading;
 mod packet;
 mod relay;
+#[path = "../../tests/l4/skip.rs"]
+mod skip;
 
 use packet::{Packet, read, too_long};
 
@@ -75,8 +77,7 @@ fn exposed_elsewhere(port: u16, protocol: Protocol) -> Exposed {
 }
 
 fn bench_with(device: u32, exposed: &[Exposed]) -> Option<Bench> {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: only root may load programs into the kernel");
+    if skip::unless_root() {
         return None;
     }
     let mut programs = EbpfLoader::new().load(OBJECT).unwrap();

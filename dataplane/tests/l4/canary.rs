@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::thread;
 
-use orca_dataplane::l4::{Config, Kernel, Level};
+use orca_dataplane::l4::{Config, Hook, Kernel, XdpMode};
 use rustix::ioctl::{Setter, ioctl};
 
 use super::world::World;
@@ -50,11 +50,12 @@ fn answer(mut device: File, may: impl Fn() -> bool, answered: mpsc::Sender<()>) 
 }
 
 /// What the kernel's part says of a device that loses all packets once it has a program, or does not.
-fn level(loses: bool) -> Option<Level> {
+fn hook(loses: bool) -> Option<Hook> {
     let world = World::new()?;
     let mut pins = world.config.pins.clone();
     pins.as_mut_os_string().push("-tap");
-    let config = Config { pins: pins.clone(), devices: vec!["tap0".to_owned()], addresses: Vec::new() };
+    let config =
+        Config { pins: pins.clone(), devices: vec!["tap0".to_owned()], addresses: Vec::new(), xdp: XdpMode::On };
     let tap = world.node.inside(|| device("tap0"));
     world.node.ip("addr add 10.77.0.1/24 dev tap0");
     world.node.ip("link set tap0 up");
@@ -64,7 +65,7 @@ fn level(loses: bool) -> Option<Level> {
     answered.recv().unwrap();
     let kernel = world.node.inside(|| Kernel::open(&config)).unwrap();
     Kernel::remove(&config.pins).unwrap();
-    Some(kernel.level().clone())
+    Some(kernel.hooks()[0].clone())
 }
 
 /// Whether a program is in the driver, as the pinned files say.
@@ -76,12 +77,12 @@ fn has_program(pins: &PathBuf) -> bool {
 
 #[test]
 fn a_driver_that_loses_packets_gets_no_program() {
-    let Some(level) = level(true) else { return };
-    assert!(matches!(&level, Level::Entrance { why } if why.ends_with("then no packets arrive")), "{level}");
+    let Some(hook) = hook(true) else { return };
+    assert!(!hook.is_xdp && hook.reason.ends_with("then no packets arrive"), "{hook}");
 }
 
 #[test]
 fn a_driver_that_works_keeps_its_program() {
-    let Some(level) = level(false) else { return };
-    assert_eq!(level, Level::Driver);
+    let Some(hook) = hook(false) else { return };
+    assert!(hook.is_xdp, "{hook}");
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 
-use orca_dataplane::l4::{Config, Exposed, Kernel, Node, Protocol};
+use orca_dataplane::l4::{Config, Exposed, Kernel, Node, Protocol, XdpMode};
 
 use super::world::*;
 
@@ -49,7 +49,8 @@ impl Entrance {
         }
         world.nodes = BTreeSet::from([INNER, INNER_V6]);
         world.config.addresses = vec![NEXT, NEXT_V6];
-        let config = Config { pins, devices: vec!["eth0".to_owned()], addresses: vec![INNER, INNER_V6] };
+        let config =
+            Config { pins, devices: vec!["eth0".to_owned()], addresses: vec![INNER, INNER_V6], xdp: XdpMode::Auto };
         Some(Entrance { world, host, config })
     }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use orca_dataplane::l4::{Backend, Config, Exposed, Kernel, Protocol};
+use orca_dataplane::l4::{Backend, Config, Exposed, Kernel, Protocol, XdpMode};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use socket2::{Domain, Socket, Type};
 
@@ -27,7 +27,7 @@ pub const INNER_PORT: u16 = 8080;
 pub const OTHER_PORT: u16 = 444;
 
 /// No answer within this means that there is none. A lost first packet is sent again after a second.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+pub const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 /// For connections that are meant to fail: longer than an answer takes on a busy machine, shorter than a second try.
 pub const REFUSAL_TIME: Duration = Duration::from_millis(300);
 
@@ -65,8 +65,7 @@ impl World {
     /// Nothing where the tests cannot run.
     pub fn new() -> Option<World> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: only root may make network namespaces and load programs into the kernel");
+        if crate::skip::unless_root() {
             return None;
         }
         let name = format!("orca-l4-{}-{}", process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
@@ -103,6 +102,7 @@ impl World {
             pins: PathBuf::from("/sys/fs/bpf").join(&name),
             devices: vec!["eth0".to_owned()],
             addresses: Vec::new(),
+            xdp: XdpMode::Auto,
         };
         Some(World { client, node, containers: containers.into(), config, nodes: BTreeSet::new() })
     }
@@ -143,15 +143,8 @@ impl World {
         self.client.try_connect(Some(from), SocketAddr::new(to, PORT), ANSWER_TIME_MAX).unwrap()
     }
 
-    /// By UDP, whom a container sees.
     pub fn ask(&self, from: IpAddr, to: IpAddr) -> IpAddr {
-        let socket = self.client.inside(|| UdpSocket::bind((from, 0))).unwrap();
-        socket.set_read_timeout(Some(ANSWER_TIME_MAX)).unwrap();
-        socket.connect((to, PORT)).unwrap();
-        socket.send(b"who am I?").unwrap();
-        let mut answer = [0; 64];
-        let length = socket.recv(&mut answer).unwrap();
-        String::from_utf8_lossy(&answer[..length]).parse().unwrap()
+        self.client.ask(from, to)
     }
 
     /// A device of the node whose driver can run programs, and pins of its own.
@@ -160,7 +153,7 @@ impl World {
         self.node.ip("link set tap0 up");
         let mut pins = self.config.pins.clone();
         pins.as_mut_os_string().push("-tap");
-        Config { pins, devices: vec!["tap0".to_owned()], addresses: Vec::new() }
+        Config { pins, devices: vec!["tap0".to_owned()], addresses: Vec::new(), xdp: XdpMode::On }
     }
 }
 
@@ -207,6 +200,16 @@ impl Host {
         run("ip", &format!("-n {} {arguments}", self.0));
     }
 
+    /// The output of a command in this namespace.
+    pub fn output(&self, command: &str) -> String {
+        run("ip", &format!("netns exec {} {command}", self.0))
+    }
+
+    /// Takes a device from the caller's namespace.
+    pub fn adopt(&self, device: &str, name: &str) {
+        run("ip", &format!("link set dev {device} netns {} name {name}", self.0));
+    }
+
     pub fn cable(&self, device: &str, other: &Host, device_there: &str) {
         self.ip(&format!("link add name {device} type veth peer name {device_there} netns {}", other.0));
         self.ip(&format!("link set dev {device} up"));
@@ -238,6 +241,17 @@ impl Host {
                 socket.send_to(from.ip().to_string().as_bytes(), from).unwrap();
             }
         });
+    }
+
+    /// By UDP, whom a container sees.
+    pub fn ask(&self, from: IpAddr, to: IpAddr) -> IpAddr {
+        let socket = self.inside(|| UdpSocket::bind((from, 0))).unwrap();
+        socket.set_read_timeout(Some(ANSWER_TIME_MAX)).unwrap();
+        socket.connect((to, PORT)).unwrap();
+        socket.send(b"who am I?").unwrap();
+        let mut answer = [0; 64];
+        let length = socket.recv(&mut answer).unwrap();
+        String::from_utf8_lossy(&answer[..length]).parse().unwrap()
     }
 
     pub fn connect(&self, to: IpAddr, port: u16) -> Connection {
@@ -287,7 +301,8 @@ impl Connection {
     }
 }
 
-fn run(program: &str, arguments: &str) {
+fn run(program: &str, arguments: &str) -> String {
     let output = Command::new(program).args(arguments.split(' ')).output().unwrap();
     assert!(output.status.success(), "{program} {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }

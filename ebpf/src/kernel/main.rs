@@ -1,4 +1,8 @@
 //! The programs that run in the kernel. They read packets, ask [`orca_ebpf::decide`], and carry out what it says.
+//!
+//! Each program is one function. The verifier adds up the stack frames of a call chain, and before Linux 6.9 it rounds each
+//! frame up to 32 bytes, so a single call can exceed the limit of 512. `cargo xtask ebpf` fails on any call, including those
+//! of `memset` and `memmove` that the compiler inserts.
 
 #![no_std]
 #![no_main]
@@ -27,6 +31,7 @@ const PACKET_HOST: u32 = 0;
 /// On the devices that clients come by, in or just behind the driver. It drops, and sends on what another node serves, if
 /// that leaves by the same device. Everything else goes up as it came.
 #[xdp(frags)]
+#[inline(always)]
 pub fn guard(context: XdpContext) -> u32 {
     // SAFETY: the kernel gives the program a valid context.
     let device = unsafe { (*context.ctx).ingress_ifindex };
@@ -62,18 +67,21 @@ pub fn guard(context: XdpContext) -> u32 {
 /// Behind [`guard`], on the same devices: what is for a container goes straight into it, and what another node serves goes
 /// on to that.
 #[classifier]
+#[inline(always)]
 pub fn enter(context: TcContext) -> i32 {
     let_in(&context, |_, _, _| false)
 }
 
 /// In place of [`enter`] where [`guard`] cannot be.
 #[classifier]
+#[inline(always)]
 pub fn guard_and_enter(context: TcContext) -> i32 {
     let_in(&context, is_refused)
 }
 
 /// On the host's end of a container's cable: answers to clients leave as they came, past the host's bridge and firewall.
 #[classifier]
+#[inline(always)]
 pub fn leave(context: TcContext) -> i32 {
     let Some((packet, header)) = read(&context) else { return TC_ACT_UNSPEC };
     let maps = Maps::new(&context);

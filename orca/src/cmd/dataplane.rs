@@ -98,7 +98,7 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &Global, output: &Output) -
 
 fn not_turned(error: io::Error) -> Failure {
     match error.kind() {
-        io::ErrorKind::PermissionDenied => {
+        io::ErrorKind::PermissionDenied if !rustix::process::geteuid().is_root() => {
             let failure = Failure::new(Exit::Unauthorised, "only root can switch the data plane of this machine");
             failure.fix("repeat it with sudo, or name the node to ask the cluster")
         }

@@ -2,10 +2,7 @@
 
 use std::net::IpAddr;
 
-use orca_ebpf::{Ends, Family, Port};
-
 use super::super::Protocol;
-use super::super::plan::from_ip;
 use super::address;
 
 const ETHERNET: usize = 14;
@@ -44,17 +41,6 @@ impl Packet {
 
     pub fn hops(self, hops: u8) -> Packet {
         Packet { hops, ..self }
-    }
-
-    /// As the tables have them.
-    pub fn ends(&self) -> Ends {
-        let family = if self.from.0.is_ipv4() { Family::V4 } else { Family::V6 };
-        Ends {
-            source: from_ip(self.from.0),
-            destination: from_ip(self.to.0),
-            source_port: self.from.1.to_be().into(),
-            port: Port::new(self.to.1, self.protocol, family),
-        }
     }
 
     pub fn byte(self, at: usize, value: u8) -> Packet {

@@ -10,7 +10,7 @@ use super::packet::{Packet, read, too_long};
 use super::{ACK, Bench, Protocol, SYN, bench_with, exposed_elsewhere, tcp};
 
 /// Packets of these tests come by it.
-pub const DEVICE: u32 = 9;
+const DEVICE: u32 = 9;
 const FIN: u8 = 1;
 const RST: u8 = 4;
 

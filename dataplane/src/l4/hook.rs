@@ -1,0 +1,139 @@
+//! Chooses the hook in which a device's packets are limited and relayed: XDP, in the driver, or tc. Both run the same code.
+//!
+//! XDP drops and relays a packet at less cost, but some drivers turn off receive offloads for all traffic of the device while
+//! a program is attached. virtio_net does. By default XDP is therefore used only with drivers that are known not to.
+
+use std::fmt;
+
+use super::unavailable::{Unavailable, describe};
+
+/// Drivers that keep checksum offload and GRO with an XDP program. Where LRO is enabled and conflicts with XDP, they reject the
+/// program, and tc is used.
+const KEEP_OFFLOADS: [&str; 7] = ["i40e", "ice", "igb", "igc", "ixgbe", "mlx4_en", "mlx5_core"];
+
+/// When to attach XDP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum XdpMode {
+    #[default]
+    Auto,
+    On,
+    Off,
+}
+
+/// How the programs are attached to one external device.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hook {
+    pub device: String,
+    /// Whether limits and relaying run in XDP. Delivery to containers always runs in tc.
+    pub is_xdp: bool,
+    pub tc: TcAttachment,
+    /// Why XDP is used, or why it is not.
+    pub reason: String,
+}
+
+/// The kernel interface by which a tc program is attached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TcAttachment {
+    Tcx,
+    Clsact,
+}
+
+/// The properties of a device that decide its hook.
+#[derive(Debug)]
+pub struct Candidate<'a> {
+    /// The link type of a virtual device.
+    pub kind: Option<&'a str>,
+    pub driver: Option<&'a str>,
+    /// Whether any external device of the node is a VLAN.
+    pub has_vlan: bool,
+}
+
+/// The reason to attach XDP, or as an error the reason not to.
+pub fn choose(mode: XdpMode, device: &Candidate<'_>) -> Result<String, String> {
+    match (mode, device.driver) {
+        (XdpMode::Off, _) => Err("xdp = \"off\" is set".to_owned()),
+        _ if device.kind == Some("veth") => Err("XDP on a veth device copies every packet".to_owned()),
+        // The driver may strip the tag first, so the program cannot distinguish the networks.
+        _ if device.has_vlan => Err("the node uses a VLAN, and XDP may not see VLAN tags".to_owned()),
+        (XdpMode::On, _) => Ok("xdp = \"on\" is set".to_owned()),
+        (XdpMode::Auto, Some(driver)) if KEEP_OFFLOADS.contains(&driver) => {
+            Ok(format!("the {driver} driver keeps its receive offloads with XDP"))
+        }
+        (XdpMode::Auto, Some("virtio_net")) => Err("XDP turns off receive offloads on virtio_net".to_owned()),
+        (XdpMode::Auto, Some(driver)) => {
+            Err(format!("the {driver} driver is not known to keep its receive offloads with XDP"))
+        }
+        (XdpMode::Auto, None) => Err("its driver is unknown".to_owned()),
+    }
+}
+
+/// The reason for tc when the XDP program does not load.
+pub fn not_loaded(error: &Unavailable) -> String {
+    format!("the XDP program, which needs multi-buffer XDP (Linux 5.18), did not load: {}", describe(error))
+}
+
+/// Continues a sentence that starts with the node's name.
+pub fn summary(hooks: &[Hook]) -> String {
+    let place = match hooks.iter().all(|hook| hook.is_xdp) {
+        true => "balances in the kernel and drops in the network driver",
+        false => "balances and drops in the kernel",
+    };
+    hooks.iter().fold(place.to_owned(), |text, hook| format!("{text}; {hook}"))
+}
+
+impl TcAttachment {
+    pub fn name(self) -> &'static str {
+        match self {
+            TcAttachment::Tcx => "tcx",
+            TcAttachment::Clsact => "clsact",
+        }
+    }
+}
+
+impl fmt::Display for Hook {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Hook { device, is_xdp, tc, reason } = self;
+        write!(f, "{device} uses {}tc ({}) because {reason}", if *is_xdp { "XDP and " } else { "" }, tc.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Write as _;
+
+    use expect_test::expect;
+
+    use super::*;
+
+    #[test]
+    fn auto_attaches_xdp_only_where_offloads_are_known_to_stay() {
+        let mut text = String::new();
+        for (mode, kind, driver, has_vlan) in [
+            (XdpMode::Auto, None, Some("mlx5_core"), false),
+            (XdpMode::Auto, None, Some("virtio_net"), false),
+            (XdpMode::Auto, None, Some("ena"), false),
+            (XdpMode::Auto, None, None, false),
+            (XdpMode::Auto, None, Some("ice"), true),
+            (XdpMode::On, None, Some("virtio_net"), false),
+            (XdpMode::On, Some("veth"), Some("veth"), false),
+            (XdpMode::Off, None, Some("mlx5_core"), false),
+        ] {
+            let choice = choose(mode, &Candidate { kind, driver, has_vlan });
+            let is_xdp = choice.is_ok();
+            let (Ok(reason) | Err(reason)) = choice;
+            writeln!(text, "{mode:?}: {}", Hook { device: "eth0".to_owned(), is_xdp, tc: TcAttachment::Tcx, reason })
+                .unwrap();
+        }
+        expect![[r#"
+            Auto: eth0 uses XDP and tc (tcx) because the mlx5_core driver keeps its receive offloads with XDP
+            Auto: eth0 uses tc (tcx) because XDP turns off receive offloads on virtio_net
+            Auto: eth0 uses tc (tcx) because the ena driver is not known to keep its receive offloads with XDP
+            Auto: eth0 uses tc (tcx) because its driver is unknown
+            Auto: eth0 uses tc (tcx) because the node uses a VLAN, and XDP may not see VLAN tags
+            On: eth0 uses XDP and tc (tcx) because xdp = "on" is set
+            On: eth0 uses tc (tcx) because XDP on a veth device copies every packet
+            Off: eth0 uses tc (tcx) because xdp = "off" is set
+        "#]]
+        .assert_eq(&text);
+    }
+}

@@ -1,0 +1,75 @@
+//! The errors that an operator sees when a program does not load.
+
+use std::process::Command;
+
+use object::{Object as _, ObjectSection as _, ObjectSymbol as _};
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+use super::relay::enter_network;
+use super::skip;
+use crate::l4::{Config, Kernel, OBJECT, Unavailable, XdpMode};
+
+/// `r0 = r5`. No program may read that register before writing it.
+const INVALID: [u8; 8] = [0xbf, 0x50, 0, 0, 0, 0, 0, 0];
+
+/// Loads an object for a tap device in a network namespace of this thread, and returns the summary.
+fn open(name: &str, object: &[u8], without: CapabilitySet) -> Result<String, Unavailable> {
+    enter_network();
+    assert!(Command::new("ip").args(["tuntap", "add", "dev", "tap0", "mode", "tap"]).status().unwrap().success());
+    let pins = format!("/sys/fs/bpf/orca-loading-{}-{name}", std::process::id()).into();
+    let config = Config { pins, devices: vec!["tap0".to_owned()], addresses: Vec::new(), xdp: XdpMode::On };
+    // Capabilities belong to a thread.
+    let all = capabilities(None).unwrap();
+    let mut reduced = all;
+    reduced.effective.remove(without);
+    set_capabilities(None, reduced).unwrap();
+    let opened = Kernel::open_object(&config, object);
+    set_capabilities(None, all).unwrap();
+    Kernel::remove(&config.pins).unwrap();
+    opened.map(|kernel| kernel.summary())
+}
+
+/// The object with an invalid first instruction in one program.
+fn with_invalid(program: &str) -> Vec<u8> {
+    let file = object::File::parse(OBJECT).unwrap();
+    let symbol = file.symbol_by_name(program).unwrap();
+    let (section, _) = file.section_by_index(symbol.section_index().unwrap()).unwrap().file_range().unwrap();
+    let mut changed = OBJECT.to_vec();
+    changed[(section + symbol.address()) as usize..][..INVALID.len()].copy_from_slice(&INVALID);
+    changed
+}
+
+#[test]
+fn a_rejected_program_is_reported_with_the_verifiers_reason() {
+    if skip::unless_root() {
+        return;
+    }
+    let error = open("rejected", &with_invalid("leave"), CapabilitySet::empty()).unwrap_err().to_string();
+    assert!(error.starts_with("the kernel's verifier rejected") && error.contains("R5 !read_ok"), "{error}");
+    assert!(!error.contains("root"), "{error}");
+}
+
+#[test]
+fn tc_takes_over_when_the_xdp_program_does_not_load() {
+    if skip::unless_root() {
+        return;
+    }
+    let summary = open("xdp", &with_invalid("guard"), CapabilitySet::empty()).unwrap();
+    assert!(summary.contains("tap0 uses tc") && summary.contains("R5 !read_ok"), "{summary}");
+}
+
+#[test]
+fn root_without_a_capability_is_told_which_one() {
+    if skip::unless_root() {
+        return;
+    }
+    for (name, capability) in [
+        ("CAP_BPF", CapabilitySet::BPF),
+        ("CAP_PERFMON", CapabilitySet::PERFMON),
+        ("CAP_NET_ADMIN", CapabilitySet::NET_ADMIN),
+    ] {
+        // The kernel accepts CAP_SYS_ADMIN in place of each.
+        let error = open(name, OBJECT, capability | CapabilitySet::SYS_ADMIN).unwrap_err().to_string();
+        assert!(error.contains(&format!("lacks {name},")) && !error.contains("as root"), "{error}");
+    }
+}

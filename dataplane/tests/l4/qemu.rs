@@ -1,0 +1,160 @@
+//! Orca's loader on Debian 12's Linux 6.1, which has no tcx and a stricter verifier than newer kernels.
+//!
+//! The guest runs this same test. There it is the node, with its containers in network namespaces and a virtio_net device. On
+//! the host it is the client, in a namespace that holds only the other end of that device. The two take turns: the guest
+//! announces a step on its console and waits until the host has sent its traffic.
+
+#[path = "qemu/guest.rs"]
+mod guest;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
+use std::os::fd::AsFd as _;
+
+use orca_dataplane::l4::direct::{Direct, Service};
+use orca_dataplane::l4::lookup::{Destination, Listener, Lookup, Sockets};
+use orca_dataplane::l4::{Config, Exposed, Kernel, Protocol, Reason, TcAttachment, XdpMode};
+
+use crate::skip;
+use crate::world::*;
+use guest::{Guest, step};
+
+/// The reason why this test is skipped; `cargo xtask test` sets it where it cannot prepare the guest.
+const SKIP: &str = "ORCA_TEST_SKIP_QEMU";
+const TEST: &str = "qemu::linux_6_1_balances_and_limits_under_clsact";
+
+const GUEST: IpAddr = v4([198, 51, 100, 1]);
+const VISITOR: IpAddr = v4([198, 51, 100, 2]);
+const FLOODER: IpAddr = v4([198, 51, 100, 3]);
+/// The limit of the UDP port, and a burst that would be within it only if it took 40 seconds.
+const PACKETS_PER_SECOND: u32 = 5;
+const BURST: u64 = 200;
+
+#[test]
+fn linux_6_1_balances_and_limits_under_clsact() {
+    if guest::is_inside() {
+        return node();
+    }
+    match std::env::var(SKIP) {
+        Ok(reason) => skip::record(&reason),
+        Err(_) if skip::unless_root() => {}
+        Err(_) => client(),
+    }
+}
+
+fn client() {
+    let host = Host::new(format!("orca-qemu-{}", std::process::id()));
+    host.ip("tuntap add dev tap0 mode tap vnet_hdr");
+    host.ip(&format!("addr add {VISITOR}/24 dev tap0"));
+    host.ip(&format!("addr add {FLOODER}/24 dev tap0"));
+    host.ip("link set tap0 up");
+    let mut guest = Guest::boot(&host, "tap0", TEST);
+    let connect = || {
+        let mut connection = host.try_connect(Some(VISITOR), SocketAddr::new(GUEST, PORT), ANSWER_TIME_MAX).unwrap();
+        let (name, seen) = connection.hello();
+        assert_eq!(seen, VISITOR);
+        (name, connection)
+    };
+
+    // Nothing listens on the node's port, so only the programs can deliver these.
+    let (names, mut open): (BTreeSet<_>, Vec<_>) = guest.at("balancing", || (0..32).map(|_| connect()).unzip());
+    assert_eq!(names.len(), 2, "{names:?}");
+    open.truncate(4);
+    // It stays open: the guest would also count the ICMP errors of a closed socket.
+    let _flooder = guest.at("limiting", || {
+        let socket = host.inside(|| UdpSocket::bind((FLOODER, 0))).unwrap();
+        for _ in 0..BURST {
+            socket.send_to(b"flood", (GUEST, PORT)).unwrap();
+        }
+        // It is queued behind the burst, so the guest has counted all of that when the response arrives.
+        assert_eq!(host.ask(VISITOR, GUEST), VISITOR);
+        socket
+    });
+    for name in ["no process", "replaced", "qdisc restored", "xdp on", "xdp off"] {
+        guest.at(name, || {
+            open.iter_mut().for_each(Connection::echo);
+            connect().1.exchange(256 << 10);
+        });
+    }
+    guest.at("removed", || assert_eq!(connect().0, "host"));
+    guest.finish();
+}
+
+fn node() {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    assert!(release.starts_with("6.1."), "{release}");
+    let world = World::new().unwrap();
+    world.node.adopt("eth0", "virtio0");
+    world.node.ip(&format!("addr add {GUEST}/24 dev virtio0"));
+    world.node.ip("link set virtio0 up");
+    let config = Config { devices: vec!["virtio0".to_owned()], ..world.config.clone() };
+    let open = || world.node.inside(|| Kernel::open(&config)).unwrap();
+    let filters = || {
+        let of = |device| world.node.output(&format!("tc filter show dev {device} ingress")).matches("orca-").count();
+        ["virtio0", "to-a", "to-b"].map(of)
+    };
+    let limited = Exposed { packets_per_second: Some(PACKETS_PER_SECOND), ..world.exposed(Protocol::Udp) };
+    let exposed = [world.exposed(Protocol::Tcp), limited];
+
+    let mut kernel = open();
+    let hook = &kernel.hooks()[0];
+    assert!(!hook.is_xdp && hook.tc == TcAttachment::Clsact && hook.reason.contains("virtio_net"), "{hook}");
+    world.apply(&mut kernel, &exposed);
+    step("balancing");
+    step("limiting");
+    let udp = kernel.counters().unwrap().into_iter().find(|counters| counters.protocol == Protocol::Udp).unwrap();
+    let (_, dropped) = udp.drops.into_iter().find(|(reason, _)| *reason == Reason::TooManyPackets).unwrap();
+    assert!(dropped > 0 && dropped + udp.packets == BURST + 1, "{udp:?}");
+
+    drop(kernel);
+    step("no process");
+    let mut kernel = open();
+    assert_eq!(filters(), [1, 1, 1]);
+    step("replaced");
+    world.node.output("tc qdisc del dev virtio0 clsact");
+    world.apply(&mut kernel, &exposed);
+    step("qdisc restored");
+
+    for (mode, name) in [(XdpMode::On, "xdp on"), (XdpMode::Off, "xdp off")] {
+        world.node.inside(|| kernel.set_xdp(mode)).unwrap();
+        let is_attached = world.node.output("ip link show dev virtio0").contains("prog/xdp");
+        assert_eq!([is_attached, kernel.hooks()[0].is_xdp], [mode == XdpMode::On; 2], "{}", kernel.summary());
+        step(name);
+    }
+
+    // As `orca dataplane off` does it when no server runs.
+    drop(kernel);
+    world.node.inside(|| Kernel::remove(&config.pins)).unwrap();
+    assert_eq!(filters(), [0, 0, 0]);
+    let _host = world.node.serve("host", GUEST, PORT);
+    step("removed");
+
+    connect_directly(&world);
+    steer(&world);
+}
+
+/// The programs of `direct.o` connect one container to the other by a virtual address.
+fn connect_directly(world: &World) {
+    let (network, service) = (Ipv4Addr::new(10, 9, 0, 0), SocketAddrV4::new(Ipv4Addr::new(10, 212, 0, 16), 5432));
+    let [a, b] = &world.containers[..] else { panic!("there are two") };
+    let IpAddr::V4(replica) = b.address else { panic!("containers have IPv4 addresses") };
+    let mut direct = Direct::open("/sys/fs/bpf/direct".as_ref()).unwrap();
+    let replicas = vec![(SocketAddrV4::new(replica, INNER_PORT), 1)];
+    direct.apply(&[Service { network, address: service, is_shared: false, replicas }]).unwrap();
+    direct.admit(File::open(a.host.namespace()).unwrap(), network).unwrap();
+    assert_eq!(a.host.connect((*service.ip()).into(), service.port()).hello(), ("b".to_owned(), a.address));
+}
+
+/// Its `sk_lookup` program gives a connection for any port of a virtual address to one socket of the node.
+fn steer(world: &World) {
+    let (range, address) = ("10.213.0.0/16", Ipv4Addr::new(10, 213, 0, 16));
+    world.node.ip(&format!("route add local {range} dev lo"));
+    let tcp = world.node.serve("steered", BRIDGE, OTHER_PORT);
+    let udp = world.node.inside(|| UdpSocket::bind((BRIDGE, OTHER_PORT))).unwrap();
+    let sockets = [Sockets { listener: Listener::Forwarder, tcp: tcp.as_fd(), udp: udp.as_fd() }];
+    let destinations = [(Destination { address, port: None }, Listener::Forwarder)].into();
+    let attach = || Lookup::attach("/sys/fs/bpf/direct".as_ref(), range.parse().unwrap(), &sockets, destinations);
+    let _lookup = world.node.inside(attach).unwrap();
+    assert_eq!(world.containers[0].host.connect(address.into(), 5432).hello().0, "steered");
+}
