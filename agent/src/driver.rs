@@ -128,7 +128,7 @@ impl Driver {
     }
 
     fn facts(&self, engine: &Engine, fault: Option<&str>) -> Facts {
-        let Seen { closed: closed_ports, served: exposes, traffic: ports } = self.hands.exposed().seen();
+        let Seen { closed: closed_ports, served: exposes, hooks, traffic: ports } = self.hands.exposed().seen();
         Facts {
             containers: engine.clone(),
             proxy: self.dataplane.addresses(),
@@ -144,6 +144,7 @@ impl Driver {
             nearsighted: self.hands.names().nearsighted(),
             closed_ports,
             exposes,
+            hooks,
             ports,
             forwarded: self.hands.shipper().forwarded(),
             ..facts::host(&self.data)

@@ -15,6 +15,7 @@ use ipnet::Ipv4Net;
 use orca_cluster::port_traffic::{PortTraffic, PortsTraffic};
 use orca_cluster::route::Tables;
 use orca_cluster::spec::{ExposedPort, Transport};
+use orca_cluster::xdp::DeviceHook;
 use orca_dataplane::Services;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -65,6 +66,7 @@ pub struct Seen {
     pub closed: BTreeMap<ExposedPort, String>,
     /// Who gives connections to the replicas, in words; nothing if there are no ports.
     pub served: Option<String>,
+    pub hooks: Vec<DeviceHook>,
     pub traffic: PortsTraffic,
 }
 
@@ -190,6 +192,7 @@ async fn follow(
         let before = {
             let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
             seen.served = kernel.told().map(str::to_owned);
+            seen.hooks = kernel.hooks();
             std::mem::replace(&mut seen.closed, failed.clone())
         };
         for (port, why) in failed.iter().filter(|(port, why)| before.get(*port) != Some(*why)) {

@@ -49,6 +49,7 @@ pub mod plan;
 pub mod release;
 pub mod status;
 pub mod why;
+pub mod xdp;
 
 pub mod generate;
 pub mod goal;

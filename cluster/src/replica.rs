@@ -20,6 +20,7 @@ use crate::spec::size::TooLong;
 use crate::time::Timestamp;
 use crate::traffic::Traffic;
 use crate::version::ClusterVersion;
+use crate::xdp::DeviceHook;
 pub use changes::Changes;
 
 /// Everything a node has to say, whole each time: the leader keeps the newest and nothing older.
@@ -194,6 +195,9 @@ pub struct Facts {
     /// How it passes on what comes to the others, in words.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exposes: Option<String>,
+    /// The eBPF hook of each external device; empty if eBPF does not serve exposed ports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hooks: Vec<DeviceHook>,
     /// What came to them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: PortsTraffic,

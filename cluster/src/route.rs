@@ -18,6 +18,7 @@ use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, Revision, ServiceName
 use crate::resource::Memory;
 use crate::secret::SecretName;
 use crate::spec::{Edge, ExposedPort, Exposure, Host, Protocol, Route};
+use crate::xdp::XdpMode;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tables {
@@ -36,6 +37,8 @@ pub struct Tables {
     /// Where the virtual addresses of services are; absent in tables from before there were any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<Ipv4Net>,
+    #[serde(default, skip_serializing_if = "XdpMode::is_auto")]
+    pub xdp: XdpMode,
     /// The ports that every node opens for services.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<ExposedPort, Exposed>,
@@ -45,13 +48,14 @@ impl Tables {
     /// Whether they say the same, under whatever number.
     pub fn is_same(&self, other: &Tables) -> bool {
         // Without `..`: nodes are not told of what is not compared.
-        let Tables { number: _, generation: _, routes, services, certificates, neighbours, service_cidr, exposed } =
+        let Tables { number: _, generation: _, routes, services, certificates, neighbours, service_cidr, xdp, exposed } =
             other;
         self.routes == *routes
             && self.services == *services
             && self.certificates == *certificates
             && self.neighbours == *neighbours
             && self.service_cidr == *service_cidr
+            && self.xdp == *xdp
             && self.exposed == *exposed
     }
 }

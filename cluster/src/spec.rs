@@ -38,6 +38,7 @@ use crate::network;
 use crate::path::{self, PathProblem};
 use crate::resource::{Memory, Resources};
 use crate::secret::SecretName;
+use crate::xdp::XdpMode;
 use ai::Ai;
 pub use backup::{BackupSettings, Preparation};
 pub use container::ContainerOptions;
@@ -352,6 +353,8 @@ pub struct Settings {
     /// Where the virtual addresses of services are, if that was said; see [`Settings::service_cidr`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<Ipv4Net>,
+    #[serde(default, skip_serializing_if = "XdpMode::is_auto")]
+    pub xdp: XdpMode,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gitops: Option<GitOps>,
     /// The language model for `orca ask`.

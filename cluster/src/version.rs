@@ -10,7 +10,7 @@
 //! 1. A new field has `#[serde(default, skip_serializing_if = ...)]`, so that its default is stored as before.
 //! 2. [`stored`] and [`spec`] destructure every stored type without `..` and match without `_`, so the build fails
 //!    until the addition is classified. Return its [`Requirement`] there if it is in use:
-//!    `Requirement::when(xdp.is_some(), ClusterVersion::V2, "`[network] xdp`")`, joined to the others with `max`.
+//!    `Requirement::when(!xdp.is_auto(), ClusterVersion::V2, "`[network] xdp`")`, joined to the others with `max`.
 //!    A new request of the client plane is classified in the same way in the `wire` crate.
 //! 3. The control plane checks every proposal, and its refusal names the nodes that block the raise. A planner must
 //!    not rely on that check, because a refused plan is made again: it tests `state.version >= ClusterVersion::V2`.

@@ -35,11 +35,12 @@ use aya::maps::MapError;
 use aya::programs::{SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfLoader};
 use ipnet::IpNet;
+pub use orca_cluster::xdp::XdpMode;
 pub use orca_ebpf::relay::PORTS as RELAY_PORTS;
 use orca_ebpf::{Counts, Endpoint, Port, Service};
 pub use orca_ebpf::{Protocol, Reason};
 
-pub use hook::{Hook, TcAttachment, XdpMode};
+pub use hook::{Hook, TcAttachment};
 use network::{Network, Witness};
 use pins::{AttachError, Pins};
 use plan::{Balanced, Held, Remembered, Surroundings, Way};

@@ -80,6 +80,31 @@ fn a_connection_through_the_kernel_outlives_a_rollout_and_orca_itself() {
     assert_eq!((kept.ask(), Client::connect(&machine).ask()), ("2".to_owned(), "2".to_owned()));
 }
 
+#[test]
+fn a_running_node_follows_the_xdp_setting_and_reports_its_hook() {
+    requires_machines!();
+    let machine = Cluster::start(1, 0);
+    machine.deploy(1, &container("web", "1", &format!("expose = [\"{PORT}:8080/tcp\"]"))).succeeded();
+    let mut kept = Client::connect(&machine);
+    let set = |value: &str| {
+        let file = machine.machine(1).directory().join("orca/cluster.toml");
+        std::fs::write(file, format!("[network]\nxdp = \"{value}\"\n")).unwrap();
+        machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/cluster.toml"])
+    };
+    let hook = || machine.orca(1, &["dataplane", "--json"]).succeeded().json()["nodes"][0]["hooks"][0].clone();
+    // The machine's device is a veth device, which never gets XDP; only the reason changes.
+    for (value, reason) in [("off", "xdp = \"off\" is set"), ("auto", "XDP on a veth device copies every packet")] {
+        set(value).succeeded();
+        wait_until("the node to report the new reason", PATIENCE, || hook()["reason"] == reason);
+        assert_eq!(hook()["hook"], "tc");
+        let text = machine.orca(1, &["dataplane"]).succeeded().stdout;
+        assert!(text.contains("uses tc") && text.contains(reason), "{text}");
+        assert_eq!(kept.ask(), "1");
+    }
+    let refused = set("always").stderr;
+    assert!(refused.contains(r#"`always` is not one of "auto", "on", "off""#), "{refused}");
+}
+
 /// Processes of Orca that have the exposed port open.
 fn listening(machine: &Cluster) -> BTreeSet<String> {
     let sockets = machine.run(1, &["ss", "-Hltnp", &format!("sport = :{PORT}")]).succeeded().stdout;

@@ -16,6 +16,7 @@ use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::port_traffic::{DropReason, PortTraffic, PortsTraffic};
 use orca_cluster::route::{self, Reach, Tables};
 use orca_cluster::spec::{ExposedPort, Transport};
+use orca_cluster::xdp::DeviceHook;
 use orca_dataplane::l4::{self, Exposed, Kernel, Protocol};
 use orca_dataplane::{Boarded, Services};
 use orca_wire::cause::chain;
@@ -83,6 +84,11 @@ impl InKernel {
     /// How the ports are served.
     pub fn told(&self) -> Option<&str> {
         self.told.as_deref()
+    }
+
+    /// The hook of each external device, while eBPF serves the ports.
+    pub fn hooks(&self) -> Vec<DeviceHook> {
+        self.kernel.iter().flat_map(Kernel::hooks).map(DeviceHook::from).collect()
     }
 
     /// What came to the ports by the kernel.
@@ -175,8 +181,10 @@ impl InKernel {
         self.others.extend(tables.neighbours.values().map(|mesh| mesh.ip().to_canonical()));
         let neighbours = self.others.clone();
         let Some(mut kernel) = self.kernel.take() else { return };
+        let xdp = tables.xdp;
         let applied = spawn_blocking(move || {
-            let applied = kernel.apply(&exposed, &neighbours).or_else(|_| kernel.apply(&exposed, &neighbours));
+            let mut apply = || kernel.set_xdp(xdp).and_then(|()| kernel.apply(&exposed, &neighbours));
+            let applied = apply().or_else(|_| apply());
             (kernel, applied)
         });
         match applied.await {
@@ -184,16 +192,17 @@ impl InKernel {
                 for container in unreached {
                     debug!(id = container.id, why = container.why, "the kernel does not reach a container");
                 }
+                self.report(kernel.summary());
                 self.kernel = Some(kernel);
             }
             // Old tables would send clients to containers that are about to be stopped. The sockets serve everybody.
             Ok((_, Err(fault))) => {
                 warn!(error = chain(&fault), "the kernel does not follow the exposed ports, and gives them up");
-                self.remove().await;
+                self.fall_back(&chain(&fault)).await;
             }
             Err(panicked) => {
                 warn!(%panicked, "the kernel does not follow the exposed ports, and gives them up");
-                self.remove().await;
+                self.fall_back(&panicked.to_string()).await;
             }
         }
         // Now that they get nothing new, and before that is acknowledged: a replica without connections is then stopped.
@@ -248,7 +257,7 @@ impl InKernel {
         let devices = routes::of_clients();
         // By which the others know whom this node sends on.
         let addresses = self.mesh.advertised().map(|mesh| mesh.ip().to_canonical()).into_iter().collect();
-        let config = l4::Config { pins: self.pins.clone(), devices, addresses, xdp: l4::XdpMode::Auto };
+        let config = l4::Config { pins: self.pins.clone(), devices, addresses, xdp: tables.xdp };
         let opened =
             match config.devices.is_empty() {
                 true => Err("this node has no default route, so it is not known which network device clients come by"
@@ -258,20 +267,12 @@ impl InKernel {
                     Err(panicked) => Err(panicked.to_string()),
                 },
             };
-        let told = match &opened {
-            Ok(kernel) => kernel.summary(),
-            Err(why) => format!("passes connections on in Orca's own process: {why}"),
-        };
-        if self.told.as_ref() != Some(&told) {
-            info!(how = told, "exposed ports");
-            self.told = Some(told);
-        }
-        let Ok(kernel) = opened else {
-            // What an earlier process left would go on by tables that nobody writes.
-            let told = self.told.take();
-            self.remove().await;
-            self.told = told;
-            return false;
+        let kernel = match opened {
+            Ok(kernel) => kernel,
+            Err(why) => {
+                self.fall_back(&why).await;
+                return false;
+            }
         };
         // Those that an earlier process has sent clients to, whatever has become of them since.
         for (id, address, of, port) in kernel.containers() {
@@ -284,6 +285,22 @@ impl InKernel {
         }
         self.kernel = Some(kernel);
         true
+    }
+
+    /// Leaves the ports to the sockets after an error. Programs that stayed attached would use maps that nothing updates.
+    async fn fall_back(&mut self, why: &str) {
+        let before = self.told.take();
+        self.remove().await;
+        self.told = before;
+        self.report(format!("passes connections on in Orca's own process: {why}"));
+    }
+
+    /// Records how the ports are served, and logs a change.
+    fn report(&mut self, how: String) {
+        if self.told.as_ref() != Some(&how) {
+            info!(how, "exposed ports");
+            self.told = Some(how);
+        }
     }
 
     /// Takes everything out of the kernel, also what an earlier process left there.

@@ -16,6 +16,7 @@ use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, ServiceName};
 use crate::route::{Certificates, Exposed, RouteKey, Tables, Upstream};
 use crate::secret::{Sealed, SecretName};
 use crate::spec::ExposedPort;
+use crate::xdp::XdpMode;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GoalChanges {
@@ -44,6 +45,9 @@ pub struct GoalChanges {
     /// The same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<Ipv4Net>,
+    /// Present if it has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub xdp: Option<XdpMode>,
     #[serde(default, skip_serializing_if = "Difference::is_empty")]
     pub exposed: Difference<ExposedPort, Exposed>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -75,6 +79,7 @@ impl GoalChanges {
             certificates,
             neighbours,
             service_cidr,
+            xdp,
             exposed,
         } = tables;
         GoalChanges {
@@ -91,6 +96,7 @@ impl GoalChanges {
             neighbours: (before.tables.neighbours != *neighbours).then(|| neighbours.clone()),
             // It never goes: leaders that know of it always say it.
             service_cidr: service_cidr.filter(|_| before.tables.service_cidr != *service_cidr),
+            xdp: (before.tables.xdp != *xdp).then_some(*xdp),
             exposed: Difference::between(&before.tables.exposed, exposed),
             forwarding: (before.forwarding != *forwarding).then(|| forwarding.clone()),
         }
@@ -112,6 +118,7 @@ impl GoalChanges {
             certificates,
             neighbours,
             service_cidr,
+            xdp,
             exposed,
             forwarding,
         } = self;
@@ -135,6 +142,9 @@ impl GoalChanges {
         }
         if let Some(forwarding) = forwarding {
             goal.forwarding = forwarding;
+        }
+        if let Some(xdp) = xdp {
+            goal.tables.xdp = xdp;
         }
         if service_cidr.is_some() {
             goal.tables.service_cidr = service_cidr;
@@ -235,6 +245,7 @@ mod tests {
                         .map(|(id, port)| (NodeId(u64::from(*id)), ([10, 0, 0, *id], u16::from(*port)).into()))
                         .collect(),
                     service_cidr: Ipv4Net::new([10, (tables % 3) as u8, 0, 0].into(), 16).ok(),
+                    xdp: XdpMode::ALL[secrets.len() % 3],
                     exposed: (secrets.iter())
                         .filter_map(|(at, value)| {
                             let exposure = Exposure {

@@ -49,7 +49,8 @@ pub fn tables(view: View<'_>) -> Tables {
     let (number, generation, neighbours) = Default::default();
     let service_cidr = Some(view.state.settings.service_cidr());
     let exposed = exposed(view);
-    Tables { number, generation, routes, services, certificates, neighbours, service_cidr, exposed }
+    let xdp = view.state.settings.xdp;
+    Tables { number, generation, routes, services, certificates, neighbours, service_cidr, xdp, exposed }
 }
 
 /// Where each exposed port leads. A service that is removed keeps its own as long as no other service wants them.

@@ -54,6 +54,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         acme_directory,
         allow_host,
         service_cidr: _,
+        xdp,
         gitops,
         ai,
         update,
@@ -121,6 +122,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         };
         change.note(Effect::Remember, format!("notify {} {verb}", notify.to));
     }
+    change.compare(Effect::Remember, "xdp", &old.xdp, xdp, |mode| mode.name().to_owned());
     let (old, new) = (old.service_cidr(), new.service_cidr());
     if old != new {
         change.compare(Effect::Remember, "service_cidr", &old, &new, ToString::to_string);

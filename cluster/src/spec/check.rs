@@ -444,6 +444,7 @@ pub fn settings(settings: &Settings) -> Vec<Fault> {
         acme_email,
         acme_directory,
         service_cidr,
+        xdp: _,
         gitops,
         ai,
         update,

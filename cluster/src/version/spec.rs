@@ -1,7 +1,7 @@
 //! The cluster version that each key of `cluster.toml` and `service.toml` needs. No pattern here has `..` or a `_` arm:
 //! see [`version`](super) for what to do when a new field or variant stops the build.
 
-use super::Requirement;
+use super::{ClusterVersion, Requirement};
 use crate::event::Kind;
 use crate::resource::Resources;
 use crate::spec::ai::Ai;
@@ -27,6 +27,7 @@ pub fn settings(value: &Settings) -> Requirement {
         acme_directory: _,
         allow_host,
         service_cidr: _,
+        xdp,
         gitops,
         ai,
         update,
@@ -35,6 +36,7 @@ pub fn settings(value: &Settings) -> Requirement {
         notify,
     } = value;
     Requirement::all([
+        Requirement::when(!xdp.is_auto(), ClusterVersion::V2, "`[network] xdp`"),
         Requirement::all(allow_host.iter().map(allowance)),
         Requirement::all(gitops.iter().map(self::gitops)),
         Requirement::all(ai.iter().map(self::ai)),

@@ -141,7 +141,7 @@ fn a_project_is_named_by_its_directory_or_by_itself() {
 #[test]
 fn settings_are_read() {
     let text = "[cluster]\ndomain = \"Orca.example.com\"\nacme_email = \"ops@example.com\"\nacme_directory = \"https://ca.example.com:14000/dir\"\n\
-                [network]\nservice_cidr = \"10.90.0.0/16\"\n\
+                [network]\nservice_cidr = \"10.90.0.0/16\"\nxdp = \"off\"\n\
                 [policy]\nallow_host = [\"/srv/media\", \"network\"]\n\
                 [ai]\nendpoint = \"http://10.0.0.9:11434/v1\"\nmodel = \"small\"\nkey = \"${secrets.AI_KEY}\"\n";
     let settings = toml::settings(&file(text)).unwrap_or_else(|problems| panic!("{}", rendered(text, &problems)));
@@ -165,6 +165,7 @@ fn settings_are_read() {
             service_cidr: Some(
                 10.90.0.0/16,
             ),
+            xdp: Off,
             gitops: None,
             ai: Some(
                 Ai {
@@ -183,6 +184,17 @@ fn settings_are_read() {
     "#]]
     .assert_debug_eq(&settings);
     assert_eq!(toml::settings(&file("")), Ok(Default::default()));
+}
+
+#[test]
+fn xdp_is_stored_and_needs_a_newer_cluster_only_when_it_is_not_auto() {
+    for (value, is_new) in [("auto", false), ("on", true), ("off", true)] {
+        let settings = toml::settings(&file(&format!("[network]\nxdp = \"{value}\"\n"))).expect("it is valid");
+        let stored = serde_json::to_value(&settings).expect("it is JSON");
+        assert_eq!(stored.get("xdp").and_then(|stored| stored.as_str()), is_new.then_some(value));
+        let required = orca_cluster::version::spec::settings(&settings);
+        assert_eq!(required.check(orca_cluster::version::ClusterVersion::V1).is_err(), is_new, "{value}");
+    }
 }
 
 #[test]

@@ -5,20 +5,13 @@
 
 use std::fmt;
 
+use orca_cluster::xdp::{DeviceHook, XdpMode};
+
 use super::unavailable::{Unavailable, describe};
 
 /// Drivers that keep checksum offload and GRO with an XDP program. Where LRO is enabled and conflicts with XDP, they reject the
 /// program, and tc is used.
 const KEEP_OFFLOADS: [&str; 7] = ["i40e", "ice", "igb", "igc", "ixgbe", "mlx4_en", "mlx5_core"];
-
-/// When to attach XDP.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum XdpMode {
-    #[default]
-    Auto,
-    On,
-    Off,
-}
 
 /// How the programs are attached to one external device.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,8 +74,19 @@ pub fn summary(hooks: &[Hook]) -> String {
     hooks.iter().fold(place.to_owned(), |text, hook| format!("{text}; {hook}"))
 }
 
+impl From<&Hook> for DeviceHook {
+    fn from(Hook { device, is_xdp, tc, reason }: &Hook) -> DeviceHook {
+        DeviceHook {
+            device: device.clone(),
+            hook: if *is_xdp { "xdp" } else { "tc" }.to_owned(),
+            tc_attachment: tc.name().to_owned(),
+            reason: reason.clone(),
+        }
+    }
+}
+
 impl TcAttachment {
-    pub fn name(self) -> &'static str {
+    fn name(self) -> &'static str {
         match self {
             TcAttachment::Tcx => "tcx",
             TcAttachment::Clsact => "clsact",

@@ -5,7 +5,7 @@ use std::io;
 use std::process::ExitCode;
 
 use orca_agent::Switch;
-use orca_cluster::status::NodeStatus;
+use orca_cluster::xdp::DeviceHook;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
@@ -32,6 +32,8 @@ struct Served<'a> {
     /// In words; absent if it exposes none, or has not said it.
     #[serde(skip_serializing_if = "Option::is_none")]
     exposed_ports: Option<&'a str>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    hooks: &'a [DeviceHook],
 }
 
 async fn status(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
@@ -43,14 +45,17 @@ async fn status(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
         Response::Nodes { nodes } => nodes,
         other => return Err(unexpected(&other)),
     };
-    let served = |node: &NodeStatus| node.facts.as_ref().and_then(|facts| facts.exposes.clone());
-    let told: Vec<_> = nodes.iter().map(|node| (node.name.as_str(), served(node))).collect();
+    let served = nodes.iter().map(|node| Served {
+        node: node.name.as_str(),
+        exposed_ports: node.facts.as_ref().and_then(|facts| facts.exposes.as_deref()),
+        hooks: node.facts.as_ref().map(|facts| facts.hooks.as_slice()).unwrap_or_default(),
+    });
     if output.json {
-        let nodes = told.iter().map(|(node, how)| Served { node, exposed_ports: how.as_deref() }).collect();
-        output.object("dataplane", &Nodes { nodes });
+        output.object("dataplane", &Nodes { nodes: served.collect() });
         return done();
     }
-    let rows = told.into_iter().map(|(node, how)| {
+    let rows = served.map(|Served { node, exposed_ports, .. }| {
+        let how = exposed_ports.map(str::to_owned);
         let how = how.map_or_else(|| Text::of(Ink::Dim, "has no exposed ports"), Text::plain);
         vec![Text::plain(node.to_owned()), how]
     });
@@ -80,7 +85,7 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &Global, output: &Output) -
         }
     };
     if output.json {
-        output.object("dataplane", &Served { node: &node, exposed_ports: how.as_deref() });
+        output.object("dataplane", &Served { node: &node, exposed_ports: how.as_deref(), hooks: &[] });
         return done();
     }
     output.print(&match on {

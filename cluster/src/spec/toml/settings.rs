@@ -6,6 +6,7 @@ use crate::id::Label;
 use crate::network;
 use crate::spec::gitops::{self, GitOps};
 use crate::spec::{Host, Settings, Update, check};
+use crate::xdp::XdpMode;
 
 pub(super) fn read(root: &mut Table<'_>) -> Settings {
     let mut settings = root.table("cluster", |cluster| {
@@ -23,6 +24,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
                 .map(str::to_owned),
             allow_host: Default::default(),
             service_cidr: None,
+            xdp: XdpMode::Auto,
             gitops: None,
             ai: None,
             update: None,
@@ -31,7 +33,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
             notify: Vec::new(),
         }
     });
-    settings.service_cidr = root.table("network", |network| {
+    (settings.service_cidr, settings.xdp) = root.table("network", |network| {
         if let Some(item) = network.get("node_interface")
             && item.string().is_some()
         {
@@ -41,8 +43,10 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
             );
         }
         let range = network.get("service_cidr").and_then(|item| item.parse(network::range, Some(network::CIDR_HINT)));
+        let xdp = network.get("xdp").and_then(|item| item.word(&XdpMode::ALL.map(XdpMode::name)));
+        let xdp = XdpMode::ALL.into_iter().find(|mode| Some(mode.name()) == xdp).unwrap_or_default();
         // What it is anyway is nothing said.
-        range.filter(|range| *range != network::SERVICE_CIDR)
+        (range.filter(|range| *range != network::SERVICE_CIDR), xdp)
     });
     settings.allow_host = root.table("policy", |policy| {
         let entries = policy.get("allow_host");

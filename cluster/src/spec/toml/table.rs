@@ -368,7 +368,7 @@ impl<'r> Table<'r> {
             ("ssl", "tls"),
         ];
         /// Keys that people write one table too far out.
-        const HOMES: [(&str, &str); 29] = [
+        const HOMES: [(&str, &str); 30] = [
             ("strategy", "[service.deploy]"),
             ("max_surge", "[service.deploy]"),
             ("max_unavailable", "[service.deploy]"),
@@ -396,6 +396,7 @@ impl<'r> Table<'r> {
             ("log_level", "[cluster]"),
             ("allow_host", "[policy]"),
             ("service_cidr", "[network]"),
+            ("xdp", "[network]"),
             ("index", "[update]"),
             ("otlp_endpoint", "[observability]"),
         ];
