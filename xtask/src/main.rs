@@ -11,6 +11,7 @@ mod ebpf;
 mod faults;
 mod image;
 mod lint;
+mod qemu;
 mod sim;
 mod test;
 mod tidy;
