@@ -8,18 +8,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use orca_cluster::id::{NodeId, ReplicaId};
 use orca_cluster::route::{Reach, Tables};
 use orca_dataplane::Services;
-use orca_dataplane::neighbours::{Channel, Connecting, Duplex, Neighbours};
+use orca_dataplane::drain::Stage;
+use orca_dataplane::neighbours::{Channel, Connecting, Duplex, Lease, Neighbours, RESTARTING};
 use orca_wire::cause::chain;
 use orca_wire::endpoint::{Caller, LocalError};
 use orca_wire::identity::{Identity, Peer, ResetKey};
-use orca_wire::message::mesh::{Carries, Connect, Connected};
-use orca_wire::{Connection, Endpoint, Listener, Path, Rejection};
+use orca_wire::message::mesh::{Carries, Connect, Connected, Notice};
+use orca_wire::{Connection, Endpoint, Listener, Path, Rejection, Stream};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{debug, error, info};
@@ -31,6 +33,7 @@ mod neighbour;
 
 /// What a node is told that the tables do not name any more.
 const NO_MEMBER: &str = "your node is not, or no longer, a member of the cluster, or it was taken for dead";
+const RESTARTS: &str = "Orca is restarting on that node";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MeshConfig {
@@ -66,12 +69,12 @@ pub struct Mesh {
 
 #[derive(Debug, Default)]
 struct Shared {
-    open: OnceLock<Open>,
+    open: RwLock<Option<Arc<Open>>>,
     neighbours: RwLock<BTreeMap<NodeId, Arc<Neighbour>>>,
     /// The same for who serves them.
     members: watch::Sender<BTreeSet<NodeId>>,
-    /// Connections of other nodes that are carried to replicas here.
-    carried: watch::Sender<usize>,
+    is_draining: watch::Sender<bool>,
+    is_refusing: AtomicBool,
 }
 
 #[derive(Debug, Clone)]
@@ -122,14 +125,14 @@ impl Mesh {
         let advertised = SocketAddr::new(config.advertise.ip(), advertised_port(&config, local.port()));
         *self.running.lock().unwrap_or_else(PoisonError::into_inner) = Some(running);
         info!(address = %local, advertised = %advertised, "the mesh listens");
-        // It is opened once, by the agent's start.
-        let _ = self.shared.open.set(Open { endpoint, advertised, runtime });
+        let open = Arc::new(Open { endpoint, advertised, runtime });
+        *self.shared.open.write().unwrap_or_else(PoisonError::into_inner) = Some(open);
         Ok(advertised)
     }
 
     /// Where other nodes reach it; nothing if it is not open.
     pub fn advertised(&self) -> Option<SocketAddr> {
-        self.shared.open.get().map(|open| open.advertised)
+        self.shared.open().map(|open| open.advertised)
     }
 
     /// Who the neighbours are from now on. The connection to one that is gone ends, and with it all that run inside.
@@ -167,18 +170,46 @@ impl Mesh {
         neighbours.iter().filter_map(|(node, neighbour)| Some((*node, neighbour.path()?))).collect()
     }
 
-    /// Completes when nothing of other nodes is carried to replicas here. A server that stops waits for it: as soon as the
-    /// cluster knows, nothing more comes.
-    pub async fn drained(&self) {
-        // The sender lives in `self`.
-        let _ = self.shared.carried.subscribe().wait_for(|carried| *carried == 0).await;
+    /// Whether a process that starts now finds a free port in the range that begins at `listen`.
+    pub fn has_free_port(listen: SocketAddr) -> bool {
+        let is_free = |port| match UdpSocket::bind((listen.ip(), port)) {
+            Ok(_) => true,
+            Err(error) => error.kind() != io::ErrorKind::AddrInUse,
+        };
+        (0..PORTS).filter_map(|next| listen.port().checked_add(next)).any(is_free)
     }
 
-    /// Ends all connections, and with them what runs inside.
+    pub fn has_neighbours(&self) -> bool {
+        !self.shared.members.borrow().is_empty()
+    }
+
+    /// Notifies the other nodes that this process is about to exit. They stop reusing streams, so that each stream that
+    /// remains is a request in flight, and they hold requests for which no other node has a replica.
+    pub fn drain(&self) {
+        self.shared.is_draining.send_replace(true);
+    }
+
+    /// Refuses new streams from other nodes, before anything of their requests is sent.
+    pub fn refuse(&self) {
+        self.shared.is_refusing.store(true, Ordering::Relaxed);
+    }
+
+    /// Closes each connection to another node when its last stream has ended. Returns whether any connection remains, in
+    /// either direction.
+    pub fn release(&self) -> bool {
+        let neighbours = self.shared.neighbours.read().unwrap_or_else(PoisonError::into_inner);
+        neighbours.values().for_each(|neighbour| neighbour.release());
+        self.shared.open().is_some_and(|open| open.endpoint.connection_count() > 0)
+    }
+
+    /// Closes all connections with their streams, and frees the port.
     pub async fn close(&self, reason: &str) {
-        if let Some(open) = self.shared.open.get() {
+        let open = self.shared.open.write().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(open) = open {
             open.endpoint.close(reason).await;
         }
+        self.shared.neighbours.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 }
 
@@ -190,24 +221,39 @@ impl Neighbours for Mesh {
         };
         Box::pin(self.shared.connect(node, Connect { replica, carries, port }))
     }
+
+    fn lease(&self, node: NodeId) -> Option<Lease> {
+        self.shared.neighbour(node).map(|neighbour| neighbour.lease())
+    }
 }
 
 impl Shared {
+    fn open(&self) -> Option<Arc<Open>> {
+        self.open.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn neighbour(&self, node: NodeId) -> Option<Arc<Neighbour>> {
+        self.neighbours.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+    }
+
     async fn connect(&self, node: NodeId, connect: Connect) -> io::Result<Box<dyn Duplex>> {
+        self.open_stream(node, connect).await.map_err(|error| {
+            let is_restarting = self.neighbour(node).is_some_and(|neighbour| neighbour.is_restarting());
+            if is_restarting { io::Error::new(RESTARTING, error) } else { error }
+        })
+    }
+
+    async fn open_stream(&self, node: NodeId, connect: Connect) -> io::Result<Box<dyn Duplex>> {
         let replica = connect.replica;
         let unreachable = |why: &str| {
             let error = format!("replica {replica} on node {node} cannot be reached: {why}");
             io::Error::new(io::ErrorKind::HostUnreachable, error)
         };
-        let open = self.open.get().ok_or_else(|| unreachable("the mesh of this node is not open"))?;
+        let open = self.open().ok_or_else(|| unreachable("the mesh of this node is not open"))?;
         let neighbour = self
-            .neighbours
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&node)
-            .cloned()
+            .neighbour(node)
             .ok_or_else(|| unreachable("this node does not know where that node is, or it is gone"))?;
-        let connection = neighbour.connection(open).await.map_err(|why| unreachable(&why))?;
+        let connection = neighbour.connection(&open).await.map_err(|why| unreachable(&why))?;
         let asked = async {
             let mut stream = connection.open(&connect).await?;
             let answer = stream.next::<Connected>().await?;
@@ -235,26 +281,6 @@ impl Shared {
             Peer::Node { node, .. } if self.members.borrow().contains(node) => Ok(()),
             // It may have joined a moment ago.
             _ => Err(Rejection::Unavailable("this node does not know you as a member of the cluster yet".to_owned())),
-        }
-    }
-}
-
-/// Is counted for as long as it lives.
-struct Carried(Weak<Shared>);
-
-impl Carried {
-    fn one_more(shared: &Weak<Shared>) -> Carried {
-        if let Some(shared) = shared.upgrade() {
-            shared.carried.send_modify(|carried| *carried += 1);
-        }
-        Carried(shared.clone())
-    }
-}
-
-impl Drop for Carried {
-    fn drop(&mut self) {
-        if let Some(shared) = self.0.upgrade() {
-            shared.carried.send_modify(|carried| *carried -= 1);
         }
     }
 }
@@ -324,23 +350,39 @@ async fn serve(mut listener: Listener, services: Services, shared: Weak<Shared>)
 
 async fn serve_one(connection: Connection, services: Services, shared: Weak<Shared>) {
     debug!(peer = %connection.peer(), source = %connection.remote_address(), "a neighbour connected to the mesh");
-    let (Some(mut members), Peer::Node { node, .. }) =
-        (shared.upgrade().map(|shared| shared.members.subscribe()), connection.peer().clone())
+    let subscribe = |shared: Arc<Shared>| (shared.members.subscribe(), shared.is_draining.subscribe());
+    let (Some((mut members, mut is_draining)), Peer::Node { node, .. }) =
+        (shared.upgrade().map(subscribe), connection.peer().clone())
     else {
         return;
     };
-    let carry = move |connect, stream| {
-        let (services, carried) = (services.clone(), Carried::one_more(&shared));
+    let carry = move |connect, stream: Stream| {
+        // Counted first: a stop that sees nothing in flight after it began to refuse has missed nothing.
+        let (services, active) = (services.clone(), services.activity().begin(Stage::Request));
+        let is_refusing = shared.upgrade().is_none_or(|shared| shared.is_refusing.load(Ordering::Relaxed));
         async move {
-            carry::carry(services, connect, stream).await;
-            drop(carried);
+            if is_refusing {
+                // Without a response, the other node also knows that nothing was sent.
+                let _ = stream.answer(&Connected::Refused { why: RESTARTS.to_owned() }).await;
+            } else {
+                carry::carry(services, connect, stream, active).await;
+            }
         }
+    };
+    let notify = async {
+        let drains = is_draining.wait_for(|is_draining| *is_draining).await.is_ok();
+        if drains && let Ok(mut stream) = connection.open(&Notice::Draining).await {
+            // It fails only if the connection has ended.
+            let _ = stream.finish().await;
+        }
+        std::future::pending().await
     };
     // Its certificate is good for longer than that.
     let removed = async { drop(members.wait_for(|members| !members.contains(&node)).await) };
     let end = tokio::select! {
         end = connection.serve(carry) => Some(end),
         () = removed => None,
+        () = notify => None,
     };
     let end = match end {
         Some(end) => end,

@@ -17,7 +17,7 @@ use orca_cluster::route::{Reach, Upstream};
 use orca_cluster::spec::Protocol;
 use orca_cluster::spec::edge::Sticky;
 use orca_cluster::time::Timestamp;
-use orca_dataplane::neighbours::{Channel, Neighbours as _};
+use orca_dataplane::neighbours::{Channel, Neighbours as _, RESTARTING};
 use orca_dataplane::{Body, Config, DataPlane, ModuleError, Modules, Offered, Opened, WhenBusy};
 use orca_wire::identity::{Authority, Identity, KeyRequest, ResetKey, SealingKey};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -410,6 +410,36 @@ async fn a_server_that_crashed_and_is_back_ends_what_it_left_behind() {
     let mut client = cluster.client(1).await;
     client.send(UPGRADE).await;
     assert_eq!(client.reply().await.unwrap().status, 101);
+}
+
+#[tokio::test]
+async fn a_write_waits_for_a_node_that_restarts_and_is_never_sent_on_a_pooled_stream() {
+    const WRITE: &str = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody";
+    let mut cluster = Cluster::new(2);
+    let replicas = [(1, 2, Reach::Here(named("there").await))];
+    cluster.tell_all(&replicas).await;
+    let mut client = cluster.client(1).await;
+    client.send(WRITE).await;
+    assert_eq!(client.reply().await.unwrap().text(), "there");
+
+    let Node { mesh, plane, resets, address, .. } = cluster.nodes.remove(&2).unwrap();
+    let lease = cluster.nodes[&1].mesh.lease(NodeId(2)).unwrap();
+    mesh.drain();
+    until("the notice has arrived", || lease.is_revoked()).await;
+    client.send(WRITE).await;
+    assert_eq!(client.reply().await.unwrap().text(), "there", "it serves while it drains");
+    until("no stream is pooled", || plane.unfinished().count == 0).await;
+
+    mesh.refuse();
+    client.send(WRITE).await;
+    until("the request is held", || cluster.nodes[&1].plane.held() == 1).await;
+    mesh.close("it restarts").await;
+    until("its port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
+    let refused = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None).await;
+    assert_eq!(refused.err().map(|error| error.kind()), Some(RESTARTING));
+    cluster.nodes.insert(2, Node::start(identity(&cluster.authority, 2), address, resets));
+    cluster.tell_all(&replicas).await;
+    assert_eq!(client.reply().await.unwrap().text(), "there");
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Moving bytes: the HTTP proxy in front of every service. It is given whole [`Tables`] and nothing else, and says
 //! what it counted; it decides nothing about the cluster.
 
+pub mod drain;
 mod header;
 pub mod l4;
 mod l7;
@@ -24,7 +25,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use ipnet::IpNet;
 use orca_cluster::certificate::KeyName;
@@ -36,6 +37,7 @@ use orca_cluster::traffic::{Legacy, Traffic};
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
+use drain::Unfinished;
 pub use header::strip as strip_hop_fields;
 use l7::accept::{self, Entrance, Order};
 use l7::access_log::{Fault, Log};
@@ -44,6 +46,7 @@ use l7::certificate::Certificates;
 pub use l7::count::Boarded;
 use l7::count::Book;
 use l7::listen;
+pub use l7::listen::Families;
 use l7::rules::Rulebook;
 use l7::serve::Scheme;
 use l7::splice::PIPES_MAX;
@@ -256,13 +259,12 @@ pub struct Listeners {
     pub https: Vec<TcpListener>,
 }
 
-impl Listeners {
-    /// Adds some for HTTPS, as [`DataPlane::start`] binds them: for who takes over from a proxy that had none.
-    pub fn add_https(&mut self, addresses: &[SocketAddr], workers: usize) -> Result<(), StartError> {
-        are_free(addresses)?;
-        self.https.extend(bind(addresses, workers.max(1))?);
-        Ok(())
+/// Binds `count` listeners to a free address, for [`DataPlane::start_with`].
+pub fn listen_on(address: SocketAddr, families: Families, count: usize) -> Result<Vec<TcpListener>, StartError> {
+    if listen::is_taken(address, families).map_err(|error| not_bound(address, error))? {
+        return Err(StartError::InUse(address));
     }
+    listen::bind(address, families, count).map_err(|error| not_bound(address, error))
 }
 
 struct Worker {
@@ -419,7 +421,7 @@ impl DataPlane {
     pub fn legacy(&self, now: Timestamp) -> Legacy {
         // The order matters: what is chosen in between is in flight when that is read, and a worker that has ended has
         // counted all it had.
-        let is_choosing = self.0.workers.iter().any(|worker| worker.book.is_choosing());
+        let is_choosing = self.expects_requests();
         let is_final = self.0.workers.iter().all(|worker| worker.orders.is_closed());
         Legacy { is_choosing, is_final, traffic: self.traffic(now) }
     }
@@ -453,19 +455,40 @@ impl DataPlane {
         Ok(Listeners { http: copies(http)?, https: copies(https)? })
     }
 
+    /// The requests and connections in flight, including those that are forwarded or come from other nodes.
+    pub fn unfinished(&self) -> Unfinished {
+        let now = Instant::now();
+        let workers = self.0.workers.iter().map(|worker| worker.book.activity.unfinished(now));
+        workers.fold(self.0.services.activity().unfinished(now), |all, one| all + one)
+    }
+
+    /// Whether a listener or a client's connection can still bring a request.
+    pub fn expects_requests(&self) -> bool {
+        self.0.workers.iter().any(|worker| worker.book.is_choosing())
+    }
+
+    /// Keeps accepting, but closes each connection after its next response. Returns when the idle connections are closed.
+    pub async fn end_keep_alive(&self) {
+        self.order_all(|done| Order::EndKeepAlive { done }).await;
+    }
+
     /// Accepts no more, ends idle connections, lets requests and upgraded connections finish, and cuts what is left
-    /// after the grace.
+    /// after the grace. Another call can shorten the grace.
     pub async fn shutdown(self, grace: Duration) {
         *self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner) = Listeners::default();
+        self.order_all(|done| Order::Shutdown { grace, done }).await;
+    }
+
+    async fn order_all(&self, order: impl Fn(oneshot::Sender<()>) -> Order) {
         let mut ending = Vec::with_capacity(self.0.workers.len());
         for worker in &self.0.workers {
             let (done, is_done) = oneshot::channel();
-            if worker.orders.send(Order::Shutdown { grace, done }).is_ok() {
+            if worker.orders.send(order(done)).is_ok() {
                 ending.push(is_done);
             }
         }
         for is_done in ending {
-            // The sender is dropped when the worker has ended, which is what there is to know.
+            // The sender is dropped when the order has been carried out.
             let _ = is_done.await;
         }
     }
@@ -473,7 +496,7 @@ impl DataPlane {
 
 fn are_free(addresses: &[SocketAddr]) -> Result<(), StartError> {
     for &address in addresses {
-        if listen::is_taken(address).map_err(|error| not_bound(address, error))? {
+        if listen::is_taken(address, Families::All).map_err(|error| not_bound(address, error))? {
             return Err(StartError::InUse(address));
         }
     }
@@ -483,7 +506,7 @@ fn are_free(addresses: &[SocketAddr]) -> Result<(), StartError> {
 fn bind(addresses: &[SocketAddr], workers: usize) -> Result<Vec<TcpListener>, StartError> {
     let mut listeners = Vec::new();
     for &address in addresses {
-        listeners.extend(listen::bind(address, workers).map_err(|error| not_bound(address, error))?);
+        listeners.extend(listen::bind(address, Families::All, workers).map_err(|error| not_bound(address, error))?);
     }
     Ok(listeners)
 }

@@ -4,9 +4,32 @@
 use std::fmt;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use orca_cluster::id::{NodeId, ReplicaId};
 use tokio::io::{AsyncRead, AsyncWrite};
+
+/// The error of [`Neighbours::connect`] while the other node restarts. Nothing was sent, and waiting helps.
+pub const RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
+/// How long a request waits for such a node if no other node has a replica.
+pub const RESTART_WAIT_MAX: Duration = Duration::from_secs(15);
+
+/// Permission to reuse connections to one process of another node. It is revoked when that process drains or has been
+/// replaced: under steady traffic, a pooled connection would otherwise be in use until the process cuts it.
+#[derive(Debug, Clone, Default)]
+pub struct Lease(Arc<AtomicBool>);
+
+impl Lease {
+    pub fn revoke(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_revoked(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
 
 /// What a connection to a replica carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -28,6 +51,11 @@ pub trait Neighbours: fmt::Debug + Send + Sync + 'static {
     /// the connection if the replica is not, or no longer, there. `port` is for one that has several; without it, it is the
     /// one by which the replica is known.
     fn connect(&self, node: NodeId, replica: ReplicaId, channel: Channel, port: Option<u16>) -> Connecting<'_>;
+
+    /// The lease for the next connection to this node. Without one, a connection can always be reused.
+    fn lease(&self, _node: NodeId) -> Option<Lease> {
+        None
+    }
 }
 
 /// For a node that is alone.

@@ -16,11 +16,12 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
+use crate::drain::{Active, Activity, Stage};
 use crate::l7::balance::{Candidate, Health, Locality, choose};
 use crate::l7::count::{Boarded, Book, Flight, Usage};
 use crate::l7::forward::is_our_shortage;
 use crate::l7::table::Target;
-use crate::neighbours::{Channel, Duplex, Neighbours, NoNeighbours};
+use crate::neighbours::{Channel, Duplex, Neighbours, NoNeighbours, RESTART_WAIT_MAX, RESTARTING};
 use crate::{Body, Modules, NoModules, Offered, WhenBusy};
 
 mod module;
@@ -28,6 +29,8 @@ mod module;
 /// How long a TCP connection waits for the successor of a replica that is being replaced. `hold_secs` would often be too
 /// short: a database may need all of its stop grace, and then recover. The client's own timeout still applies.
 const CONNECTION_HOLD_MAX: Duration = Duration::from_secs(60);
+/// Between two attempts to reach a node that restarts.
+const RESTART_POLL: Duration = Duration::from_millis(50);
 
 /// A handle; cheap to clone. It keeps neither a proxy nor modules running, so code that they call may hold it.
 #[derive(Debug, Clone)]
@@ -40,6 +43,7 @@ pub struct Passage {
     target: Target,
     services: Arc<Shared>,
     _boarded: Boarded,
+    _active: Active,
 }
 
 struct Shared {
@@ -141,6 +145,11 @@ impl Services {
         module::serve(self.clone(), replica, stream).await
     }
 
+    /// Where work that bypasses the proxy's workers is counted for a stop.
+    pub fn activity(&self) -> &Arc<Activity> {
+        &self.0.book.activity
+    }
+
     /// Whose replica it is.
     fn service_of(&self, replica: ReplicaId) -> Option<ServiceName> {
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
@@ -195,7 +204,8 @@ impl Services {
         // Still under the lock: once other tables are applied, whoever was chosen by these is seen in flight.
         let boarded = replica.flight.board(usage);
         let (replica, services) = (Arc::clone(replica), Arc::clone(&self.0));
-        Some(Passage { replica, target: *target, services, _boarded: boarded })
+        let active = self.activity().begin(Stage::Connection);
+        Some(Passage { replica, target: *target, services, _boarded: boarded, _active: active })
     }
 
     /// Counts a TCP connection that the kernel carries to a replica, until the result is dropped.
@@ -307,11 +317,31 @@ impl Passage {
                 Ok(Box::new(stream))
             }
             Target::Via(node) => match self.services.neighbours.upgrade() {
-                Some(neighbours) => neighbours.connect(node, self.replica.id, channel, port).await,
+                Some(neighbours) => {
+                    let began = Instant::now();
+                    loop {
+                        let connected = neighbours.connect(node, self.replica.id, channel, port).await;
+                        let is_restarting = connected.as_ref().is_err_and(|error| error.kind() == RESTARTING);
+                        if !is_restarting || !self.is_only_node() || began.elapsed() >= RESTART_WAIT_MAX {
+                            return connected;
+                        }
+                        drop(connected);
+                        tokio::time::sleep(RESTART_POLL).await;
+                    }
+                }
                 None => NoNeighbours.connect(node, self.replica.id, channel, port).await,
             },
             Target::Module => Err(io::ErrorKind::Unsupported.into()),
         }
+    }
+
+    /// Whether all replicas of the service are on the node of this one.
+    fn is_only_node(&self) -> bool {
+        let table = self.services.table.read().unwrap_or_else(PoisonError::into_inner);
+        table.services.values().any(|Service { backends, .. }| {
+            backends.iter().any(|backend| backend.replica.id == self.replica.id)
+                && backends.iter().all(|backend| backend.target == self.target)
+        })
     }
 
     /// Whether the tables still have the replica where it was. Asked when a connection to it has been made, which may
@@ -337,7 +367,7 @@ impl Passage {
 
     /// It took no connection.
     pub fn refused(&self, error: &io::Error) {
-        if is_our_shortage(error) {
+        if is_our_shortage(error) || error.kind() == RESTARTING {
             return;
         }
         if self.replica.health().failed(millis_since(self.services.began)) {

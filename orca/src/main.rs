@@ -30,6 +30,9 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_backup::ARGUMENT) {
         return orca_backup::work();
     }
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == cmd::server::reload::ARGUMENT) {
+        return cmd::server::reload::run();
+    }
     let mut tree = cli::command();
     let matches = match tree.try_get_matches_from_mut(std::env::args_os()) {
         Ok(matches) => matches,

@@ -1,19 +1,34 @@
-//! What a server tells systemd (sd_notify(3)): that it is ready, that it is still alive, that it stops. Without systemd,
-//! nothing.
+//! The server's side of sd_notify(3) and sd_listen_fds(3): readiness, the watchdog and the file descriptor store. Without
+//! systemd, nothing is sent.
 
 use std::ffi::{OsStr, OsString};
+use std::io::IoSlice;
+use std::mem::MaybeUninit;
+use std::os::fd::{BorrowedFd, FromRawFd as _, OwnedFd, RawFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use rustix::process::Pid;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::warn;
 
 /// Where the service manager listens.
 const SOCKET: &str = "NOTIFY_SOCKET";
 /// Microseconds without a sign of life after which it kills this process.
-const WATCHDOG: &str = "WATCHDOG_USEC";
+pub const WATCHDOG: &str = "WATCHDOG_USEC";
+/// The number of the first descriptor that systemd passes.
+const FIRST_PASSED: RawFd = 3;
+/// Linux allows 253 descriptors in a message.
+const DESCRIPTORS_MAX: usize = 250;
+/// For room in systemd's queue, which holds as few as ten messages.
+const SEND_MAX: Duration = Duration::from_secs(1);
+
+/// Another process is the main process now. A watchdog ping from this one would hide a hang of that one.
+static HAS_RESIGNED: AtomicBool = AtomicBool::new(false);
 
 /// Says that the server serves, and goes on to say that it is alive for as long as its tasks run.
 pub fn ready() {
@@ -35,23 +50,79 @@ pub fn stopping() {
     say("STOPPING=1");
 }
 
-fn say(what: &str) {
-    let Some(socket) = std::env::var_os(SOCKET) else { return };
-    if let Err(error) = send(&socket, what) {
-        warn!(%error, what, "systemd cannot be told");
+/// The line that `systemctl status` shows.
+pub fn status(text: &str) {
+    say(&format!("STATUS={text}"));
+}
+
+/// The process must be a child of systemd. Otherwise systemd does not wait for it to stop before it sends SIGKILL.
+pub fn main_process(pid: Pid) {
+    say(&format!("MAINPID={}", pid.as_raw_nonzero()));
+}
+
+/// Sends nothing from now on.
+pub fn resign() {
+    HAS_RESIGNED.store(true, Ordering::Relaxed);
+}
+
+/// Has systemd keep these open until the service is stopped. It ignores those that it already has.
+pub fn store(name: &str, descriptors: &[BorrowedFd<'_>]) {
+    for some in descriptors.chunks(DESCRIPTORS_MAX) {
+        say_with(&format!("FDSTORE=1\nFDNAME={name}"), some);
     }
 }
 
-fn send(socket: &OsStr, what: &str) -> std::io::Result<()> {
+/// The descriptors that earlier processes stored, with their names. Only the first call returns them.
+pub fn take_stored() -> Vec<(String, OwnedFd)> {
+    static IS_TAKEN: AtomicBool = AtomicBool::new(false);
+    if IS_TAKEN.swap(true, Ordering::Relaxed) {
+        return Vec::new();
+    }
+    let [pid, count, names] =
+        ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"].map(|name| std::env::var(name).unwrap_or_default());
+    let take = |(name, number): (&str, RawFd)| {
+        // SAFETY: the call takes no pointer, and fails if the descriptor is not open.
+        let is_open = unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) } == 0;
+        // SAFETY: it is open, systemd passed it to this very process, and it is taken only once.
+        is_open.then(|| (name.to_owned(), unsafe { OwnedFd::from_raw_fd(number) }))
+    };
+    passed(&pid, &count, &names).into_iter().zip(FIRST_PASSED..).filter_map(take).collect()
+}
+
+/// The name of each passed descriptor. The variables are inherited by child processes, for which they mean nothing.
+fn passed<'a>(pid: &str, count: &str, names: &'a str) -> Vec<&'a str> {
+    let names: Vec<&str> = names.split(':').collect();
+    let is_ours = pid.parse() == Ok(std::process::id()) && count.parse() == Ok(names.len());
+    if is_ours { names } else { Vec::new() }
+}
+
+fn say(what: &str) {
+    say_with(what, &[]);
+}
+
+fn say_with(what: &str, descriptors: &[BorrowedFd<'_>]) {
+    let Some(socket) = std::env::var_os(SOCKET).filter(|_| !HAS_RESIGNED.load(Ordering::Relaxed)) else { return };
+    if let Err(error) = send(&socket, what, descriptors) {
+        warn!(%error, what, "failed to notify systemd");
+    }
+}
+
+fn send(socket: &OsStr, what: &str, descriptors: &[BorrowedFd<'_>]) -> std::io::Result<()> {
     // `@` stands for the zero byte of a name that is in no directory.
     let address = match socket.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(OsString::from(socket))?,
     };
     let from = UnixDatagram::unbound()?;
-    // One that does not read is not waited for.
-    from.set_nonblocking(true)?;
-    from.send_to_addr(what.as_bytes(), &address).map(drop)
+    from.set_write_timeout(Some(SEND_MAX))?;
+    from.connect_addr(&address)?;
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    if !descriptors.is_empty() && !ancillary.push(SendAncillaryMessage::ScmRights(descriptors)) {
+        return Err(std::io::Error::other("too many file descriptors for one message"));
+    }
+    sendmsg(&from, &[IoSlice::new(what.as_bytes())], &mut ancillary, SendFlags::empty())?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -67,11 +138,21 @@ mod tests {
         let at_path = (UnixDatagram::bind(&path).unwrap(), path.into_os_string());
         let at_name = (UnixDatagram::bind_addr(&abstract_name).unwrap(), OsString::from(format!("@{name}")));
         for (listens, socket) in [at_path, at_name] {
-            send(&socket, "READY=1").unwrap();
+            send(&socket, "READY=1", &[]).unwrap();
             let mut heard = [0; 16];
             let length = listens.recv(&mut heard).unwrap();
             assert_eq!(&heard[..length], b"READY=1");
         }
-        assert!(send(OsStr::new("/nowhere/notify"), "READY=1").is_err());
+        assert!(send(OsStr::new("/nowhere/notify"), "READY=1", &[]).is_err());
+    }
+
+    #[test]
+    fn descriptors_count_only_if_they_were_passed_to_this_process_and_all_have_names() {
+        let own: &str = &std::process::id().to_string();
+        assert_eq!(passed(own, "2", "a:b"), ["a", "b"]);
+        for (pid, count, names) in [("0", "1", "a"), ("", "", ""), (own, "3", "a:b"), (own, "-1", "a"), (own, "0", "")]
+        {
+            assert!(passed(pid, count, names).is_empty(), "{pid} {count} {names}");
+        }
     }
 }

@@ -684,7 +684,7 @@ fn a_server_that_is_told_twice_ends_at_once() {
     let ready = Load::start(node.target("web"), Rates::plain());
     ready.go_on(50);
     signal(node.pid(), "TERM");
-    wait_until("the listener to close", PATIENCE, || node.get("web", "/").is_err());
+    wait_until("the stop to begin", PATIENCE, || node.log().contains("stopping: waiting for requests"));
     assert!(node.is_running(), "it waits for the requests under way");
     let took = node.terminate();
     eprintln!("ended {took:?} after it was told again");

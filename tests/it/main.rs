@@ -25,6 +25,7 @@ mod names;
 mod observability;
 mod pull;
 mod release;
+mod restart;
 mod scenarios;
 mod secrets;
 mod servers;

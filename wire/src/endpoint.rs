@@ -287,6 +287,11 @@ impl Endpoint {
         Ok(())
     }
 
+    /// The number of connections in both directions, including those that only a stream keeps open.
+    pub fn connection_count(&self) -> usize {
+        if *self.shared.ended.borrow() { 0 } else { self.shared.quinn.open_connections() }
+    }
+
     /// Ends all connections, and waits until the other sides have been told.
     pub async fn close(&self, reason: &str) {
         self.shared.quinn.close(code::DONE, reason.as_bytes());

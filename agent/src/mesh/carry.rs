@@ -11,6 +11,7 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use orca_dataplane::drain::Active;
 use orca_dataplane::{Here, Services};
 use orca_wire::Stream;
 use orca_wire::cause::chain;
@@ -29,7 +30,12 @@ const READ_BYTES_MAX: usize = 64 << 10;
 /// In front of a datagram: how long it is.
 const LENGTH_BYTES: usize = 2;
 
-pub async fn carry(services: Services, Connect { replica, carries, port }: Connect, mut stream: Stream) {
+pub async fn carry(
+    services: Services,
+    Connect { replica, carries, port }: Connect,
+    mut stream: Stream,
+    active: Active,
+) {
     let here = services.here(replica);
     let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
     let refused = match (here, carries) {
@@ -50,7 +56,7 @@ pub async fn carry(services: Services, Connect { replica, carries, port }: Conne
             Ok(_) if services.here(replica) != here => Connected::Gone,
             Ok(socket) => {
                 if stream.send(&Connected::Here).await.is_ok() {
-                    relay(stream.into_pipe(), socket).await;
+                    relay(stream.into_pipe(), socket, &active).await;
                 }
                 return;
             }
@@ -102,12 +108,12 @@ enum End {
 }
 
 /// Carries both directions. An end of one is passed on as that, a break as a break.
-async fn relay(pipe: Pipe, socket: TcpStream) {
+async fn relay(pipe: Pipe, socket: TcpStream, active: &Active) {
     let (reader, writer) = pipe.into_split();
     let (from, to) = socket.into_split();
     let end = {
         let mut up = pin!(up(reader, to));
-        let mut down = pin!(down(from, writer));
+        let mut down = pin!(down(from, writer, active));
         tokio::select! {
             // What comes back is kept until the other direction has ended, too.
             (end, _to) = &mut up => if end == End::Broken { end } else { down.await.0 },
@@ -142,7 +148,7 @@ async fn up(mut reader: PipeReader, mut to: OwnedWriteHalf) -> (End, Option<Owne
 }
 
 /// From the replica to the other node.
-async fn down(mut from: OwnedReadHalf, mut writer: PipeWriter) -> (End, OwnedReadHalf) {
+async fn down(mut from: OwnedReadHalf, mut writer: PipeWriter, active: &Active) -> (End, OwnedReadHalf) {
     let mut unwanted = pin!(writer.closed());
     loop {
         let read = tokio::select! {
@@ -150,6 +156,7 @@ async fn down(mut from: OwnedReadHalf, mut writer: PipeWriter) -> (End, OwnedRea
             read = read(&mut from) => read,
             () = &mut unwanted => return (End::Whole, from),
         };
+        active.responds();
         let sent = match read {
             Ok(bytes) if bytes.is_empty() => {
                 // It fails if nobody wants more, which is as good.

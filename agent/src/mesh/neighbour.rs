@@ -9,18 +9,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use orca_cluster::id::NodeId;
+use orca_dataplane::neighbours::{Lease, RESTART_WAIT_MAX};
 use orca_wire::cause::chain;
+use orca_wire::message::mesh::Notice;
 use orca_wire::{Connection, Path, Plane, Wanted};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
-use super::{NO_MEMBER, Open};
+use super::{NO_MEMBER, Open, RESTARTS};
 
 /// Shorter than the second that the proxy gives a replica to take a connection.
 const DIAL_MAX: Duration = Duration::from_millis(700);
 /// How long a neighbour that did not answer is left alone.
 const PAUSE: Duration = Duration::from_millis(500);
+/// The same while it restarts: requests are waiting for it.
+const RESTART_PAUSE: Duration = Duration::from_millis(20);
+/// From its notice until it is expected back: the drain, and the start of the new process.
+const RESTART_MAX: Duration = RESTART_WAIT_MAX.saturating_mul(2);
 /// How often it is looked whether a neighbour still answers.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// So many packets without an answer, at two looks in a row, are a neighbour that is silent. One that was sent a moment ago
@@ -46,6 +52,10 @@ struct State {
     /// One dial at a time.
     is_dialing: bool,
     failed: Option<Failed>,
+    /// For the streams of the current connection.
+    lease: Lease,
+    /// When it last announced that it drains.
+    draining_since: Option<Instant>,
 }
 
 /// It did not answer last time.
@@ -58,8 +68,9 @@ struct Failed {
 
 impl Neighbour {
     pub fn new(node: NodeId, address: SocketAddr) -> Neighbour {
-        let (connection, is_silent, is_dialing, failed) = Default::default();
-        let state = State { address, is_serving: true, connection, is_silent, is_dialing, failed };
+        let (connection, is_silent, is_dialing, failed, lease, draining_since) = Default::default();
+        let state =
+            State { address, is_serving: true, connection, is_silent, is_dialing, failed, lease, draining_since };
         Neighbour { node, state: Mutex::new(state), dialed: Notify::new() }
     }
 
@@ -70,6 +81,7 @@ impl Neighbour {
         if state.address != address {
             // Another process has taken over there. What runs inside the old connection goes on until it ends.
             (state.address, state.connection, state.failed) = (address, None, None);
+            std::mem::take(&mut state.lease).revoke();
         }
         state.end_if_gone();
     }
@@ -79,6 +91,22 @@ impl Neighbour {
         if let Some(connection) = self.state().connection.take() {
             connection.close(NO_MEMBER);
         }
+    }
+
+    /// Closes the connection when its last stream has ended. The next request dials again.
+    pub fn release(&self) {
+        let mut state = self.state();
+        state.connection = None;
+        std::mem::take(&mut state.lease).revoke();
+    }
+
+    pub fn lease(&self) -> Lease {
+        self.state().lease.clone()
+    }
+
+    /// Whether a failure to reach it is explained by a restart that it announced.
+    pub fn is_restarting(&self) -> bool {
+        self.state().draining_since.is_some_and(|since| since.elapsed() < RESTART_MAX)
     }
 
     pub fn path(&self) -> Option<Path> {
@@ -111,6 +139,7 @@ impl Neighbour {
     }
 
     async fn dial(self: Arc<Neighbour>, open: Open, address: SocketAddr) {
+        let pause = if self.is_restarting() { RESTART_PAUSE } else { PAUSE };
         let dialing = timeout(DIAL_MAX, open.endpoint.dial(address, Plane::Mesh, Wanted::Node(self.node)));
         let dialed = match dialing.await {
             Ok(dialed) => dialed.map_err(|error| chain(&error)),
@@ -124,11 +153,16 @@ impl Neighbour {
             Ok(connection) => {
                 info!(node = %self.node, %address, "connected to a neighbour");
                 (state.connection, state.is_silent, state.failed) = (Some(connection.clone()), false, None);
+                // A process that still drains repeats its notice on this connection.
+                state.draining_since = None;
+                if state.lease.is_revoked() {
+                    state.lease = Lease::default();
+                }
                 open.runtime.spawn(watch(Arc::clone(&self), connection));
             }
             Err(why) => {
                 debug!(node = %self.node, %address, why, "a neighbour cannot be reached");
-                state.failed = Some(Failed { again: Instant::now() + PAUSE, why });
+                state.failed = Some(Failed { again: Instant::now() + pause, why });
             }
         }
         drop(state);
@@ -139,10 +173,28 @@ impl Neighbour {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The process at the other end of this connection has announced that it drains.
+    fn drains(&self, connection: &Connection) {
+        let mut state = self.state();
+        if state.uses(connection) {
+            info!(node = %self.node, "a peer is draining");
+            state.lease.revoke();
+            state.draining_since = Some(Instant::now());
+        }
+    }
+
+    /// After a drain, requests do not wait for the first dial: another node may have a replica.
+    fn closed(&self, connection: &Connection) {
+        let mut state = self.state();
+        if state.uses(connection) && state.lease.is_revoked() {
+            state.failed = Some(Failed { again: Instant::now(), why: RESTARTS.to_owned() });
+        }
+    }
+
     /// Notes whether it answers. Says whether this connection is still in use.
     fn note(&self, connection: &Connection, is_silent: bool) -> bool {
         let mut state = self.state();
-        if !state.connection.as_ref().is_some_and(|current| current.is(connection)) {
+        if !state.uses(connection) {
             return false;
         }
         match (state.is_silent, is_silent) {
@@ -164,6 +216,10 @@ impl Neighbour {
 }
 
 impl State {
+    fn uses(&self, connection: &Connection) -> bool {
+        self.connection.as_ref().is_some_and(|current| current.is(connection))
+    }
+
     fn usable(&self) -> Option<Connection> {
         self.connection.as_ref().filter(|connection| !self.is_silent && !connection.is_closed()).cloned()
     }
@@ -186,7 +242,14 @@ async fn watch(neighbour: Arc<Neighbour>, connection: Connection) {
         tokio::select! {
             why = connection.closed() => {
                 debug!(node = %neighbour.node, why = chain(&why), "the connection to a neighbour ended");
+                neighbour.closed(&connection);
                 return;
+            }
+            Ok(mut stream) = connection.accept() => {
+                if let Ok(Notice::Draining) = stream.next_within(DIAL_MAX).await {
+                    neighbour.drains(&connection);
+                }
+                continue;
             }
             () = sleep(LOOK_EVERY) => {}
         }

@@ -14,13 +14,14 @@ use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
 
 use super::certificate::Certificates;
 use super::connection::Connection;
 use super::count::Chooser;
 use super::rules::Rules;
 use super::serve::{self, Scheme};
-use super::worker::{Parts, Phase, Worker};
+use super::worker::{CLOSE_IDLE_AFTER, Parts, Phase, Worker};
 
 /// How often deadlines are looked at. They are seconds long, so a tenth is exact enough, and nobody has to pay for
 /// a timer of their own.
@@ -37,6 +38,8 @@ pub enum Order {
         rules: Arc<HashMap<ServiceName, Arc<Rules>>>,
         done: oneshot::Sender<()>,
     },
+    /// Keep no connection alive. The sender is dropped when the idle ones are closed.
+    EndKeepAlive { done: oneshot::Sender<()> },
     /// Accept no more, finish what is there, and after the grace cut it. The sender is dropped when done.
     Shutdown { grace: Duration, done: oneshot::Sender<()> },
 }
@@ -56,7 +59,7 @@ pub async fn run(parts: Parts, entrance: Entrance, mut orders: mpsc::UnboundedRe
     let mut accepting = Vec::with_capacity(listeners.len());
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (grace, done) = loop {
+    let (grace, mut waiting) = loop {
         tokio::select! {
             biased;
             order = orders.recv() => match order {
@@ -68,9 +71,13 @@ pub async fn run(parts: Parts, entrance: Entrance, mut orders: mpsc::UnboundedRe
                     // The caller may have given up waiting.
                     let _ = done.send(());
                 }
-                Some(Order::Shutdown { grace, done }) => break (grace, Some(done)),
+                Some(Order::EndKeepAlive { done }) => {
+                    worker.enter(Phase::LastRequests);
+                    spawn_local(wait_for_idle(Rc::clone(&worker), done));
+                }
+                Some(Order::Shutdown { grace, done }) => break (grace, vec![done]),
                 // Every handle is gone: nobody is left to be graceful for.
-                None => break (Duration::ZERO, None),
+                None => break (Duration::ZERO, Vec::new()),
             },
             _ = ticks.tick() => worker.tick(),
         }
@@ -81,19 +88,40 @@ pub async fn run(parts: Parts, entrance: Entrance, mut orders: mpsc::UnboundedRe
         let _ = task.await;
     }
     drop(chooser);
-    let deadline = tokio::time::sleep(grace);
+    let deadline = sleep(grace);
     tokio::pin!(deadline);
     while worker.has_open() {
         tokio::select! {
             biased;
             () = &mut deadline, if !worker.is_cut() => worker.enter(Phase::Cut),
             () = worker.closed_one() => {}
+            Some(order) = orders.recv() => match order {
+                Order::Apply { tables, certificates, rules, .. } => worker.apply(&tables, certificates, &rules),
+                Order::EndKeepAlive { .. } => {}
+                Order::Shutdown { grace, done } => {
+                    let sooner = deadline.deadline().min(sleep(grace).deadline());
+                    deadline.as_mut().reset(sooner);
+                    waiting.push(done);
+                }
+            },
             _ = ticks.tick() => worker.tick(),
         }
     }
     worker.disconnect();
     // First, so that its counters are final when the caller hears that it has ended.
     orders.close();
+    drop(waiting);
+}
+
+/// Drops `done` when the connections that are idle now have been closed.
+async fn wait_for_idle(worker: Rc<Worker>, done: oneshot::Sender<()>) {
+    let all_closed = async {
+        while worker.has_open() {
+            worker.closed_one().await;
+        }
+    };
+    // Connections that remain after this time are busy or new.
+    let _ = timeout(CLOSE_IDLE_AFTER + TICK, all_closed).await;
     drop(done);
 }
 
@@ -105,7 +133,7 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
             return;
         }
     };
-    while !worker.is_closing() {
+    while worker.is_accepting() {
         let accepted = tokio::select! {
             biased;
             () = worker.closing() => break,
@@ -117,7 +145,7 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted; the process may need more file \
                                         descriptors");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_PAUSE).await;
             }
         }
     }

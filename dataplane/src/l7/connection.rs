@@ -28,6 +28,10 @@ pub struct Connection {
     /// It stands in front of clients, and is believed what it says of them.
     pub is_trusted: bool,
     pub security: Security,
+    /// When it was accepted, by the worker's clock.
+    accepted: u64,
+    /// It was accepted while the worker was closing, and has not sent its first request.
+    is_owed_a_request: Cell<bool>,
     /// Requests begun and not ended.
     requests: Cell<u32>,
     /// Those of them that have no response yet.
@@ -44,6 +48,8 @@ impl Connection {
             forwarded_for: address_value(peer),
             is_trusted: worker.trusts(peer),
             security: Security::None,
+            accepted: worker.now(),
+            is_owed_a_request: Cell::new(worker.is_closing()),
             worker,
             requests: Cell::new(0),
             unanswered: Cell::new(0),
@@ -58,8 +64,19 @@ impl Connection {
         }
     }
 
+    /// Whether the client is asked to send no further request.
+    pub fn is_closing(&self) -> bool {
+        self.worker.is_closing() && (!self.is_owed_a_request.get() || self.is_closing_idle())
+    }
+
+    /// Whether it is closed now if it is idle.
+    pub fn is_closing_idle(&self) -> bool {
+        self.worker.is_closing_idle(self.accepted)
+    }
+
     /// A request is taken up.
     pub fn begin(&self) {
+        self.is_owed_a_request.set(false);
         self.requests.set(self.requests.get() + 1);
         self.unanswered.set(self.unanswered.get() + 1);
     }

@@ -14,6 +14,8 @@ use orca_cluster::id::{ReplicaId, Revision, ServiceName};
 use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::{Counters, Fault, Faults, HISTOGRAM_BUCKETS, Histogram, InFlight, Traffic, bucket_of};
 
+use crate::drain::Activity;
+
 /// Revisions of a service that are counted apart although no replica of theirs is in the tables, the newest first: what is
 /// on trial may be away for a moment.
 const IDLE_REVISIONS_MAX: usize = 4;
@@ -199,6 +201,7 @@ impl Drop for Boarded {
 /// that in each report.
 #[derive(Debug, Default)]
 pub struct Book {
+    pub activity: Arc<Activity>,
     pages: Mutex<Pages>,
     held: AtomicUsize,
     held_bytes: AtomicUsize,

@@ -26,6 +26,7 @@ use super::grpc::{self, Code};
 use super::table::{Backend, Replica, Service};
 use super::turn::Turn;
 use super::upstream::{Incoming, Rest, h2};
+use crate::drain::{Active, Stage};
 use crate::header::X_FORWARDED_FOR;
 use crate::l7::body::{Body, BodyError};
 use crate::now;
@@ -33,6 +34,7 @@ use crate::now;
 #[derive(Debug)]
 pub struct Exchange {
     pub turn: Turn,
+    active: Active,
     began: Instant,
     status: Option<StatusCode>,
     /// What it counts as, where its status does not say that it failed.
@@ -79,6 +81,7 @@ impl Exchange {
             Box::new(Line { via: told.map(|_| client.peer), tls: client.secured().cloned(), ..line })
         });
         Exchange {
+            active: client.worker.book.activity.begin(Stage::Request),
             turn,
             began: Instant::now(),
             status: None,
@@ -145,6 +148,7 @@ impl Exchange {
     /// It has its response, and is given to no other replica.
     pub fn answered(&mut self, status: StatusCode) {
         self.turn.overtaken();
+        self.active.responds();
         if self.status.replace(status).is_none() {
             self.turn.answered();
         }

@@ -47,6 +47,7 @@ use super::upstream::stream::{Destination, Stream};
 use super::upstream::{self, Answer, Ask, Link};
 use crate::header::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID, strip, strip_request};
 use crate::l7::body::{Body, BodyError};
+use crate::neighbours::{RESTART_WAIT_MAX, RESTARTING};
 use crate::{ModuleError, WhenBusy};
 
 /// Between two rounds of trying a service's replicas: at first short beside the start of a process, then longer, since
@@ -484,8 +485,9 @@ impl Way<'_> {
                 Some((Tried { replica, at }, Failed::Refused(error))) => {
                     tracing::debug!(%replica, %at, %error, "a replica accepted no connection");
                     avoid.push(replica);
+                    self.hold.awaits_restart |= error.kind() == RESTARTING;
                     // Nor will the others that are there.
-                    if let (Some(node), io::ErrorKind::HostUnreachable) = (at.node(), error.kind()) {
+                    if let (Some(node), io::ErrorKind::HostUnreachable | RESTARTING) = (at.node(), error.kind()) {
                         avoid.extend(service.on_node(node).filter(|other| *other != replica));
                     }
                     is_last
@@ -579,7 +581,7 @@ impl Way<'_> {
                     return Err(Failed::Stale);
                 }
                 connected.map_err(|error| {
-                    if !is_our_shortage(&error) {
+                    if !is_our_shortage(&error) && error.kind() != RESTARTING {
                         replica.failed(worker.now());
                     }
                     Failed::Refused(error)
@@ -640,7 +642,7 @@ impl Way<'_> {
                 return Failed::Fault(Fault::Syntax);
             }
             // One that has all its places taken is well.
-            if !is_our_shortage(&error) && error.kind() != io::ErrorKind::QuotaExceeded {
+            if !is_our_shortage(&error) && !matches!(error.kind(), io::ErrorKind::QuotaExceeded | RESTARTING) {
                 replica.failed(worker.now());
             }
             Failed::Refused(error)
@@ -843,11 +845,13 @@ struct Hold<'a> {
     /// While it goes on and has no response.
     paced: Option<Paced>,
     pause: Duration,
+    /// A replica is on a node that restarts.
+    awaits_restart: bool,
 }
 
 impl<'a> Hold<'a> {
     fn new(turn: &'a Turn, arrived: Instant) -> Hold<'a> {
-        Hold { turn, arrived, since: None, place: None, paced: None, pause: HOLD_PAUSE_MIN }
+        Hold { turn, arrived, since: None, place: None, paced: None, pause: HOLD_PAUSE_MIN, awaits_restart: false }
     }
 
     /// A replica has taken it: another request may wait in its place.
@@ -876,6 +880,7 @@ impl<'a> Hold<'a> {
             Some(hold) => (self.arrived + hold).max(at_least(hold)),
             None => since + limits.hold_time_max,
         };
+        let until = if self.awaits_restart { until.max(since + RESTART_WAIT_MAX) } else { until };
         if now >= until {
             return false;
         }

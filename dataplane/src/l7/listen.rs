@@ -18,20 +18,36 @@ const ASKED_EVERY: Duration = Duration::from_secs(15);
 /// Without an answer to so many the connection is at its end.
 const ASKED_MAX: u32 = 4;
 
+/// The clients that an IPv6 socket accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Families {
+    All,
+    /// Another socket has the same port for IPv4.
+    Ipv6Only,
+}
+
 /// Binds as many listeners to one address as there are workers. Port 0 is chosen once for all of them.
-pub fn bind(address: SocketAddr, workers: usize) -> io::Result<Vec<TcpListener>> {
-    let first = bind_one(address)?;
+pub fn bind(address: SocketAddr, families: Families, workers: usize) -> io::Result<Vec<TcpListener>> {
+    let first = bind_one(address, families)?;
     let actual = first.local_addr()?;
     let mut all = vec![first];
     for _ in 1..workers {
-        all.push(bind_one(actual)?);
+        all.push(bind_one(actual, families)?);
     }
     Ok(all)
 }
 
-fn bind_one(address: SocketAddr) -> io::Result<TcpListener> {
+fn unbound(address: SocketAddr, families: Families) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(families == Families::Ipv6Only)?;
+    }
+    Ok(socket)
+}
+
+fn bind_one(address: SocketAddr, families: Families) -> io::Result<TcpListener> {
+    let socket = unbound(address, families)?;
     socket.set_reuse_port(true)?;
     socket.set_nonblocking(true)?;
     // What is accepted inherits it.
@@ -45,12 +61,11 @@ fn bind_one(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Whether somebody else listens on an address. `SO_REUSEPORT` lets a second process of the same user share a port in
 /// silence; someone who starts a second server by mistake wants to hear of it.
-pub fn is_taken(address: SocketAddr) -> io::Result<bool> {
+pub fn is_taken(address: SocketAddr, families: Families) -> io::Result<bool> {
     if address.port() == 0 {
         return Ok(false);
     }
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_reuse_address(true)?;
+    let socket = unbound(address, families)?;
     let bound = socket.bind(&address.into()).and_then(|()| socket.listen(1));
     match bound {
         Ok(()) => Ok(false),
@@ -67,7 +82,7 @@ mod tests {
 
     #[test]
     fn a_client_that_is_gone_without_a_word_is_found_out() {
-        let listener = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
+        let listener = bind("127.0.0.1:0".parse().unwrap(), Families::All, 1).unwrap().remove(0);
         listener.set_nonblocking(false).unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (accepted, _) = listener.accept().unwrap();

@@ -28,6 +28,7 @@ use super::table::Target;
 use super::upload::{self, Upload};
 use crate::header::strip;
 use crate::l7::body::BodyError;
+use crate::neighbours::Lease;
 
 use stream::{Destination, ReadHalf, Stream, WriteHalf, reunite};
 
@@ -42,6 +43,7 @@ const READ_BYTES_MAX: usize = 64 << 10;
 pub struct Link {
     /// What it leads to.
     pub target: Target,
+    lease: Option<Lease>,
     from: ReadHalf,
     to: WriteHalf,
     /// Read and not yet taken.
@@ -87,19 +89,19 @@ pub enum Failed {
 
 impl Link {
     pub async fn connect(to: &Destination, time_max: Duration) -> io::Result<Link> {
-        let target = to.target;
+        let (target, lease) = (to.target, to.lease());
         let stream = match tokio::time::timeout(time_max, to.connect()).await {
             Ok(stream) => stream?,
             Err(_) => return Err(io::ErrorKind::TimedOut.into()),
         };
         let (from, to) = stream.into_split();
-        Ok(Link { target, from, to, read: BytesMut::new(), first_read: READ_BYTES_MIN, reused: false })
+        Ok(Link { target, lease, from, to, read: BytesMut::new(), first_read: READ_BYTES_MIN, reused: false })
     }
 
     /// Whether it is as it was left. A server that has closed it, or said something nobody asked for, is not to be
     /// sent a request on it.
     pub fn is_quiet(&mut self) -> bool {
-        self.read.is_empty() && self.from.is_quiet()
+        self.read.is_empty() && !self.lease.as_ref().is_some_and(Lease::is_revoked) && self.from.is_quiet()
     }
 
     /// Sends a request and waits for the head of its response. The request is taken only when there is one.
@@ -181,7 +183,7 @@ impl Link {
 
     fn answer(self, head: Head, upload: Upload, bypass: Option<&Arc<Bypass>>) -> Result<Answer, Failed> {
         let Head { status, reason, headers, extent, keeps_alive } = head;
-        let Link { target, from, to, read, .. } = self;
+        let Link { target, lease, from, to, read, .. } = self;
         if status == StatusCode::SWITCHING_PROTOCOLS {
             let stream = reunite(from, to).map_err(Failed::Broken)?;
             return Ok(Answer::Switched(headers, stream, read.freeze()));
@@ -198,7 +200,7 @@ impl Link {
         let keeps_alive = keeps_alive && !is_unasked;
         let is_over = upload.is_done() || is_unasked;
         let request = if is_over { Request::Sent(to) } else { Request::Going(Rest::new(upload, to)) };
-        let incoming = Incoming { target, from, read, request, left, keeps_alive, bypass, is_unasked };
+        let incoming = Incoming { target, lease, from, read, request, left, keeps_alive, bypass, is_unasked };
         Ok(Answer::Response(status, reason, headers, Box::new(incoming)))
     }
 }
@@ -251,6 +253,7 @@ impl Rest {
 #[derive(Debug)]
 pub struct Incoming {
     target: Target,
+    lease: Option<Lease>,
     from: ReadHalf,
     /// Read and not yet taken.
     read: BytesMut,
@@ -294,7 +297,8 @@ impl Incoming {
 
     /// The connection, if another request can be sent on it. The rest of the request must be nobody else's any more.
     pub fn into_link(self) -> Option<Link> {
-        if !self.keeps_alive || !self.is_at_end() || !self.read.is_empty() {
+        let is_revoked = self.lease.as_ref().is_some_and(Lease::is_revoked);
+        if is_revoked || !self.keeps_alive || !self.is_at_end() || !self.read.is_empty() {
             return None;
         }
         let to = match self.request {
@@ -308,7 +312,7 @@ impl Incoming {
             None if self.read.capacity() <= READ_BYTES_MIN => (self.read, READ_BYTES_MIN),
             None => (BytesMut::new(), READ_BYTES_MIN),
         };
-        Some(Link { target: self.target, from: self.from, to, read, first_read, reused: true })
+        Some(Link { target: self.target, lease: self.lease, from: self.from, to, read, first_read, reused: true })
     }
 
     fn is_at_end(&self) -> bool {

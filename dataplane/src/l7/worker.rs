@@ -35,7 +35,7 @@ use crate::{Limits, Modules};
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// When we close, an idle connection stays this long: a client that is about to send on it learns from the response
 /// that it is the last, where closing at once could lose its request on the way.
-const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(1);
+pub const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(1);
 /// What a client may send by HTTP/2 before somebody has taken it, on one connection: enough for an upload at 80 Mbit/s over
 /// 100 ms.
 const WINDOW_BYTES_MAX: u32 = 1 << 20;
@@ -114,6 +114,8 @@ pub struct Worker {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     Serving,
+    /// Still accepts, but keeps no connection alive.
+    LastRequests,
     Closing,
     Cut,
 }
@@ -237,9 +239,14 @@ impl Worker {
         self.phase.get() != Phase::Serving
     }
 
-    /// Whether idle connections are closed now.
-    pub fn is_closing_idle(&self) -> bool {
-        self.closing_since.get().is_some_and(|since| self.now().saturating_sub(since) >= millis(CLOSE_IDLE_AFTER))
+    pub fn is_accepting(&self) -> bool {
+        matches!(self.phase.get(), Phase::Serving | Phase::LastRequests)
+    }
+
+    /// Whether a connection that was accepted at this time is closed now if it is idle.
+    pub fn is_closing_idle(&self, accepted: u64) -> bool {
+        let is_due = |since: u64| self.now().saturating_sub(since.max(accepted)) >= millis(CLOSE_IDLE_AFTER);
+        self.closing_since.get().is_some_and(is_due)
     }
 
     pub fn is_cut(&self) -> bool {
@@ -248,7 +255,7 @@ impl Worker {
 
     /// Completes when no more is to be accepted.
     pub async fn closing(&self) {
-        while !self.is_closing() {
+        while self.is_accepting() {
             self.phase_changed.notified().await;
         }
     }

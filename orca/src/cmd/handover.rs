@@ -32,7 +32,7 @@ use std::net::TcpListener;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use orca_cluster::traffic::Legacy;
@@ -40,7 +40,9 @@ use orca_dataplane::Listeners;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
 };
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::watch;
 use tokio::time::{interval, timeout};
@@ -56,7 +58,7 @@ const SERVES: &[u8; 1] = b"s";
 /// Listening sockets that are given at once; Linux allows 253 in a message.
 const SOCKETS_MAX: usize = 252;
 /// Of each kind: one for each core and address.
-const SOCKETS_EACH_MAX: usize = SOCKETS_MAX / 2;
+pub const SOCKETS_EACH_MAX: usize = SOCKETS_MAX / 2;
 /// How long the old one may take to close its store, and the new one to know whether it goes on.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Between two words about what is left; as often as a node reports while a replica drains.
@@ -98,7 +100,27 @@ pub struct Predecessor(UnixStream);
 #[derive(Debug)]
 pub struct Ancestor(OwnedWriteHalf);
 
+/// The process of a predecessor. Unlike a process id, it never comes to mean another process.
+#[derive(Debug)]
+pub struct Process(AsyncFd<OwnedFd>);
+
+impl Process {
+    pub fn terminate(&self) {
+        // It may have exited long ago.
+        let _ = pidfd_send_signal(self.0.get_ref(), Signal::TERM);
+    }
+
+    pub async fn exited(&self) {
+        // It fails only while the runtime shuts down.
+        let _ = self.0.readable().await;
+    }
+}
+
 impl Door {
+    pub fn path(data: &Path) -> PathBuf {
+        data.join(SOCKET)
+    }
+
     /// For the owner of the data directory only; a socket left by a process that was killed is replaced.
     pub fn open(data: &Path) -> io::Result<Door> {
         let path = data.join(SOCKET);
@@ -280,6 +302,14 @@ impl Predecessor {
 }
 
 impl Ancestor {
+    /// `None` if it runs in another PID namespace.
+    pub fn process(&self) -> Option<Process> {
+        let pid = Pid::from_raw(self.0.as_ref().peer_cred().ok()?.pid()?)?;
+        let process = pidfd_open(pid, PidfdFlags::empty()).ok()?;
+        // SAFETY: an `OwnedFd` keeps the same descriptor open until it is dropped.
+        unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }.ok().map(Process)
+    }
+
     /// Tells it that it is not needed any more, and is to drain.
     pub async fn let_go(mut self) {
         if let Err(error) = self.0.write_all(SERVES).await {

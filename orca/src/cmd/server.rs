@@ -7,12 +7,15 @@
 
 mod introduce;
 mod keeper;
+mod listeners;
 mod memory;
 pub mod place;
+pub mod reload;
 mod sealing;
+mod stop;
+mod succession;
 
 use std::fs::File;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -21,7 +24,7 @@ use std::time::Duration;
 
 use orca_agent::docker::socket_from_environment;
 use orca_agent::facts::Machine;
-use orca_agent::{Agent, Forwarded, Mesh, MeshConfig, Servers, wasm};
+use orca_agent::{Agent, Mesh, MeshConfig, Servers, wasm};
 use orca_cluster::goal::Goal;
 use orca_cluster::id::Label;
 use orca_cluster::module_memory::default_budget;
@@ -33,18 +36,19 @@ use orca_control::{Control, Founded, Front, UnsealSource};
 use orca_dataplane::{AccessLog, DataPlane, FILES_PER_WORKER, Limits, Listeners, StartError};
 use orca_wire::Peer;
 use orca_wire::identity::Identity;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{Level, info, warn};
 
 pub use introduce::introduce;
 use keeper::{Keeper, Standing, decided, not_started};
+pub use listeners::https_beside;
 use place::{default_data_dir, lock, unseal_source};
+use stop::{Signals, end_control};
 
-use super::handover::{self, Door, Heir, Inheritance, Successor};
+use super::handover::{self, Door, Inheritance, Process};
 use crate::cli::ServerArgs;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
@@ -56,16 +60,8 @@ const FILES_RESERVED: u64 = 256;
 const FILES_PER_CONNECTION: u64 = 2;
 /// With fewer the proxy is of no use, whatever else then lacks files.
 const CONNECTIONS_MIN: u64 = 64;
-/// How long requests that are under way may take to end when the server stops.
-const STOP_GRACE: Duration = Duration::from_secs(10);
-/// And when it has handed over: nobody waits for the process to end.
-const HANDOVER_GRACE: Duration = Duration::from_secs(60);
-/// How long both processes answer names: the successor begins when it has its first tables.
-const RESOLVER_OVERLAP: Duration = Duration::from_secs(1);
-/// For the control plane after that: it hands over leadership and closes its store.
-const CONTROL_STOP_MAX: Duration = Duration::from_secs(15);
-/// For all of it: whoever asked it to stop is not left waiting for what never ends.
-const STOP_MAX: Duration = Duration::from_secs(30);
+/// For the requests that a start accepted before it failed.
+const FAILED_START_GRACE: Duration = Duration::from_secs(10);
 /// How long a successor waits to know whether its control plane opens. Past it, it serves without.
 const DECISION_MAX: Duration = Duration::from_secs(10);
 /// A file with authorities to trust when the certificate authority of `acme_directory` is asked.
@@ -92,6 +88,8 @@ pub struct Server {
     ending: CancellationToken,
     /// What the server that handed over to this one leaves.
     legacy: Option<watch::Receiver<Legacy>>,
+    /// The process of that server, which may still drain.
+    predecessor: Option<Process>,
     /// Nobody else works in the data directory meanwhile.
     lock: File,
     /// Modules run here; it must outlive the agent.
@@ -128,6 +126,9 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
         for address in server.dataplane.secure_addresses() {
             info!(%address, "proxy listens for HTTPS");
         }
+        listeners::store(&server.dataplane);
+        stop::report_previous(&server.data);
+        // A reload takes the new socket as the sign that this process serves.
         let door = Door::open(&server.data);
         if let Err(error) = &door {
             warn!(%error, "`orca server --take-over` will not find this server; running services are not affected");
@@ -183,6 +184,9 @@ fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
 impl Server {
     pub async fn start(args: &ServerArgs) -> Result<Server, Failure> {
         let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
+        // Before a child process can inherit them.
+        let stored = notify::take_stored();
+        reload::name_process();
         forbid_core();
         raise_files_max();
         enough_files()?;
@@ -197,6 +201,7 @@ impl Server {
             true => {
                 // Before the other server ends anything.
                 place::check_owner(&data)?;
+                check_mesh_port(listen)?;
                 handover::ask(&data).await.map_err(|error| failed(&error))?
             }
             false => None,
@@ -215,7 +220,12 @@ impl Server {
         let modules = modules.map_err(|error| failed(&error))?;
         let mesh = modules.mesh.clone();
         let (listeners, predecessor) = inheritance.map(Inheritance::take_apart).unzip();
-        let dataplane = start_proxy(args, listen, listeners, &modules, machine.threads().get())?;
+        let workers = machine.threads().get();
+        let dataplane = listeners::open(args.into(), listeners, stored, workers)
+            .and_then(|listeners| start_proxy(args, listen, listeners, &modules, workers))
+            .map_err(|error| {
+                failed(&error).fix("choose where the proxy listens with --http ADDR:PORT and --https ADDR:PORT")
+            })?;
 
         let goal = Agent::recall(&agent_directory);
         let (ending, standing) = (CancellationToken::new(), watch::Sender::new(Standing::Opening));
@@ -253,6 +263,7 @@ impl Server {
                 Some(predecessor) => {
                     let decided = timeout(DECISION_MAX, decided(&mut control, &mut stands)).await;
                     decided.unwrap_or(Ok(()))?;
+                    reload::check_control(&stands.borrow())?;
                     Some(predecessor.goes_on().await.map_err(|error| failed(&error))?)
                 }
                 None => None,
@@ -260,6 +271,7 @@ impl Server {
             .unzip();
             let config = orca_agent::Config { legacy: legacy.clone(), ..config };
             let mut agent = Agent::start(config, modules, dataplane.clone()).await.map_err(|error| failed(&error))?;
+            let predecessor = ancestor.as_ref().and_then(handover::Ancestor::process);
             if let Some(ancestor) = ancestor {
                 tokio::select! {
                     () = dataplane.serving() => {}
@@ -272,13 +284,13 @@ impl Server {
                 ancestor.let_go().await;
                 info!("took over from the previous server");
             }
-            Ok::<_, Failure>((agent, legacy))
+            Ok::<_, Failure>((agent, legacy, predecessor))
         };
-        let (agent, legacy) = match begun.await {
+        let (agent, legacy, predecessor) = match begun.await {
             Ok(begun) => begun,
             Err(failure) => {
                 // Whatever was accepted is answered first.
-                dataplane.shutdown(STOP_GRACE).await;
+                dataplane.shutdown(FAILED_START_GRACE).await;
                 end_control(&ending, control).await;
                 return Err(failure);
             }
@@ -299,6 +311,7 @@ impl Server {
             standing: stands,
             ending,
             legacy,
+            predecessor,
             lock,
             _modules: modules_runtime,
         })
@@ -322,97 +335,6 @@ impl Server {
             ended = &mut self.control => ended.map_err(|panicked| failed(&panicked))?,
             ended = self.agent.ended() => Err(failed(&ended)),
         }
-    }
-
-    /// Lets a successor take over: everything but the proxy ends, and the proxy when the successor serves, or when
-    /// somebody ends this process.
-    async fn hand_over(self, door: Door, mut successor: Successor) {
-        info!("handing over to a successor");
-        let Server { dataplane, mesh, agent, control, ending, legacy: before, lock: held, data, _modules, .. } = self;
-        let mut signals = Signals::new();
-        // Containers find services until the successor answers them.
-        let resolver = agent.leave();
-        let forwarded = resolver.forwarded();
-        end_control(&ending, control).await;
-        let mut held = Some(held);
-        let mut estate = Estate { dataplane: dataplane.clone(), forwarded: forwarded.clone(), before, lost: 0 };
-        let mut telling = None;
-        let handed_over = async {
-            let heir = loop {
-                // The successor's now.
-                drop(held.take());
-                let given = match dataplane.listeners() {
-                    Ok(listeners) => successor.give(listeners).await,
-                    Err(error) => Err(error),
-                };
-                let serves = match given {
-                    Ok(mut heir) => {
-                        let serves = heir.serves(|| estate.left()).await;
-                        estate.lost += u64::from(serves.is_err());
-                        serves.map(|()| heir)
-                    }
-                    Err(error) => Err(error),
-                };
-                match serves {
-                    Ok(heir) => break Some(heir),
-                    Err(error) => warn!(
-                        %error,
-                        "the successor does not serve; this process keeps serving with its current routes, but without \
-                         control plane and agent: start `orca server --take-over` again"
-                    ),
-                }
-                // Nobody else is to begin here while this process serves. It may be somebody else's already.
-                held = lock(&data).ok();
-                match door.asked().await {
-                    Ok(next) => successor = next,
-                    Err(error) => {
-                        warn!(%error, "handovers are no longer possible: the socket for them cannot be used");
-                        break None;
-                    }
-                }
-            };
-            // By itself, so that it goes on when somebody ends this process meanwhile.
-            telling = heir.map(|heir| tokio::spawn(tell(heir, estate)));
-            let forwarding = async {
-                sleep(RESOLVER_OVERLAP).await;
-                drop(resolver);
-                forwarded.drain(HANDOVER_GRACE).await;
-            };
-            tokio::join!(dataplane.clone().shutdown(HANDOVER_GRACE), forwarding);
-            told(&mut telling).await;
-            // Requests that came in on other nodes.
-            if timeout(HANDOVER_GRACE, mesh.drained()).await.is_err() {
-                warn!("requests from other nodes are cut off: they did not end within {} s", HANDOVER_GRACE.as_secs());
-            }
-        };
-        tokio::select! {
-            () = handed_over => {}
-            () = signals.told() => {
-                let ending = async {
-                    tokio::join!(dataplane.shutdown(STOP_GRACE), forwarded.drain(STOP_GRACE));
-                    told(&mut telling).await;
-                };
-                end_within(STOP_MAX, ending).await;
-            }
-        }
-    }
-
-    /// Ends what this process does, in good order if that is possible in time. Containers go on.
-    pub async fn stop(self) {
-        let Server { dataplane, mesh, agent, control, ending, lock, data, control_address, _modules, .. } = self;
-        end_within(STOP_MAX, async {
-            dataplane.shutdown(STOP_GRACE).await;
-            drop(agent);
-            if timeout(STOP_GRACE, mesh.drained()).await.is_err() {
-                warn!("connections that other servers carry to replicas here are cut");
-            }
-            end_control(&ending, control).await;
-        })
-        .await;
-        if let Some(address) = control_address {
-            place::forget_address(&data, address);
-        }
-        drop(lock);
     }
 
     /// Where the control plane of this server answers; nothing on a node that is only an agent.
@@ -439,7 +361,9 @@ impl Plane {
         standing: watch::Sender<Standing>,
         ending: &CancellationToken,
     ) -> Result<Plane, Failure> {
-        let (front, opened, founded) = match goal.is_some_and(|goal| !goal.replicas.is_empty()) {
+        // A node without replicas of its own still routes requests to those of other nodes.
+        let routes = |goal: &Goal| goal.tables.services.values().any(|service| !service.backends.is_empty());
+        let (front, opened, founded) = match goal.is_some_and(|goal| !goal.replicas.is_empty() || routes(goal)) {
             true => {
                 let founded = untold(&orca_control::Layout::new(&config.data_dir));
                 (Front::open(&config).await.map_err(not_started)?, None, founded)
@@ -493,86 +417,6 @@ pub fn control_config(args: &ServerArgs, data: &Path) -> Result<orca_control::Co
     })
 }
 
-/// What this server leaves to a successor.
-struct Estate {
-    dataplane: DataPlane,
-    forwarded: Forwarded,
-    /// What was left to this server.
-    before: Option<watch::Receiver<Legacy>>,
-    /// Successors that went on and died: what they counted, and may have reported, is lost.
-    lost: u64,
-}
-
-impl Estate {
-    fn left(&self) -> Legacy {
-        let mut legacy = self.dataplane.legacy(orca_wire::clock::steady());
-        self.forwarded.add_to(&mut legacy);
-        legacy.traffic.gaps += self.lost;
-        if let Some(before) = &self.before {
-            legacy.inherit(&before.borrow());
-        }
-        legacy
-    }
-}
-
-async fn tell(heir: Heir, estate: Estate) {
-    if let Err(error) = heir.follow(|| estate.left()).await {
-        warn!(%error, "the successor cannot be told which requests are unfinished here");
-    }
-}
-
-/// Until the last has been told. It may be another's: of the server that handed over to this one.
-async fn told(telling: &mut Option<JoinHandle<()>>) {
-    if let Some(telling) = telling {
-        // A panic in it was reported.
-        let _ = telling.await;
-    }
-}
-
-async fn end_control(ending: &CancellationToken, control: JoinHandle<Result<(), Failure>>) {
-    ending.cancel();
-    if !control.is_finished() && timeout(CONTROL_STOP_MAX, control).await.is_err() {
-        warn!("the control plane does not stop; a write to its disk may be blocked");
-    }
-}
-
-/// Waits for an end in good order, but no longer than it may take, and not when somebody asks again.
-async fn end_within(max: Duration, ending: impl Future<Output = ()>) {
-    let mut signals = Signals::new();
-    tokio::select! {
-        ended = timeout(max, ending) => {
-            if ended.is_err() {
-                warn!("not everything stopped within {} s; exiting anyway", max.as_secs());
-            }
-        }
-        () = signals.told() => info!("second signal: exiting at once"),
-    }
-}
-
-/// SIGTERM and Ctrl-C from now on, and none of before.
-struct Signals {
-    terminate: io::Result<Signal>,
-    interrupt: io::Result<Signal>,
-}
-
-impl Signals {
-    fn new() -> Signals {
-        Signals { terminate: signal(SignalKind::terminate()), interrupt: signal(SignalKind::interrupt()) }
-    }
-
-    /// What cannot be listened for never comes.
-    async fn told(&mut self) {
-        let next = async |signal: &mut io::Result<Signal>| match signal {
-            Ok(signal) => drop(signal.recv().await),
-            Err(_) => std::future::pending().await,
-        };
-        tokio::select! {
-            () = next(&mut self.terminate) => {}
-            () = next(&mut self.interrupt) => {}
-        }
-    }
-}
-
 /// Keys that are open in memory would be in a core.
 fn forbid_core() {
     use rustix::process::{Resource, Rlimit, setrlimit};
@@ -621,75 +465,20 @@ fn enough_files() -> Result<(), Failure> {
 fn start_proxy(
     args: &ServerArgs,
     listen: SocketAddr,
-    inherited: Option<Listeners>,
+    listeners: Listeners,
     modules: &orca_agent::config::Modules,
     workers: usize,
-) -> Result<DataPlane, Failure> {
-    let api = Some(api_address(listen)).filter(|address| address.port() != 0);
-    let neighbours = &modules.mesh;
-    let config = |http: SocketAddr, https: Option<SocketAddr>| orca_dataplane::Config {
-        http: vec![http],
-        https: https.into_iter().collect(),
-        api,
+) -> Result<DataPlane, StartError> {
+    let config = orca_dataplane::Config {
+        api: Some(api_address(listen)).filter(|address| address.port() != 0),
         workers,
         access_log: args.access_log.clone().map_or(AccessLog::Off, AccessLog::File),
         limits: Limits { connections_max: connections_max(workers), ..Limits::default() },
         trusted_proxies: args.trusted_proxies.clone(),
-        neighbours: Some(neighbours.clone()),
+        neighbours: Some(modules.mesh.clone()),
+        ..orca_dataplane::Config::default()
     };
-    let modules = &modules.replicas;
-    let start = |http: SocketAddr| match (args.https, https_beside(http)) {
-        (Some(https), _) => DataPlane::start(config(http, Some(https)), modules.clone()),
-        (None, Some(https)) => match DataPlane::start(config(http, Some(https)), modules.clone()) {
-            // Nobody has asked for it: what serves there, or what is in front of us, goes on.
-            Err(StartError::Denied(denied) | StartError::InUse(denied)) if denied == https => {
-                warn!(
-                    address = %denied,
-                    "HTTPS is not served: this port is in use or not permitted; choose another with --https"
-                );
-                DataPlane::start(config(http, None), modules.clone())
-            }
-            started => started,
-        },
-        (None, None) => DataPlane::start(config(http, None), modules.clone()),
-    };
-    let any = |port| SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port);
-    let started = match (inherited, args.http) {
-        (Some(mut listeners), _) => {
-            if listeners.https.is_empty() {
-                begin_https(args, &mut listeners, workers);
-            }
-            DataPlane::start_with(config(any(PORT_PUBLIC), None), listeners, modules.clone())
-        }
-        (None, Some(address)) => start(address),
-        (None, None) => match start(any(PORT_PUBLIC)) {
-            Err(StartError::Denied(denied)) if denied.port() == PORT_PUBLIC => start(any(PORT_UNPRIVILEGED)),
-            started => started,
-        },
-    };
-    started.map_err(|error| {
-        let fix = "choose where the proxy listens with --http ADDR:PORT and --https ADDR:PORT";
-        Failure::from_error(Exit::General, &error).fix(fix)
-    })
-}
-
-/// Where HTTPS is served unless it is told otherwise: beside a usual port of HTTP, at the usual one of HTTPS.
-pub fn https_beside(http: SocketAddr) -> Option<SocketAddr> {
-    let port = match http.port() {
-        PORT_PUBLIC => 443,
-        PORT_UNPRIVILEGED => 8443,
-        _ => return None,
-    };
-    Some(SocketAddr::new(http.ip(), port))
-}
-
-/// The server that hands over served none. It is no reason not to take over if that cannot be changed.
-fn begin_https(args: &ServerArgs, listeners: &mut Listeners, workers: usize) {
-    let http = listeners.http.first().and_then(|listener| listener.local_addr().ok());
-    let Some(https) = args.https.or_else(|| https_beside(http?)) else { return };
-    if let Err(error) = listeners.add_https(&[https], workers) {
-        warn!(%error, "HTTPS is not served; choose where with --https ADDR:PORT");
-    }
+    DataPlane::start_with(config, listeners, modules.replicas.clone())
 }
 
 /// Four fifths of the files the process may open are for the proxy's connections, up to what a proxy usually takes.
@@ -715,10 +504,7 @@ fn names(args: &ServerArgs, listen: SocketAddr) -> Vec<String> {
 
 /// Where proxies of other nodes reach replicas on this one: beside the port of the control plane.
 fn mesh_config(listen: SocketAddr, advertise: &str) -> MeshConfig {
-    let port = match listen.port() {
-        0 => 0,
-        port => port.saturating_add(1),
-    };
+    let port = mesh_port(listen);
     let (host, outside) = advertise.rsplit_once(':').unwrap_or((advertise, ""));
     let outside = outside.parse::<u16>().ok().filter(|_| port != 0).map_or(port, |port| port.saturating_add(1));
     let host = host.trim_matches(['[', ']']);
@@ -727,6 +513,23 @@ fn mesh_config(listen: SocketAddr, advertise: &str) -> MeshConfig {
     let ip = ip.or_else(|| Some(listen.ip()).filter(|ip| !ip.is_unspecified())).or_else(own_address);
     let ip = ip.unwrap_or_else(|| reachable(listen.ip()));
     MeshConfig { listen: SocketAddr::new(listen.ip(), port), advertise: SocketAddr::new(ip, outside) }
+}
+
+fn mesh_port(listen: SocketAddr) -> u16 {
+    match listen.port() {
+        0 => 0,
+        port => port.saturating_add(1),
+    }
+}
+
+/// A successor without a mesh port would cut this node off from the replicas of all others.
+fn check_mesh_port(listen: SocketAddr) -> Result<(), Failure> {
+    if Mesh::has_free_port(SocketAddr::new(listen.ip(), mesh_port(listen))) {
+        return Ok(());
+    }
+    Err(Failure::general("all UDP ports of the mesh are in use")
+        .why("each earlier process of this server keeps one until its connections to other nodes have closed")
+        .fix("wait for those connections to close, or restart the server, which closes them"))
 }
 
 /// The address that this machine has for others.
@@ -775,12 +578,6 @@ pub fn host_name() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn an_end_that_never_comes_is_not_waited_for() {
-        let patience = Duration::from_secs(20);
-        timeout(patience, end_within(Duration::ZERO, std::future::pending())).await.unwrap();
-    }
 
     #[test]
     fn all_files_that_are_allowed_are_used_and_connections_leave_some_to_the_rest() {

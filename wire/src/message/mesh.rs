@@ -35,6 +35,14 @@ pub enum Connected {
     },
 }
 
+/// Sent by the node that accepted a connection, on a stream that it opens. Older releases never accept such a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Notice {
+    /// The process is about to exit, usually to restart. It still serves, but streams must not be reused.
+    Draining,
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;

@@ -104,7 +104,7 @@ async fn wait(carrier: &Carrier, gate: &mut Gate) -> bool {
             Poll::Ready(Ok(read)) => Poll::Ready(read > 0),
             Poll::Ready(Err(_)) => Poll::Ready(false),
             // Only now: what had just arrived makes the connection no longer idle.
-            Poll::Pending if worker.is_closing_idle() => Poll::Ready(false),
+            Poll::Pending if carrier.connection.is_closing_idle() => Poll::Ready(false),
             Poll::Pending if carrier.pulse.overdue(worker.patience()).is_some() => Poll::Ready(false),
             Poll::Pending => Poll::Pending,
         }
@@ -138,7 +138,7 @@ async fn talk(carrier: Rc<Carrier>, gate: Gate, chooser: &mut Option<Chooser>) -
         }
         let mut polled = Pin::new(&mut connection).poll(context);
         // Only now: a request that had just arrived has been taken up, and makes the connection no longer idle.
-        if polled.is_pending() && !is_closing && worker.is_closing_idle() {
+        if polled.is_pending() && !is_closing && carrier.connection.is_closing_idle() {
             is_closing = true;
             Pin::new(&mut connection).graceful_shutdown();
             polled = Pin::new(&mut connection).poll(context);

@@ -97,7 +97,7 @@ pub async fn serve(connection: Rc<Connection>, end: End<Socket>, chooser: Choose
             return Poll::Ready(());
         }
         let was_busy = connection.is_busy();
-        if leaving.is_none() && (worker.is_closing() || pulse.overdue(worker.patience()).is_some()) {
+        if leaving.is_none() && (connection.is_closing() || pulse.overdue(worker.patience()).is_some()) {
             leaving = Some(worker.now());
             served.as_mut().graceful_shutdown();
         }

@@ -32,6 +32,7 @@ use crate::header::strip;
 use crate::l7::aside::Aside;
 use crate::l7::body::{Body, BodyError};
 use crate::l7::table::Target;
+use crate::neighbours::Lease;
 
 /// Requests that share a connection; fewer if the replica says so. As many as common proxies and servers have it.
 const STREAMS_MAX: usize = 100;
@@ -80,6 +81,7 @@ struct NoLink {
 #[derive(Debug)]
 struct SharedLink {
     target: Target,
+    lease: Option<Lease>,
     requests: SendRequest<Bytes>,
     /// Requests that have a place on it.
     streams: Cell<usize>,
@@ -202,6 +204,10 @@ impl SharedLinks {
     /// Lets go of connections that have ended, or have had no request for so many milliseconds.
     pub fn sweep(&self, now: u64, idle_max: u64) {
         self.0.links.borrow_mut().retain(|link| {
+            // Not before its first response: a node that drains still serves, on connections whose lease is revoked.
+            if link.has_answered.get() && link.lease.as_ref().is_some_and(Lease::is_revoked) {
+                return false;
+            }
             if link.streams.get() > 0 {
                 return link.is_open();
             }
@@ -240,7 +246,7 @@ impl SharedLink {
 type Connection = client::Connection<Stream, Bytes>;
 
 async fn open(to: &Destination, head_bytes_max: usize) -> io::Result<(SharedLink, Connection)> {
-    let target = to.target;
+    let (target, lease) = (to.target, to.lease());
     let stream = to.connect().await?;
     if let Stream::Socket(socket) = &stream {
         SockRef::from(socket).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
@@ -268,7 +274,7 @@ async fn open(to: &Destination, head_bytes_max: usize) -> io::Result<(SharedLink
     })
     .await?;
     let (streams, has_answered, idle_since) = Default::default();
-    Ok((SharedLink { target, requests, streams, has_answered, idle_since }, connection))
+    Ok((SharedLink { target, lease, requests, streams, has_answered, idle_since }, connection))
 }
 
 fn io_error(error: h2::Error) -> io::Error {

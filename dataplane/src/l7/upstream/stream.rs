@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::l7::table::Target;
-use crate::neighbours::{Channel, Duplex, Neighbours};
+use crate::neighbours::{Channel, Duplex, Lease, Neighbours};
 
 /// Notices a replica's host that vanished under a long answer.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
@@ -53,6 +53,11 @@ pub enum WriteHalf {
 pub struct MeshWriter(Option<Shared>);
 
 impl Destination {
+    /// Call it before connecting: a lease taken afterwards could belong to the successor of the connected process.
+    pub fn lease(&self) -> Option<Lease> {
+        self.neighbours.lease(self.target.node()?)
+    }
+
     pub async fn connect(&self) -> io::Result<Stream> {
         match self.target {
             Target::Address(address) => {

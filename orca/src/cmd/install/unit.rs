@@ -8,6 +8,7 @@
 use std::path::PathBuf;
 
 use super::syntax;
+use crate::cmd::server::reload;
 
 pub const SERVER: &str = "orca";
 /// On a machine that only runs services. Either name works for both.
@@ -35,6 +36,7 @@ impl Unit {
         let command = [&[program.display().to_string(), "server".to_owned()], arguments.as_slice()].concat();
         let command = syntax::command_line(&command);
         let contexts = syntax::path(format!("{CONTEXTS}{}", data.join("contexts.toml").display()).as_ref());
+        let reload = syntax::command_line(&[program.display().to_string(), reload::ARGUMENT.to_owned()]);
         let data = syntax::path(data);
         let migration = migration.iter().map(|words| format!("ExecStartPre=-{}", syntax::command_line(words)));
         let extra: String = environment.iter().cloned().chain(migration).map(|line| line + "\n").collect();
@@ -59,12 +61,18 @@ User=root
 # A new cluster must not change the contexts in the home directory of root.
 Environment={contexts}
 {extra}ExecStart={command}
+# The first command starts a successor and creates the file when it serves. The second fails if it was not created.
+ExecReload={reload} $MAINPID /run/orca.reloaded
+ExecReload=/bin/rm /run/orca.reloaded
 Restart=always
 RestartSec=100ms
 FileDescriptorStoreMax=4096
 # Orca notifies systemd three times per interval.
 WatchdogSec=30
+# Also limits a reload, which may have to start two processes.
+TimeoutStartSec=180
 TimeoutStopSec=45
+# The main process stops the others. After a crash they are killed immediately, so that they do not delay the start.
 KillMode=mixed
 
 LimitNOFILE=1048576

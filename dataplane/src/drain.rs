@@ -1,0 +1,157 @@
+//! Requests and connections in flight, as a process that stops needs to see them.
+//!
+//! Under steady traffic the count never reaches zero, so a stop is decided by age: a request that has been running for a
+//! while keeps the listeners open, and only one that began a moment ago delays the exit after they close. Ages cost a lock
+//! and a map entry, so they are recorded only from the first [`Activity::unfinished`] on.
+
+use std::collections::BTreeMap;
+use std::ops::Add;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Anything older is expected to run for a while longer.
+const SLOW: Duration = Duration::from_millis(500);
+/// A request without a response is taken for a long poll from this age on.
+pub const REQUEST_AGE_MAX: Duration = Duration::from_secs(5);
+/// A response that is still being sent is taken for a stream from this age on.
+const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The work in flight in one worker.
+#[derive(Debug, Default)]
+pub struct Activity {
+    /// Began before ages were recorded.
+    untimed: AtomicUsize,
+    is_timed: AtomicBool,
+    timed: Mutex<Timed>,
+}
+
+#[derive(Debug, Default)]
+struct Timed {
+    next_key: u64,
+    entries: BTreeMap<u64, (Instant, Stage)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// No byte of a response has arrived.
+    Request,
+    Response,
+    /// A forwarded connection of an unknown protocol. Those keep arriving until the process exits, so none delays the exit.
+    Connection,
+}
+
+/// Counts as in flight until it is dropped.
+#[derive(Debug)]
+pub struct Active {
+    activity: Arc<Activity>,
+    key: Option<u64>,
+}
+
+/// A summary of the work in flight.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Unfinished {
+    pub count: usize,
+    /// Some of it began before the stop, or is slow: closing the listeners now would make clients wait for it.
+    pub has_slow: bool,
+    /// Some of it looks like an ordinary request and not like a stream.
+    pub has_ordinary: bool,
+}
+
+impl Activity {
+    pub fn begin(self: &Arc<Activity>, stage: Stage) -> Active {
+        let key = if self.is_timed.load(Ordering::Relaxed) {
+            let mut timed = self.timed();
+            let key = timed.next_key;
+            timed.next_key += 1;
+            timed.entries.insert(key, (Instant::now(), stage));
+            Some(key)
+        } else {
+            self.untimed.fetch_add(1, Ordering::Relaxed);
+            None
+        };
+        Active { activity: Arc::clone(self), key }
+    }
+
+    pub fn unfinished(&self, now: Instant) -> Unfinished {
+        self.is_timed.store(true, Ordering::Relaxed);
+        let count = self.untimed.load(Ordering::Relaxed);
+        let of_entry = |(began, stage): &(Instant, Stage)| {
+            let age = now.saturating_duration_since(*began);
+            let has_ordinary = match stage {
+                Stage::Request => age < REQUEST_AGE_MAX,
+                Stage::Response => age < RESPONSE_AGE_MAX,
+                Stage::Connection => false,
+            };
+            Unfinished { count: 1, has_slow: age >= SLOW, has_ordinary }
+        };
+        let untimed = Unfinished { count, has_slow: count > 0, has_ordinary: false };
+        self.timed().entries.values().map(of_entry).fold(untimed, Add::add)
+    }
+
+    fn timed(&self) -> MutexGuard<'_, Timed> {
+        self.timed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Active {
+    /// The response has begun.
+    pub fn responds(&self) {
+        if let Some(key) = self.key
+            && let Some((_, stage)) = self.activity.timed().entries.get_mut(&key)
+        {
+            *stage = Stage::Response;
+        }
+    }
+}
+
+impl Drop for Active {
+    fn drop(&mut self) {
+        match self.key {
+            Some(key) => _ = self.activity.timed().entries.remove(&key),
+            None => _ = self.activity.untimed.fetch_sub(1, Ordering::Relaxed),
+        }
+    }
+}
+
+impl Add for Unfinished {
+    type Output = Unfinished;
+
+    fn add(self, other: Unfinished) -> Unfinished {
+        Unfinished {
+            count: self.count + other.count,
+            has_slow: self.has_slow || other.has_slow,
+            has_ordinary: self.has_ordinary || other.has_ordinary,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_is_judged_by_its_age_and_by_whether_it_has_a_response() {
+        let activity = Arc::new(Activity::default());
+        let start = Instant::now();
+        let judged = |now| {
+            let Unfinished { count, has_slow, has_ordinary } = activity.unfinished(now);
+            (count, has_slow, has_ordinary)
+        };
+        let earlier = activity.begin(Stage::Request);
+        assert_eq!(judged(start), (1, true, false), "it began before the stop");
+        drop(earlier);
+
+        let request = activity.begin(Stage::Request);
+        assert_eq!(judged(start), (1, false, true));
+        let began = activity.timed().entries[&0].0;
+        assert_eq!(judged(began + RESPONSE_AGE_MAX), (1, true, true), "a slow request");
+        assert_eq!(judged(began + REQUEST_AGE_MAX), (1, true, false), "a long poll");
+        request.responds();
+        assert_eq!(judged(began + RESPONSE_AGE_MAX), (1, true, false), "a stream");
+        drop(request);
+
+        let _connection = activity.begin(Stage::Connection);
+        assert_eq!(judged(start), (1, false, false));
+    }
+}
