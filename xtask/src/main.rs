@@ -11,6 +11,7 @@ mod ebpf;
 mod faults;
 mod image;
 mod lint;
+mod long;
 mod qemu;
 mod sim;
 mod test;
@@ -43,6 +44,11 @@ enum Task {
     Lint,
     /// Run the simulator
     Sim(sim::Arguments),
+    /// Tests that take too long for the normal suite
+    Long {
+        #[command(subcommand)]
+        task: long::Task,
+    },
     /// A cluster of several machines on this one, to try things out on and to break
     Cluster {
         #[command(subcommand)]
@@ -95,6 +101,7 @@ fn run(task: Task, root: &Path) -> Result<()> {
         Task::Tidy => tidy::run(root),
         Task::Lint => lint::scripts(root),
         Task::Sim(arguments) => sim::seeds(root, &arguments),
+        Task::Long { task } => long::run_task(root, task),
         Task::Cluster { task } => cluster::run(root, task),
         Task::Faults(arguments) => faults::rounds(root, &arguments),
         Task::Churn(arguments) => faults::churn(root, &arguments),

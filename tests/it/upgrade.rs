@@ -1,0 +1,180 @@
+//! Upgrades a cluster of the last release node by node, with the released binary. `cargo xtask long upgrade` runs it.
+//!
+//! This is a program of its own and not a module of `it`: it changes which binary the test support starts.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+#[expect(dead_code, unused_imports, unused_macros, reason = "it is shared with the normal suite, which uses all of it")]
+mod support;
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+
+use orca_cluster::plan::version::RAISE_AFTER;
+use serde_json::Value;
+use support::{Node, PATIENCE, Ran, Running, Setup, orca_binary, probe, wait_for, wait_until};
+
+/// A key of cluster version 2.
+const NEW_KEY: &str = "[network]\nxdp = \"off\"\n";
+const TOO_OLD: &str = "the cluster is at version 2, but the orca on this machine supports only version 1";
+
+#[derive(Debug, Clone, Copy)]
+enum Binary {
+    Released,
+    Current,
+}
+
+/// The link through which the test support starts `orca`.
+struct Installed {
+    link: PathBuf,
+    released: PathBuf,
+    current: PathBuf,
+}
+
+impl Installed {
+    fn install(&self, binary: Binary) {
+        let new = self.link.with_extension("new");
+        let target = match binary {
+            Binary::Released => &self.released,
+            Binary::Current => &self.current,
+        };
+        symlink(target, &new).unwrap();
+        fs::rename(new, &self.link).unwrap();
+    }
+
+    fn with<T>(&self, binary: Binary, act: impl FnOnce() -> T) -> T {
+        self.install(binary);
+        let result = act();
+        self.install(Binary::Current);
+        result
+    }
+
+    /// Restarts a node with this binary, and waits until the leader has its report.
+    fn replace(&self, nodes: &mut [Node], index: usize, binary: Binary) {
+        eprintln!("n{} restarts with {binary:?}", index + 1);
+        nodes[index].terminate();
+        self.with(binary, || nodes[index].spawn());
+        let supported = match binary {
+            Binary::Released => Value::Null,
+            Binary::Current => 2.into(),
+        };
+        wait_until("the restarted node to report and serve", PATIENCE, || {
+            let status = status(&nodes[index]);
+            let all = status["nodes"].as_array().unwrap();
+            // An older leader drops the field.
+            let is_shown = all.iter().any(|node| node["leads"] == true && node["facts"]["cluster_version_max"] == 2);
+            all.iter().all(|node| node["condition"] == "alive")
+                && (!is_shown || all[index]["facts"]["cluster_version_max"] == supported)
+                && nodes[index].get("web", "/version").is_ok_and(|answer| answer.status == 200)
+        });
+    }
+}
+
+fn status(node: &Node) -> Value {
+    let answered = || Some(node.orca(&["status", "--json"])).filter(|ran| ran.code == 0);
+    wait_for("a leader", PATIENCE, answered).0.json()
+}
+
+fn cluster_version(node: &Node) -> Value {
+    status(node)["nodes"][0]["cluster_version"].clone()
+}
+
+fn deploy_new_key(node: &Node, replicas: u32) -> Ran {
+    let file = node.write(&probe("web", &format!("replicas = {replicas}")));
+    let directory = file.parent().unwrap();
+    fs::write(directory.join("cluster.toml"), NEW_KEY).unwrap();
+    node.orca(&["deploy", "-y", "-f", directory.to_str().unwrap()])
+}
+
+#[track_caller]
+fn assert_refused(ran: &Ran, part: &str) {
+    let said: Vec<&str> = ran.stderr.split_whitespace().collect();
+    assert!(ran.code != 0 && said.join(" ").contains(part), "expected a refusal with `{part}`: {ran}");
+}
+
+fn main() {
+    let released = std::env::var_os("ORCA_TEST_RELEASED_BINARY").expect("run this with `cargo xtask long upgrade`");
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let orca = Installed { link: directory.path().join("orca"), released: released.into(), current: orca_binary() };
+    // SAFETY: this is the beginning of `main`, and there is no other thread that could read the environment.
+    unsafe { std::env::set_var("ORCA_TEST_BINARY", &orca.link) };
+
+    // Three servers and an agent of the release.
+    let mut nodes = orca.with(Binary::Released, || {
+        let first = Node::start();
+        let (second, third, agent) = (first.join("n2", &[]), first.join("n3", &[]), first.join("n4", &["--agent"]));
+        first.deploy(&probe("web", "replicas = 4")).succeeded();
+        [first, second, third, agent]
+    });
+    wait_until("three voters", PATIENCE, || {
+        status(&nodes[0])["nodes"].as_array().unwrap().iter().filter(|node| node["votes"] == true).count() == 3
+    });
+
+    eprintln!("the new CLI does not send a new key to an old server");
+    assert_refused(&deploy_new_key(&nodes[0], 4), "an older orca runs on n");
+
+    eprintln!("a new follower does not forward it to an old leader");
+    orca.replace(&mut nodes, 2, Binary::Current);
+    assert_refused(&deploy_new_key(&nodes[2], 4), "an older orca runs on n");
+
+    let put = nodes[2].api("PUT", "/api/v1/settings", r#"{"allow_host":[],"xdp":"off"}"#);
+    assert!(put.status == 409 && put.body.contains("an older orca runs on n"), "{put:?}");
+    assert_eq!(nodes[2].api("PUT", "/api/v1/settings", r#"{"allow_host":[]}"#).status, 200);
+
+    eprintln!("an old agent blocks the raise and is named");
+    orca.replace(&mut nodes, 1, Binary::Current);
+    orca.replace(&mut nodes, 0, Binary::Current);
+    let until = status(&nodes[0])["at"].as_u64().unwrap() + 2 * RAISE_AFTER.as_millis() as u64;
+    wait_until("the time after which it would be raised", PATIENCE, || status(&nodes[0])["at"].as_u64() > Some(until));
+    assert_eq!(cluster_version(&nodes[0]), 1);
+    for node in &nodes[..3] {
+        assert_refused(&deploy_new_key(node, 4), "the cluster is at version 1: an older orca runs on n4");
+    }
+    nodes[0].orca(&["nodes"]).succeeded().prints(&["raised to 2 when the new orca runs on n4"]);
+
+    eprintln!("every server can be downgraded after a new leader has written a rollout and a snapshot");
+    nodes[0].deploy(&probe("web", "replicas = 4\n[service.env]\nVERSION = \"second\"")).succeeded();
+    for index in 0..3 {
+        let file = directory.path().join(format!("snapshot-{index}"));
+        nodes[index].orca(&["snapshot", "save", file.to_str().unwrap()]).succeeded();
+        orca.replace(&mut nodes, index, Binary::Released);
+    }
+    orca.with(Binary::Released, || {
+        assert_eq!(nodes[0].history("web")["receipts"].as_array().unwrap().len(), 2);
+        assert_eq!(nodes[3].text("web", "/version"), "second");
+    });
+
+    eprintln!("the version is raised after the last node");
+    for index in [3, 2, 1, 0] {
+        assert_eq!(cluster_version(&nodes[0]), 1);
+        orca.replace(&mut nodes, index, Binary::Current);
+    }
+    wait_until("cluster version 2", PATIENCE, || cluster_version(&nodes[0]) == 2);
+    deploy_new_key(&nodes[0], 4).succeeded();
+
+    eprintln!("the old CLI still works");
+    orca.with(Binary::Released, || {
+        assert_eq!(nodes[0].status("web")["ready"], 4);
+        nodes[0].orca(&["events"]).succeeded().prints(&["cluster version raised from 1 to 2"]);
+    });
+
+    eprintln!("an old binary is refused: at join, at attach and by its own store");
+    let token = nodes[0].json(&["token", "create", "--join"])["token"].as_str().unwrap().to_owned();
+    let stranger = Node::prepare(Setup::default());
+    let joined = orca.with(Binary::Released, || {
+        let mut join = stranger.command();
+        join.args(["join", &nodes[1].control().to_string(), "--token", &token, "--agent", "--name", "n5"]);
+        join.args(["--listen", &stranger.control().to_string(), "--http", &stranger.proxy().to_string()]);
+        join.arg("--data-dir").arg(stranger.data_dir());
+        Running::start(join, b"").end()
+    });
+    assert_refused(&joined, TOO_OLD);
+    for (index, message) in [(3, TOO_OLD), (2, "was written by a newer orca")] {
+        nodes[index].terminate();
+        orca.with(Binary::Released, || nodes[index].spawn());
+        wait_until(&format!("`{message}` in the log"), PATIENCE, || nodes[index].log().contains(message));
+        orca.replace(&mut nodes, index, Binary::Current);
+    }
+    eprintln!("upgrade: ok");
+}

@@ -1,0 +1,61 @@
+//! Tests that take too long for the normal suite. Each is a test target with `test = false`, so the suite neither builds
+//! nor lists it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Subcommand;
+
+use crate::cargo::{cargo, run};
+use crate::test::{ORCA, target};
+
+/// The commit of the release from which the upgrade is tested.
+const RELEASE: &str = "2177392";
+/// The path of an `orca` built from that commit, to use instead of building one.
+const RELEASED_ORCA: &str = "ORCA_TEST_RELEASED_BINARY";
+
+#[derive(Debug, Clone, Copy, Subcommand)]
+pub enum Task {
+    /// Upgrade a cluster of the last release node by node. Builds that release, unless ORCA_TEST_RELEASED_BINARY names it
+    Upgrade,
+}
+
+pub fn run_task(root: &Path, task: Task) -> Result<()> {
+    match task {
+        Task::Upgrade => upgrade(root),
+    }
+}
+
+fn upgrade(root: &Path) -> Result<()> {
+    let released = match std::env::var_os(RELEASED_ORCA) {
+        Some(path) => PathBuf::from(path),
+        None => build_release(root)?,
+    };
+    ensure!(released.is_file(), "{} is not a file; correct or unset {RELEASED_ORCA}", released.display());
+    // With the whole workspace, so that dependencies have the features of the normal test build and are not built again.
+    run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "upgrade"]))?;
+    let mut test = cargo(root, &["test", "--workspace", "--test", "upgrade"]);
+    run(test.env(ORCA, target(root).join("debug/orca")).env(RELEASED_ORCA, std::path::absolute(released)?))
+}
+
+/// Builds the release from the Git history. Only the binary is kept.
+fn build_release(root: &Path) -> Result<PathBuf> {
+    let directory = root.join(target(root)).join("released");
+    let binary = directory.join(format!("orca-{RELEASE}"));
+    if binary.is_file() {
+        return Ok(binary);
+    }
+    let source = directory.join(RELEASE);
+    fs::create_dir_all(&source).with_context(|| format!("cannot create {}", source.display()))?;
+    let archive = source.join("source.tar");
+    run(Command::new("git").current_dir(root).args(["archive", RELEASE, "--output"]).arg(&archive)).with_context(
+        || format!("commit {RELEASE} is needed; run `git fetch --unshallow`, or set {RELEASED_ORCA} to a build of it"),
+    )?;
+    run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
+    run(cargo(&source, &["build", "--locked", "--package", "orca"]).env("CARGO_TARGET_DIR", source.join("target")))?;
+    fs::rename(source.join("target/debug/orca"), &binary).context("cannot keep the binary of the release")?;
+    fs::remove_dir_all(&source).with_context(|| format!("cannot remove {}", source.display()))?;
+    Ok(binary)
+}
