@@ -302,9 +302,9 @@ impl Leader {
             // What to propose next is not asked before it is known what came of this.
             return;
         }
-        if let Some(raise) = version::next(self.view(&self.recent, now)) {
+        if let Some(to) = version::next(self.view(&self.recent, now)) {
             self.proposing = true;
-            self.orders.push_back(Order::Propose(raise));
+            self.orders.push_back(Order::Propose(Command::RaiseVersion { parent: self.state.generation, to }));
             return;
         }
         self.recent = Arc::new(self.measure_recent());

@@ -47,6 +47,7 @@ pub mod doctor;
 pub mod leader;
 pub mod plan;
 pub mod release;
+pub mod requirement;
 pub mod status;
 pub mod why;
 pub mod xdp;

@@ -50,6 +50,9 @@ pub struct NodeStatus {
     #[serde(default)]
     pub leads: bool,
     pub condition: NodeCondition,
+    /// It has announced a restart and has not connected again yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restarting: bool,
     /// When its agent was last in touch.
     pub last_heard: Option<Timestamp>,
     pub replicas: u32,
@@ -228,6 +231,8 @@ fn nodes(view: View<'_>) -> Vec<NodeStatus> {
                 // Whoever leads knows it.
                 leads: false,
                 condition,
+                // A server that has just started also waits for the nodes that it has never heard from.
+                restarting: !node.dead && view.inventory.is_restarting(*id) && view.inventory.contact(*id).is_some(),
                 last_heard: view.inventory.contact(*id).map(|at| view.inventory.clock().at(at)),
                 replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
                 keeps: view.state.kept_on(*id).cloned().collect(),

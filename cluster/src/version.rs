@@ -8,19 +8,16 @@
 //! # Adding a key, field, command or step
 //!
 //! 1. A new field has `#[serde(default, skip_serializing_if = ...)]`, so that its default is stored as before.
-//! 2. [`stored`] and [`spec`] destructure every stored type without `..` and match without `_`, so the build fails
-//!    until the addition is classified. Return its [`Requirement`] there if it is in use:
-//!    `Requirement::when(!xdp.is_auto(), ClusterVersion::V2, "`[network] xdp`")`, joined to the others with `max`.
-//!    A new request of the client plane is classified in the same way in the `wire` crate.
+//! 2. [`requirement`](crate::requirement) destructures commands, steps and specifications without `..` and matches
+//!    without `_`, so the build fails until the addition is classified. Return [`Requirement::when`] it is in use,
+//!    joined to the others with `max`. A new client request is classified in `wire/src/message/requirement.rs`.
+//!    Types that only appear deeper inside a command, such as a certificate or a sealed value, need the same care.
 //! 3. The control plane checks every proposal, and its refusal names the nodes that block the raise. A planner must
 //!    not rely on that check, because a refused plan is made again: it tests `state.version >= ClusterVersion::V2`.
 //! 4. An existing command applies as it always did. New behaviour depends on a new field or on `State::version`.
 //! 5. Existing data is converted by a migration in `command/version.rs`, which runs in the entry that raises.
 //!
 //! The first such change after a release adds a version and moves [`ClusterVersion::NEWEST`].
-
-pub mod spec;
-pub mod stored;
 
 use std::fmt;
 

@@ -30,8 +30,9 @@ use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, Lineari
 use openraft::vote::leader_id_std;
 use openraft::{ChangeMembers, Config, Instant as _, ReadPolicy, ServerState, SnapshotPolicy};
 use orca_cluster::command::{Applied, Entry};
+use orca_cluster::requirement;
 use orca_cluster::state::State;
-use orca_cluster::version::{Unsupported, stored};
+use orca_cluster::version::Unsupported;
 use orca_wire::cause::chain;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Handle, Runtime};
@@ -405,7 +406,7 @@ impl Raft {
     /// passes through here, so this is where the cluster version is enforced.
     pub async fn propose(&self, entry: Entry) -> Result<Committed, ProposeError> {
         // The version never falls, so a state that is behind errs on the safe side.
-        stored::command(&entry.command).check(self.state().version)?;
+        requirement::command(&entry.command).check(self.state().version)?;
         let change = Change::from(entry);
         let bytes = change.bytes();
         if bytes > ENTRY_BYTES_MAX {

@@ -39,6 +39,7 @@ fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
     let now = || status(&nodes[other])?["at"].as_u64();
     let until = wait_for("a new leader", PATIENCE, now).0 + DEAD_AFTER.as_millis() as u64 + 1_000;
     wait_until("a silence after which a failed node is dead", PATIENCE, || now() > Some(until));
+    assert_eq!(nodes[other].json(&["nodes"])["nodes"][leader]["restarting"], true);
     nodes[leader].spawn();
     wait_until("all replicas to be ready", PATIENCE, || nodes[other].status("web")["ready"] == 3);
 

@@ -20,13 +20,14 @@ use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::leader::{Leader, Order};
 use orca_cluster::node::{ActionId, Condition, Finished, Found, Reconciler, Seen, Task};
 use orca_cluster::replica::{Engine, Facts, Observed};
+use orca_cluster::requirement;
 use orca_cluster::resource::{Cpu, Memory};
 use orca_cluster::route::Tables;
 use orca_cluster::secret::{Opaque, SealingPublicKey};
 use orca_cluster::state::{NodeDuty, PlacementState, State};
 use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::Traffic;
-use orca_cluster::version::{ClusterVersion, stored};
+use orca_cluster::version::ClusterVersion;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -340,7 +341,7 @@ impl World {
     }
 
     fn commit(&mut self, command: Command, actor: Actor) -> Applied {
-        if let Err(error) = stored::command(&command).check(self.state.version) {
+        if let Err(error) = requirement::command(&command).check(self.state.version) {
             self.broken(&format!("a command was proposed too early: {error}"));
         }
         let entry = Entry { at: self.now, actor, source: None, command };

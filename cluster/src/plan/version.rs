@@ -9,7 +9,6 @@
 
 use std::time::Duration;
 
-use crate::command::Command;
 use crate::id::NodeId;
 use crate::inventory::LATE_AFTER;
 use crate::time::Timestamp;
@@ -30,13 +29,12 @@ pub enum Obstacle {
     Recent,
 }
 
-/// The command that raises the version, if every node supports a newer one.
-pub fn next(view: View<'_>) -> Option<Command> {
+/// The version to raise the cluster to, if every node supports a newer one.
+pub fn next(view: View<'_>) -> Option<ClusterVersion> {
     // Without nodes there is no evidence.
     view.state.nodes.first_key_value()?;
     let newer = (view.state.version.0..=ClusterVersion::NEWEST.0).skip(1).map(ClusterVersion);
-    let to = newer.take_while(|version| obstacles(view, *version).next().is_none()).last()?;
-    Some(Command::RaiseVersion { parent: view.state.generation, to })
+    newer.take_while(|version| obstacles(view, *version).next().is_none()).last()
 }
 
 /// When the last node will have supported a newer version for long enough.

@@ -192,7 +192,7 @@ fn xdp_is_stored_and_needs_a_newer_cluster_only_when_it_is_not_auto() {
         let settings = toml::settings(&file(&format!("[network]\nxdp = \"{value}\"\n"))).expect("it is valid");
         let stored = serde_json::to_value(&settings).expect("it is JSON");
         assert_eq!(stored.get("xdp").and_then(|stored| stored.as_str()), is_new.then_some(value));
-        let required = orca_cluster::version::spec::settings(&settings);
+        let required = orca_cluster::requirement::spec::settings(&settings);
         assert_eq!(required.check(orca_cluster::version::ClusterVersion::V1).is_err(), is_new, "{value}");
     }
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::secret::TokenId;
-use orca_cluster::version::Unsupported;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
@@ -41,7 +40,7 @@ enum Passed {
     /// It may have done it, and did not say so.
     Lost(String),
     /// It is too old for the request, which was not sent.
-    Older(Unsupported),
+    Older(Refused),
     /// The client is gone.
     Unwanted(StreamError),
 }
@@ -77,7 +76,7 @@ pub async fn answer(
                 sleep(PAUSE).await;
                 continue;
             }
-            Passed::Older(error) => version::older_leader(&leader, error),
+            Passed::Older(refused) => refused,
             Passed::Refused(why) => unreachable(&leader, &why),
             Passed::Lost(why) => lost(&leader, &why),
         };
@@ -99,14 +98,10 @@ pub fn lost(leader: &Member, why: &str) -> Refused {
 }
 
 async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Stream) -> Passed {
-    let requirement = forward.request.requirement();
-    if let Err(error) = requirement.check(core.raft.state().version) {
-        match core.peers.cluster_version(leader).await {
-            // It knows which nodes prevent the raise.
-            Ok(supported) if supported >= requirement.version => {}
-            Ok(_) => return Passed::Older(error),
-            Err(error) => return Passed::Refused(error.to_string()),
-        }
+    match version::older_leader(core, leader, forward.request.requirement()).await {
+        Ok(None) => {}
+        Ok(Some(refused)) => return Passed::Older(refused),
+        Err(error) => return Passed::Refused(error.to_string()),
     }
     let is_lasting = forward.request.is_lasting();
     let request = PeerRequest::Forward(Box::new(forward));

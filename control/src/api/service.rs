@@ -4,6 +4,7 @@ use orca_cluster::command::put::{PutOutcome, taken_away, untrusted};
 use orca_cluster::command::service::{check_rollback, check_scale};
 use orca_cluster::command::{Command, host};
 use orca_cluster::id::{Revision, ServiceName};
+use orca_cluster::requirement;
 use orca_cluster::spec::{Settings, change, check};
 use orca_wire::message::client::Response;
 
@@ -13,7 +14,7 @@ use crate::auth::{Caller, Object, Verb};
 /// What [`set_settings`] would do.
 pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> Answer {
     core.authorise(caller, Verb::Plan, Object::Cluster)?;
-    version::require(core, orca_cluster::version::spec::settings(&settings)).await?;
+    version::require(core, requirement::spec::settings(&settings)).await?;
     let state = core.read().await?;
     let settings = deploy::new_settings(core, caller, &state, Some(settings))?;
     let outcome = settings.map(|settings| PutOutcome {

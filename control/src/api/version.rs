@@ -7,7 +7,7 @@ use orca_wire::message::client::{Refused, Request};
 
 use super::{Core, conflict};
 use crate::clock::steady;
-use crate::raft::Member;
+use crate::raft::{CallError, Member};
 use crate::session::too_old;
 
 /// Refuses early, so that a plan fails in the same way as the change would.
@@ -26,10 +26,19 @@ pub fn unsupported(core: &Core, error: Unsupported) -> Refused {
     conflict(format!("{error}: {cause}"), &next_step)
 }
 
-/// The refusal of a request that an older leader would carry out without the parts that it does not know.
-pub fn older_leader(leader: &Member, error: Unsupported) -> Refused {
+/// The refusal of a request that an older leader would carry out without the parts that it does not know. A leader that
+/// knows them decides itself, since it also knows which nodes prevent the raise.
+pub async fn older_leader(
+    core: &Core,
+    leader: &Member,
+    requirement: Requirement,
+) -> Result<Option<Refused>, CallError> {
+    let Err(error) = requirement.check(core.raft.state().version) else { return Ok(None) };
+    if core.peers.cluster_version(leader).await? >= requirement.version {
+        return Ok(None);
+    }
     let hint = format!("upgrade orca on {}; `orca nodes` shows any other node that needs it", leader.name);
-    conflict(format!("{error}: an older orca runs on {}", leader.name), &hint)
+    Ok(Some(conflict(format!("{error}: an older orca runs on {}", leader.name), &hint)))
 }
 
 /// Refuses a machine that asks to join with a binary that is too old. The server that the machine is connected to

@@ -5,22 +5,30 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{FromRequestParts as _, Request, State};
+use axum::extract::{FromRequest as _, FromRequestParts as _, Request, State};
+use axum::http::Method;
+use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use orca_cluster::requirement::spec;
+use orca_cluster::spec::Project;
+use orca_cluster::version::{ClusterVersion, Requirement};
 use orca_wire::Pipe;
 use orca_wire::cause::chain;
 use orca_wire::message::peer::PeerRequest;
 use tracing::debug;
 
+use super::body::Whole;
+use super::handler::is_json;
 use super::problem::{Authenticated, Problem, origin};
 use super::webhook::{Signed, signed};
 use super::{Origin, PLACES, Patience, routes, serve_one};
 use crate::api::Core;
 use crate::api::forward::{lost, unreachable};
+use crate::api::version::older_leader;
 use crate::raft::{Leads, Member};
 use crate::slots::Slots;
 
@@ -47,6 +55,7 @@ async fn ask(core: &Arc<Core>, leader: &Member, request: Request) -> Result<Resp
         Err(request) => {
             let (mut parts, body) = request.into_parts();
             Authenticated::from_request_parts(&mut parts, core).await?;
+            let body = checked_body(core, leader, &parts, body).await?;
             (parts, body, None)
         }
     };
@@ -66,6 +75,28 @@ async fn ask(core: &Arc<Core>, leader: &Member, request: Request) -> Result<Resp
         () = core.raft.left(leader.id) => return Err(lost(leader, "another server leads now").into()),
     };
     Ok(response.map(Body::new))
+}
+
+/// Refuses settings or a project in JSON with a key that an older leader would drop. It refuses unknown keys in TOML itself.
+async fn checked_body(core: &Core, leader: &Member, parts: &Parts, body: Body) -> Result<Body, Problem> {
+    let path = parts.uri.path();
+    let is_settings = path == "/api/v1/settings";
+    let has_keys = parts.method == Method::PUT && (is_settings || path.starts_with("/api/v1/projects/"));
+    if !has_keys || !is_json(&parts.headers) || core.raft.state().version >= ClusterVersion::NEWEST {
+        return Ok(body);
+    }
+    let Whole(bytes) = Whole::from_request(Request::from_parts(parts.clone(), body), &()).await?;
+    let requirement = match is_settings {
+        true => serde_json::from_slice(&bytes).map(|settings| spec::settings(&settings)),
+        false => serde_json::from_slice::<Project>(&bytes)
+            .map(|project| Requirement::all(project.services.values().map(spec::service))),
+    };
+    // The leader reports a body that cannot be decoded.
+    match older_leader(core, leader, requirement.unwrap_or(Requirement::NONE)).await {
+        Ok(None) => Ok(Body::from(bytes)),
+        Ok(Some(refused)) => Err(refused.into()),
+        Err(error) => Err(unreachable(leader, &error.to_string()).into()),
+    }
 }
 
 /// Answers what other servers pass on. Cheap to clone.

@@ -230,6 +230,7 @@ const SHAPES: &[(&str, Shape)] = &[
             ("votes", "boolean"),
             ("leads", "boolean"),
             ("condition", "NodeCondition"),
+            ("restarting?", "boolean"),
             ("last_heard", "integer?"),
             ("replicas", "integer"),
             ("keeps?", "[string]"),

@@ -9,8 +9,9 @@ use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::vote::leader_id_std;
+use orca_cluster::requirement;
 use orca_cluster::state::State;
-use orca_cluster::version::{ClusterVersion, stored};
+use orca_cluster::version::ClusterVersion;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -166,7 +167,7 @@ impl Framed for Entry {
     fn version(&self) -> ClusterVersion {
         match &self.payload {
             Payload::Blank | Payload::Membership(_) => ClusterVersion::V1,
-            Payload::Change(change) => stored::format(&change.entry().command),
+            Payload::Change(change) => requirement::format(&change.entry().command),
         }
     }
 }

@@ -1,7 +1,10 @@
 //! A cluster of one.
 
-use orca_cluster::command::Applied;
+use orca_cluster::command::{Applied, Command, Entry};
+use orca_cluster::spec::Settings;
 use orca_cluster::state::State;
+use orca_cluster::version::ClusterVersion;
+use orca_cluster::xdp::XdpMode;
 use orca_control::raft::{InitialiseError, ProposeError, Raft, RaftConfig, RaftId, StartError};
 use orca_control::store::{FILE_NAME, OpenError};
 use std::os::unix::fs::PermissionsExt;
@@ -123,4 +126,25 @@ async fn an_entry_too_large_is_refused_before_it_is_proposed() {
     assert!(matches!(refused, ProposeError::TooLarge { .. }), "{refused}");
     raft.propose(entry("small")).await.unwrap();
     raft.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_key_of_a_newer_version_reaches_the_log_only_after_the_raise() {
+    let dir = tempfile::tempdir().unwrap();
+    let raft = found_alone(dir.path()).await;
+    let propose = async |command| raft.propose(Entry { command, ..entry("") }).await;
+    let set = || Command::SetSettings(Box::new(Settings { xdp: XdpMode::Off, ..Settings::default() }));
+    let before = propose(Command::SetSettings(Box::default())).await.unwrap();
+    let refused = propose(set()).await.unwrap_err();
+    assert!(matches!(refused, ProposeError::Unsupported(_)), "{refused}");
+
+    let raise = Command::RaiseVersion { parent: raft.state().generation, to: ClusterVersion::V2 };
+    assert_eq!(propose(raise).await.unwrap().index, before.index + 1);
+    propose(set()).await.unwrap();
+    raft.shutdown().await;
+
+    let raft = start_alone(dir.path()).await;
+    leads(&raft).await;
+    let state = raft.read().await.unwrap();
+    assert_eq!((state.version, state.settings.xdp), (ClusterVersion::V2, XdpMode::Off));
 }

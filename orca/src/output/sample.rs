@@ -152,6 +152,7 @@ pub fn node() -> NodeStatus {
         votes: true,
         leads: true,
         condition: NodeCondition::Alive,
+        restarting: false,
         last_heard: Some(at(0)),
         replicas: 4,
         keeps: Vec::new(),

@@ -275,6 +275,9 @@ pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
 
 fn condition(screen: &Screen, node: &NodeStatus) -> Text {
     let (ink, word) = match node.condition {
+        NodeCondition::Alive | NodeCondition::Suspect | NodeCondition::Unheard if node.restarting => {
+            (Ink::Yellow, "restarting".to_owned())
+        }
         NodeCondition::Alive => (Ink::Green, "alive".to_owned()),
         NodeCondition::Suspect => (Ink::Yellow, format!("silent for {}", heard(screen, node))),
         NodeCondition::Dead => (Ink::Red, format!("dead, silent for {}", heard(screen, node))),

@@ -97,6 +97,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         votes: true,
         leads: id == 1,
         condition,
+        restarting: false,
         last_heard: Some(at(if condition == NodeCondition::Alive { 0 } else { 12 })),
         replicas: 4,
         keeps: Vec::new(),

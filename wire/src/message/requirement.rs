@@ -2,8 +2,9 @@
 //! reports success, so a request is never sent or forwarded to a server that lacks its version. The rules for new
 //! requests and fields are in [`orca_cluster::version`].
 
+use orca_cluster::requirement::spec;
 use orca_cluster::spec::Project;
-use orca_cluster::version::{Requirement, spec};
+use orca_cluster::version::Requirement;
 
 use super::client::{Deploy, Request};
 

@@ -1,5 +1,5 @@
 //! The cluster version that each key of `cluster.toml` and `service.toml` needs. No pattern here has `..` or a `_` arm:
-//! see [`version`](super) for what to do when a new field or variant stops the build.
+//! see [`version`](crate::version) for what to do when a new field or variant stops the build.
 
 use super::{ClusterVersion, Requirement};
 use crate::event::Kind;

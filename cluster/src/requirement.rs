@@ -1,7 +1,8 @@
 //! The cluster version that each command and each step of the leader needs. No pattern here has `..` or a `_` arm: see
-//! [`version`](super) for what to do when a new field or variant stops the build.
+//! [`version`](crate::version) for what to do when a new field or variant stops the build.
 
-use super::{ClusterVersion, Requirement, spec};
+pub mod spec;
+
 use crate::command::preview::PutPreview;
 use crate::command::put::PutServices;
 use crate::command::{Announcement, Command, Founding, NewNode};
@@ -13,6 +14,7 @@ use crate::state::{
     Baseline, Failure, JoinToken, NodeDuty, NodeRole, Outcome, Receipt, RunEnding, Token, Trial, Window,
 };
 use crate::traffic::{Counters, Fault, ProxyCount, Tally};
+use crate::version::{ClusterVersion, Requirement};
 use crate::{backup, certificate, webhook};
 
 /// The oldest version whose nodes can read a log entry with this command. For the commands that set the version, it is
