@@ -1,5 +1,6 @@
 //! Load balancing by two random choices: two different replicas are drawn, and the one with less load gets the request.
-//! That is nearly as good as the least loaded of all, and the proxies of several nodes do not converge on one replica.
+//! If both are busy, a third is drawn: with few clients, two draws leave a single-threaded replica idle too often. The
+//! least loaded of all is not taken, because a replica that fails quickly would attract nearly all requests.
 //! During a canary the revision is drawn first, by weight alone, so that load and locality do not change its share.
 //!
 //! A replica that fails several times in a row is ejected for a time that doubles; when all are ejected none is,
@@ -65,15 +66,24 @@ where
     Some(index)
 }
 
-/// Draws a second candidate, different from the first, and returns the one with the lower cost. The first wins a tie.
+/// Draws a second candidate, and a third if both are busy, all different. Returns the one with the lowest cost; the
+/// earliest wins a tie.
 fn better(
     first: (usize, Candidate),
     peers: impl Iterator<Item = (usize, Candidate)> + Clone,
     random: u32,
     cost: impl Fn(&Candidate) -> (u32, bool),
 ) -> (usize, Candidate) {
-    let second = draw(peers.filter(|(index, _)| *index != first.0), random);
-    second.filter(|second| cost(&second.1) < cost(&first.1)).unwrap_or(first)
+    let cheaper = |a: (usize, Candidate), b: (usize, Candidate)| if cost(&b.1) < cost(&a.1) { b } else { a };
+    let others = peers.filter(|(index, _)| *index != first.0);
+    let Some(second) = draw(others.clone(), random) else { return first };
+    let best = cheaper(first, second);
+    if best.1.load == 0 {
+        return best;
+    }
+    // The second draw has used the high bits.
+    let third = draw(others.filter(|(index, _)| *index != second.0), random.rotate_left(16));
+    third.map_or(best, |third| cheaper(best, third))
 }
 
 fn local_first(
@@ -171,6 +181,14 @@ mod tests {
         let shares = |all| shares(Locality::BreaksTie, all);
         assert_about(shares([NEAR, FAR, FAR]), [6_667, 1_667, 1_667]);
         assert_about(shares([Candidate { load: 1, ..NEAR }, FAR, FAR]), [0, 5_000, 5_000]);
+    }
+
+    #[test]
+    fn a_third_is_drawn_if_both_are_busy_and_no_fourth() {
+        let busy = Candidate { load: 1, ..NEAR };
+        assert_eq!(shares(Locality::BreaksTie, [busy, busy, FAR])[2], 10_000);
+        let idle = shares(Locality::BreaksTie, [busy, busy, busy, busy, busy, FAR])[5];
+        assert!((4_500..5_500).contains(&idle), "{idle}");
     }
 
     #[test]
