@@ -11,6 +11,7 @@ mod limited;
 mod node;
 pub mod preview;
 pub mod put;
+mod rebalance;
 mod secret;
 pub mod service;
 mod token;
@@ -72,6 +73,11 @@ pub enum Command {
     MoveNode {
         node: NodeId,
         address: String,
+    },
+    /// Move these replicas to these nodes, if the state is still the one that the plan was made from.
+    Rebalance {
+        parent: Generation,
+        targets: BTreeMap<ReplicaId, NodeId>,
     },
     SetSettings(Box<Settings>),
     PutServices(PutServices),
@@ -429,6 +435,7 @@ impl Change<'_> {
             Command::SetNodeDuty { node, duty } => self.set_node_duty(node, duty),
             Command::RemoveNode { node } => self.remove_node(node),
             Command::MoveNode { node, address } => self.move_node(node, address),
+            Command::Rebalance { parent, targets } => self.rebalance(parent, targets),
             Command::SetSettings(settings) => self.set_settings(*settings),
             Command::PutServices(put) => self.put_services(put),
             Command::Scale { service, replicas } => self.scale(&service, replicas),

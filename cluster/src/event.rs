@@ -119,6 +119,8 @@ pub enum Kind {
     NotifyFailed,
     /// Log lines that a node could not send to a collector were dropped.
     LogsLost,
+    /// A rebalance was started, or one of its moves has ended.
+    Rebalanced,
     Refused,
 }
 
@@ -193,6 +195,7 @@ impl fmt::Display for Kind {
             Kind::BackupRestored => "backup-restored",
             Kind::BackupKeyUsed => "backup-key-used",
             Kind::NotifyFailed => "notify-failed",
+            Kind::Rebalanced => "rebalanced",
             Kind::LogsLost => "logs-lost",
             Kind::TokenRevoked => "token-revoked",
             Kind::WebhookCreated => "webhook-created",

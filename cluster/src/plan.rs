@@ -8,6 +8,7 @@ pub mod cron;
 pub mod job;
 pub mod outage;
 pub mod preview;
+pub mod rebalance;
 pub mod rollout;
 pub mod route;
 pub mod schedule;
@@ -52,6 +53,22 @@ pub enum Step {
     Stop {
         replica: ReplicaId,
         erase: bool,
+    },
+    /// It is stopped while these TCP connections to it are open.
+    Cut {
+        replica: ReplicaId,
+        connections: u32,
+    },
+    /// Places the successor of a replica that a rebalance moves.
+    StartMove {
+        service: ServiceName,
+        replica: ReplicaId,
+    },
+    /// The successor is ready, or the move has failed for this reason.
+    EndMove {
+        service: ServiceName,
+        replica: ReplicaId,
+        failure: Option<String>,
     },
     /// It is confirmed gone.
     Forget {

@@ -17,6 +17,8 @@ use crate::traffic::{Counters, Fault, ProxyCount, Tally};
 use crate::version::{ClusterVersion, Requirement};
 use crate::{backup, certificate, webhook};
 
+pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
+
 /// The oldest version whose nodes can read a log entry with this command. For the commands that set the version, it is
 /// newer than the version that they need to be proposed.
 pub fn format(value: &Command) -> ClusterVersion {
@@ -36,6 +38,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Admit(node) => new_node(node),
         Command::CreateJoinToken { id: _, token } => join_token(token),
         Command::SetNodeDuty { node: _, duty } => node_duty(duty),
+        Command::Rebalance { parent: _, targets: _ } => REBALANCE,
         Command::SetSettings(settings) => spec::settings(settings),
         Command::PutServices(put) => put_services(put),
         Command::Adopt { parent: _, steps, announcements } => {
@@ -77,6 +80,8 @@ pub fn command(value: &Command) -> Requirement {
 fn step(value: &Step) -> Requirement {
     match value {
         Step::Begin { service: _, baseline } => self::baseline(baseline),
+        Step::StartMove { service: _, replica: _ } | Step::EndMove { service: _, replica: _, failure: _ } => REBALANCE,
+        Step::Cut { replica: _, connections: _ } => Requirement::new(ClusterVersion::V2, "counting cut connections"),
         Step::Try { service: _, trial } => self::trial(trial),
         Step::GiveUp { service: _, failure, receipt } => {
             self::failure(failure).max(Requirement::all(receipt.as_deref().map(self::receipt)))

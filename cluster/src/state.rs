@@ -3,6 +3,7 @@
 
 mod address;
 pub mod attempt;
+pub mod moves;
 mod placements;
 pub mod preview;
 mod services;
@@ -28,6 +29,7 @@ use crate::traffic::{Counted, Tally};
 use crate::version::ClusterVersion;
 use crate::webhook::Webhooks;
 use attempt::Attempts;
+use moves::Move;
 pub use placements::Placements;
 use preview::Preview;
 pub use services::Services;
@@ -47,6 +49,9 @@ pub struct State {
     pub nodes: BTreeMap<NodeId, Node>,
     pub services: Services,
     pub placements: Placements,
+    /// Of the last rebalance, in the order in which they are carried out.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub moves: BTreeMap<ServiceName, Vec<Move>>,
     /// Who holds each route; [`plan::route`](mod@crate::plan::route) says what that means.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: BTreeMap<RouteKey, ServiceName>,
@@ -279,6 +284,9 @@ pub struct Rollout {
     pub baseline: Option<Baseline>,
     /// Replicas that a new one took the place of.
     pub replaced: u32,
+    /// TCP connections that were open when their replicas were stopped.
+    #[serde(default, skip_serializing_if = "crate::traffic::is_zero")]
+    pub cut: u64,
     /// When the first old replica was told to go that has to end before a new one starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left: Option<Timestamp>,
@@ -374,7 +382,8 @@ pub struct Window {
     /// Those of them that no replica was there for.
     #[serde(default, skip_serializing_if = "crate::traffic::is_zero")]
     pub unserved: u64,
-    /// Connections that ended before their response, or their WebSocket, did.
+    /// Connections that ended before their response, or their WebSocket, did. During a rollout, also TCP connections that
+    /// were open when their replica was stopped.
     pub cut: u64,
     /// WebSockets that were closed with 1012 because their replica left, so that their clients connect again.
     #[serde(default, skip_serializing_if = "crate::traffic::is_zero")]

@@ -4,6 +4,7 @@
 pub mod attempt;
 pub mod backup;
 pub mod certificate;
+pub mod moves;
 pub mod verdict;
 
 use std::collections::BTreeMap;

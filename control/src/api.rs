@@ -16,6 +16,7 @@ pub mod modules;
 pub mod node;
 pub mod notify;
 pub mod preview;
+pub mod rebalance;
 pub mod secret;
 pub mod service;
 pub mod snapshot;
@@ -376,6 +377,9 @@ async fn answer(core: &Arc<Core>, caller: &Caller, request: Request, stream: Str
         Request::Join(_) => Err(invalid("only a join token lets a machine join".to_owned(), None)),
         Request::CreateJoinToken { role, expires } => node::create_join_token(core, caller, role, expires).await,
         Request::SetNodeDuty { node, duty } => node::set_duty(core, caller, &node, duty).await,
+        Request::PlanRebalance => rebalance::plan(core, caller).await,
+        Request::Rebalance { targets } => rebalance::start(core, caller, targets).await,
+        Request::Moves => rebalance::progress(core, caller).await,
         Request::TurnDataPlane { node, on } => node::turn_dataplane(core, caller, &node, on).await,
         Request::RemoveNode { node } => node::remove(core, caller, &node).await,
         Request::SaveSnapshot => return snapshot::save(core, caller, stream).await,

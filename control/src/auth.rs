@@ -72,7 +72,7 @@ pub enum Verb {
     ListTokens,
     ChangeTokens,
     ChangeSettings,
-    /// Let machines join, drain them, remove them; take the cluster's whole state away.
+    /// Let machines join, drain, rebalance or remove them; take the cluster's whole state away.
     ChangeNodes,
     Diagnose,
     /// Ask who one is.

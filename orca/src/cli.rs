@@ -177,6 +177,8 @@ pub enum ClientCommand {
     Drain(DrainArgs),
     /// Let a drained node take replicas again
     Undrain(NodeArgs),
+    /// Move replicas to less loaded nodes, after showing the plan
+    Rebalance(RebalanceArgs),
     /// Show or switch what the kernel of a node does for exposed ports
     Dataplane {
         #[command(subcommand)]
@@ -1004,6 +1006,15 @@ pub struct DrainArgs {
 }
 
 #[derive(Debug, Clone, Args)]
+pub struct RebalanceArgs {
+    #[command(flatten)]
+    pub wait: Wait,
+    /// Show the plan without moving anything
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+#[derive(Debug, Clone, Args)]
 pub struct NodeRmArgs {
     /// The node's name or number, as `orca nodes` shows it
     pub node: String,
@@ -1278,6 +1289,7 @@ impl Command {
             | ClientCommand::Node { .. }
             | ClientCommand::Drain(_)
             | ClientCommand::Undrain(_)
+            | ClientCommand::Rebalance(_)
             | ClientCommand::Dataplane { .. }
             | ClientCommand::Backup { .. }
             | ClientCommand::Snapshot { .. }
@@ -1374,6 +1386,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("node rm", &["orca node rm n3", "orca node rm n3 --force -y"]),
     ("drain", &["orca drain n3", "orca drain n3 --timeout 10m"]),
     ("undrain", &["orca undrain n3"]),
+    ("rebalance", &["orca rebalance --dry-run", "orca rebalance -y --timeout 10m"]),
     ("dataplane", &["orca dataplane", "orca dataplane --json"]),
     ("dataplane status", &["orca dataplane status"]),
     ("dataplane off", &["orca dataplane off n2", "orca dataplane off"]),
@@ -1436,6 +1449,7 @@ fn exits(path: &str) -> Vec<Exit> {
         "install-service" | "join" | "tui" => exits.extend(asks),
         "uninstall" => exits.extend([Exit::Unauthorised, Exit::NotFound]),
         "context add" => exits.extend(asks.into_iter().chain([Exit::Conflict])),
+        "rebalance" => exits.extend(asks.into_iter().chain(changes)),
         "context use" | "context list" => exits.extend(names),
         "plan" => exits.extend(asks.iter().chain(&names).copied().chain([Exit::Changes, Exit::Conflict])),
         "deploy" | "env create" | "up" | "redeploy" | "restart" | "scale" | "rollback" | "promote" | "start" => {

@@ -22,6 +22,7 @@ pub mod node;
 pub mod notifications;
 pub mod project;
 pub mod proxy;
+pub mod rebalance;
 pub mod secrets;
 pub mod server;
 pub mod settle;
@@ -73,6 +74,7 @@ pub async fn run(command: ClientCommand, global: &Global, output: &Output) -> Re
         ClientCommand::Node { command: Nodes::Rm(args) } => node::remove(args, global, output).await,
         ClientCommand::Drain(args) => node::drain(args, global, output).await,
         ClientCommand::Undrain(args) => node::undrain(&args, global, output).await,
+        ClientCommand::Rebalance(args) => rebalance::run(&args, global, output).await,
         ClientCommand::Dataplane { command } => dataplane::run(command, global, output).await,
         ClientCommand::Snapshot { command: Snapshots::Save(args) } => snapshot::save(&args, global, output).await,
         ClientCommand::Snapshot { command: Snapshots::Restore(args) } => snapshot::restore(&args, output).await,

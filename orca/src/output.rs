@@ -9,6 +9,7 @@ pub mod history;
 pub mod job;
 pub mod plan;
 pub mod progress;
+pub mod rebalance;
 #[cfg(test)]
 pub mod sample;
 pub mod status;

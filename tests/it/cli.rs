@@ -272,6 +272,7 @@ fn every_command_speaks_json() {
         assert_eq!(lines[0]["type"], "plan", "{lines:?}");
     }
     assert_eq!(result(&run(&["rm", "-y", &web], ""))["outcome"], "done");
+    assert_eq!(result(&run(&["rebalance"], ""))["outcome"], "unchanged");
     assert_eq!(result(&run(&["drain", "n1"], ""))["type"], "node");
     assert_eq!(result(&run(&["undrain", "n1"], ""))["type"], "change");
 

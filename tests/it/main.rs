@@ -30,6 +30,7 @@ mod scenarios;
 mod secrets;
 mod servers;
 mod simulation;
+mod spread;
 mod support;
 mod tui;
 mod webhooks;

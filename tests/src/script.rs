@@ -114,6 +114,26 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             let count = |id: &NodeId| world.state.placements.values().filter(|placed| placed.node == *id).count();
             return Some(world.nodes.keys().map(|id| count(id).to_string()).collect::<Vec<_>>().join("/"));
         }
+        "rebalance" => world.rebalance(),
+        "rebalance-plan" => {
+            let plan = world.plan_rebalance();
+            let moves =
+                plan.moves.iter().map(|it| format!("{} {} from {} to {}", it.service, it.replica, it.from, it.to));
+            let fixed = plan.fixed.iter().map(|it| format!("{} {} stays: {}", it.service, it.replica, it.reason));
+            let after: Vec<String> = plan.nodes.iter().map(|node| node.after.to_string()).collect();
+            return Some(moves.chain(fixed).chain([after.join("/")]).collect::<Vec<_>>().join("\n  "));
+        }
+        "moves" => {
+            let moves = world.with_view(status::moves::moves).expect("somebody leads").into_iter().map(|it| {
+                let reason = it.reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
+                format!("{} {:?}{reason}", it.replica, it.state)
+            });
+            return Some(moves.collect::<Vec<_>>().join(", "));
+        }
+        "cut" => {
+            let receipt = world.state.services[&service(rest, world)].receipts.back().expect("a rollout has ended");
+            return Some(receipt.during.cut.to_string());
+        }
         "kill-agent" => {
             world.kill_agent(node(world, rest));
             return None;
@@ -398,6 +418,7 @@ fn spec(words: &str) -> String {
             }
             "auto_promote_secs" => writeln!(deploy, "auto_promote = {{ after_secs = {value} }}"),
             "volume" => writeln!(tables, "[[service.volume]]\nname = \"{value}\"\npath = \"/data\""),
+            "host_path" => writeln!(tables, "[[service.volume]]\nhost = \"{value}\"\npath = \"/data\""),
             "readiness" | "liveness" => writeln!(tables, "[service.{key}]\npath = \"{value}\"\ninterval_secs = 1"),
             "node" | "spread" => writeln!(tables, "[service.placement]\n{key} = \"{value}\""),
             "memory" => writeln!(tables, "[service.resources]\nmemory = \"{value}\""),

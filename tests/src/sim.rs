@@ -19,6 +19,7 @@ use orca_cluster::goal::{Goal, GoalChanges};
 use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::leader::{Leader, Order};
 use orca_cluster::node::{ActionId, Condition, Finished, Found, Reconciler, Seen, Task};
+use orca_cluster::plan::rebalance::{self, Rebalance};
 use orca_cluster::replica::{Engine, Facts, Observed};
 use orca_cluster::requirement;
 use orca_cluster::resource::{Cpu, Memory};
@@ -28,6 +29,7 @@ use orca_cluster::state::{NodeDuty, PlacementState, State};
 use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::Traffic;
 use orca_cluster::version::ClusterVersion;
+use orca_cluster::view::View;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -549,6 +551,7 @@ impl World {
                     invariant::availability::check(self, &command);
                     invariant::served::check_drains(self, &command);
                     invariant::drained::note_unserved(self, &command);
+                    invariant::rebalanced::check_order(self, &command);
                     let (term, delay) = (self.term, self.rng.random_range(1..30));
                     self.at(delay, Happening::Commit { term, command });
                 }
@@ -1071,6 +1074,7 @@ pub fn run_seed(seed: u64) -> World {
     world.check_settled();
     invariant::unchanged::check(&mut world);
     invariant::emptied::check(&mut world);
+    invariant::rebalanced::check(&mut world);
     world
 }
 
@@ -1086,6 +1090,22 @@ impl Node {
 }
 
 impl World {
+    /// Nothing while there is no leader.
+    pub fn with_view<T>(&self, read: impl FnOnce(View<'_>) -> T) -> Option<T> {
+        let (leader, recent) = (self.leader.as_ref()?, BTreeMap::new());
+        let (inventory, sent) = (leader.inventory(), leader.sent());
+        Some(read(View { state: &self.state, inventory, sent, recent: &recent, now: self.now }))
+    }
+
+    pub fn plan_rebalance(&self) -> Rebalance {
+        self.with_view(rebalance::plan).unwrap_or_default()
+    }
+
+    /// The command that starts the present plan.
+    pub fn rebalance(&self) -> Command {
+        Command::Rebalance { parent: self.state.generation, targets: self.plan_rebalance().targets() }
+    }
+
     fn undrain(&mut self) {
         for node in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.command(Command::SetNodeDuty { node, duty: NodeDuty::Serve });

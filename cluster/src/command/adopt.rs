@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{Announcement, Change, Detail, Refusal};
 use crate::event::Kind;
+use crate::human::count;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::plan::Step;
 use crate::route::RouteKey;
@@ -47,6 +48,9 @@ impl Change<'_> {
             Step::Erase { service, node } => self.erase(&service, node),
             Step::Drain { replica } => self.drain(replica),
             Step::Stop { replica, erase } => self.stop(replica, erase),
+            Step::Cut { replica, connections } => self.cut(replica, connections),
+            Step::StartMove { service, replica } => self.start_move(&service, replica),
+            Step::EndMove { service, replica, failure } => self.end_move(&service, replica, failure),
             Step::Forget { replica } => self.forget(replica),
             Step::Begin { service, baseline } => self.begin_from(&service, baseline),
             Step::Pin { service, revision, digest } => self.pin(&service, revision, &digest),
@@ -155,6 +159,16 @@ impl Change<'_> {
         if erase && deployed.home == Some(placement.node) {
             deployed.home = None;
         }
+        Some(())
+    }
+
+    fn cut(&mut self, replica: ReplicaId, connections: u32) -> Option<()> {
+        let service = self.state.placements.get(&replica)?.service.clone();
+        if let Some(rollout) = self.rollout(&service) {
+            rollout.cut = rollout.cut.saturating_add(connections.into());
+        }
+        let text = format!("{replica} is stopped with {}", count(connections, "open connection"));
+        self.say(Kind::RolloutStep, Some(&service), text);
         Some(())
     }
 

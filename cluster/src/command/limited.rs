@@ -23,6 +23,7 @@ impl Limits {
             | Command::SetNodeDuty { .. }
             | Command::RemoveNode { .. }
             | Command::MoveNode { .. }
+            | Command::Rebalance { .. }
             | Command::SetSettings(_)
             | Command::Stop { .. }
             | Command::Start { .. }

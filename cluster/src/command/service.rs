@@ -210,6 +210,7 @@ impl Change<'_> {
             promoted: false,
             baseline: None,
             replaced: 0,
+            cut: 0,
             left: None,
             trial: None,
         });

@@ -16,6 +16,8 @@
 //! A node that is drained loses its replicas in the same way, as if they were old, once no rollout runs: others take their
 //! place elsewhere first. A service whose volumes are there stays; no other node has what is in them.
 
+mod moves;
+
 use super::schedule::Room;
 use super::{Step, job, route};
 use crate::attempts;
@@ -30,6 +32,7 @@ use crate::state::{
 };
 use crate::time::Timestamp;
 use crate::traffic::Counters;
+use crate::version::ClusterVersion;
 use crate::view::View;
 use crate::waiting::Waiting;
 use crate::why;
@@ -143,6 +146,7 @@ pub fn next<'a>(
     pass.pin();
     pass.see_off(tables);
     pass.complete_receipts();
+    pass.advance_moves(room);
     if let Some(removal) = deployed.removal {
         match route::awaited(view, tables, name) {
             Some((route, service)) => pass.wait(Waiting::ForTaker { route, service }),
@@ -236,6 +240,9 @@ impl<'a> Pass<'a> {
                     let over = unrouted.is_some() && self.view.now >= until && !standing.silent;
                     if standing.lost || ended || over {
                         let erase = self.deployed.removal.is_some_and(|removal| removal.volumes);
+                        if busy.connections > 0 && self.view.state.version >= ClusterVersion::V2 {
+                            self.step(Step::Cut { replica, connections: busy.connections });
+                        }
                         self.step(Step::Stop { replica, erase });
                     } else {
                         self.wait(Waiting::ForDrain { replica, in_flight, until });
@@ -796,7 +803,7 @@ impl<'a> Pass<'a> {
 
     fn receipt(&self, rollout: &Rollout, outcome: Outcome, failure: Option<Failure>) -> Receipt {
         let counted_at = self.view.counted_at();
-        let (before, during) = match &rollout.baseline {
+        let (before, during): (Window, Window) = match &rollout.baseline {
             Some(baseline) => {
                 let counted = self.view.counted_since(self.name, &baseline.tally, baseline.at);
                 (baseline.before.clone(), Window::between(baseline.at, counted_at, &counted))
@@ -811,7 +818,7 @@ impl<'a> Pass<'a> {
             ended: self.view.now,
             replaced: rollout.replaced,
             before,
-            during,
+            during: Window { cut: during.cut.saturating_add(rollout.cut), ..during },
             after: None,
             failure,
             gap_ms: self.gap_ms(rollout, outcome),
@@ -863,8 +870,11 @@ impl Step {
             | Step::Start { .. }
             | Step::Drain { .. }
             | Step::Stop { .. }
+            | Step::StartMove { .. }
             | Step::Forget { .. } => true,
             Step::Begin { .. }
+            | Step::Cut { .. }
+            | Step::EndMove { .. }
             | Step::Pin { .. }
             | Step::Try { .. }
             | Step::Promote { .. }

@@ -5,7 +5,7 @@
 //! of its memory plus the share of its CPU that its replicas reserve. Every replica counts with a minimum of both, so that
 //! services without `resources` are spread too.
 //!
-//! A replica that is placed stays where it is. Only a node that is given up or drained makes it move.
+//! A replica that is placed stays where it is. It moves only if its node is given up or drained, or by `orca rebalance`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,7 +60,7 @@ struct Count {
 }
 
 /// By what a node is chosen; the least is the best.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     /// Its engine has not said yet whether it is there.
     unsure: bool,
@@ -74,6 +74,19 @@ struct Rank {
     /// Also those that are about to go.
     all: u32,
     memory: u64,
+}
+
+/// The reasons for which [`Room::relocate`] moves a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Improve {
+    Spread,
+    SpreadOrLoad,
+}
+
+impl Rank {
+    fn spread(&self) -> (bool, bool, u32, u32) {
+        (self.unsure, self.apart, self.beside, self.here)
+    }
 }
 
 impl<'a> Room<'a> {
@@ -120,40 +133,85 @@ impl<'a> Room<'a> {
         }
     }
 
+    /// For decisions that outlast the jobs that run now.
+    pub fn without_transient_load(view: View<'a>) -> Room<'a> {
+        let mut room = Room::new(view);
+        room.nodes.values_mut().for_each(|used| used.transient_load = 0);
+        room
+    }
+
     /// A node for one more replica of this service, and what it needs is set aside there.
     pub fn place(&mut self, name: &'a ServiceName, spec: &Service) -> Result<NodeId, BTreeMap<NodeId, NoRoom>> {
+        let (_, node) = self.best(name, spec, None)?;
+        self.set_aside(node, name, spec);
+        Ok(node)
+    }
+
+    /// The same on this node only.
+    pub fn place_on(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) -> Result<(), NoRoom> {
+        let used = self.nodes.get(&node).ok_or(NoRoom::NotHeard)?;
+        self.refusal(node, used, (name, spec), &self.homes(name, spec))?;
+        self.set_aside(node, name, spec);
+        Ok(())
+    }
+
+    /// Moves a replica that stays from this node to a better one, if there is one. Its memory and CPU remain reserved on
+    /// both, since it runs until its successor is ready.
+    pub fn relocate(
+        &mut self,
+        name: &'a ServiceName,
+        spec: &Service,
+        from: NodeId,
+        improve: Improve,
+    ) -> Option<NodeId> {
+        let seen = self.view.inventory.observed(from)?;
+        self.nodes.get_mut(&from)?.leave(name, spec, true);
+        let used = &self.nodes[&from];
+        let present = used.rank(seen, (name, spec), &self.spread(name, spec));
+        // Without a margin, nodes of almost the same size would exchange replicas for no gain.
+        let margin = used.load_of(spec).div_ceil(2);
+        let better = self.best(name, spec, Some(from)).ok().filter(|(rank, _)| {
+            let is_lighter = improve == Improve::SpreadOrLoad && rank.load + margin <= present.load;
+            rank.spread() < present.spread() || rank.spread() == present.spread() && is_lighter
+        });
+        match better {
+            Some((_, node)) => self.set_aside(node, name, spec),
+            None => self.nodes.get_mut(&from)?.enter(name, spec, true),
+        }
+        better.map(|(_, node)| node)
+    }
+
+    /// Each other node's reason, if there are other nodes and none can take a replica of this service.
+    pub fn refused_elsewhere(
+        &self,
+        name: &ServiceName,
+        spec: &Service,
+        node: NodeId,
+    ) -> Option<BTreeMap<NodeId, NoRoom>> {
+        self.best(name, spec, Some(node)).err().filter(|refused| !refused.is_empty())
+    }
+
+    pub fn load(&self, node: NodeId) -> u64 {
+        self.nodes.get(&node).map_or(0, |used| used.load + used.transient_load)
+    }
+
+    fn best(
+        &self,
+        name: &ServiceName,
+        spec: &Service,
+        except: Option<NodeId>,
+    ) -> Result<(Rank, NodeId), BTreeMap<NodeId, NoRoom>> {
         let mut refused = BTreeMap::new();
         let mut best: Option<(Rank, NodeId)> = None;
         let beside = self.spread(name, spec);
         let homes = self.homes(name, spec);
-        for (node, used) in &self.nodes {
-            let seen = match self.refusal(*node, used, (name, spec), &homes) {
-                Ok(seen) => seen,
-                Err(reason) => {
-                    refused.insert(*node, reason);
-                    continue;
-                }
-            };
-            let value = spec.placement.spread.as_ref().map(|key| label(seen, key));
-            let count = used.replicas.get(name).copied().unwrap_or_default();
-            let rank = Rank {
-                unsure: !spec.is_module() && seen.facts.containers == Engine::Unknown,
-                apart: value == Some(None),
-                beside: value.and_then(|value| beside.get(&value)).copied().unwrap_or(0),
-                here: count.staying,
-                load: used.load - count.outgoing_load + used.transient_load + used.load_of(spec),
-                all: count.all,
-                memory: used.memory,
-            };
-            if best.as_ref().is_none_or(|(least, _)| rank < *least) {
-                best = Some((rank, *node));
+        for (node, used) in self.nodes.iter().filter(|(node, _)| Some(**node) != except) {
+            match self.refusal(*node, used, (name, spec), &homes) {
+                Ok(seen) => best = best.into_iter().chain([(used.rank(seen, (name, spec), &beside), *node)]).min(),
+                Err(reason) => _ = refused.insert(*node, reason),
             }
         }
-        let Some((_, node)) = best else {
-            return Err(refused);
-        };
-        self.set_aside(node, name, spec);
-        Ok(node)
+        best.ok_or(refused)
     }
 
     /// As if a replica of this service were there.
@@ -279,18 +337,47 @@ impl<'a> Used<'a> {
         u64::try_from(load).expect("each share is at most LOAD_SCALE")
     }
 
+    /// For one more replica of this service; `beside` is the result of [`Room::spread`].
+    fn rank<'s>(
+        &self,
+        seen: &'s Observed,
+        (name, spec): (&ServiceName, &Service),
+        beside: &BTreeMap<Option<&'s str>, u32>,
+    ) -> Rank {
+        let value = spec.placement.spread.as_ref().map(|key| label(seen, key));
+        let count = self.replicas.get(name).copied().unwrap_or_default();
+        Rank {
+            unsure: !spec.is_module() && seen.facts.containers == Engine::Unknown,
+            apart: value == Some(None),
+            beside: value.and_then(|value| beside.get(&value)).copied().unwrap_or(0),
+            here: count.staying,
+            load: self.load - count.outgoing_load + self.transient_load + self.load_of(spec),
+            all: count.all,
+            memory: self.memory,
+        }
+    }
+
     fn take(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
         self.memory += spec.resources.memory.map_or(0, |memory| memory.0);
         self.cpu += spec.resources.cpu.map_or(0, |cpu| u64::from(cpu.0));
+        self.enter(name, spec, stays);
+    }
+
+    fn give_back(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
+        self.memory -= spec.resources.memory.map_or(0, |memory| memory.0);
+        self.cpu -= spec.resources.cpu.map_or(0, |cpu| u64::from(cpu.0));
+        self.leave(name, spec, stays);
+    }
+
+    /// Counts a replica for spread and load, without reserving anything.
+    fn enter(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
         self.load += u64::from(stays) * self.load_of(spec);
         let count = self.replicas.entry(name).or_default();
         count.all += 1;
         count.staying += u32::from(stays);
     }
 
-    fn give_back(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
-        self.memory -= spec.resources.memory.map_or(0, |memory| memory.0);
-        self.cpu -= spec.resources.cpu.map_or(0, |cpu| u64::from(cpu.0));
+    fn leave(&mut self, name: &'a ServiceName, spec: &Service, stays: bool) {
         self.load -= u64::from(stays) * self.load_of(spec);
         let count = self.replicas.entry(name).or_default();
         count.all -= 1;

@@ -107,6 +107,7 @@ fn receiver(value: &Receiver) -> Requirement {
 
 pub(super) fn event_kind(value: &Kind) -> Requirement {
     match value {
+        Kind::Rebalanced => Requirement::new(ClusterVersion::V2, "the event `rebalanced`"),
         Kind::ClusterFounded
         | Kind::NodeAdmitted
         | Kind::NodeDead

@@ -1307,6 +1307,7 @@ fn an_update_that_was_given_up_is_told_until_the_next() {
         promoted: false,
         baseline: None,
         replaced: 0,
+        cut: 0,
         left: None,
         trial: None,
     };

@@ -103,6 +103,34 @@ async fn every_request_asks_whether_it_may() {
 }
 
 #[tokio::test]
+async fn only_an_admin_of_the_cluster_rebalances_and_only_by_the_present_plan() {
+    let node = Node::found().await;
+    let _agent = node.agent().await;
+    node.admin().await.deploy(&web("web:1")).await;
+    node.settled("shop/web").await;
+    let stale = Request::Rebalance { targets: [("r1".parse().unwrap(), "n9".parse().unwrap())].into() };
+    let denied = Some(Reason::Unauthorised);
+    for (role, project, reading, starting) in [
+        (Role::Viewer, None, None, denied),
+        (Role::Deployer, None, None, denied),
+        (Role::Admin, Some("shop"), denied, denied),
+        (Role::Admin, None, None, Some(Reason::Conflict)),
+    ] {
+        let (asker, _) = node.user(role, project).await;
+        for (request, expected) in
+            [(Request::PlanRebalance, reading), (Request::Moves, reading), (stale.clone(), starting)]
+        {
+            let refused = match asker.ask(request.clone()).await {
+                Response::Refused(refused) => Some(refused.reason),
+                _ => None,
+            };
+            assert_eq!(refused, expected, "{role:?} {project:?} {request:?}");
+        }
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
 async fn a_token_of_one_project_sees_and_touches_nothing_else() {
     let node = Node::found().await;
     let _agent = node.agent().await;

@@ -28,6 +28,7 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | Kind::NodeAdmitted
         | Kind::NodeDrained
         | Kind::NodeRemoved
+        | Kind::Rebalanced
         | Kind::SettingsChanged
         | Kind::Deployed
         | Kind::Scaled

@@ -16,6 +16,7 @@
 //! | 14 a request never reaches another service's replica | [`reached`] |
 //! | 15 a node that is drained is emptied, and costs no service a replica | [`emptied`] |
 //! | 16 what runs once is begun once, and no two attempts of one job, or release, run at the same time | [`once`] |
+//! | 17 a rebalance drains a replica only when its successor is ready, and the next plan is empty | [`rebalanced`] |
 //! | nobody is woken for what is past or repeats at once what fails | [`busy`] |
 
 pub mod availability;
@@ -27,6 +28,7 @@ pub mod first_judgement;
 pub mod generation;
 pub mod once;
 pub mod reached;
+pub mod rebalanced;
 pub mod same_log;
 pub mod schedule;
 pub mod served;

@@ -10,6 +10,7 @@ use orca_cluster::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, 
 use orca_cluster::spec::toml::{self, SourceFile};
 use orca_cluster::spec::{Project, Service, Source};
 use orca_cluster::state::NodeDuty;
+use orca_cluster::version::ClusterVersion;
 use rand::Rng;
 
 use super::World;
@@ -57,6 +58,10 @@ pub fn act(world: &mut World) -> Option<u64> {
         },
     };
     world.command(command);
+    // Right after another command, so that moves coincide with rollouts and drains.
+    if world.state.version >= ClusterVersion::V2 && world.rng.random_bool(0.5) {
+        world.command(world.rebalance());
+    }
     Some(world.rng.random_range(200..15_000))
 }
 

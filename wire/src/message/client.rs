@@ -12,13 +12,15 @@ use orca_cluster::command::Refusal;
 use orca_cluster::command::put::PutOutcome;
 use orca_cluster::doctor::Finding;
 use orca_cluster::event::Event;
-use orca_cluster::id::{Generation, Label, NodeId, Revision, ServiceName};
+use orca_cluster::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_cluster::plan::rebalance::Rebalance;
 use orca_cluster::preview::Wish;
 use orca_cluster::secret::{Opaque, SealingPublicKey, SecretName, TokenId};
 use orca_cluster::spec::{Project, Service, Settings, Update};
 use orca_cluster::state::{NodeDuty, NodeRole, Receipt, Role};
 use orca_cluster::status::attempt::ServiceAttempts;
 use orca_cluster::status::certificate::CertificateStatus;
+use orca_cluster::status::moves::MoveStatus;
 use orca_cluster::status::{NodeStatus, ServiceStatus, Status};
 use orca_cluster::time::Timestamp;
 use orca_cluster::webhook::delivery::Commit;
@@ -144,6 +146,14 @@ pub enum Request {
         node: String,
         duty: NodeDuty,
     },
+    /// The moves that would even out the nodes' load.
+    PlanRebalance,
+    /// Start these moves; refused unless they are the present plan.
+    Rebalance {
+        targets: BTreeMap<ReplicaId, NodeId>,
+    },
+    /// The progress of the last rebalance.
+    Moves,
     /// Whether the kernel of a node may balance exposed ports. The node keeps to it until it is told otherwise.
     TurnDataPlane {
         node: String,
@@ -247,6 +257,8 @@ impl Request {
             | Request::History { .. }
             | Request::Attempts { .. }
             | Request::Nodes
+            | Request::PlanRebalance
+            | Request::Moves
             | Request::ListSecrets { .. }
             | Request::ListTokens
             | Request::SaveSnapshot
@@ -289,6 +301,7 @@ impl Request {
             | Request::Join(_)
             | Request::CreateJoinToken { .. }
             | Request::SetNodeDuty { .. }
+            | Request::Rebalance { .. }
             | Request::TurnDataPlane { .. }
             | Request::RemoveNode { .. }
             | Request::AddWebhook(_)
@@ -354,7 +367,7 @@ pub struct EventsQuery {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LogsQuery {
     pub service: ServiceName,
-    pub replica: Option<orca_cluster::id::ReplicaId>,
+    pub replica: Option<ReplicaId>,
     pub since: Option<Timestamp>,
     pub tail: Option<u32>,
     pub follow: bool,
@@ -365,7 +378,7 @@ pub struct LogsQuery {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Exec {
     pub service: ServiceName,
-    pub replica: Option<orca_cluster::id::ReplicaId>,
+    pub replica: Option<ReplicaId>,
     pub command: Vec<String>,
     pub terminal: Option<Size>,
     pub stdin: bool,
@@ -374,7 +387,7 @@ pub struct Exec {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Connect {
     pub service: ServiceName,
-    pub replica: Option<orca_cluster::id::ReplicaId>,
+    pub replica: Option<ReplicaId>,
     /// On which the container listens; any, not only the service's.
     pub port: u16,
 }
@@ -492,6 +505,10 @@ pub enum Response {
     },
     Nodes {
         nodes: Vec<NodeStatus>,
+    },
+    RebalancePlan(Box<Rebalance>),
+    Moves {
+        moves: Vec<MoveStatus>,
     },
     /// How the node serves exposed ports now, in words.
     DataPlane {

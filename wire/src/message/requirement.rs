@@ -2,7 +2,7 @@
 //! reports success, so a request is never sent or forwarded to a server that lacks its version. The rules for new
 //! requests and fields are in [`orca_cluster::version`].
 
-use orca_cluster::requirement::spec;
+use orca_cluster::requirement::{REBALANCE, spec};
 use orca_cluster::spec::Project;
 use orca_cluster::version::Requirement;
 
@@ -14,6 +14,7 @@ impl Request {
         match self {
             Request::Plan(deploy) | Request::Deploy(deploy) => deploy.requirement(),
             Request::PlanSettings(settings) | Request::SetSettings(settings) => spec::settings(settings),
+            Request::PlanRebalance | Request::Rebalance { targets: _ } | Request::Moves => REBALANCE,
             Request::MissingModules { digests: _ }
             | Request::PutModule { digest: _, size: _ }
             | Request::Status { service: _ }

@@ -50,7 +50,7 @@ fn changes<'a>(facts: &'a Facts, known: &'a Known) -> impl Iterator<Item = &'a E
         Kind::SecretSet | Kind::SecretRemoved => {
             known.secrets.keys().any(|secret| event.text.split(' ').any(|word| word == secret.to_string()))
         }
-        Kind::SettingsChanged | Kind::NodeDrained | Kind::NodeRemoved => true,
+        Kind::SettingsChanged | Kind::NodeDrained | Kind::NodeRemoved | Kind::Rebalanced => true,
         _ => false,
     };
     facts.events.iter().rev().map(|event| &**event).filter(|event| event.is_change()).filter(matters)

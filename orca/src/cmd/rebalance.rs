@@ -1,0 +1,151 @@
+//! `orca rebalance`: shows the plan, asks for confirmation, and follows the moves. The cluster carries them out, so the
+//! command can be interrupted; running it again follows the same moves.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use orca_cluster::human::count;
+use orca_cluster::id::ReplicaId;
+use orca_cluster::status::moves::{MoveState, MoveStatus};
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+use tokio::time::{sleep, timeout};
+
+use super::status::stopped;
+use super::{done, patient_session};
+use crate::cli::{Global, RebalanceArgs};
+use crate::exit::{Exit, Failure};
+use crate::output::text::{Ink, Text};
+use crate::output::{Output, rebalance as screen};
+use crate::session::{Session, unexpected};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The last line of `--json`.
+#[derive(Serialize)]
+struct Report<'a> {
+    outcome: &'static str,
+    exit_code: u8,
+    moves: &'a [MoveStatus],
+}
+
+pub async fn run(args: &RebalanceArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+    let session = patient_session(global).await?;
+    let earlier = moves(&session).await?;
+    if earlier.iter().any(MoveStatus::is_running) {
+        if args.dry_run || args.wait.detach {
+            if !output.json {
+                output.lines(&earlier.iter().map(screen::progress).collect::<Vec<_>>());
+            }
+            return finish(output, "running", &earlier, "A rebalance is in progress.");
+        }
+        output.notice(&Text::plain("Following the rebalance that is in progress."));
+        return wait(&session, global, output, earlier.iter().map(|one| one.replica).collect()).await;
+    }
+
+    let plan = match session.ask(&Request::PlanRebalance).await? {
+        Response::RebalancePlan(plan) => plan,
+        other => return Err(unexpected(&other)),
+    };
+    if output.json {
+        output.object("rebalance_plan", &plan);
+    } else {
+        output.lines(&screen::plan(&plan));
+    }
+    if plan.moves.is_empty() {
+        return finish(output, "unchanged", &[], "Nothing to move: no replica that can move has a better node.");
+    }
+    if args.dry_run {
+        return finish(output, "planned", &[], "Dry run: nothing was moved.");
+    }
+    let replicas = count(plan.moves.len() as u64, "replica");
+    output.confirm(&format!("Move {replicas}? Each is drained when its successor is ready"))?;
+    match session.ask(&Request::Rebalance { targets: plan.targets() }).await? {
+        Response::Done { .. } => {}
+        other => return Err(unexpected(&other)),
+    }
+    if args.wait.detach {
+        return finish(output, "started", &[], &format!("Moving {replicas}. To follow: orca rebalance"));
+    }
+    wait(&session, global, output, plan.moves.iter().map(|one| one.replica).collect()).await
+}
+
+async fn moves(session: &Session) -> Result<Vec<MoveStatus>, Failure> {
+    match session.ask(&Request::Moves).await? {
+        Response::Moves { moves } => Ok(moves),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Succeeds only if every one of these replicas has moved.
+async fn wait(
+    session: &Session,
+    global: &Global,
+    output: &Output,
+    replicas: Vec<ReplicaId>,
+) -> Result<ExitCode, Failure> {
+    let following = timeout(global.timeout.unwrap_or(Duration::MAX), follow(session, output, &replicas));
+    let ended = tokio::select! {
+        ended = following => ended,
+        _ = tokio::signal::ctrl_c() => {
+            output.notice(&Text::plain("The cluster continues the moves. To follow: orca rebalance"));
+            return Ok(stopped(output));
+        }
+    };
+    let moves = ended.map_err(|_| {
+        let failure = Failure::new(Exit::TimedOut, "the rebalance has not finished");
+        failure.why("the cluster continues the moves").fix("follow them with `orca rebalance`")
+    })??;
+    let failed: Vec<&MoveStatus> = moves.iter().filter(|one| one.state == MoveState::Failed).collect();
+    let all = count(moves.len() as u64, "move");
+    let Some(first) = failed.first() else {
+        return finish(output, "done", &moves, &format!("Moved {}.", count(moves.len() as u64, "replica")));
+    };
+    if output.json {
+        output.object("result", &Report { outcome: "failed", exit_code: Exit::General.code(), moves: &moves });
+    }
+    let reasons: Vec<String> = failed.iter().map(|one| screen::progress(one).render(false)).collect();
+    Err(Failure::general(format!("{} of {all} failed", failed.len()))
+        .why(reasons.join("; "))
+        .fix("correct the cause, then run `orca rebalance` again")
+        .more(format!("orca events {}", first.service)))
+}
+
+/// Prints each change until no move is running.
+async fn follow(session: &Session, output: &Output, replicas: &[ReplicaId]) -> Result<Vec<MoveStatus>, Failure> {
+    let (mut shown, mut is_unreachable) = (Vec::new(), false);
+    loop {
+        match moves(session).await {
+            Ok(moves) if !moves.iter().map(|one| one.replica).eq(replicas.iter().copied()) => {
+                let failure = Failure::new(Exit::Conflict, "another rebalance started before the result was read");
+                return Err(failure.fix("`orca events` shows the result of each move"));
+            }
+            Ok(moves) => {
+                for one in moves.iter().filter(|one| one.state != MoveState::Pending && !shown.contains(*one)) {
+                    output.notice(&screen::progress(one));
+                }
+                if !moves.iter().any(MoveStatus::is_running) {
+                    return Ok(moves);
+                }
+                (shown, is_unreachable) = (moves, false);
+            }
+            // The next leader continues the moves.
+            Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::NoQuorum | Exit::TimedOut) => {
+                if !std::mem::replace(&mut is_unreachable, true) {
+                    output.notice(&Text::of(Ink::Yellow, format!("{failure}; retrying")));
+                }
+            }
+            Err(failure) => return Err(failure),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn finish(output: &Output, outcome: &'static str, moves: &[MoveStatus], text: &str) -> Result<ExitCode, Failure> {
+    if output.json {
+        output.object("result", &Report { outcome, exit_code: Exit::Done.code(), moves });
+    } else {
+        output.print(&format!("{text}\n"));
+    }
+    done()
+}

@@ -1,0 +1,72 @@
+//! Using every node: rebalancing under load, and replacing a database that has idle connections from several nodes.
+
+use std::net::SocketAddr;
+
+use serde_json::Value;
+
+use crate::expose::{Client, PORT};
+use crate::support::{Cluster, Load, PATIENCE, Rates, container, requires_machines, wait_until};
+
+/// The lines of `orca rebalance --json`.
+fn rebalance(cluster: &Cluster, flag: &str) -> Vec<Value> {
+    cluster.orca(1, &["rebalance", "--json", flag]).succeeded().json_lines()
+}
+
+fn replicas_per_node(cluster: &Cluster) -> Vec<u64> {
+    let nodes = cluster.orca(1, &["nodes", "--json"]).succeeded().json();
+    nodes["nodes"].as_array().unwrap().iter().map(|node| node["replicas"].as_u64().unwrap()).collect()
+}
+
+#[test]
+fn a_rebalance_drops_no_request_and_a_database_is_replaced_despite_idle_connections() {
+    requires_machines!();
+    let cluster = Cluster::start(1, 1);
+    cluster.orca(1, &["drain", "n2"]).succeeded();
+    // A drain of the idle connections would outlast the test.
+    let db = |version: &str| {
+        let volume = "volume = [{ name = \"data\", path = \"/data\" }]";
+        container("db", version, &format!("expose = [\"{PORT}:8080/tcp\"]\n{volume}\ndeploy.drain_timeout_secs = 600"))
+    };
+    let web = container("web", "1", "");
+    cluster.deploy(1, &(db("1") + &web)).succeeded();
+    cluster.orca(1, &["undrain", "n2"]).succeeded();
+
+    let plan = &rebalance(&cluster, "--dry-run")[0];
+    assert_eq!((&plan["moves"][0]["service"], &plan["moves"][0]["to"]), (&"it/web".into(), &"n2".into()), "{plan}");
+    assert_eq!(plan["fixed"][0]["reason"]["volume"], "data", "{plan}");
+    let shown = cluster.orca(1, &["rebalance"]).exited(2).says(&["pass -y"]).stdout;
+    assert!(shown.contains("n1 -> n2") && shown.contains("its volume `data` is on this node"), "{shown}");
+    assert_eq!(replicas_per_node(&cluster), [2, 0]);
+
+    // A low rate: after the move every request crosses the mesh, which is slow in a debug build on a busy machine.
+    let load = Load::start(cluster.target(1, "web"), Rates { keep_alive: 10, close: 5, ..Rates::plain() });
+    load.go_on(20);
+    let result = &rebalance(&cluster, "-y")[1];
+    assert_eq!((&result["outcome"], replicas_per_node(&cluster)), (&"done".into(), vec![1, 1]), "{result}");
+    load.go_on(20);
+    let tally = load.stop();
+    assert_eq!(tally.failed(), 0, "{:?}", tally.failures().next());
+    assert_eq!(rebalance(&cluster, "-y")[1]["outcome"], "unchanged");
+    let events = cluster.orca(1, &["events"]).succeeded().stdout;
+    assert!(events.contains("rebalance started: moving 1 replica of 1 service"), "{events}");
+
+    let address = |node: u8| SocketAddr::from((cluster.machine(node).address(), PORT));
+    let version = |node: u8| {
+        let mut client = Client::try_connect(address(node)).unwrap();
+        (client.get("/version").unwrap(), client)
+    };
+    let pool = [1, 1, 1, 2, 2, 2].map(version);
+    let slow = db("2") + "env = { START_DELAY_MS = \"3000\" }\n";
+    cluster.deploy_detached(1, &(slow + &web)).succeeded();
+    wait_until("the old replica to close its connections", PATIENCE, || {
+        cluster.orca(1, &["events", "it/db"]).succeeded().stdout.contains("is gone")
+    });
+    // The successor does not listen yet: these are held, at the replica's node and at the other one.
+    std::thread::scope(|scope| {
+        let held = [1, 2].map(|node| scope.spawn(move || version(node).0));
+        assert_eq!(held.map(|held| held.join().unwrap()), ["2", "2"]);
+    });
+    let receipt = || cluster.orca(1, &["history", "it/db", "--json"]).succeeded().json()["receipts"][1].clone();
+    wait_until("the receipt", PATIENCE, || !receipt().is_null());
+    assert_eq!(receipt()["during"]["cut"], pool.len());
+}
