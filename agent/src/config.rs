@@ -113,7 +113,6 @@ pub struct Agent {
 #[derive(Debug)]
 pub struct Resolver {
     /// As long as somebody could tell of others.
-    #[expect(dead_code, reason = "it is kept, not used")]
     names: Names,
     answering: JoinSet<()>,
     /// Tells those who open exposed ports that another process does it now.
@@ -277,6 +276,11 @@ impl Agent {
     /// they replace its replicas. Takes at most a second.
     pub async fn announce_restart(&self) {
         self.session.announce_restart().await;
+    }
+
+    /// Completes when this process listens at the virtual addresses. A predecessor must serve them until then.
+    pub fn names_opened(&self) -> impl Future<Output = ()> + use<> {
+        self.resolver.names.opened()
     }
 
     /// Ends, but for what containers find services by: that goes on until this is dropped.

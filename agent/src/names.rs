@@ -32,6 +32,7 @@ use orca_cluster::route::Tables;
 use orca_dataplane::Services;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::info;
 
 #[cfg(test)]
@@ -55,6 +56,8 @@ const LOOK_PAUSE: Duration = Duration::from_secs(30);
 pub struct Names {
     tables: watch::Sender<Arc<Tables>>,
     status: Arc<Mutex<Status>>,
+    /// Cancelled when the first tables have been followed.
+    opened: CancellationToken,
     nearsighted: Arc<Mutex<BTreeSet<ReplicaId>>>,
     direct: Direct,
 }
@@ -138,7 +141,7 @@ impl Names {
         let (tables, taken) = (names.tables.subscribe(), RwLock::default());
         let world = World { tables, services, forwarded, callers, direct, switch, is_successor, taken };
         docker.set_naming(Naming::Pending);
-        tasks.spawn(follow(Arc::new(world), docker.clone(), Arc::clone(&names.status)));
+        tasks.spawn(follow(Arc::new(world), docker.clone(), Arc::clone(&names.status), names.opened.clone()));
         tasks.spawn(look_for_nearsighted(docker, Arc::clone(&names.nearsighted)));
         names
     }
@@ -147,6 +150,11 @@ impl Names {
     pub async fn apply(&self, tables: Arc<Tables>) {
         self.direct.apply(Arc::clone(&tables)).await;
         self.tables.send_replace(tables);
+    }
+
+    /// Completes when the listeners for the first tables are open, or have failed to open.
+    pub fn opened(&self) -> WaitForCancellationFutureOwned {
+        self.opened.clone().cancelled_owned()
     }
 
     /// How containers reach replicas near them, and why service ports are bound on the host if they are.
@@ -179,7 +187,7 @@ async fn look_for_nearsighted(docker: Docker, found: Arc<Mutex<BTreeSet<ReplicaI
     }
 }
 
-async fn follow(world: Arc<World>, docker: Docker, status: Arc<Mutex<Status>>) {
+async fn follow(world: Arc<World>, docker: Docker, status: Arc<Mutex<Status>>, has_opened: CancellationToken) {
     let mut tables = world.tables.clone();
     let mut open: Option<Open> = None;
     // What is there before the first are applied says nothing.
@@ -226,6 +234,7 @@ async fn follow(world: Arc<World>, docker: Docker, status: Arc<Mutex<Status>>) {
             retry = (!taken.is_empty()).then_some(FAULT_RETRY);
             *world.taken.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(taken);
         }
+        has_opened.cancel();
         tokio::select! {
             changed = tables.changed() => if changed.is_err() { return },
             () = sleep(retry) => {}

@@ -129,6 +129,14 @@ fn a_service_and_a_host_process_use_the_same_port() {
     start_host_process();
     assert_eq!((version(&machine, &web, &api), version(&machine, "host", &api)), ("1".to_owned(), "1".to_owned()));
 
+    let control = machine.machine(1).control();
+    machine.machine(1).start_orca(&["server", "--listen", &control, "--take-over"]).unwrap();
+    wait_until("the previous process to exit", PATIENCE, || {
+        let log = fs::read_to_string(machine.machine(1).orca_log()).unwrap();
+        assert_eq!(version(&machine, &web, &api), "1", "a connection failed during the hand-over");
+        log.contains("all connections of the previous server process have closed")
+    });
+
     machine.machine(1).kill(Part::Orca).unwrap();
     let refused = version(&machine, &web, &api);
     assert!(refused.contains("refused"), "{refused}");

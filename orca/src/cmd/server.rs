@@ -273,8 +273,9 @@ impl Server {
             let mut agent = Agent::start(config, modules, dataplane.clone()).await.map_err(|error| failed(&error))?;
             let predecessor = ancestor.as_ref().and_then(handover::Ancestor::process);
             if let Some(ancestor) = ancestor {
+                let names_opened = agent.names_opened();
                 tokio::select! {
-                    () = dataplane.serving() => {}
+                    () = async { dataplane.serving().await; names_opened.await } => {}
                     ended = &mut control => {
                         ended.map_err(|panicked| failed(&panicked))??;
                         return Err(Failure::general("the control plane stopped unexpectedly"));

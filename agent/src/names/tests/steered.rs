@@ -22,14 +22,14 @@ impl Process {
             let config =
                 orca_dataplane::Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Default::default() };
             let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
-            let (docker, mut tasks) = (no_engine(), JoinSet::new());
+            let mut tasks = JoinSet::new();
             let (callers, carriers) = (Callers::of_networks(Vec::new()), (dataplane.services(), Default::default()));
             let (direct, switch) = (Direct::default(), directory.switch());
-            let names = Names::start_for(callers, direct, switch, docker.clone(), carriers, is_successor, &mut tasks);
+            let names = Names::start_for(callers, direct, switch, no_engine(), carriers, is_successor, &mut tasks);
             let tables = Arc::new(tables([("shop/cache", upstream(endpoint(17, false), &[replica(says)]))]));
             dataplane.apply(Arc::clone(&tables)).await;
             names.apply(tables).await;
-            docker.naming().await;
+            names.opened().await;
             (names, tasks, dataplane)
         });
         Process { names, _tasks: tasks, _dataplane: dataplane, _runtime: runtime }
@@ -156,7 +156,7 @@ fn a_second_server_does_not_take_the_range_until_the_first_has_exited() {
     on_a_host(|directory| {
         let (first, other) = (Process::start(directory, "first", false), Directory::new());
         let second = Process::start(&other, "second", false);
-        wait_until(|| second.names.fault().is_some_and(|fault| fault.contains("another Orca server")));
+        assert!(second.names.fault().unwrap().contains("another Orca server"));
         assert_served("first");
         drop((first, second));
 
@@ -189,7 +189,7 @@ fn a_host_address_in_the_range_stays_reachable() {
         ip("address add 10.212.7.7/32 dev lo");
         let _ssh = wildcard(22);
         let orca = Process::start(directory, "cache", false);
-        wait_until(|| orca.names.connects().is_some_and(|how| how.contains("10.212.7.7, an address of this host")));
+        assert!(orca.names.connects().unwrap().contains("10.212.7.7, an address of this host"));
         TcpStream::connect("10.212.7.7:22").unwrap();
     });
 }
