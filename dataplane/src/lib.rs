@@ -98,6 +98,9 @@ pub struct Limits {
     pub idle_time_max: Duration,
     /// A connection to a replica between two requests.
     pub replica_idle_time_max: Duration,
+    /// The same for a request that cannot be retried, such as a POST: it fails if the replica closes the connection just
+    /// as the request is sent.
+    pub replica_idle_time_unretried_max: Duration,
     /// A client that neither gives the rest of a request's body nor takes a response.
     pub body_idle_time_max: Duration,
     pub connections_max: usize,
@@ -127,6 +130,8 @@ impl Default for Limits {
             idle_time_max: Duration::from_secs(75),
             // Shorter than the 5 s after which common application servers close an idle connection.
             replica_idle_time_max: Duration::from_secs(4),
+            // gunicorn closes an idle connection after 2 s.
+            replica_idle_time_unretried_max: Duration::from_millis(750),
             body_idle_time_max: Duration::from_secs(60),
             connections_max: 16_384,
             // A network behind one address, or another proxy, is one source.

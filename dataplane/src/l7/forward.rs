@@ -571,7 +571,8 @@ impl Way<'_> {
         }
         let replica = &backend.replica;
         let worker = self.turn.worker();
-        let kept = replica.pool.borrow_mut().take(target);
+        let idle_since_min = if outgoing.is_repeatable { 0 } else { worker.recently() };
+        let kept = replica.pool.borrow_mut().take(target, idle_since_min);
         let link = match kept {
             Some(link) => link,
             None => {

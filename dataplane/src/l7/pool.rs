@@ -1,7 +1,8 @@
 //! Connections to one replica, kept for the next request. The one used last is taken first, so that surplus ones
 //! grow old and go. A server may close an idle connection at the moment we send on it; nothing prevents that, so
 //! ours are given up before usual servers would, one that the server has already closed is not handed out, and
-//! what still goes wrong is for [`forward`](super::forward) to retry where that is safe.
+//! what still goes wrong is for [`forward`](super::forward) to retry where that is safe. A request that cannot be
+//! retried gets only a connection that was used very recently.
 
 use super::table::Target;
 use super::upstream::Link;
@@ -18,9 +19,10 @@ pub struct Pool {
 
 impl Pool {
     /// One that leads there and is ready to be used, if there is one. A container that was given another address has no
-    /// more use for those to its last one, where another container may be.
-    pub fn take(&mut self, target: Target) -> Option<Link> {
-        while let Some((mut link, _)) = self.idle.pop() {
+    /// more use for those to its last one, where another container may be. Connections that became idle before
+    /// `idle_since_min` stay in the pool.
+    pub fn take(&mut self, target: Target, idle_since_min: u64) -> Option<Link> {
+        while let Some((mut link, _)) = self.idle.pop_if(|(_, since)| *since >= idle_since_min) {
             if link.target == target && link.is_quiet() {
                 return Some(link);
             }

@@ -197,6 +197,12 @@ impl Worker {
         self.clock.load(Ordering::Relaxed)
     }
 
+    /// The earliest time at which a replica's connection may have become idle, for a request that cannot be retried.
+    pub fn recently(&self) -> u64 {
+        let idle_max = self.limits.replica_idle_time_unretried_max.as_millis();
+        (self.now() + 1).saturating_sub(u64::try_from(idle_max).unwrap_or(u64::MAX))
+    }
+
     pub fn clock(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.clock)
     }

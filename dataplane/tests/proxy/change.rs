@@ -315,6 +315,27 @@ async fn a_replica_that_left_the_tables_is_rid_of_kept_connections_at_once() {
 }
 
 #[tokio::test]
+async fn a_post_is_not_sent_on_a_connection_that_the_replica_may_be_closing() {
+    // The keep-alive timeout of this replica expires just as the second request of a connection arrives.
+    let address = raw(|mut stream| async move {
+        read_head(&mut stream).await;
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+        read_head(&mut stream).await;
+    })
+    .await;
+    for (replica_idle_time_unretried_max, second) in [(Duration::ZERO, 200), (Duration::from_secs(3600), 502)] {
+        let replica_idle_time_max = Duration::from_secs(3600);
+        let plane = start(1, Limits { replica_idle_time_max, replica_idle_time_unretried_max, ..limits() });
+        plane.apply(tables(&[(1, address)])).await;
+        let mut client = Client::connect(&plane).await;
+        for status in [200, second] {
+            client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n").await;
+            assert_eq!(client.reply().await.unwrap().status, status);
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_replica_that_has_another_address_is_not_asked_at_its_old_one() {
     // Where it was, another one answers by now.
     let (old, new) = (named("another").await, named("it").await);

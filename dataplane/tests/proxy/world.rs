@@ -64,7 +64,8 @@ pub fn tables_with(upstream: Upstream) -> Tables {
 }
 
 pub fn limits() -> Limits {
-    Limits { connections_per_source_max: 4096, ..Limits::default() }
+    // Whether a connection is reused must not depend on the speed of the machine.
+    Limits { connections_per_source_max: 4096, replica_idle_time_unretried_max: DEADLINE, ..Limits::default() }
 }
 
 pub fn start(workers: usize, limits: Limits) -> DataPlane {
