@@ -342,7 +342,8 @@ impl<'a> Machine<'a> {
     /// Kills it and removes all it had, whatever is left.
     pub(super) fn remove(&self) -> Result<()> {
         self.kill(Part::Machine)?;
-        let directory = self.directory();
+        // The kernel lists mount points without symbolic links.
+        let directory = fs::canonicalize(self.directory()).unwrap_or_else(|_| self.directory());
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
         let mut below: Vec<&str> = places.filter(|place| Path::new(place).starts_with(&directory)).collect();
