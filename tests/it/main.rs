@@ -8,6 +8,7 @@ mod backup;
 mod churn;
 mod cli;
 mod cluster;
+mod compat;
 mod compose;
 mod crash;
 mod deploy;

@@ -45,7 +45,7 @@ pub fn ensure_engine() -> Result<()> {
 
 /// What tests start themselves: a registry to pull from, an ACME authority, what asks either, a terminal, what reads backups,
 /// and what scrapes our metrics. Each is a Debian package of the same name.
-const PROGRAMS: [&str; 6] = ["docker-registry", "pebble", "curl", "tmux", "restic", "prometheus"];
+const PROGRAMS: [&str; 7] = ["docker-registry", "pebble", "curl", "tmux", "restic", "prometheus", "faketime"];
 /// The gRPC project's own library, for Debian's Python.
 const GRPC: &str = "python3-grpcio";
 

@@ -1,0 +1,286 @@
+//! This build's binary, started on the data directories that releases wrote.
+//!
+//! The directories are moved to new paths and addresses. The clock of every process is set to shortly after they were
+//! written, so certificates, tokens and previews have the same age in every run.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::process::Command;
+use std::time::SystemTime;
+
+use serde_json::{Map, Value};
+
+use super::compare::walk;
+use super::release::{FORMAT_1, FORMAT_2, Release, fixtures};
+use crate::support::{Node, PATIENCE, Running, Setup, docker, requires_docker, wait_for, wait_until};
+
+/// The project that `write-cluster.sh` leaves running.
+const PROJECT: &str = "compat";
+/// The value of its secret `WORD`.
+const SECRET: &str = "written by the release";
+/// The address of the first server when it wrote its directory.
+const RELEASED_ADDRESS: &str = "127.0.0.1:6880";
+/// The content of these keys depends on the machine or on timing. The samples in `formats` cover their types.
+const VOLATILE: [&str; 7] = ["facts", "details", "trouble", "waiting", "why", "pulled", "pulling"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Engine {
+    Absent,
+    Docker,
+}
+
+/// Extracts the files of a node. Nothing is started.
+fn extract(release: Release, name: &str, engine: Engine) -> Node {
+    let written: i64 = release.read("written-at").trim().parse().unwrap();
+    let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
+    let mut faketime = Command::new("faketime");
+    faketime.args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]);
+    let mut env = vec![
+        ("LD_PRELOAD", Running::start(faketime, b"").end().succeeded().stdout.trim().to_owned()),
+        ("FAKETIME", format!("{:+}", written + 600 - now)),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+        ("NO_FAKE_STAT", "1".to_owned()),
+    ];
+    if engine == Engine::Absent {
+        env.push(("DOCKER_HOST", "unix:///nonexistent/docker.sock".to_owned()));
+    }
+    let env = env.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+    let setup = Setup { env, name: Some(name.to_owned()), ..Setup::default() };
+    // On port 8080 the proxy also serves HTTPS, and redirects requests for the fixture's hosts that have certificates.
+    let node =
+        std::iter::repeat_with(|| Node::prepare(setup.clone())).find(|node| node.proxy().port() != 8080).unwrap();
+    release.extract(name, node.directory());
+    node
+}
+
+/// Points the contexts or the server list of `node` to the new address of the first server.
+fn redirect(node: &Node, file: &str, server: &Node) {
+    let file = node.directory().join(file);
+    let text = fs::read_to_string(&file).unwrap();
+    assert!(text.contains(RELEASED_ADDRESS), "{text}");
+    fs::write(file, text.replace(RELEASED_ADDRESS, &server.control().to_string())).unwrap();
+}
+
+fn start_server(release: Release, engine: Engine) -> Node {
+    let mut node = extract(release, "n1", engine);
+    redirect(&node, "contexts.toml", &node);
+    node.boot();
+    node
+}
+
+/// The module `on-NAME` runs only on the node with that name, and responds with the secret.
+#[track_caller]
+fn wait_for_secret(node: &Node, name: &str) {
+    wait_until(&format!("the secret from the module on {name}"), PATIENCE, || {
+        node.get(&format!("on-{name}"), "/version").is_ok_and(|response| response.body.trim() == SECRET)
+    });
+}
+
+/// Runs each line of a list of commands with `--json`. Returns the line and its exit code and last JSON value.
+fn run_commands(release: Release, node: &Node, file: &str) -> Vec<(String, i32, Value)> {
+    let run = |line: &str| {
+        let line = line.to_owned();
+        let expanded = line.replace("$ADDRESS", &node.control().to_string());
+        let (command, input) = expanded.split_once(" < ").unwrap_or((&expanded, ""));
+        let input = if input.is_empty() { Vec::new() } else { fs::read(node.directory().join(input)).unwrap() };
+        let arguments: Vec<&str> = std::iter::once("--json").chain(command.split(' ')).collect();
+        let ran = node.orca_with_input(&arguments, &String::from_utf8(input).unwrap());
+        // Shown when the test fails.
+        eprintln!("{ran}");
+        (line, ran.code, ran.json_lines().pop().unwrap_or_default())
+    };
+    release.read(file).lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(run).collect()
+}
+
+/// Requires the commands in `NAME.commands` to print the values in `NAME.json`.
+fn check_values(release: Release, node: &Node, name: &str) {
+    let results = run_commands(release, node, &format!("{name}.commands")).into_iter().map(|(line, code, value)| {
+        assert_eq!(code, 0, "{line}");
+        (line, value)
+    });
+    release.check_value(&format!("{name}.json"), &Value::Object(results.collect::<Map<_, _>>()));
+}
+
+/// Requires the commands in `NAME.commands` to have the exit codes, fields and types in `NAME.txt`.
+fn check_shapes(release: Release, node: &Node, name: &str) {
+    let mut lines = BTreeSet::new();
+    for (line, code, value) in run_commands(release, node, &format!("{name}.commands")) {
+        lines.insert(format!("{line}: exits {code}"));
+        walk("", &value, &VOLATILE, &mut |path, value| {
+            let kind = match value {
+                Value::Null => None,
+                Value::Bool(_) => Some("boolean"),
+                Value::Number(_) => Some("number"),
+                Value::String(_) => Some("string"),
+                Value::Array(_) => Some("array"),
+                Value::Object(_) => Some("object"),
+            };
+            lines.insert(format!("{line}: ${path}"));
+            lines.extend(kind.map(|kind| format!("{line}: ${path} {kind}")));
+        });
+    }
+    release.check_lines(&format!("{name}.txt.zst"), &lines);
+}
+
+/// The type of each metric, and the labels of those that have samples.
+fn metrics(node: &Node) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for line in node.api("GET", "/metrics", "").body.lines() {
+        if let Some(declaration) = line.strip_prefix("# TYPE ") {
+            lines.insert(declaration.to_owned());
+        } else if let Some((name, labels)) = line.split_once('{').filter(|_| !line.starts_with('#')) {
+            let labels = labels.split("\",").filter_map(|label| label.split_once('='));
+            lines.extend(labels.map(|(label, _)| format!("{name} has the label {label}")));
+        }
+    }
+    lines
+}
+
+fn check_stored_data(release: Release) -> Node {
+    let node = start_server(release, Engine::Absent);
+    wait_for_secret(&node, "n1");
+    check_values(release, &node, "stored");
+    let status = |token: &str| {
+        let token = fs::read_to_string(node.directory().join(token)).unwrap();
+        node.api_as(token.trim(), "GET", "/api/v1/status", "").status
+    };
+    assert_eq!((status("viewer.token"), status("revoked.token")), (200, 401));
+    // Rotation decrypts every secret of the project, and a restart needs the result.
+    node.orca(&["secrets", "rotate", "--project", PROJECT]).succeeded();
+    node.orca(&["restart", "compat/on-n1"]).succeeded();
+    wait_for_secret(&node, "n1");
+    node
+}
+
+/// Without its Raft store a server has only the agent's state file to start replicas from.
+fn check_agent_state(release: Release) {
+    let mut node = extract(release, "n1", Engine::Absent);
+    fs::remove_dir_all(node.data_dir().join("raft")).unwrap();
+    node.spawn();
+    wait_for_secret(&node, "n1");
+}
+
+#[test]
+fn a_server_of_format_1_keeps_its_services_secrets_and_tokens() {
+    check_stored_data(FORMAT_1);
+    check_agent_state(FORMAT_1);
+}
+
+#[test]
+fn a_server_of_format_2_keeps_its_services_secrets_and_tokens() {
+    check_stored_data(FORMAT_2);
+    check_agent_state(FORMAT_2);
+}
+
+#[test]
+fn a_joined_server_of_format_2_decrypts_secrets_without_an_unseal_key() {
+    let mut node = extract(FORMAT_2, "n2", Engine::Absent);
+    redirect(&node, "contexts.toml", &node);
+    node.spawn();
+    wait_until("a healthy server", PATIENCE, || node.is_healthy());
+    node.orca(&["secrets", "rotate", "--project", PROJECT]).succeeded();
+    node.orca(&["restart", "compat/on-n2"]).succeeded();
+    wait_for_secret(&node, "n2");
+}
+
+#[test]
+fn an_agent_of_format_2_reconnects_and_commands_and_metrics_keep_their_fields() {
+    let release = FORMAT_2;
+    let server = start_server(release, Engine::Absent);
+    wait_for_secret(&server, "n1");
+    let mut agent = extract(release, "n3", Engine::Absent);
+    redirect(&agent, "data/servers", &server);
+    agent.spawn();
+    wait_for_secret(&agent, "n3");
+    wait_until("a report of every node and of the requests", PATIENCE, || {
+        let nodes = server.json(&["nodes"]);
+        nodes["nodes"].as_array().unwrap().iter().all(|node| node["condition"] == "alive")
+            && metrics(&server).contains("orca_requests_total has the label service")
+    });
+    release.check_lines("metrics.txt", &metrics(&server));
+    let files = server.directory().join("files");
+    fs::create_dir(&files).unwrap();
+    let inputs = fs::read_dir(release.path("files")).unwrap().map(|entry| entry.unwrap().path());
+    for input in inputs.chain([fixtures().join("../probe.wasm")]) {
+        fs::copy(&input, files.join(input.file_name().unwrap())).unwrap();
+    }
+    check_shapes(release, &server, "json");
+}
+
+#[test]
+fn a_snapshot_of_format_2_restores_a_cluster() {
+    let release = FORMAT_2;
+    let mut node = extract(release, "n1", Engine::Absent);
+    let token = node.directory().join("admin.token");
+    let modules = node.directory().join("modules");
+    fs::rename(node.token_file(), &token).unwrap();
+    fs::rename(node.data_dir().join("modules"), &modules).unwrap();
+    fs::remove_dir_all(node.data_dir()).unwrap();
+    let control = node.control().to_string();
+    let server = ["--data-dir", "data", "--name", "n1", "--listen", &control];
+    node.orca(&[&["snapshot", "restore", "final.orca"], server.as_slice()].concat()).succeeded();
+    // A snapshot contains no modules.
+    fs::rename(modules, node.data_dir().join("modules")).unwrap();
+    node.boot();
+    wait_for_secret(&node, "n1");
+    let token = fs::read_to_string(token).unwrap();
+    assert_eq!(node.api_as(token.trim(), "GET", "/api/v1/tokens", "").status, 200);
+}
+
+/// Exclusive use of the fixture's project in the Docker engine, whose name is the same in every run.
+struct DockerProject {
+    _lock: File,
+}
+
+impl DockerProject {
+    fn claim() -> DockerProject {
+        let lock = File::open(std::env::temp_dir()).unwrap();
+        lock.lock().unwrap();
+        DockerProject::clean();
+        DockerProject { _lock: lock }
+    }
+
+    fn clean() {
+        let filter = format!("name=orca-{PROJECT}[.-]|orca-{PROJECT}$");
+        for (kind, list, remove) in [
+            ("container", &["ls", "--all"][..], &["rm", "--force", "--volumes"][..]),
+            ("network", &["ls"], &["rm"]),
+            ("volume", &["ls"], &["rm", "--force"]),
+        ] {
+            for id in docker(&[&[kind], list, &["--quiet", "--filter", &filter]].concat()).lines() {
+                docker(&[&[kind], remove, &[id]].concat());
+            }
+        }
+    }
+}
+
+impl Drop for DockerProject {
+    fn drop(&mut self) {
+        DockerProject::clean();
+    }
+}
+
+#[test]
+fn a_backup_of_format_2_restores_a_volume_and_the_cluster_state() {
+    requires_docker!();
+    let release = FORMAT_2;
+    let _project = DockerProject::claim();
+    let node = start_server(release, Engine::Docker);
+    let settings = format!("[backup]\nrepository = \"{}\"\n", node.directory().join("backups").display());
+    fs::write(node.directory().join("cluster.toml"), settings).unwrap();
+    node.orca(&["deploy", "--yes", "--file", "cluster.toml"]).succeeded();
+
+    node.orca(&["backup", "restore", "--state", "restored.orca"]).succeeded();
+    let read = |file: &str| fs::read(node.directory().join(file)).unwrap();
+    assert!(read("restored.orca") == read("backed-up.orca"), "the state differs from the one that was backed up");
+
+    node.orca(&["start", "compat/db"]).succeeded();
+    let row = || {
+        let served = || node.get("db", "/file?/data/row").ok().filter(|response| response.status != 503);
+        wait_for("a ready replica of db", PATIENCE, served).0
+    };
+    assert_eq!(row().status, 404);
+    node.orca(&["backup", "restore", "compat/db", "--yes"]).succeeded();
+    assert_eq!(row().body, SECRET);
+    check_shapes(release, &node, "json-docker");
+}

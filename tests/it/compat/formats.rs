@@ -1,0 +1,118 @@
+//! The JSON that a release stores and sends, and the TOML that it reads.
+
+use std::fs;
+
+use orca_cluster::spec::toml::{self, NotRead, SourceFile};
+use orca_cluster::{command, event, goal, outbox, state, status, traffic};
+use orca_wire::message::{agent, backup, client, mesh, peer};
+use orca_wire::version::Hello;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use super::compare::{assert_no_losses, encoded, round_trip};
+use super::release::{FORMAT_2, Release, fixtures};
+use super::sampler::{Fill, Sampler};
+
+/// One sample per line: the name of the format, a space, and JSON.
+const SAMPLES: &str = "samples.txt.zst";
+
+/// A type that is stored or sent as a whole. Its name identifies its samples, so it stays when the type is renamed.
+struct Format {
+    name: &'static str,
+    samples: fn(&mut Sampler) -> Vec<String>,
+    round_trip: fn(&str, &str) -> Vec<String>,
+}
+
+fn format<T: Serialize + DeserializeOwned>(name: &'static str) -> Format {
+    Format { name, samples: Sampler::samples::<T>, round_trip: round_trip::<T> }
+}
+
+fn formats() -> Vec<Format> {
+    vec![
+        format::<event::Event>("event"),
+        format::<command::Entry>("log-entry"),
+        format::<command::Applied>("log-entry-result"),
+        format::<state::State>("state"),
+        format::<goal::Goal>("desired-state"),
+        format::<goal::GoalChanges>("desired-state-changes"),
+        format::<traffic::Legacy>("handover-counters"),
+        format::<outbox::Mark>("log-export-position"),
+        format::<outbox::Loss>("log-export-loss"),
+        format::<toml::Problem>("toml-problem"),
+        format::<Hello>("hello"),
+        format::<agent::AgentRequest>("agent-request"),
+        format::<agent::ToAgent>("to-agent"),
+        format::<agent::FromAgent>("from-agent"),
+        format::<agent::Renewed>("certificate-renewal"),
+        format::<agent::Blob>("module-download"),
+        format::<agent::Errand>("agent-operation"),
+        format::<agent::PastLogs>("past-logs"),
+        format::<agent::Images>("images"),
+        format::<agent::Turned>("dataplane-switch"),
+        format::<agent::LogLine>("log-line"),
+        format::<agent::LogRead>("log-read"),
+        format::<agent::ExecInput>("exec-input"),
+        format::<agent::ExecOutput>("exec-output"),
+        format::<backup::BackupStep>("backup-step"),
+        format::<client::Request>("client-request"),
+        format::<client::Response>("client-response"),
+        format::<client::Progress>("client-progress"),
+        format::<status::verdict::Verdict>("verdict"),
+        format::<mesh::Connect>("mesh-request"),
+        format::<mesh::Connected>("mesh-response"),
+        format::<peer::PeerRequest>("peer-request"),
+        format::<peer::Forwarded>("peer-forwarded"),
+        format::<peer::Go>("peer-proceed"),
+        format::<peer::Kept>("peer-module-stored"),
+    ]
+}
+
+fn record_samples(release: Release) {
+    let values = fs::read_to_string(fixtures().join("sample-values.json")).unwrap();
+    let mut lines = Vec::new();
+    for fill in [Fill::Full, Fill::Minimal] {
+        let mut sampler = Sampler::new(fill, serde_json::from_str(&values).unwrap());
+        for Format { name, samples, .. } in formats() {
+            lines.extend(samples(&mut sampler).iter().map(|sample| format!("{name} {sample}\n")));
+        }
+    }
+    release.write(SAMPLES, &lines.concat());
+}
+
+#[test]
+fn every_released_field_and_variant_survives_decoding_and_encoding() {
+    let release = FORMAT_2;
+    if release.is_recording() {
+        record_samples(release);
+    }
+    let (formats, samples) = (formats(), release.read(SAMPLES));
+    assert!(!samples.is_empty());
+    let losses = samples.lines().flat_map(|line| {
+        let (name, sample) = line.split_once(' ').unwrap();
+        match formats.iter().find(|format| format.name == name) {
+            Some(format) => (format.round_trip)(name, sample),
+            None => vec![format!("the format {name} is missing")],
+        }
+    });
+    assert_no_losses(release.0, losses);
+}
+
+#[test]
+fn every_released_toml_key_keeps_its_meaning() {
+    let release = FORMAT_2;
+    let text = |name: &str| release.read(&format!("every-key/{name}"));
+    let file = |name: &str| SourceFile { name: name.to_owned(), text: text(name) };
+    let beside = |_: &SourceFile, name: &str| fs::read_to_string(release.path("every-key").join(name));
+    let projects = toml::projects(&[(file("service.toml"), "unnamed".parse().unwrap())], &|file, name| {
+        beside(file, name).map_err(|_| NotRead::Absent)
+    });
+    let settings = toml::settings(&file("cluster.toml"));
+    release.check_value(
+        "every-key.json",
+        &json!({
+            "projects": encoded(&projects.unwrap()),
+            "settings": encoded(&settings.unwrap()),
+        }),
+    );
+}

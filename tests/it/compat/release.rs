@@ -1,0 +1,87 @@
+//! The fixtures of one release.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::compare::{assert_no_losses, losses};
+use crate::support::Running;
+
+/// Names the release whose records are written instead of checked.
+const RECORD: &str = "ORCA_COMPAT_RECORD";
+
+/// The name of a directory in `fixtures/compat`.
+#[derive(Debug, Clone, Copy)]
+pub struct Release(pub &'static str);
+
+/// Commit 1821386.
+pub const FORMAT_1: Release = Release("format-1");
+/// Commit 2177392.
+pub const FORMAT_2: Release = Release("format-2");
+
+pub fn fixtures() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/compat")
+}
+
+impl Release {
+    pub fn path(self, file: &str) -> PathBuf {
+        fixtures().join(self.0).join(file)
+    }
+
+    pub fn is_recording(self) -> bool {
+        std::env::var(RECORD).is_ok_and(|release| release == self.0)
+    }
+
+    fn bytes(self, file: &str) -> Vec<u8> {
+        let bytes = fs::read(self.path(file)).unwrap_or_else(|error| panic!("{}/{file}: {error}", self.0));
+        if file.ends_with(".zst") { zstd::decode_all(bytes.as_slice()).unwrap() } else { bytes }
+    }
+
+    pub fn read(self, file: &str) -> String {
+        String::from_utf8(self.bytes(file)).unwrap()
+    }
+
+    pub fn write(self, file: &str, text: &str) {
+        let bytes = if file.ends_with(".zst") { zstd::encode_all(text.as_bytes(), 19).unwrap() } else { text.into() };
+        fs::write(self.path(file), bytes).unwrap();
+    }
+
+    /// Extracts the contents of one top-level directory of the release's archive.
+    pub fn extract(self, directory: &str, into: &Path) {
+        let archive = tempfile::NamedTempFile::new().unwrap();
+        fs::write(archive.path(), self.bytes("cluster.tar.zst")).unwrap();
+        let mut tar = Command::new("tar");
+        tar.args(["--extract", "--no-same-owner", "--touch", "--strip-components=1", "--file"]).arg(archive.path());
+        tar.arg("--directory").arg(into).arg(directory);
+        Running::start(tar, b"").end().succeeded();
+    }
+
+    /// Requires every line of the record to be in `current`. Recording again keeps only the lines that both runs
+    /// produced, which removes those that depend on timing.
+    #[track_caller]
+    pub fn check_lines(self, file: &str, current: &BTreeSet<String>) {
+        if self.is_recording() {
+            let earlier = self.path(file).exists().then(|| self.read(file));
+            let earlier: Option<BTreeSet<&str>> = earlier.as_ref().map(|text| text.lines().collect());
+            let is_kept = |line: &&String| earlier.as_ref().is_none_or(|earlier| earlier.contains(line.as_str()));
+            self.write(file, &current.iter().filter(is_kept).map(|line| format!("{line}\n")).collect::<String>());
+        }
+        let released = self.read(file);
+        assert!(!released.is_empty(), "{}/{file} is empty", self.0);
+        let missing = released.lines().filter(|line| !current.contains(*line));
+        assert_no_losses(&format!("{}/{file}", self.0), missing.map(|line| format!("missing: {line}")));
+    }
+
+    /// Requires every key and value of the record to be in `current`.
+    #[track_caller]
+    pub fn check_value(self, file: &str, current: &Value) {
+        if self.is_recording() {
+            self.write(file, &format!("{current:#}\n"));
+        }
+        let released = serde_json::from_str(&self.read(file)).unwrap();
+        assert_no_losses(&format!("{}/{file}", self.0), losses("", &released, current));
+    }
+}

@@ -1,0 +1,93 @@
+//! The Raft logs and snapshots that releases wrote, read without a server.
+
+use std::fs;
+use std::path::Path;
+
+use orca_cluster::command::Entry;
+use orca_cluster::state::State;
+use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
+use serde_json::Value;
+
+use super::compare::{assert_no_losses, encoded, losses, round_trip};
+use super::release::{FORMAT_1, FORMAT_2, Release};
+
+/// The checksum, version and kind that precede the JSON of a stored value.
+const FRAME_HEADER_BYTES: usize = 6;
+
+struct Store {
+    /// The commands in the log, with their indexes.
+    entries: Vec<(u64, Value)>,
+    /// The snapshot in the store, and those that `orca snapshot save` wrote.
+    snapshots: Vec<Value>,
+}
+
+impl Store {
+    fn of(release: Release) -> Store {
+        let directory = tempfile::tempdir().unwrap();
+        release.extract("n1", directory.path());
+        let database = Database::open(directory.path().join("data/raft/raft.redb")).unwrap();
+        let command = |entry: &Value| Some((entry["index"].as_u64()?, entry["payload"].get("change")?.clone()));
+        let entries = table(&database, "log").iter().filter_map(command).collect();
+        let mut snapshots = table(&database, "snapshot");
+        assert_eq!(snapshots.len(), 1, "the store has a snapshot");
+        snapshots.extend(saved_snapshots(directory.path()));
+        Store { entries, snapshots }
+    }
+}
+
+fn table(database: &Database, name: &str) -> Vec<Value> {
+    let transaction = database.begin_read().unwrap();
+    let table = transaction.open_table(TableDefinition::<u64, &[u8]>::new(name)).unwrap();
+    let rows = table.iter().unwrap();
+    rows.map(|row| payload(row.unwrap().1.value())).collect()
+}
+
+fn saved_snapshots(directory: &Path) -> Vec<Value> {
+    let files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let files = files.filter(|path| path.extension().is_some_and(|extension| extension == "orca"));
+    files.map(|path| payload(&fs::read(path).unwrap())).collect()
+}
+
+fn payload(frame: &[u8]) -> Value {
+    serde_json::from_slice(&frame[FRAME_HEADER_BYTES..]).unwrap()
+}
+
+/// The wording of an event may change.
+fn without_event_texts(mut state: Value) -> Value {
+    for event in state["events"].as_array_mut().unwrap() {
+        event["text"].take();
+    }
+    state
+}
+
+#[test]
+fn released_logs_and_snapshots_survive_decoding_and_encoding() {
+    for release in [FORMAT_1, FORMAT_2] {
+        let Store { entries, snapshots } = Store::of(release);
+        let entries = entries.iter().flat_map(|(_, entry)| round_trip::<Entry>("entry", &entry.to_string()));
+        let states = snapshots.iter().flat_map(|snapshot| round_trip::<State>("state", &snapshot["state"].to_string()));
+        assert_no_losses(release.0, entries.chain(states));
+    }
+}
+
+#[test]
+fn replaying_a_released_log_gives_the_released_state() {
+    for release in [FORMAT_1, FORMAT_2] {
+        let Store { entries, snapshots } = Store::of(release);
+        for snapshot in snapshots {
+            let last = snapshot["last"]["index"].as_u64().unwrap();
+            let mut state = State::default();
+            for (index, entry) in entries.iter().take_while(|(index, _)| *index <= last) {
+                state.apply(*index, serde_json::from_str(&entry.to_string()).unwrap());
+            }
+            let replayed = without_event_texts(encoded(&state));
+            let released = without_event_texts(snapshot["state"].clone());
+            let source = format!("the state of {} at index {last}", release.0);
+            assert_no_losses(&source, losses("state", &released, &replayed));
+
+            // A server that replays the log and one that loads the snapshot must agree on new fields too.
+            let loaded: State = serde_json::from_str(&snapshot["state"].to_string()).unwrap();
+            assert_no_losses(&source, losses("loaded", &replayed, &without_event_texts(encoded(&loaded))));
+        }
+    }
+}
