@@ -13,10 +13,21 @@ use orca_wire::cause::chain;
 use orca_wire::message::peer::PeerRequest;
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Endpoint, Plane, Stream, Wanted};
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 
 use crate::raft::network::MESSAGE_BYTES_MAX;
 use crate::raft::{CallError, Lane, Member, PeerTransport, RaftId};
+
+/// A dial that has lasted this long gets another beside it: QUIC repeats its first packet too slowly to find a server
+/// soon after it has restarted.
+const REDIAL_AFTER: Duration = Duration::from_millis(500);
+
+/// The result of a dial, once it has ended.
+type DialOutcome = watch::Receiver<Option<Result<Connection, String>>>;
+
+/// The newest dial for each connection, and when it began.
+type Dials = HashMap<(RaftId, Use), (Instant, DialOutcome)>;
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -33,11 +44,12 @@ enum Use {
 pub struct Peers {
     endpoint: Endpoint,
     connections: Arc<Mutex<HashMap<(RaftId, Use), Connection>>>,
+    dials: Arc<Mutex<Dials>>,
 }
 
 impl Peers {
     pub fn new(endpoint: Endpoint) -> Peers {
-        Peers { endpoint, connections: Arc::default() }
+        Peers { endpoint, connections: Arc::default(), dials: Arc::default() }
     }
 
     async fn connection(&self, to: RaftId, address: &str, purpose: Use) -> Result<Connection, CallError> {
@@ -45,12 +57,37 @@ impl Peers {
         if let Some(connection) = known.filter(|connection| !connection.is_closed()) {
             return Ok(connection);
         }
-        let unreachable = |why: String| CallError::Unreachable(format!("{to} at {address}: {why}"));
+        let mut outcome = self.dial(to, address, purpose);
+        let outcome = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
+        let outcome = outcome.unwrap_or_else(|| Err("this server is stopping".to_owned()));
+        outcome.map_err(|why| CallError::Unreachable(format!("{to} at {address}: {why}")))
+    }
+
+    /// Joins a recent dial or begins one. It runs in a task of its own: a Raft call may allow less time than a handshake
+    /// takes on a slow machine or link, and would otherwise cancel every attempt.
+    fn dial(&self, to: RaftId, address: &str, purpose: Use) -> DialOutcome {
+        let mut dials = self.dials.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((began, outcome)) = dials.get(&(to, purpose))
+            && began.elapsed() < REDIAL_AFTER
+            && outcome.borrow().is_none()
+        {
+            return outcome.clone();
+        }
+        let (tell, outcome) = watch::channel(None);
+        dials.insert((to, purpose), (Instant::now(), outcome.clone()));
+        let (peers, address) = (self.clone(), address.to_owned());
+        tokio::spawn(async move {
+            tell.send_replace(Some(peers.connect(to, &address, purpose).await));
+        });
+        outcome
+    }
+
+    async fn connect(&self, to: RaftId, address: &str, purpose: Use) -> Result<Connection, String> {
         let found: Option<SocketAddr> =
-            tokio::net::lookup_host(address).await.map_err(|error| unreachable(error.to_string()))?.next();
-        let found = found.ok_or_else(|| unreachable("the name has no address".to_owned()))?;
+            tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
+        let found = found.ok_or("the name has no address")?;
         let dialed = self.endpoint.dial(found, Plane::Peer, Wanted::Raft(to.0)).await;
-        let connection = dialed.map_err(|error| unreachable(chain(&error)))?;
+        let connection = dialed.map_err(|error| chain(&error))?;
         self.with(|connections| connections.insert((to, purpose), connection.clone()));
         Ok(connection)
     }
@@ -112,4 +149,33 @@ pub async fn receive(stream: &mut Stream, length: usize) -> Result<Bytes, Stream
         bytes.extend_from_slice(&stream.next_bytes().await?.ok_or(StreamError::Ended)?);
     }
     Ok(bytes.freeze())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use orca_cluster::id::{ClusterId, NodeId};
+    use orca_wire::identity::{Authority, KeyRequest};
+
+    use super::*;
+    use crate::clock::now;
+    use crate::session::tests::SOON;
+
+    #[tokio::test]
+    async fn a_handshake_outlives_the_call_that_began_it() {
+        let authority = Authority::create(ClusterId(7), now());
+        let server = |id| {
+            let request = KeyRequest::generate();
+            let issued = authority.issue_node(&request.request(), NodeId(id), Some(id), now()).unwrap();
+            let identity = request.into_identity(&issued).unwrap();
+            Endpoint::server((Ipv4Addr::LOCALHOST, 0).into(), identity, |_: &_| Ok(())).unwrap()
+        };
+        let ((ours, _listener), (theirs, mut accepted)) = (server(1), server(2));
+        let (peers, address) = (Peers::new(ours), theirs.local_address().unwrap().to_string());
+        let called = peers.call(RaftId(2), &address, Lane::Pulse, Bytes::new(), Duration::ZERO).await;
+        assert!(matches!(called, Err(CallError::TimedOut)), "{called:?}");
+        let connection = timeout(SOON, accepted.accept()).await.expect("the dial was cancelled").unwrap();
+        assert_eq!(connection.plane(), Plane::Peer);
+    }
 }
