@@ -22,6 +22,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_agent::config::Modules;
 use orca_agent::docker::socket_from_environment;
 use orca_agent::facts::Machine;
 use orca_agent::{Agent, Mesh, MeshConfig, Servers, wasm};
@@ -197,28 +198,27 @@ impl Server {
             UnsealSource::File(path) => Some(path.clone()),
             UnsealSource::Variable(_) => None,
         };
+        let (machine, agent_directory) = (Machine::now(), data.join("agent"));
+        let mut prepared = None;
         let inheritance = match args.take_over {
             true => {
                 // Before the other server ends anything.
                 place::check_owner(&data)?;
                 check_mesh_port(listen)?;
+                // The node sends no heartbeat from the request until this process has an agent.
+                if agent_directory.exists() {
+                    prepared = Some(start_modules(args, &agent_directory, &machine)?);
+                }
                 handover::ask(&data).await.map_err(|error| failed(&error))?
             }
             false => None,
         };
         let lock = lock(&data)?;
         let sealing_file = sealing::secure(&data, unseal_file.as_deref());
-        let machine = Machine::now();
-        // The proxy's port first: it is the likeliest to be taken, and nothing has been made yet.
-        let modules_runtime = Background(Some(wasm::runtime(machine.threads()).map_err(|error| failed(&error))?));
-        let agent_directory = data.join("agent");
-        let memory = module_memory(args, &machine);
-        // What this process is made from, whatever has been put in its place on disk since.
-        let compiler =
-            wasm::Compiler::Apart { program: PathBuf::from("/proc/self/exe"), threads: machine.threads().get() };
-        let modules = Agent::modules(&agent_directory, modules_runtime.handle(), memory, compiler);
-        let modules = modules.map_err(|error| failed(&error))?;
+        let (modules_runtime, modules) =
+            prepared.map_or_else(|| start_modules(args, &agent_directory, &machine), Ok)?;
         let mesh = modules.mesh.clone();
+        // The proxy's port comes before the control plane: it is the likeliest to be taken, and nothing has been made yet.
         let (listeners, predecessor) = inheritance.map(Inheritance::take_apart).unzip();
         let workers = machine.threads().get();
         let dataplane = listeners::open(args.into(), listeners, stored, workers)
@@ -437,6 +437,16 @@ fn raise_files_max() {
     }
 }
 
+/// The Wasm engine, and the runtime on which modules run.
+fn start_modules(args: &ServerArgs, directory: &Path, machine: &Machine) -> Result<(Background, Modules), Failure> {
+    let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
+    let runtime = Background(Some(wasm::runtime(machine.threads()).map_err(|error| failed(&error))?));
+    // What this process is made from, whatever has been put in its place on disk since.
+    let compiler = wasm::Compiler::Apart { program: PathBuf::from("/proc/self/exe"), threads: machine.threads().get() };
+    let modules = Agent::modules(directory, runtime.handle(), module_memory(args, machine), compiler);
+    Ok((runtime, modules.map_err(|error| failed(&error))?))
+}
+
 /// What all instances of modules may have together.
 fn module_memory(args: &ServerArgs, machine: &Machine) -> Memory {
     let Some(memory) = args.module_memory else { return default_budget(machine.memory_available) };
@@ -467,7 +477,7 @@ fn start_proxy(
     args: &ServerArgs,
     listen: SocketAddr,
     listeners: Listeners,
-    modules: &orca_agent::config::Modules,
+    modules: &Modules,
     workers: usize,
 ) -> Result<DataPlane, StartError> {
     let config = orca_dataplane::Config {
