@@ -83,6 +83,7 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
     load.go_on(10);
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
+    eprintln!("slowest request: {:.2?}", tally.records.iter().map(|record| record.ended - record.begun).max().unwrap());
     wait_until("the count", PATIENCE, || property(&machines, "StatusText") == "Streams closed by the previous stop: 3");
     assert_eq!(property(&machines, "NRestarts"), "0");
 

@@ -21,6 +21,9 @@ use super::{NO_MEMBER, Open, RESTARTS};
 
 /// Shorter than the second that the proxy gives a replica to take a connection.
 const DIAL_MAX: Duration = Duration::from_millis(700);
+/// For the attempt after one that timed out. No request waits for it, and between overloaded nodes a handshake may never
+/// fit into [`DIAL_MAX`]. Attempts alternate, since a long one is slow to notice a node that has come back.
+const SLOW_DIAL_MAX: Duration = Duration::from_secs(3);
 /// How long a neighbour that did not answer is left alone.
 const PAUSE: Duration = Duration::from_millis(500);
 /// The same while it restarts: requests are waiting for it.
@@ -64,6 +67,8 @@ struct Failed {
     /// From when on it is tried again.
     again: Instant,
     why: String,
+    /// The next attempt gets [`SLOW_DIAL_MAX`].
+    needs_time: bool,
 }
 
 impl Neighbour {
@@ -81,6 +86,9 @@ impl Neighbour {
         if state.address != address {
             // Another process has taken over there. What runs inside the old connection goes on until it ends.
             (state.address, state.connection, state.failed) = (address, None, None);
+            // An attempt at the previous address is not waited for.
+            state.is_dialing = false;
+            self.dialed.notify_waiters();
             std::mem::take(&mut state.lease).revoke();
         }
         state.end_if_gone();
@@ -140,16 +148,24 @@ impl Neighbour {
 
     async fn dial(self: Arc<Neighbour>, open: Open, address: SocketAddr) {
         let pause = if self.is_restarting() { RESTART_PAUSE } else { PAUSE };
-        let dialing = timeout(DIAL_MAX, open.endpoint.dial(address, Plane::Mesh, Wanted::Node(self.node)));
-        let dialed = match dialing.await {
+        let is_slow = self.state().failed.as_ref().is_some_and(|failed| failed.needs_time);
+        let dialing = timeout(
+            if is_slow { SLOW_DIAL_MAX } else { DIAL_MAX },
+            open.endpoint.dial(address, Plane::Mesh, Wanted::Node(self.node)),
+        );
+        let dialed = dialing.await;
+        let needs_time = dialed.is_err() && !is_slow;
+        let dialed = match dialed {
             Ok(dialed) => dialed.map_err(|error| chain(&error)),
             Err(_) => Err(format!("{address} does not answer")),
         };
         let mut state = self.state();
+        // It has moved meanwhile.
+        if state.address != address {
+            return;
+        }
         state.is_dialing = false;
         match dialed {
-            // It has moved meanwhile.
-            _ if state.address != address => state.failed = None,
             Ok(connection) => {
                 info!(node = %self.node, %address, "connected to a neighbour");
                 (state.connection, state.is_silent, state.failed) = (Some(connection.clone()), false, None);
@@ -162,7 +178,7 @@ impl Neighbour {
             }
             Err(why) => {
                 debug!(node = %self.node, %address, why, "a neighbour cannot be reached");
-                state.failed = Some(Failed { again: Instant::now() + pause, why });
+                state.failed = Some(Failed { again: Instant::now() + pause, why, needs_time });
             }
         }
         drop(state);
@@ -187,7 +203,7 @@ impl Neighbour {
     fn closed(&self, connection: &Connection) {
         let mut state = self.state();
         if state.uses(connection) && state.lease.is_revoked() {
-            state.failed = Some(Failed { again: Instant::now(), why: RESTARTS.to_owned() });
+            state.failed = Some(Failed { again: Instant::now(), why: RESTARTS.to_owned(), needs_time: false });
         }
     }
 
@@ -201,7 +217,7 @@ impl Neighbour {
             (false, true) => {
                 warn!(node = %self.node, "a neighbour does not answer; requests go to other nodes");
                 let why = format!("{} does not answer any more", state.address);
-                state.failed = Some(Failed { again: Instant::now(), why });
+                state.failed = Some(Failed { again: Instant::now(), why, needs_time: false });
             }
             (true, false) => {
                 info!(node = %self.node, "a neighbour answers again");
