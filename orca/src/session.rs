@@ -202,7 +202,7 @@ impl Session {
         if server.agreed().cluster_version() >= version {
             return Ok(());
         }
-        let address = server.remote_address();
+        let address = SocketAddr::new(server.remote_address().ip().to_canonical(), server.remote_address().port());
         let name = match self.client.request(&Request::Nodes, self.deadline).await {
             Ok(Response::Nodes { nodes }) => nodes.into_iter().find(|node| node.address == address.to_string()),
             // The address alone identifies the server too.
