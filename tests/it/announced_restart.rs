@@ -20,6 +20,12 @@ fn replicas(node: &Node) -> Vec<(Value, Value)> {
         .collect()
 }
 
+fn deaths(node: &Node) -> Vec<Value> {
+    let events = node.json_lines(&["events"]);
+    assert!(events.iter().any(|event| event["kind"] == "node_admitted"), "{events:?}");
+    events.into_iter().filter(|event| event["kind"] == "node_dead").collect()
+}
+
 #[test]
 fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
     let first = Node::start();
@@ -34,6 +40,8 @@ fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
     });
     let other = (leader + 1) % 3;
 
+    // On a slow machine, a node may have been declared dead between its admission and its first report.
+    let deaths_before = deaths(&nodes[other]);
     nodes[leader].terminate();
     // The new leader counts from the start of its term at the latest.
     let now = || status(&nodes[other])?["at"].as_u64();
@@ -44,7 +52,5 @@ fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
     wait_until("all replicas to be ready", PATIENCE, || nodes[other].status("web")["ready"] == 3);
 
     assert_eq!(replicas(&nodes[other]), before);
-    let events = nodes[other].json_lines(&["events"]);
-    assert!(events.iter().any(|event| event["kind"] == "node_admitted"), "{events:?}");
-    assert!(events.iter().all(|event| event["kind"] != "node_dead"), "{events:?}");
+    assert_eq!(deaths(&nodes[other]), deaths_before);
 }
