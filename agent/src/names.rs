@@ -97,7 +97,9 @@ impl World {
 /// Why names do not lead to other nodes.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    #[error("the server may not answer on {0}; start it as root, or with CAP_NET_ADMIN and CAP_NET_BIND_SERVICE")]
+    #[error(
+        "the server may not answer on {0}; it needs CAP_NET_ADMIN and CAP_NET_BIND_SERVICE, which `orca install-service` grants"
+    )]
     NotPrivileged(Ipv4Net),
     #[error(
         "the service addresses {range} overlap {taken}, which this node has a route to; choose other ones with \

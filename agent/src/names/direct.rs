@@ -368,7 +368,7 @@ impl Follower {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 self.remove().await;
                 self.is_unavailable = true;
-                self.tell("this process may not enter the networks of containers; start it as root");
+                self.tell("this process may not enter the networks of containers; it needs CAP_SYS_ADMIN and CAP_SYS_PTRACE, which `orca install-service` grants");
                 None
             }
             Err(error) => {

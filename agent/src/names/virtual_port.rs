@@ -45,7 +45,7 @@ pub enum NotSteered {
     Disabled,
     #[error("`service_cidr` contains {0}, an address of this host; choose another range in cluster.toml")]
     HostAddress(Ipv4Addr),
-    #[error("this process may not open raw sockets; start it as root, or with CAP_NET_RAW")]
+    #[error("this process may not open raw sockets; it needs CAP_NET_RAW, which `orca install-service` grants")]
     NoRawSockets,
     #[error("cannot open the sockets")]
     Sockets(#[from] io::Error),
