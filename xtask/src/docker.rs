@@ -62,9 +62,14 @@ pub fn ensure_programs() -> Result<()> {
 /// What machines on this machine are made with: Debian's packages, by a program of each.
 pub fn ensure_bed_programs() -> Result<()> {
     ensure!(is_root(), "machines on this machine need root: sudo -E cargo xtask cluster …");
-    for (program, package) in
-        [("ip", "iproute2"), ("nft", "nftables"), ("curl", "curl"), ("ufw", "ufw"), ("sudo", "sudo")]
-    {
+    for (program, package) in [
+        ("ip", "iproute2"),
+        ("nft", "nftables"),
+        ("curl", "curl"),
+        ("ufw", "ufw"),
+        ("sudo", "sudo"),
+        ("systemctl", "systemd"),
+    ] {
         ensure_package(program, package)?;
     }
     Ok(())
