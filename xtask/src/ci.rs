@@ -15,7 +15,7 @@ const PARTS: [Part; 7] = [
     ("format", |root| run(&mut cargo(root, &["fmt", "--all", "--check"]))),
     ("tidy", tidy::run),
     ("scripts", lint::scripts),
-    ("lints", |root| run(&mut cargo(root, &["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"]))),
+    ("lints", clippy),
     ("components", |root| wasm::verify(root).map(drop)),
     ("kernel programs", ebpf::check),
     ("tests", |root| test::all(root, &test::Arguments::default())),
@@ -31,6 +31,13 @@ pub fn all(root: &Path) -> Result<()> {
     }
     eprintln!("all passed: {}", times.join(", "));
     Ok(())
+}
+
+fn clippy(root: &Path) -> Result<()> {
+    // `--all-targets` leaves out the tests of `cargo xtask long`.
+    ["--all-targets", "--test=upgrade"]
+        .into_iter()
+        .try_for_each(|targets| run(&mut cargo(root, &["clippy", "--workspace", targets, "--", "--deny", "warnings"])))
 }
 
 /// How to see it at a desk.
