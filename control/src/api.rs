@@ -56,6 +56,7 @@ use crate::blob::{BlobError, Blobs};
 use crate::clock::{now, steady};
 use crate::disk::Disk;
 use crate::driver::Overview;
+use crate::inbox::Inbox;
 use crate::peer::Peers;
 use crate::raft::{Doubt, Fatal, Leads, ProposeError, Raft, ReadError};
 use crate::session::Sessions;
@@ -91,6 +92,7 @@ pub struct Core {
     pub authority: Fingerprint,
     pub blobs: Blobs,
     pub sessions: Sessions,
+    pub inbox: Arc<Inbox>,
     pub overview: watch::Receiver<Arc<Overview>>,
     pub refusals: Arc<Refusals>,
     pub data_dir: PathBuf,

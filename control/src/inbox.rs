@@ -66,6 +66,14 @@ impl Inbox {
         self.filled.notify_one();
     }
 
+    /// A node has joined. Its service has yet to start, so it gets the same time as for a restart.
+    pub fn admitted(&self, node: NodeId, at: Timestamp) {
+        // A running node may repeat its request to join.
+        if !self.with(|shared| shared.contacts.contains_key(&node)) {
+            self.restarting(node, at);
+        }
+    }
+
     /// A session of the node begins, which ends a restart.
     pub fn attached(&self, node: NodeId, at: Timestamp) {
         self.with(|shared| {
@@ -119,6 +127,16 @@ impl Inbox {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_that_has_joined_is_waited_for_until_its_first_session() {
+        let (inbox, node) = (Inbox::default(), NodeId(2));
+        inbox.admitted(node, Timestamp(1));
+        assert_eq!(inbox.restarts(), BTreeMap::from([(node, Timestamp(1))]));
+        inbox.attached(node, Timestamp(2));
+        inbox.admitted(node, Timestamp(3));
+        assert_eq!(inbox.restarts(), BTreeMap::new());
+    }
 
     #[test]
     fn what_came_for_one_term_is_not_taken_in_another() {

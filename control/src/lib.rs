@@ -300,6 +300,7 @@ impl Control {
             authority: authority.fingerprint(),
             blobs: blobs.clone(),
             sessions: sessions.clone(),
+            inbox: inbox.clone(),
             overview: published.subscribe(),
             refusals,
             disk: disk::Disk::of(&config.data_dir),

@@ -40,7 +40,6 @@ fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
     });
     let other = (leader + 1) % 3;
 
-    // On a slow machine, a node may have been declared dead between its admission and its first report.
     let deaths_before = deaths(&nodes[other]);
     nodes[leader].terminate();
     // The new leader counts from the start of its term at the latest.

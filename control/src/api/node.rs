@@ -18,7 +18,7 @@ use tracing::info;
 
 use super::{Answer, Core, failed, invalid, not_found, plain};
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::now;
+use crate::clock::{now, steady};
 use crate::open_authority;
 use crate::session::servers_of;
 
@@ -83,6 +83,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     let Some(Detail::Node(node)) = changed.detail else {
         return Err(failed("the node was admitted without a number; this is a bug in Orca".to_owned()));
     };
+    core.inbox.admitted(node, steady());
     let state = core.raft.state();
     // One that asks again is what it was made, whatever it asks for now.
     let role = state.nodes.get(&node).map_or(role, |node| node.role);
