@@ -384,7 +384,8 @@ mod tests {
         ) {
             let mut all = HeaderMap::new();
             // `close` is an option of `Connection` and names no field.
-            for name in fields.iter().filter(|field| *field != "close").filter_map(|field| field.parse::<HeaderName>().ok()) {
+            // A name with `_` is also removed if it could be taken for another one.
+            for name in fields.iter().filter(|field| *field != "close" && !field.contains('_')).filter_map(|field| field.parse::<HeaderName>().ok()) {
                 all.append(name, HeaderValue::from_static("trailers, websocket"));
             }
             for list in &lists {
