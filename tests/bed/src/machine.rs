@@ -303,6 +303,8 @@ impl<'a> Machine<'a> {
             let _ = run("ip", &["-n", &self.bed.switch(), "link", "del", &self.port()]);
             if let Some(init) = self.init() {
                 run("kill", &["-s", "KILL", &init.to_string()])?;
+                // With cgroup v1, a process of a paused container cannot exit.
+                thaw(&Path::new(CONTROL_GROUPS).join("freezer").join(self.id()));
             }
         } else {
             self.signal(part, "KILL")?;
@@ -424,6 +426,14 @@ impl Part {
 fn is_booted(init: u32) -> bool {
     let words = fs::read_to_string(format!("/proc/{init}/cmdline")).unwrap_or_default();
     !words.is_empty() && !words.contains("machine.sh")
+}
+
+/// Thaws a freezer group and all groups below it.
+fn thaw(group: &Path) {
+    // The group may not exist, or may have just been removed.
+    let _ = fs::write(group.join("freezer.state"), "THAWED");
+    let entries = fs::read_dir(group).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).for_each(|entry| thaw(&entry.path()));
 }
 
 /// Groups go from below, when they are empty; one that cannot go costs nothing.
