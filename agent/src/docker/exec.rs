@@ -121,6 +121,7 @@ impl Docker {
             Err(error) if error::status(&error) == Some(409) => return Err(Error::NotRunning(replica)),
             Err(error) => return Err(self.cause(error).into()),
         };
+        self.wait_until_unpaused(&container).await;
         let connection = connect(&self.config().socket, &created.id, is_terminal).await?;
         let (reader, input) = tokio::io::split(TokioIo::new(connection));
         let output: ExecOutput = if is_terminal {

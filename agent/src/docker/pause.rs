@@ -1,6 +1,9 @@
 //! Containers that stand still while a volume is copied. Whatever becomes of this process, none is left so: they go on when
 //! [`Paused`] is dropped, and which they are is on disk before the first is paused, for the next start. One that a person has
 //! paused stays so.
+//!
+//! A container is never paused while a command, such as an exec probe, is starting in it. The runtime's process would be
+//! frozen while Docker holds the container's locks, and `docker unpause` would block forever.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -8,7 +11,7 @@ use std::time::Duration;
 
 use bollard::models::{ContainerStateStatusEnum, ContainerSummary, ContainerSummaryStateEnum};
 use bollard::query_parameters::ListContainersOptionsBuilder;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use orca_cluster::backup::VolumeName;
 use orca_cluster::replica::Cause;
 use orca_wire::cause::chain;
@@ -21,6 +24,11 @@ use super::{Docker, error, is_running, volume, words};
 
 /// How long they stand still at most, whatever happens to the copy: requests wait for them.
 const STILL_MAX: Duration = Duration::from_secs(2);
+/// For commands that are starting in a container that is about to be paused.
+const EXEC_START_MAX: Duration = Duration::from_secs(5);
+/// For a command that was created and is not starting yet. It may be waiting for this pause, or its client may be gone.
+const EXEC_REQUEST_MAX: Duration = Duration::from_secs(1);
+const EXEC_POLL: Duration = Duration::from_millis(10);
 /// An engine under load may refuse to let one go on at first.
 const RESUME_TRIES: u32 = 20;
 const RESUME_PAUSE: Duration = Duration::from_millis(100);
@@ -75,7 +83,16 @@ impl Docker {
             return Err("the server was stopped".to_owned());
         }
         let quiet = quiet.into_iter().map(|writer| writer.id).collect();
-        let paused = Paused { docker: self.clone(), volume, quiet, until: Instant::now() + STILL_MAX };
+        let mut paused = Paused { docker: self.clone(), volume, quiet, until: Instant::now() };
+        let started = try_join_all(containers.keys().map(|id| self.wait_for_starting_execs(id)));
+        let started = timeout(EXEC_START_MAX, started).await;
+        let started = started.map_err(|_| "a command in the container is slow to start".to_owned());
+        if let Err(why) = started.and_then(|started| started.map_err(|cause| words(&cause))) {
+            // No container was paused.
+            self.resumed(Ok(()));
+            return Err(why);
+        }
+        paused.until = Instant::now() + STILL_MAX;
         let pausing = join_all(containers.iter().map(|(id, name)| self.pause(id, name)));
         let done = timeout(STILL_MAX, pausing).await.unwrap_or_else(|_| vec![Err("the engine is too slow".to_owned())]);
         if let Some(why) = done.into_iter().find_map(Result::err) {
@@ -84,6 +101,32 @@ impl Docker {
             return Err(why);
         }
         Ok(paused)
+    }
+
+    /// Returns when this process neither pauses the container nor is about to. A command calls it after it is created and
+    /// before it starts, so a pause that begins later finds the command in the container's list.
+    pub(super) async fn wait_until_unpaused(&self, id: &str) {
+        // The sender is a part of `self`, so waiting cannot fail.
+        let _ = self.inner.standing.subscribe().wait_for(|standing| !standing.containers.contains_key(id)).await;
+    }
+
+    async fn wait_for_starting_execs(&self, id: &str) -> Result<(), Cause> {
+        let requested_until = Instant::now() + EXEC_REQUEST_MAX;
+        for exec in self.inspect(id).await?.and_then(|found| found.exec_ids).unwrap_or_default() {
+            loop {
+                let found = match self.client()?.inspect_exec(&exec).await {
+                    Ok(found) => found,
+                    Err(error) if error::status(&error) == Some(404) => break,
+                    Err(error) => return Err(self.cause(error)),
+                };
+                let has_started = found.pid.is_some_and(|pid| pid != 0) || found.exit_code.is_some();
+                if has_started || (found.running != Some(true) && Instant::now() >= requested_until) {
+                    break;
+                }
+                sleep(EXEC_POLL).await;
+            }
+        }
+        Ok(())
     }
 
     async fn pause(&self, id: &str, name: &str) -> Result<(), String> {
@@ -275,6 +318,8 @@ impl Pauses {
         }
         // The sender is in the handle on the engine that whoever asks has.
         // One that hangs hides no replica that fails.
-        timeout(2 * STILL_MAX, self.0.wait_for(|standing| standing.containers.is_empty())).await.is_ok()
+        timeout(EXEC_START_MAX + 2 * STILL_MAX, self.0.wait_for(|standing| standing.containers.is_empty()))
+            .await
+            .is_ok()
     }
 }

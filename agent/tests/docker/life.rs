@@ -12,7 +12,7 @@ use orca_cluster::replica::{Cause, Engine, Saw};
 use orca_cluster::resource::{Cpu, Memory};
 use orca_cluster::spec::{Protocol, Scheme, SecretsAs, Volume, VolumeSource};
 
-use super::bed::{Bed, eventually, get, open, run, wait, wait_seen};
+use super::bed::{Bed, PATIENCE, eventually, get, open, run, wait, wait_seen};
 
 const R1: ReplicaId = ReplicaId(1);
 const GRACE: Duration = Duration::from_secs(10);
@@ -317,6 +317,41 @@ async fn secrets_as_files_go_where_they_can_when_the_first_place_is_somebody_els
     bed.docker = Docker::new(bed.config.clone());
     assert_eq!(bed.docker.remove(R1, &goal, false).await, Finished::Removed);
     assert!(!std::path::Path::new(&source).exists());
+}
+
+#[tokio::test]
+async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
+    requires_docker!();
+    let bed = Bed::new("pause");
+    let volume = Label::new("data").unwrap();
+    let goal = bed.goal_with(|goal, _| {
+        let source = VolumeSource::Named(volume.clone());
+        container(goal).volumes.push(Volume { source, path: "/data".to_owned(), read_only: false });
+    });
+    bed.up(R1, &goal).await;
+    let volume = orca_cluster::backup::VolumeName { project: bed.project.clone(), volume };
+    let probe = ["/orca-test-app", "exit", "0"].map(str::to_owned);
+    let mut pauses = 0;
+    for _ in 0..6 {
+        // The second of two consecutive commands is starting when the first of the others has finished.
+        let probes = async {
+            for _ in 0..2 {
+                // A command that is created during the pause is refused.
+                let _ = bed.docker.run(R1, &probe, PATIENCE).await;
+            }
+        };
+        let pause = async {
+            bed.docker.run(R1, &probe, PATIENCE).await.unwrap();
+            // A busy engine may be too slow to pause; that is no fault.
+            let Ok(paused) = bed.docker.pause_writers(&volume).await else { return 0 };
+            assert!(bed.inspect(R1).contains("\"Paused\": true"));
+            paused.resume().await.unwrap();
+            1
+        };
+        pauses += tokio::time::timeout(PATIENCE, async { tokio::join!(probes, pause).1 }).await.unwrap();
+    }
+    assert!(pauses > 0);
+    assert_eq!(bed.docker.run(R1, &probe, PATIENCE).await.unwrap().code, 0);
 }
 
 #[tokio::test]
