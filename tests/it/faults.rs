@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use orca_test_bed::{Direction, Part};
 use serde_json::Value;
 
-use crate::support::{Cluster, Load, PATIENCE, Rates, container, request, requires_machines, wait_for, wait_until};
+use crate::support::{
+    Cluster, Kind, Load, PATIENCE, Rates, container, request, requires_machines, wait_for, wait_until,
+};
 
 const SERVERS: u8 = 3;
 const AGENTS: u8 = 1;
@@ -128,6 +130,7 @@ impl Scene {
             Fault::EngineKilled => machine.kill(Part::Engine),
         }
         .unwrap();
+        let broken = Instant::now();
         let writes = self.write();
         let replicas = fault.moves_replicas().then(|| {
             wait_until("replicas on the other machines", PATIENCE, || {
@@ -149,7 +152,11 @@ impl Scene {
         .unwrap();
         self.settle();
         let tally = load.stop();
-        assert_eq!(tally.failed(), 0, "{fault:?} of {name}, seen through {near}: {tally}");
+        // Clients are balanced over all nodes, so the WebSockets that are open on the broken one are lost with it.
+        let is_reachable = matches!(fault, Fault::EngineKilled);
+        let failed =
+            tally.failures().filter(|lost| is_reachable || lost.kind != Kind::WebSocket || lost.begun > broken);
+        assert_eq!(failed.count(), 0, "{fault:?} of {name}, seen through {near}: {tally}");
         Round { writes, replicas }
     }
 }
