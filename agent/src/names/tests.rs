@@ -215,7 +215,7 @@ fn replica(says: &'static str) -> Reach {
 fn is_root() -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
-        eprintln!("skipped: only root can make network namespaces");
+        orca_tests::docker::record_skip("network namespaces require root");
     }
     is_root
 }
