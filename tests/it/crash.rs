@@ -440,7 +440,7 @@ impl Drop for SmallDisk {
 fn a_full_disk_is_named_and_loses_nothing() {
     let place = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let Some(disk) = SmallDisk::mount(place.path(), "64m") else {
-        eprintln!("skipped: file systems can be mounted by root only");
+        orca_tests::docker::record_skip("mounting a file system requires root");
         return;
     };
     let mut node = Node::with(Setup { data_dir: Some(place.path().join("data")), ..Setup::default() });
@@ -525,7 +525,7 @@ fn without_control(node: &mut Node, spoil: impl FnOnce(&mut Node), said: &[&str]
 fn a_disk_that_is_full_at_boot_keeps_nothing_from_being_served() {
     let place = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let Some(disk) = SmallDisk::mount(place.path(), "64m") else {
-        eprintln!("skipped: file systems can be mounted by root only");
+        orca_tests::docker::record_skip("mounting a file system requires root");
         return;
     };
     let mut node = Node::with(Setup { data_dir: Some(place.path().join("data")), ..Setup::default() });

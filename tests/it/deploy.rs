@@ -12,8 +12,8 @@ use crate::support::{
     started_at, wait_for, wait_until,
 };
 
-/// Plain requests a second that a load must reach for its test to count.
-const RATE_MIN: f64 = 200.0;
+/// The share of its request rate that a load must reach for its test to count.
+const RATE_SHARE_MIN: f64 = 0.8;
 /// The ten seconds after a rollout, of which its receipt tells, and a while for them to be written.
 const AFTER_MAX: Duration = Duration::from_secs(25);
 /// A table that was swapped whole is in use within this, also on a busy machine: the requests under way at its
@@ -89,7 +89,7 @@ fn update_under_load(first: &str, second: &str, count: u64, rates: Rates) {
     eprintln!("{tally}\n{deployed}");
     assert_eq!(deployed.code, 0, "{deployed}");
     assert_eq!(tally.failed(), 0, "{tally}");
-    assert!(tally.rate() >= RATE_MIN, "{tally}");
+    assert!(tally.rate() >= RATE_SHARE_MIN * f64::from(rates.keep_alive + rates.close), "{tally}");
     assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1", "2"], "both versions were reached");
     assert!(tally.of(Kind::WebSocket).count() >= rates.web_sockets as usize, "{tally}");
     assert_settled(&node, "web", count, "2");

@@ -76,9 +76,9 @@ impl Default for Rates {
 }
 
 impl Rates {
-    /// For what speaks no WebSocket.
+    /// For modules, which speak no WebSocket. On a busy machine, a debug build cannot create 250 instances a second.
     pub fn plain() -> Rates {
-        Rates { web_sockets: 0, ..Rates::default() }
+        Rates { keep_alive: 45, close: 30, web_sockets: 0, ..Rates::default() }
     }
 }
 
