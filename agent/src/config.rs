@@ -273,9 +273,9 @@ impl Agent {
     }
 
     /// Tells the servers that this process is about to stop on request, so that they wait for the node to return before
-    /// they replace its replicas. Takes at most a second.
-    pub async fn announce_restart(&self) {
-        self.session.announce_restart().await;
+    /// they replace its replicas. During a handover they also keep routing to it. Takes at most a second.
+    pub async fn announce_restart(&self, is_handover: bool) {
+        self.session.announce_restart(is_handover).await;
     }
 
     /// Completes when this process listens at the virtual addresses. A predecessor must serve them until then.

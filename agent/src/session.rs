@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -111,8 +110,8 @@ pub struct Session {
     /// Where others reach this node, if it is a server.
     address: Option<String>,
     connected: Arc<Connected>,
-    /// A restart was announced, and has to be announced again in every new session.
-    is_restarting: Arc<AtomicBool>,
+    /// The restart notice, which has to be repeated in every new session.
+    notice: Arc<OnceLock<AgentRequest>>,
     silence_max: Duration,
 }
 
@@ -157,20 +156,18 @@ struct Ends {
 
 impl Session {
     pub fn new(endpoint: Endpoint, address: Option<String>) -> Session {
-        Session {
-            endpoint,
-            address,
-            connected: Arc::default(),
-            is_restarting: Arc::default(),
-            silence_max: SILENCE_MAX,
-        }
+        Session { endpoint, address, connected: Arc::default(), notice: Arc::default(), silence_max: SILENCE_MAX }
     }
 
     /// Tells every connected server that this node is restarting: any of them may be the next leader.
-    pub async fn announce_restart(&self) {
-        self.is_restarting.store(true, Ordering::SeqCst);
-        let notices: JoinSet<()> =
-            self.connected.borrow().values().map(|held| notify_restart(held.connection.clone())).collect();
+    pub async fn announce_restart(&self, is_handover: bool) {
+        let notice = self.notice.get_or_init(|| AgentRequest::Restarting { is_handover });
+        let notices: JoinSet<()> = self
+            .connected
+            .borrow()
+            .values()
+            .map(|held| notify_restart(held.connection.clone(), notice.clone()))
+            .collect();
         notices.join_all().await;
     }
 
@@ -311,8 +308,8 @@ impl Session {
                 connected.insert(server, held);
             });
             // The server forgets an earlier notice when a session begins, which is before it says whether it leads.
-            if self.is_restarting.load(Ordering::SeqCst) {
-                tokio::spawn(notify_restart(connection.clone()));
+            if let Some(notice) = self.notice.get() {
+                tokio::spawn(notify_restart(connection.clone(), notice.clone()));
             }
         };
         hold(false);
@@ -404,11 +401,11 @@ impl Session {
     }
 }
 
-async fn notify_restart(server: Connection) {
+async fn notify_restart(server: Connection, notice: AgentRequest) {
     if !server.agreed().features.contains(RESTART_NOTICE) {
         return;
     }
-    if let Err(error) = server.request::<_, Noted>(&AgentRequest::Restarting, NOTICE_MAX).await {
+    if let Err(error) = server.request::<_, Noted>(&notice, NOTICE_MAX).await {
         info!(server = %server.remote_address(), error = chain(&error), "a server did not confirm the restart notice");
     }
 }
@@ -476,7 +473,7 @@ mod tests {
         let digest = match request {
             AgentRequest::Module { digest } => digest,
             AgentRequest::Attach(_) => return stream.closed().await,
-            AgentRequest::Renew { .. } | AgentRequest::Restarting => panic!("{request:?}"),
+            AgentRequest::Renew { .. } | AgentRequest::Restarting { .. } => panic!("{request:?}"),
         };
         stream.send(&Blob::Here { size: 6 }).await.unwrap();
         stream.send_bytes(b"abc").await.unwrap();

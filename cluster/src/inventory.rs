@@ -25,6 +25,9 @@ pub const DEAD_AFTER: Duration = Duration::from_millis(5_500);
 /// Replaces [`DEAD_AFTER`] for a node that has announced a restart: it may drain for 10 s, and then has to stop and start
 /// on a machine that may be slow. It still becomes suspect as usual, since the machine may be shutting down.
 pub const RESTART_GRACE: Duration = Duration::from_secs(30);
+/// A node that hands over to a new process keeps serving, but sends nothing until that process has an agent. Its silence
+/// starts to count this long after the notice.
+pub const HANDOVER_GRACE: Duration = Duration::from_secs(10);
 /// Silent for so long, a node is late. By that it is seen that several fall silent at once before the first is suspect.
 pub const LATE_AFTER: Duration = Duration::from_millis(1_500);
 /// A term's first judgement waits so long at most for the first report of a node that is in touch.
@@ -43,8 +46,7 @@ pub struct Inventory {
     nodes: BTreeMap<NodeId, Heard>,
     /// When each node was last in touch. Of a new leader these may be from before its term.
     contacts: BTreeMap<NodeId, Timestamp>,
-    /// When each node that is restarting announced it.
-    restarts: BTreeMap<NodeId, Timestamp>,
+    restarts: BTreeMap<NodeId, Restart>,
     /// The cluster version that each node has reported in its current session.
     supports: BTreeMap<NodeId, Support>,
     /// The servers that vote, if that was said.
@@ -53,6 +55,14 @@ pub struct Inventory {
     unrouted: BTreeMap<ReplicaId, Timestamp>,
     /// Of the leader's machine.
     clock: WallClock,
+}
+
+/// A node's notice that its process is about to stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Restart {
+    pub announced: Timestamp,
+    /// The process keeps serving until its successor does.
+    pub is_handover: bool,
 }
 
 /// The newest cluster version that a node supports, and the time of the first report that said so.
@@ -93,8 +103,8 @@ impl Inventory {
         *last = at.max(*last);
     }
 
-    /// Exactly these nodes are restarting, each since the given time.
-    pub fn note_restarts(&mut self, restarts: BTreeMap<NodeId, Timestamp>) {
+    /// Exactly these nodes are restarting.
+    pub fn note_restarts(&mut self, restarts: BTreeMap<NodeId, Restart>) {
         self.restarts = restarts;
     }
 
@@ -211,7 +221,9 @@ impl Inventory {
     /// From when on the node's silence counts. One that nobody has told us of has been there until the term began. And
     /// what was before that counts little: its agent may have been in touch with another server only.
     fn silent_from(&self, node: NodeId) -> Timestamp {
-        self.contact(node).unwrap_or(self.began).max(self.began - SUSPECT_AFTER)
+        let usual = self.contact(node).unwrap_or(self.began).max(self.began - SUSPECT_AFTER);
+        let handover = self.restarts.get(&node).filter(|restart| restart.is_handover);
+        handover.map_or(usual, |restart| usual.max(restart.announced + HANDOVER_GRACE))
     }
 
     /// For how long it has not been in touch.
@@ -227,7 +239,7 @@ impl Inventory {
     /// When the node counts as dead if it stays silent. The grace of a restart does not begin again with a new leader.
     pub fn dead_at(&self, node: NodeId) -> Timestamp {
         let usual = self.silent_from(node) + DEAD_AFTER;
-        let Some(&announced) = self.restarts.get(&node) else { return usual };
+        let Some(&Restart { announced, .. }) = self.restarts.get(&node) else { return usual };
         usual.max(self.contact(node).map_or(announced, |contact| contact.max(announced)) + RESTART_GRACE)
     }
 

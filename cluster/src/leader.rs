@@ -15,7 +15,7 @@ use crate::command::{Announcement, Command};
 use crate::event::{self, Event, Kind};
 use crate::goal::{Duty, Forwarding, Goal, ReplicaGoal, Workload, attempt_goal, replica_goal};
 use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, ServiceName};
-use crate::inventory::Inventory;
+use crate::inventory::{Inventory, Restart};
 use crate::plan::outage::Outages;
 use crate::plan::{cron, job, plan, preview, rollout, route, version};
 use crate::replica::{Observed, Phase, ReplicaReport, share};
@@ -165,8 +165,8 @@ impl Leader {
         self.inventory.note_contact(node, at);
     }
 
-    /// Exactly these nodes have announced a restart, each at the given time, and have not connected again since.
-    pub fn handle_restarts(&mut self, restarts: BTreeMap<NodeId, Timestamp>) {
+    /// Exactly these nodes have announced a restart and have not connected again since.
+    pub fn handle_restarts(&mut self, restarts: BTreeMap<NodeId, Restart>) {
         self.inventory.note_restarts(restarts);
     }
 

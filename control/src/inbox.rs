@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
 use orca_cluster::id::NodeId;
+use orca_cluster::inventory::Restart;
 use orca_cluster::replica::Observed;
 use orca_cluster::time::Timestamp;
 use tokio::sync::Notify;
@@ -23,8 +24,8 @@ struct Shared {
     held: Held,
     /// When each node was last heard here, as leader or not.
     contacts: BTreeMap<NodeId, Timestamp>,
-    /// When each node announced a restart, until its next session begins.
-    restarts: BTreeMap<NodeId, Timestamp>,
+    /// Each node's restart notice, until its next session begins.
+    restarts: BTreeMap<NodeId, Restart>,
 }
 
 #[derive(Debug, Default)]
@@ -62,7 +63,11 @@ impl Inbox {
 
     /// The node has announced a restart, at this time of the steady clock.
     pub fn restarting(&self, node: NodeId, at: Timestamp) {
-        self.with(|shared| shared.restarts.insert(node, at));
+        self.notice(node, Restart { announced: at, is_handover: false });
+    }
+
+    pub fn notice(&self, node: NodeId, restart: Restart) {
+        self.with(|shared| shared.restarts.insert(node, restart));
         self.filled.notify_one();
     }
 
@@ -82,8 +87,8 @@ impl Inbox {
         });
     }
 
-    /// The nodes that are restarting, and since when.
-    pub fn restarts(&self) -> BTreeMap<NodeId, Timestamp> {
+    /// The nodes that are restarting.
+    pub fn restarts(&self) -> BTreeMap<NodeId, Restart> {
         self.with(|shared| shared.restarts.clone())
     }
 
@@ -132,7 +137,7 @@ mod tests {
     fn a_node_that_has_joined_is_waited_for_until_its_first_session() {
         let (inbox, node) = (Inbox::default(), NodeId(2));
         inbox.admitted(node, Timestamp(1));
-        assert_eq!(inbox.restarts(), BTreeMap::from([(node, Timestamp(1))]));
+        assert_eq!(inbox.restarts(), BTreeMap::from([(node, Restart { announced: Timestamp(1), is_handover: false })]));
         inbox.attached(node, Timestamp(2));
         inbox.admitted(node, Timestamp(3));
         assert_eq!(inbox.restarts(), BTreeMap::new());

@@ -11,6 +11,7 @@ use orca_cluster::command::{Command, Entry};
 use orca_cluster::event::Actor;
 use orca_cluster::goal::{Goal, GoalChanges};
 use orca_cluster::id::NodeId;
+use orca_cluster::inventory::Restart;
 use orca_cluster::replica::Observed;
 use orca_cluster::secret::Opaque;
 use orca_cluster::state::{NodeRole, State};
@@ -164,9 +165,9 @@ impl AgentPlane {
                     }
                     AgentRequest::Module { digest } => send_module(&plane.blobs, &digest, stream).await,
                     AgentRequest::Renew { request } => stream.answer(&plane.renew(node, &request)).await,
-                    AgentRequest::Restarting => {
-                        info!(%node, "a node is restarting");
-                        plane.inbox.restarting(node, steady());
+                    AgentRequest::Restarting { is_handover } => {
+                        info!(%node, is_handover, "a node is restarting");
+                        plane.inbox.notice(node, Restart { announced: steady(), is_handover });
                         stream.answer(&Noted).await
                     }
                 };

@@ -2,8 +2,7 @@
 //!
 //! The application is PostgreSQL, three replicas of a gunicorn application with a connection pool and migrations
 //! (`tests/acceptance/orders.py`), a Wasm service and a rate-limited exposed port. Clients write over HTTPS and read over
-//! HTTP through every node during all operations. No acknowledged row may be lost and no connection refused,
-//! and except during a reload no request may fail.
+//! HTTP through every node during all operations. No acknowledged row may be lost and no request may fail.
 
 mod clients;
 
@@ -108,11 +107,6 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
 
     let replicas = shop.replicas();
     for operation in ["reload", "restart"] {
-        // FIXME: when the leader reloads, the next leader has no report from that node and removes it from the mesh until
-        // the successor reports. Requests that cross the mesh at that moment fail.
-        for clients in [&writers, &readers] {
-            clients.allow_gateway_errors(operation == "reload");
-        }
         for node in NODES {
             let before = shop.main_process(node);
             shop.machines.run(node, &["systemctl", operation, "orca"]).succeeded();

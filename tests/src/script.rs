@@ -139,12 +139,13 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             return None;
         }
         // An announced restart that takes so many seconds: `restart-agent n2 12`, or `restart-agent n2 12 version=2`.
-        "restart-agent" => {
+        // With `reload-agent`, the node announces a handover.
+        "restart-agent" | "reload-agent" => {
             let (rest, binary) =
                 rest.split_once(" version=").map_or((rest, None), |(rest, n)| (rest, Some(version(n))));
             let (name, seconds) = rest.split_once(' ').expect("restart-agent n2 12");
             let after = Duration::from_secs(seconds.parse().expect("a number of seconds"));
-            world.restart_agent(node(world, name), after, binary);
+            world.restart_agent(node(world, name), after, binary, verb == "reload-agent");
             return None;
         }
         // The cluster version, and why it is not the newest.
@@ -212,8 +213,10 @@ fn step(world: &mut World, command: &str) -> Option<String> {
         "tables" => {
             let name = service(rest, world);
             let goals = world.leader.as_ref().map(|leader| leader.goals().values()).expect("somebody leads");
-            let backends =
-                goals.last().and_then(|goal| goal.tables.services.get(&name)).map_or(&[][..], |up| &up.backends);
+            // Until a new leader has sent a goal, nodes keep the tables that they have.
+            let in_use = world.nodes.values().next().map(|node| &*node.tables);
+            let tables = goals.last().map(|goal| &goal.tables).or(in_use);
+            let backends = tables.and_then(|tables| tables.services.get(&name)).map_or(&[][..], |up| &up.backends);
             let shares: Vec<String> =
                 backends.iter().map(|b| format!("{} ({}) x{}", b.replica, b.revision, b.weight)).collect();
             return Some(if shares.is_empty() { "nobody".to_owned() } else { shares.join(", ") });

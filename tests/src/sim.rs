@@ -17,6 +17,7 @@ use orca_cluster::command::{Applied, Command, Entry, NewNode};
 use orca_cluster::event::Actor;
 use orca_cluster::goal::{Goal, GoalChanges};
 use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
+use orca_cluster::inventory::Restart;
 use orca_cluster::leader::{Leader, Order};
 use orca_cluster::node::{ActionId, Condition, Finished, Found, Reconciler, Seen, Task};
 use orca_cluster::plan::rebalance::{self, Rebalance};
@@ -93,7 +94,7 @@ pub struct Node {
     /// The newest cluster version that its binary supports.
     supports: ClusterVersion,
     /// When it announced a restart, until its next agent starts.
-    restarting: Option<Timestamp>,
+    restarting: Option<Restart>,
     /// When a control node last heard of it, with a report or without one.
     contact: Option<Timestamp>,
     pub runtime: Runtime,
@@ -955,11 +956,11 @@ impl World {
     }
 
     /// Stops the agent after a restart notice, and starts it again after this time, with another binary if one is given.
-    pub fn restart_agent(&mut self, id: NodeId, after: Duration, binary: Option<ClusterVersion>) {
+    pub fn restart_agent(&mut self, id: NodeId, after: Duration, binary: Option<ClusterVersion>, is_handover: bool) {
         self.tell(format!("agent of {id} announces a restart and stops"));
         if let Some(node) = self.nodes.get_mut(&id) {
             node.supports = binary.unwrap_or(node.supports);
-            node.restarting = Some(self.now);
+            node.restarting = Some(Restart { announced: self.now, is_handover });
             node.brain = None;
             node.life += 1;
             node.runtime.proxy_lost();

@@ -145,8 +145,8 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
             ended = server.until_told() => ended.map(|()| None),
             asked = asked => asked.map(Some).map_err(|error| Failure::from_error(Exit::General, &error)),
         };
-        if ended.is_ok() {
-            server.agent.announce_restart().await;
+        if let Ok(successor) = &ended {
+            server.agent.announce_restart(successor.is_some()).await;
         }
         match (ended, door) {
             (Ok(Some(successor)), Ok(door)) => server.hand_over(door, successor).await,

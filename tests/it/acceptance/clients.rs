@@ -36,8 +36,6 @@ pub struct Results {
     pub bodies: BTreeSet<String>,
     pub failures: Vec<String>,
     pub slowest: Duration,
-    /// Whether a 502 or 503 response is only printed.
-    allows_gateway_errors: bool,
 }
 
 impl Clients {
@@ -60,11 +58,6 @@ impl Clients {
         };
         let threads = (0..).zip(nodes).map(start).collect();
         Clients { results, threads }
-    }
-
-    /// While this is set, a 502 or 503 response is not a failure. A refused or closed connection still is.
-    pub fn allow_gateway_errors(&self, allow: bool) {
-        self.results.lock().unwrap().allows_gateway_errors = allow;
     }
 
     /// Waits for further responses through every node, and asserts that no request has failed so far.
@@ -102,16 +95,9 @@ impl Results {
                 self.acknowledged.insert(number);
                 self.bodies.insert(body);
             }
-            Err(error) if self.allows_gateway_errors && is_gateway_error(&error) => {
-                eprintln!("request {number} through {node}: {error}");
-            }
             Err(error) => self.failures.push(format!("request {number} through {node}, after {took:?}: {error}")),
         }
     }
-}
-
-fn is_gateway_error(error: &io::Error) -> bool {
-    matches!(error.to_string().split(' ').nth(1), Some("502" | "503"))
 }
 
 /// A TLS configuration that trusts only this root certificate.

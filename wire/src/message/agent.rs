@@ -67,7 +67,10 @@ pub enum AgentRequest {
     },
     /// This process is about to stop, and the node expects to be back soon. Answered by [`Noted`]. Sent only to a server
     /// with the feature [`RESTART_NOTICE`](crate::version::RESTART_NOTICE).
-    Restarting,
+    Restarting {
+        /// It keeps serving until its successor does.
+        is_handover: bool,
+    },
 }
 
 /// The server has recorded a restart notice.
