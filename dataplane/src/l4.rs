@@ -302,7 +302,7 @@ impl Kernel {
         Ok(counters.collect())
     }
 
-    /// Takes everything out of the kernel that is kept under these pins, whoever put it there. A clsact filter in another
+    /// Removes all kernel objects under these pins, including those of other processes. A clsact filter in another
     /// network namespace than the caller's stays attached, and passes every packet.
     pub fn remove(pins: &Path) -> io::Result<()> {
         // Without services the programs do nothing, including those that cannot be detached immediately.

@@ -17,7 +17,7 @@ const OLDEST: u32 = 1;
 /// The feature of a server that understands [`Restarting`](crate::message::agent::AgentRequest::Restarting).
 pub const RESTART_NOTICE: &str = "restart-notice";
 
-/// What this program can do that others of the same version may not know yet, besides its cluster versions.
+/// Features that other programs of the same protocol version may lack, besides its cluster versions.
 const FEATURES: &[&str] = &[RESTART_NOTICE];
 
 /// What one side speaks.

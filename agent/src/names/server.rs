@@ -50,7 +50,7 @@ async fn serve_datagrams(socket: Datagrams, world: Arc<World>, outside: Arc<Outs
             let (socket, world, outside) = (Arc::clone(&socket), Arc::clone(&world), Arc::clone(&outside));
             tokio::spawn(async move {
                 if let Some(answer) = answer(&query, from, Transport::Datagram, &world, &outside).await {
-                    // Whoever has gone does not need it.
+                    // The client may have closed its socket.
                     let _ = socket.send(&answer, from, to).await;
                 }
                 drop(place);

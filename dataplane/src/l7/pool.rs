@@ -1,7 +1,7 @@
 //! Connections to one replica, kept for the next request. The one used last is taken first, so that surplus ones
 //! grow old and go. A server may close an idle connection at the moment we send on it; nothing prevents that, so
 //! ours are given up before usual servers would, one that the server has already closed is not handed out, and
-//! what still goes wrong is for [`forward`](super::forward) to retry where that is safe. A request that cannot be
+//! [`forward`](super::forward) retries the remaining failures where that is safe. A request that cannot be
 //! retried gets only a connection that was used very recently.
 
 use super::table::Target;

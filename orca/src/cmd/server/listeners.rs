@@ -150,7 +150,7 @@ mod tests {
         Addresses { http: Some(http), https: None }
     }
 
-    /// What systemd passes while it keeps `held` itself.
+    /// The descriptors that systemd passes while it keeps `held` itself.
     fn passed(held: &[TcpListener]) -> Vec<(String, OwnedFd)> {
         held.iter().map(|socket| (NAME.to_owned(), socket.try_clone().unwrap().into())).collect()
     }

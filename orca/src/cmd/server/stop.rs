@@ -166,7 +166,7 @@ impl Signals {
         Signals { terminate: signal(SignalKind::terminate()), interrupt: signal(SignalKind::interrupt()) }
     }
 
-    /// What cannot be listened for never comes.
+    /// Never completes for a signal whose handler could not be installed.
     pub async fn told(&mut self) {
         let next = async |signal: &mut io::Result<Signal>| match signal {
             Ok(signal) => drop(signal.recv().await),

@@ -84,7 +84,7 @@ impl Server {
                 }
             };
             notify::resign();
-            // By itself, so that it goes on when somebody ends this process meanwhile.
+            // A separate task, so that it continues while a signal stops this process.
             telling = heir.map(|heir| tokio::spawn(tell(heir, estate)));
             let forwarding = async {
                 sleep(RESOLVER_OVERLAP).await;
@@ -126,11 +126,11 @@ async fn close_when_unused(mesh: &Mesh, dataplane: &DataPlane) {
     mesh.close("another process has taken over on that node").await;
 }
 
-/// What this server leaves to a successor.
+/// The traffic counts that this server passes to its successor.
 struct Estate {
     dataplane: DataPlane,
     forwarded: Forwarded,
-    /// What was left to this server.
+    /// The counts received from the predecessor.
     before: Option<watch::Receiver<Legacy>>,
     /// Successors that went on and died: what they counted, and may have reported, is lost.
     lost: u64,
