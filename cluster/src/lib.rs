@@ -37,6 +37,7 @@ pub mod traffic;
 
 pub mod inventory;
 pub mod view;
+pub mod volume;
 pub mod waiting;
 
 pub mod human;

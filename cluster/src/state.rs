@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backup::Backups;
+use crate::backup::{Backups, VolumeName};
 use crate::certificate::Certificates;
 use crate::event::{Actor, Event, Progress};
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
@@ -27,6 +27,7 @@ use crate::spec::{ExposedPort, Route, Service, Settings};
 use crate::time::Timestamp;
 use crate::traffic::{Counted, Tally};
 use crate::version::ClusterVersion;
+use crate::volume::{Location, VolumeRecord};
 use crate::webhook::Webhooks;
 use attempt::Attempts;
 use moves::Move;
@@ -71,6 +72,8 @@ pub struct State {
     /// Projects of which a service is gone and its volumes are kept.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_volumes: BTreeSet<Label>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<VolumeName, VolumeRecord>,
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
     /// Shared by the states that have them.
@@ -594,6 +597,11 @@ impl State {
     ) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
         let has_it = move |deployed: &Deployed| deployed.spec().named_volumes().any(|name| name == volume);
         self.services.iter().filter(move |(name, deployed)| name.project == *project && has_it(deployed))
+    }
+
+    /// The location of a volume's current copy, also in a cluster that has no records yet.
+    pub fn volume_location(&self, volume: &VolumeName) -> Location {
+        self.volumes.get(volume).map_or_else(|| Location::named(volume), |record| record.location.clone())
     }
 
     /// The node that a volume is on, once a service that writes to it was placed.

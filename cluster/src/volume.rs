@@ -1,0 +1,113 @@
+//! Volumes as records in the cluster state. A record outlives its service and names the one copy of the data that services
+//! may use and backups may read. Every other copy is kept under [`VolumeRecord::retained`] and is never used.
+//!
+//! Records exist from cluster version 2. Before that, the node of a service's volumes is known only from
+//! `Deployed::home`.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::backup::VolumeName;
+use crate::id::{Label, NodeId};
+use crate::time::Timestamp;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeRecord {
+    /// Never reused: a volume that is deleted and created again under the same name has another one.
+    pub id: VolumeId,
+    pub kind: VolumeKind,
+    pub node: NodeId,
+    pub location: Location,
+    /// Starts at 1, and increases when another copy becomes the current one.
+    pub generation: u32,
+    pub status: VolumeStatus,
+    pub created: Timestamp,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retained: Vec<RetainedCopy>,
+}
+
+/// Unique within a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct VolumeId(pub u64);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeKind {
+    /// Declared by name in a service file.
+    Named,
+    /// A `VOLUME` path of the service's image.
+    Image { service: Label, path: String },
+    /// A writable host directory, mounted at `path` in the service's container.
+    Host { service: Label, path: String },
+}
+
+/// Where a copy is stored on its node.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Location {
+    /// The name of a Docker volume.
+    Docker(String),
+    /// An absolute path.
+    Host(String),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeStatus {
+    /// Assigned to a node, which may create it empty.
+    New,
+    /// Its node has reported it. It is never created again implicitly.
+    Ready,
+    /// Its node reports that it no longer exists. Its services wait for a restore or for `orca volume rm`.
+    Missing,
+    /// Its node was removed from the cluster. Its services wait as for a missing volume.
+    Lost,
+    /// A user asked for its deletion, which its node has not confirmed yet.
+    Deleting,
+}
+
+/// A copy that is no longer the current one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetainedCopy {
+    pub node: NodeId,
+    pub location: Location,
+    pub generation: u32,
+    pub reason: RetainedReason,
+    pub since: Timestamp,
+    /// Wall-clock time of its deletion, announced when it was set aside. Without one, only a user deletes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<Timestamp>,
+    /// Its node is to delete it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deleting: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RetainedReason {
+    /// The volume was moved to, or restored on, another node.
+    Superseded,
+    /// A restore replaced this data.
+    Restored,
+    /// An image volume of a replica that was replaced.
+    Replaced,
+}
+
+impl Location {
+    /// The Docker volume that a named volume starts in. The dot, which no label contains, keeps volume `c` of project `a-b`
+    /// apart from `b-c` of project `a`.
+    pub fn named(volume: &VolumeName) -> Location {
+        Location::Docker(format!("orca-{}.{}", volume.project.hyphenated(), volume.volume.hyphenated()))
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Location::Docker(name) => write!(f, "Docker volume {name}"),
+            Location::Host(path) => write!(f, "host directory {path}"),
+        }
+    }
+}
