@@ -116,6 +116,8 @@ fn run(task: Task, root: &Path) -> Result<()> {
 
 /// The repository, wherever the command was given.
 fn root() -> PathBuf {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
+    // Cargo also sets the variable at run time, which stays correct when a checkout is moved or copied.
+    let here = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    let here = Path::new(&here);
     here.parent().expect("xtask is a directory of the repository").to_owned()
 }
