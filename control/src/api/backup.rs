@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::{Answer, Core, Items, STREAM_QUEUE, conflict, invalid};
 use crate::auth::{Caller, Object, Verb};
-pub use keeper::keep;
+pub use keeper::schedule::keep;
 pub use keeper::state::fetch as state;
 use keeper::{Listed, Tell};
 
@@ -50,14 +50,14 @@ fn object(service: Option<&ServiceName>) -> Object<'_> {
 pub fn create(core: &Arc<Core>, caller: &Caller, service: Option<ServiceName>) -> Result<Items<BackupStep>, Refused> {
     core.authorise(caller, Verb::Operate, object(service.as_ref()))?;
     let ((tell, items), core) = (mpsc::channel(STREAM_QUEUE), core.clone());
-    tokio::spawn(async move { end(&tell, keeper::create(&core, service.as_ref(), &tell).await).await });
+    tokio::spawn(async move { end(&tell, keeper::create::create(&core, service.as_ref(), &tell).await).await });
     Ok(items)
 }
 
 pub fn drill(core: &Arc<Core>, caller: &Caller, service: Option<ServiceName>) -> Result<Items<BackupStep>, Refused> {
     core.authorise(caller, Verb::Operate, object(service.as_ref()))?;
     let ((tell, items), core) = (mpsc::channel(STREAM_QUEUE), core.clone());
-    tokio::spawn(async move { end(&tell, keeper::drill(&core, service.as_ref(), &tell).await).await });
+    tokio::spawn(async move { end(&tell, keeper::drill::drill(&core, service.as_ref(), &tell).await).await });
     Ok(items)
 }
 
@@ -71,7 +71,7 @@ pub fn restore(
     let ((tell, items), core, caller) = (mpsc::channel(STREAM_QUEUE), core.clone(), caller.clone());
     // By itself: a person who goes away leaves no service stopped.
     tokio::spawn(async move {
-        end(&tell, keeper::restore(&core, &caller, &service, snapshot, &tell).await).await;
+        end(&tell, keeper::restore::restore(&core, &caller, &service, snapshot, &tell).await).await;
     });
     Ok(items)
 }
