@@ -17,6 +17,7 @@ pub mod service;
 mod token;
 pub mod unplaced;
 mod version;
+pub mod volume;
 mod webhook;
 
 use std::collections::BTreeMap;
@@ -177,6 +178,8 @@ pub enum Command {
     },
     /// What has come of backups.
     Backup(Box<crate::backup::Update>),
+    /// Moves, replaces or deletes copies of volumes.
+    Volume(volume::Update),
     /// Only an event: somebody was refused, a replica exited.
     Announce(Vec<Announcement>),
     /// Those who get events outside the cluster are done with all up to these.
@@ -358,6 +361,8 @@ pub enum Refusal {
     TooManyWebhooks,
     #[error("{0}")]
     Preview(Unable),
+    #[error("{0}")]
+    Volume(volume::VolumeRefusal),
     /// Each for a reason of its own.
     #[error("{}", Joined(.0, "; "))]
     Several(Vec<Refusal>),
@@ -462,6 +467,7 @@ impl Change<'_> {
             Command::PutPreview(preview) => self.put_preview(*preview),
             Command::RemovePreview { project } => self.remove_preview(&project),
             Command::Backup(update) => self.update_backups(*update),
+            Command::Volume(update) => self.update_volumes(update),
             Command::Announce(announcements) => self.announce(announcements),
             Command::Notified(progress) => Ok(self.notified(progress)),
             Command::RaiseVersion { parent, to } => self.raise_version(parent, to),

@@ -121,6 +121,14 @@ pub enum Kind {
     LogsLost,
     /// A rebalance was started, or one of its moves has ended.
     Rebalanced,
+    /// The current copy of a volume is on another node now.
+    VolumeMoved,
+    /// A move was abandoned, and the volumes stay where they were.
+    VolumeMoveFailed,
+    /// A user deleted a volume or one of its retained copies.
+    VolumeRemoved,
+    /// Two machines use the identity of one node.
+    NodeCloned,
     Refused,
 }
 
@@ -196,6 +204,10 @@ impl fmt::Display for Kind {
             Kind::BackupKeyUsed => "backup-key-used",
             Kind::NotifyFailed => "notify-failed",
             Kind::Rebalanced => "rebalanced",
+            Kind::VolumeMoved => "volume-moved",
+            Kind::VolumeMoveFailed => "volume-move-failed",
+            Kind::VolumeRemoved => "volume-removed",
+            Kind::NodeCloned => "node-cloned",
             Kind::LogsLost => "logs-lost",
             Kind::TokenRevoked => "token-revoked",
             Kind::WebhookCreated => "webhook-created",

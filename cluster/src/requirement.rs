@@ -18,6 +18,7 @@ use crate::version::{ClusterVersion, Requirement};
 use crate::{backup, certificate, webhook};
 
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
+pub const VOLUME_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "managing volumes");
 
 /// The oldest version whose nodes can read a log entry with this command. For the commands that set the version, it is
 /// newer than the version that they need to be proposed.
@@ -49,6 +50,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Webhook(update) => webhook_update(update),
         Command::PutPreview(preview) => put_preview(preview),
         Command::Backup(update) => backup_update(update),
+        Command::Volume(_) => VOLUME_COMMANDS,
         Command::Announce(announcements) => Requirement::all(announcements.iter().map(announcement)),
         Command::Limited { limits, command } => self::limits(limits).max(self::command(command)),
         // The leader proposes it only when every node can read it.

@@ -33,6 +33,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use orca_cluster::command::put::{allow, misfits};
+use orca_cluster::command::volume::VolumeRefusal;
 use orca_cluster::command::{Applied, Command, Detail, Entry, Refusal};
 use orca_cluster::event::Actor;
 use orca_cluster::id::{ClusterId, Generation, ServiceName};
@@ -545,6 +546,8 @@ pub fn refused(refusal: Refusal) -> Refused {
             (Reason::Conflict, Some("or give the new one another name: orca webhooks add REPO NAME --infra"))
         }
         Refusal::TooManyWebhooks => (Reason::Conflict, None),
+        Refusal::Volume(VolumeRefusal::NoVolume(_)) => (Reason::NotFound, None),
+        Refusal::Volume(_) => (Reason::Conflict, None),
         Refusal::NoNode(_) => (Reason::NotFound, Some("`orca nodes` lists all nodes")),
         Refusal::NodeNameTaken { .. }
         | Refusal::JoinTokenUsed { .. }

@@ -40,6 +40,7 @@ impl Limits {
             | Command::Certificate(_)
             | Command::Webhook(_)
             | Command::Backup(_)
+            | Command::Volume(_)
             | Command::Announce(_)
             | Command::Notified(_)
             | Command::RunOnce { .. }

@@ -346,6 +346,7 @@ pub fn misfits(refusal: &Refusal) -> &[Refusal] {
         | Refusal::LastAdmin
         | Refusal::NoWebhook(_)
         | Refusal::WebhookTaken(_)
+        | Refusal::Volume(_)
         | Refusal::TooManyWebhooks
         | Refusal::Preview(_) => &[],
     }
@@ -459,6 +460,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Fault)> {
             | Refusal::LastAdmin
             | Refusal::NoWebhook(_)
             | Refusal::WebhookTaken(_)
+            | Refusal::Volume(_)
             | Refusal::TooManyWebhooks
             | Refusal::Several(_) => {}
         }

@@ -108,6 +108,10 @@ fn receiver(value: &Receiver) -> Requirement {
 pub(super) fn event_kind(value: &Kind) -> Requirement {
     match value {
         Kind::Rebalanced => Requirement::new(ClusterVersion::V2, "the event `rebalanced`"),
+        Kind::VolumeMoved => Requirement::new(ClusterVersion::V2, "the event `volume_moved`"),
+        Kind::VolumeMoveFailed => Requirement::new(ClusterVersion::V2, "the event `volume_move_failed`"),
+        Kind::VolumeRemoved => Requirement::new(ClusterVersion::V2, "the event `volume_removed`"),
+        Kind::NodeCloned => Requirement::new(ClusterVersion::V2, "the event `node_cloned`"),
         Kind::ClusterFounded
         | Kind::NodeAdmitted
         | Kind::NodeDead

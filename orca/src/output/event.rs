@@ -19,6 +19,8 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | Kind::ScheduleFailed
         | Kind::RunFailed
         | Kind::BackupFailed
+        | Kind::VolumeMoveFailed
+        | Kind::NodeCloned
         | Kind::Refused => Ink::Red,
         Kind::RolledBack | Kind::ServiceRemoved | Kind::ScheduleSkipped => Ink::Yellow,
         Kind::NodeAlive | Kind::RolloutDone | Kind::ServiceRecovered | Kind::ReplicaRecovered | Kind::RunDone => {
@@ -29,6 +31,8 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | Kind::NodeDrained
         | Kind::NodeRemoved
         | Kind::Rebalanced
+        | Kind::VolumeMoved
+        | Kind::VolumeRemoved
         | Kind::SettingsChanged
         | Kind::Deployed
         | Kind::Scaled

@@ -1,0 +1,150 @@
+//! Commands that change which copy of a volume is the current one.
+//!
+//! A copy becomes the current one in a single log entry ([`Update::Switch`]), so a crash at any other moment leaves the
+//! previous copy authoritative.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Change, Detail, Refusal};
+use crate::backup::VolumeName;
+use crate::event::Kind;
+use crate::id::{Label, NodeId, ServiceName};
+use crate::state::{Deployed, State};
+use crate::time::Timestamp;
+use crate::volume::{Location, RetainedCopy, RetainedReason, VolumeKind, VolumeStatus};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Update {
+    /// Makes these copies on `node` the current ones, for all of the volumes or for none.
+    ///
+    /// Replicas that use the volumes on another node are given up if that node is dead. On a live node they refuse the switch.
+    Switch {
+        node: NodeId,
+        copies: BTreeMap<VolumeName, NewCopy>,
+        /// Recorded on the previous copies, which are retained unless they were missing.
+        reason: RetainedReason,
+        /// Wall-clock time at which the previous copies are deleted.
+        expires: Option<Timestamp>,
+    },
+}
+
+/// The copy that replaces the current one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewCopy {
+    /// The generation that the volume must have. It is incremented.
+    pub generation: u32,
+    pub location: Location,
+    /// Where the replaced data is now, if it has left its recorded location: an in-place restore keeps `location` and
+    /// exchanges the content with that of another Docker volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Location>,
+}
+
+/// Why an [`Update`] changed nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeRefusal {
+    #[error("there is no volume {0}; `orca volume ls` lists all volumes")]
+    NoVolume(VolumeName),
+    #[error("volume {0} was moved, restored or removed in the meantime; check `orca volume ls` and try again")]
+    Changed(VolumeName),
+    #[error("volume {volume} is in use by {service}")]
+    InUse { volume: VolumeName, service: ServiceName },
+}
+
+impl From<VolumeRefusal> for Refusal {
+    fn from(refusal: VolumeRefusal) -> Refusal {
+        Refusal::Volume(refusal)
+    }
+}
+
+impl State {
+    /// The services that mount a volume, also read-only, or that would mount it again if their rollout failed.
+    pub fn services_using(&self, volume: &VolumeName) -> BTreeSet<ServiceName> {
+        let in_project = self.services.iter().filter(|(name, _)| name.project == volume.project);
+        let users = in_project.filter(|(name, deployed)| match self.volumes.get(volume).map(|record| &record.kind) {
+            Some(VolumeKind::Image { service, .. } | VolumeKind::Host { service, .. }) => name.service == *service,
+            Some(VolumeKind::Named) | None => self.mounts_named(name, deployed, &volume.volume),
+        });
+        users.map(|(name, _)| name.clone()).collect()
+    }
+
+    fn mounts_named(&self, name: &ServiceName, deployed: &Deployed, volume: &Label) -> bool {
+        let placed = self.placements_of(name).filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
+        deployed.records_at_stake().chain(placed).any(|record| record.spec.named_volumes().any(|own| own == volume))
+    }
+}
+
+impl Change<'_> {
+    pub(super) fn update_volumes(&mut self, update: Update) -> Result<Option<Detail>, Refusal> {
+        match update {
+            Update::Switch { node, copies, reason, expires } => self.switch_volumes(node, copies, reason, expires)?,
+        }
+        Ok(Some(Detail::None))
+    }
+
+    fn switch_volumes(
+        &mut self,
+        node: NodeId,
+        copies: BTreeMap<VolumeName, NewCopy>,
+        reason: RetainedReason,
+        expires: Option<Timestamp>,
+    ) -> Result<(), Refusal> {
+        if !self.state.nodes.contains_key(&node) {
+            return Err(Refusal::NoNode(node));
+        }
+        let (mut users, mut abandoned) = (BTreeSet::new(), Vec::new());
+        for (volume, copy) in &copies {
+            let record = self.state.volumes.get(volume).ok_or_else(|| VolumeRefusal::NoVolume(volume.clone()))?;
+            if record.generation != copy.generation || record.status == VolumeStatus::Deleting {
+                return Err(VolumeRefusal::Changed(volume.clone()).into());
+            }
+            for service in self.state.services_using(volume) {
+                for (replica, placement) in self.state.placements_of(&service).filter(|(_, p)| p.node != node) {
+                    if self.state.nodes.get(&placement.node).is_some_and(|other| !other.dead) {
+                        return Err(VolumeRefusal::InUse { volume: volume.clone(), service: service.clone() }.into());
+                    }
+                    abandoned.push(replica);
+                }
+                users.insert(service);
+            }
+        }
+
+        for replica in abandoned {
+            self.state.placements.remove(&replica);
+        }
+        for service in users {
+            if let Some(deployed) = self.state.services.get_mut(&service)
+                && (deployed.home.is_some() || deployed.spec().keeps_data())
+            {
+                deployed.home = Some(node);
+            }
+        }
+        let since = self.wall();
+        for (volume, NewCopy { generation, location, previous }) in copies {
+            let record = self.state.volumes.get_mut(&volume).expect("it was looked up above");
+            let from = std::mem::replace(&mut record.node, node);
+            let recorded = std::mem::replace(&mut record.location, location);
+            if record.status != VolumeStatus::Missing {
+                let location = previous.unwrap_or(recorded);
+                record.retained.retain(|copy| (copy.node, &copy.location) != (from, &location));
+                let copy = RetainedCopy { node: from, location, generation, reason, since, expires, deleting: false };
+                record.retained.push(copy);
+            }
+            // An entry for the current copy would let its deletion or expiry destroy the data.
+            record.retained.retain(|copy| (copy.node, &copy.location) != (node, &record.location));
+            record.generation += 1;
+            record.status = VolumeStatus::Ready;
+            if from != node {
+                let (from, to) = (self.state.node_name(from), self.state.node_name(node));
+                let text =
+                    format!("volume {volume} is now on {to} instead of {from}, as generation {}", generation + 1);
+                self.say(Kind::VolumeMoved, None, text);
+            }
+        }
+        Ok(())
+    }
+}
