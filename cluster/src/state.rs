@@ -7,6 +7,7 @@ pub mod moves;
 mod placements;
 pub mod preview;
 mod services;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -27,7 +28,7 @@ use crate::spec::{ExposedPort, Route, Service, Settings};
 use crate::time::Timestamp;
 use crate::traffic::{Counted, Tally};
 use crate::version::ClusterVersion;
-use crate::volume::{Location, VolumeRecord};
+use crate::volume::VolumeRecord;
 use crate::webhook::Webhooks;
 use attempt::Attempts;
 use moves::Move;
@@ -584,8 +585,8 @@ impl State {
     /// The services whose volumes are on this node and nowhere else: they keep their replicas there whatever the node is
     /// to do.
     pub fn kept_on(&self, node: NodeId) -> impl Iterator<Item = &ServiceName> {
-        let keeps = move |deployed: &Deployed| deployed.home == Some(node) && deployed.spec().keeps_data();
-        let kept = self.services.iter().filter(move |(_, deployed)| keeps(deployed));
+        let kept =
+            self.services.iter().filter(move |(name, deployed)| deployed.home == Some(node) && self.is_pinned(name));
         kept.map(|(name, _)| name)
     }
 
@@ -597,16 +598,6 @@ impl State {
     ) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
         let has_it = move |deployed: &Deployed| deployed.spec().named_volumes().any(|name| name == volume);
         self.services.iter().filter(move |(name, deployed)| name.project == *project && has_it(deployed))
-    }
-
-    /// The location of a volume's current copy, also in a cluster that has no records yet.
-    pub fn volume_location(&self, volume: &VolumeName) -> Location {
-        self.volumes.get(volume).map_or_else(|| Location::named(volume), |record| record.location.clone())
-    }
-
-    /// The node that a volume is on, once a service that writes to it was placed.
-    pub fn volume_home(&self, project: &Label, volume: &Label) -> Option<NodeId> {
-        self.users_of_volume(project, volume).find_map(|(_, deployed)| deployed.home)
     }
 
     /// Where another service is that only reads this volume, and was placed before one that writes to it.

@@ -5,12 +5,16 @@
 //! `Deployed::home`.
 
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
-use crate::id::{Label, NodeId};
+use crate::id::{LABEL_LENGTH_MAX, Label, NodeId, ServiceName};
 use crate::time::Timestamp;
+
+/// How long the image volume of a replaced replica is kept.
+pub const REPLACED_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
@@ -66,6 +70,9 @@ pub enum VolumeStatus {
     Lost,
     /// A user asked for its deletion, which its node has not confirmed yet.
     Deleting,
+    /// Only retained copies remain; `node` and `location` are those of the last current copy. A service that needs the
+    /// volume gets a new one.
+    Absent,
 }
 
 /// A copy that is no longer the current one.
@@ -93,6 +100,56 @@ pub enum RetainedReason {
     Restored,
     /// An image volume of a replica that was replaced.
     Replaced,
+}
+
+impl VolumeKind {
+    /// The service that an image or host volume belongs to.
+    pub fn service(&self) -> Option<&Label> {
+        match self {
+            VolumeKind::Named => None,
+            VolumeKind::Image { service, .. } | VolumeKind::Host { service, .. } => Some(service),
+        }
+    }
+
+    /// The path of an image or host volume in the container.
+    pub fn path(&self) -> Option<&str> {
+        match self {
+            VolumeKind::Named => None,
+            VolumeKind::Image { path, .. } | VolumeKind::Host { path, .. } => Some(path),
+        }
+    }
+}
+
+impl VolumeName {
+    /// A named volume in the project of this service.
+    pub fn of(service: &ServiceName, volume: &Label) -> VolumeName {
+        VolumeName { project: service.project.clone(), volume: volume.clone() }
+    }
+
+    /// The name of the volume at a `VOLUME` path of a service's image, such as `shop/db-data-1f3a9c`.
+    pub fn of_image(service: &ServiceName, path: &str) -> VolumeName {
+        VolumeName::derived(service, "image", path)
+    }
+
+    /// The name of a host directory that a service writes to.
+    pub fn of_host(service: &ServiceName, host: &str) -> VolumeName {
+        VolumeName::derived(service, "host", host)
+    }
+
+    /// Records and backups are stored under these names, so the derivation must never change.
+    fn derived(service: &ServiceName, kind: &str, path: &str) -> VolumeName {
+        let owner = service.service.hyphenated();
+        // FNV-1a, folded to 24 bits.
+        let bytes = [owner, kind, path].join("\0").into_bytes();
+        let hash = bytes.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+        let suffix = format!("-{:06x}", (hash >> 24) ^ (hash & 0x00ff_ffff));
+        let last = path.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
+        let words = last.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+        let mut stem = std::iter::once(owner).chain(words).collect::<Vec<_>>().join("-");
+        stem.truncate(LABEL_LENGTH_MAX - suffix.len());
+        let volume = Label::new(&(stem + &suffix)).expect("it starts like a label and has only a label's characters");
+        VolumeName::of(service, &volume)
+    }
 }
 
 impl Location {

@@ -19,9 +19,13 @@ impl Docker {
     /// then.
     pub(super) fn check_mounts(&self, container: &Container) -> Result<(), Cause> {
         container.volumes.iter().try_for_each(|volume| match &volume.source {
-            VolumeSource::Host(path) => check(path, volume.read_only, &self.config().socket, &self.guarded()),
+            VolumeSource::Host(path) => self.check_host_path(path, volume.read_only),
             VolumeSource::Named(_) => Ok(()),
         })
+    }
+
+    pub(super) fn check_host_path(&self, path: &str, read_only: bool) -> Result<(), Cause> {
+        check(path, read_only, &self.config().socket, &self.guarded())
     }
 }
 

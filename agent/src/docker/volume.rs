@@ -3,18 +3,87 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
+use bollard::models::{Volume, VolumeCreateRequest};
 use bollard::query_parameters::ListVolumesOptionsBuilder;
 use orca_cluster::backup::VolumeName;
 use orca_cluster::id::Label;
+use orca_cluster::replica::Cause;
+use orca_cluster::volume::Location;
 
 use super::{Docker, Error, LABEL_CLUSTER, error};
+
+/// Marks a copy that a move or a restore has created, which is never adopted. Its value is the volume's name.
+pub(super) const LABEL_COPY: &str = "orca.copy";
+/// Names that are tried for a new copy. A node retains far fewer copies of one volume.
+const COPY_NAMES_MAX: u32 = 10_000;
 
 /// A dot, which no label has, keeps volume `c` of project `a-b` apart from `b-c` of project `a`.
 pub fn name(project: &Label, volume: &Label) -> String {
     format!("orca-{}.{}", project.hyphenated(), volume.hyphenated())
 }
 
+/// Whether the engine chose this name: 64 hexadecimal digits.
+pub(super) fn is_anonymous(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 impl Docker {
+    /// The directory of a copy on this machine. Fails if the copy does not exist.
+    pub async fn directory_of(&self, location: &Location) -> Result<PathBuf, Error> {
+        match location {
+            Location::Docker(name) => match self.inspect_volume(name).await? {
+                Some(found) if self.owns(&found) => Ok(PathBuf::from(found.mountpoint)),
+                Some(_) => Err(Error::Refused(format!("the {location} does not belong to this cluster"))),
+                None => Err(Error::Refused(format!("there is no {location} on this node"))),
+            },
+            Location::Host(path) => {
+                self.check_host_path(path, false)?;
+                match std::path::Path::new(path).is_dir() {
+                    true => Ok(PathBuf::from(path)),
+                    false => Err(Error::Refused(format!("there is no {location} on this node"))),
+                }
+            }
+        }
+    }
+
+    /// Creates an empty Docker volume for a new copy: under the plain name if that is free, else with a suffix.
+    pub async fn create_volume(&self, volume: &VolumeName) -> Result<Location, Error> {
+        let plain = name(&volume.project, &volume.volume);
+        for number in 1..=COPY_NAMES_MAX {
+            let name = if number == 1 { plain.clone() } else { format!("{plain}.copy{number}") };
+            if self.inspect_volume(&name).await?.is_some() {
+                continue;
+            }
+            let labels = HashMap::from([
+                (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
+                (LABEL_COPY.to_owned(), volume.to_string()),
+            ]);
+            let request = VolumeCreateRequest { name: Some(name.clone()), labels: Some(labels), ..Default::default() };
+            let created = self.client()?.create_volume(request).await.map_err(|error| self.cause(error))?;
+            // The engine returns an existing volume unchanged.
+            if created.labels.contains_key(LABEL_COPY) {
+                return Ok(Location::Docker(name));
+            }
+        }
+        Err(Error::Refused(format!("this node has too many copies of {volume}; delete some with `orca volume rm`")))
+    }
+
+    pub(super) async fn inspect_volume(&self, name: &str) -> Result<Option<Volume>, Cause> {
+        match self.client()?.inspect_volume(name).await {
+            Ok(volume) => Ok(Some(volume)),
+            Err(error) if error::status(&error) == Some(404) => Ok(None),
+            Err(error) => Err(self.cause(error)),
+        }
+    }
+
+    /// Whether a volume that a record names may be used. Anonymous volumes have no labels, and their names are random.
+    pub(super) fn owns(&self, volume: &Volume) -> bool {
+        match volume.labels.get(LABEL_CLUSTER) {
+            Some(cluster) => *cluster == self.config().cluster,
+            None => is_anonymous(&volume.name),
+        }
+    }
+
     /// Where its files are on this machine.
     pub async fn volume_directory(&self, volume: &VolumeName) -> Result<PathBuf, Error> {
         let name = name(&volume.project, &volume.volume);

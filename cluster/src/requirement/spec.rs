@@ -449,8 +449,12 @@ fn container(value: &ContainerOptions) -> Requirement {
         pull_policy,
         log,
         files,
+        shared_paths,
+        ephemeral_paths,
     } = value;
     Requirement::all([
+        Requirement::when(!shared_paths.is_empty(), ClusterVersion::V2, "`shared_paths`"),
+        Requirement::when(!ephemeral_paths.is_empty(), ClusterVersion::V2, "`ephemeral_paths`"),
         Requirement::all(ulimits.values().map(ulimit)),
         self::pull_policy(pull_policy),
         log_limits(log),

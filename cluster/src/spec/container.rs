@@ -41,6 +41,12 @@ pub struct ContainerOptions {
     pub pull_policy: PullPolicy,
     pub log: LogLimits,
     pub files: Vec<File>,
+    /// Paths of host mounts and image volumes that several containers may write to at the same time.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub shared_paths: BTreeSet<String>,
+    /// Paths of host mounts and image volumes whose content is not data.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub ephemeral_paths: BTreeSet<String>,
 }
 
 /// The address of the node, as its containers see it.
@@ -152,6 +158,8 @@ impl ContainerOptions {
             pull_policy,
             log,
             files,
+            shared_paths,
+            ephemeral_paths,
         } = self;
         let keys = [
             (entrypoint.is_some(), "entrypoint"),
@@ -170,6 +178,8 @@ impl ContainerOptions {
             (*pull_policy != PullPolicy::default(), "pull_policy"),
             (*log != LogLimits::default(), "log"),
             (!files.is_empty(), "file"),
+            (!shared_paths.is_empty(), "shared_paths"),
+            (!ephemeral_paths.is_empty(), "ephemeral_paths"),
         ];
         keys.into_iter().filter(|(is_given, _)| *is_given).map(|(_, key)| key)
     }

@@ -23,6 +23,8 @@ pub(super) fn change(change: &mut Change, old: &ContainerOptions, new: &Containe
         pull_policy,
         log,
         files,
+        shared_paths,
+        ephemeral_paths,
     } = new;
     const EFFECT: Effect = Effect::Replace;
     let of_image = |text: &Option<String>| text.clone().unwrap_or_else(|| "the image's own".to_owned());
@@ -59,4 +61,6 @@ pub(super) fn change(change: &mut Change, old: &ContainerOptions, new: &Containe
         files.iter().map(|file| (file.path.clone(), file.clone())).collect()
     };
     change.compare_maps(EFFECT, "file", &by_path(&old.files), &by_path(files));
+    change.compare_sets(Effect::Remember, "shared path", &old.shared_paths, shared_paths);
+    change.compare_sets(Effect::Remember, "ephemeral path", &old.ephemeral_paths, ephemeral_paths);
 }

@@ -1,5 +1,6 @@
 //! What must be true of how a container is made.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{Faults, LABELS_MAX, Place, VOLUMES_MAX, is_within};
@@ -7,7 +8,7 @@ use crate::resource::Memory;
 use crate::spec::container::{ContainerOptions, File, HOST_GATEWAY, LogLimits, ULIMITS, Ulimit, capabilities};
 use crate::spec::template::Template;
 use crate::spec::toml::suggestion;
-use crate::spec::{SecretsAs, Service};
+use crate::spec::{SecretsAs, Service, VolumeSource};
 
 /// Most files of one service, and most bytes of all of them: they are part of every goal and of the log.
 pub const FILES_MAX: usize = 32;
@@ -41,6 +42,8 @@ impl Faults {
             pull_policy: _,
             log,
             files,
+            shared_paths,
+            ephemeral_paths,
         } = &service.container;
         if service.is_module() {
             return self.not_of_modules(&service.container);
@@ -120,6 +123,31 @@ impl Faults {
             self.add("log.max_files", format!("{max_files} is out of range: 1 to {LOG_FILES_MAX}"));
         }
         self.files(service, files);
+        self.declared_paths("shared_paths", shared_paths, service);
+        self.declared_paths("ephemeral_paths", ephemeral_paths, service);
+        for path in shared_paths.intersection(ephemeral_paths) {
+            self.add_at(Place::of("ephemeral_paths").key(path.clone()), format!("`{path}` is also in `shared_paths`"))
+                .advise("remove it from one of the two lists");
+        }
+    }
+
+    fn declared_paths(&mut self, key: &'static str, paths: &BTreeSet<String>, service: &Service) {
+        self.at_most(key, paths.len(), VOLUMES_MAX, "paths");
+        for path in paths.iter().take(VOLUMES_MAX) {
+            let place = Place::of(key).key(path.clone());
+            let here = service.volumes.iter().find(|volume| volume.path == *path);
+            let is_source = |source: &VolumeSource| matches!(source, VolumeSource::Host(host) if host == path);
+            if let Err(problem) = super::file_path(path) {
+                self.add_at(place, problem).advise("an absolute path inside the container: \"/var/cache/app\"");
+            } else if let Some(VolumeSource::Named(name)) = here.map(|volume| &volume.source) {
+                self.add_at(place, format!("`{path}` is the named volume `{name}`, which is always kept"))
+                    .advise("list only paths of host mounts and of the image's `VOLUME` lines");
+            } else if let (None, Some(mount)) = (here, service.volumes.iter().find(|volume| is_source(&volume.source)))
+            {
+                self.add_at(place, format!("`{path}` is a path on the host"))
+                    .advise(format!("write the path inside the container: \"{}\"", mount.path));
+            }
+        }
     }
 
     fn not_of_modules(&mut self, options: &ContainerOptions) {

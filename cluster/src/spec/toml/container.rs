@@ -33,6 +33,8 @@ pub(super) fn read(table: &mut Table<'_>) -> (ContainerOptions, Vec<crate::spec:
         },
         log: log(table),
         files,
+        shared_paths: paths(table, "shared_paths"),
+        ephemeral_paths: paths(table, "ephemeral_paths"),
     };
     (options, places)
 }
@@ -91,6 +93,10 @@ fn capabilities(table: &mut Table<'_>, key: &'static str) -> BTreeSet<String> {
         upper.strip_prefix("CAP_").map(str::to_owned).unwrap_or(upper)
     };
     table.get(key).iter().flat_map(Item::strings).map(|(_, text)| plain(text)).collect()
+}
+
+fn paths(table: &mut Table<'_>, key: &'static str) -> BTreeSet<String> {
+    table.get(key).iter().flat_map(Item::strings).map(|(_, text)| text.to_owned()).collect()
 }
 
 /// A table of names that people choose, each with a text.
