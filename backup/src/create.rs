@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use orca_cluster::backup::{Copied, Snapshot, VolumeName};
 use orca_cluster::resource::Memory;
 use rustic_core::repofile::{SnapshotFile, SnapshotSummary};
-use rustic_core::{BackupOptions, IndexedIdsStatus, ReadSource, Repository, SnapshotOptions};
+use rustic_core::{ReadSource, SnapshotOptions};
 
 use crate::NICE;
+use crate::archive::Archiver;
 use crate::frozen::{self, Captured};
 use crate::known::Known;
 use crate::repository::{Fault, Opened, Result, TAG, known, path_of, reserve};
@@ -54,7 +55,7 @@ impl Creation {
     /// Has what `source` has, or nothing is left of it.
     fn archive<S>(
         &self,
-        repository: &Repository<IndexedIdsStatus>,
+        repository: &Archiver,
         source: &S,
         seen: &Seen,
         snapshot: SnapshotFile,
@@ -63,26 +64,13 @@ impl Creation {
     where
         S: ReadSource<Open: Send, Iter: Send> + 'static,
     {
-        let mut options = BackupOptions::default();
-        options.as_path = Some(path_of(&self.volume));
-        options.parent_opts.parents = parent.map(|parent| parent.id.to_hex().as_str().to_owned()).into_iter().collect();
-        let made = repository.archive(&options, source, snapshot, std::slice::from_ref(&self.directory))?;
-        let arrived = made
-            .summary
-            .as_ref()
-            .map_or(0, |summary| summary.files_new + summary.files_changed + summary.files_unmodified);
-        if let Err(why) = seen.judge(arrived) {
-            // What it has of the volume stays in the repository until something is deleted there.
-            repository.delete_snapshots(&[made.id])?;
-            return Err(Fault::Volume(why));
-        }
-        Ok(made)
+        repository.archive(source, seen, &self.directory, &path_of(&self.volume), snapshot, parent)
     }
 }
 
 impl Opened {
     pub fn create(self, asked: &Creation, writers: &mut dyn Writers) -> Result<Snapshot> {
-        let repository = self.repository.to_indexed_ids()?;
+        let repository = self.archiver()?;
         let noted = Arc::new(Known::begin(&asked.directory));
         let source = asked.source()?.known_to(noted.clone());
         let made = asked.archive(&repository, &source, &source.seen(), asked.snapshot(asked.copied)?, None)?;
@@ -98,15 +86,13 @@ impl Opened {
 
 /// Makes a backup of one moment from one of a volume in use, and puts it in its place.
 fn freeze(
-    repository: Repository<IndexedIdsStatus>,
+    repository: Archiver,
     asked: &Creation,
     first: &SnapshotFile,
     noted: &Known,
     beside: &Path,
     writers: &mut dyn Writers,
 ) -> Result<SnapshotFile> {
-    // It does not know of what was added. This takes its time, as the rehearsal does, and nothing stands still yet.
-    let repository = repository.drop_index().to_indexed_ids()?;
     let room = room(&asked.directory)?;
     let capture = |longest| Captured::of(&asked.source()?, noted, beside, room, longest).map_err(Fault::from);
     let rehearse = |longest| {

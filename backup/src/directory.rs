@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 
-use crate::store;
+use crate::store::{self, LOCKS, Store};
 
 #[derive(Debug)]
 pub struct Directory {
@@ -32,7 +32,10 @@ impl Directory {
             if entry.file_type()?.is_dir() {
                 Directory::files(&entry.path(), found)?;
             } else if let Some(id) = entry.file_name().to_str().and_then(|name| name.parse::<Id>().ok()) {
-                found.push((id, u32::try_from(entry.metadata()?.len()).unwrap_or(u32::MAX)));
+                // Another process may have removed it since the listing.
+                if let Some(metadata) = if_present(entry.metadata())? {
+                    found.push((id, u32::try_from(metadata.len()).unwrap_or(u32::MAX)));
+                }
             }
         }
         Ok(())
@@ -55,6 +58,14 @@ impl Directory {
             let _ = fs::remove_file(&half);
         }
         written
+    }
+}
+
+fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -103,7 +114,7 @@ impl ReadBackend for Directory {
 
 impl WriteBackend for Directory {
     fn create(&self) -> RusticResult<()> {
-        let directories = ["keys", "snapshots", "index", "locks"].map(str::to_owned);
+        let directories = ["keys", "snapshots", "index", LOCKS].map(str::to_owned);
         let packs = (0..=u8::MAX).map(|first| format!("data/{first:02x}"));
         directories.into_iter().chain(packs).try_for_each(|directory| {
             make(&self.root.join(&directory)).map_err(|error| store::fault("made", &directory, error))
@@ -116,7 +127,32 @@ impl WriteBackend for Directory {
     }
 
     fn remove(&self, tpe: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        let removed = fs::remove_file(self.path(tpe, id));
-        removed.map_err(|error| store::fault("removed", &store::path(tpe, id), error))
+        let removed = if_present(fs::remove_file(self.path(tpe, id)));
+        removed.map(drop).map_err(|error| store::fault("removed", &store::path(tpe, id), error))
+    }
+}
+
+impl Store for Directory {
+    fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>> {
+        let mut found = Vec::new();
+        Directory::files(&self.root.join(LOCKS), &mut found).map_err(|error| store::fault("listed", LOCKS, error))?;
+        Ok(found)
+    }
+
+    fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>> {
+        let path = store::lock_path(id);
+        let read = if_present(fs::read(self.root.join(&path)).map(Bytes::from));
+        read.map_err(|error| store::fault("read", &path, error))
+    }
+
+    fn write_lock(&self, id: &Id, content: Bytes) -> RusticResult<()> {
+        let path = store::lock_path(id);
+        Directory::write(&self.root.join(&path), &content.into()).map_err(|error| store::fault("written", &path, error))
+    }
+
+    fn remove_lock(&self, id: &Id) -> RusticResult<()> {
+        let path = store::lock_path(id);
+        let removed = if_present(fs::remove_file(self.root.join(&path)));
+        removed.map(drop).map_err(|error| store::fault("removed", &path, error))
     }
 }

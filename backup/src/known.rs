@@ -15,6 +15,10 @@ use rustic_core::repofile::Node;
 /// A file whose time of change is this much before the backup has not changed since. File systems with old inodes count whole
 /// seconds.
 const SLACK: Duration = Duration::from_secs(2);
+/// The resolution of file times on file systems that record fractions of a second, with a margin.
+const TICK: Duration = Duration::from_millis(50);
+/// For a file of this size, waiting up to [`SLACK`] is cheaper than copying it and reading it again.
+const WORTH_WAITING: u64 = 32 << 20;
 /// Files that are known by more than their names; those above it count as changed.
 const KNOWN_MAX: usize = 2_000_000;
 
@@ -44,8 +48,18 @@ impl Known {
         self.keys.hash_one((path, node.is_file(), meta.ctime, meta.mtime, meta.size, meta.inode))
     }
 
+    /// Whether any further change to the file will change its time. Waits until a write that set the time has finished.
+    fn settle(&self, changed: Timestamp, size: u64) -> bool {
+        if size >= WORTH_WAITING && changed.subsec_nanosecond() != 0 && changed < self.begun - TICK {
+            let left = Duration::try_from((changed + SLACK).duration_since(Timestamp::now()));
+            std::thread::sleep(left.unwrap_or_default().min(SLACK));
+            return true;
+        }
+        changed < self.begun - SLACK
+    }
+
     pub fn note(&self, path: &Path, node: &mut Node) {
-        let is_settled = node.meta.ctime.is_some_and(|changed| changed < self.begun - SLACK);
+        let is_settled = node.meta.ctime.is_some_and(|changed| self.settle(changed, node.meta.size));
         if !is_settled {
             node.meta.ctime = Some(self.begun);
             return;

@@ -4,10 +4,16 @@
 //! memory by its size, and the library that does it ([`rustic_core`]) gives up by panicking in places. The process has a
 //! low priority, takes one [`Job`] from its standard input, and says on its standard output how it goes, and what it needs.
 
+mod archive;
+mod chunker;
+mod codec;
 mod create;
 mod directory;
 mod frozen;
+mod index;
 mod known;
+mod lock;
+mod pack;
 mod process;
 mod progress;
 mod repository;

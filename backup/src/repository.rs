@@ -9,20 +9,22 @@ use orca_cluster::resource::Memory;
 use orca_cluster::spec::backup::{Keep, Repository as Place};
 use orca_cluster::time::Timestamp;
 use rustic_core::jiff::Zoned;
-use rustic_core::repofile::SnapshotFile;
+use rustic_core::repofile::{MasterKey, Node, SnapshotFile};
 use rustic_core::{
-    CheckOptions, ConfigOptions, Credentials, FileType, KeepOptions, KeyOptions, LocalDestination, LsOptions,
-    OpenStatus, PruneOptions, Repository, RepositoryBackends, RepositoryOptions, RestoreOptions, RusticError,
-    WriteBackend,
+    CheckOptions, ConfigOptions, Credentials, FileType, IndexedFullStatus, KeepOptions, KeyOptions, LocalDestination,
+    LsOptions, OpenStatus, PruneOptions, Repository, RepositoryBackends, RepositoryOptions, RestoreOptions,
+    RusticError, RusticResult,
 };
 use tokio::runtime::Handle;
 
 use crate::Access;
+use crate::codec::{self, Cipher};
 use crate::directory::Directory;
 use crate::frozen;
+use crate::lock::{Lock, LockError, Mode};
 use crate::progress::Bars;
 use crate::s3::{self, S3};
-use crate::store::{PARTS, brief, millis};
+use crate::store::{PARTS, Store, brief, millis};
 
 /// By which a snapshot is known to be Orca's: others in the same repository are left alone.
 pub const TAG: &str = "orca";
@@ -31,6 +33,10 @@ const PACK_SIZE: &str = "16MiB";
 const TREE_PACK_SIZE: &str = "4MiB";
 /// A twentieth of the disk is left free, but no more than this: services go on writing meanwhile.
 const RESERVE_MAX: u64 = 1 << 30;
+/// Attempts to read all snapshots while other processes delete some.
+const LISTINGS_MAX: usize = 5;
+/// Limits the size of the message that names files with a wrong recorded size.
+const RESIZED_NAMED_MAX: usize = 100;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
@@ -38,6 +44,8 @@ pub enum Fault {
     Repository(String),
     #[error(transparent)]
     S3(#[from] s3::Fault),
+    #[error(transparent)]
+    Lock(#[from] LockError),
     #[error("there is no repository at {0}; the first backup makes one")]
     Missing(Place),
     #[error(
@@ -79,13 +87,13 @@ pub type Result<T> = std::result::Result<T, Fault>;
 /// A repository that may or may not be there yet.
 pub struct Found {
     access: Access,
-    store: Arc<dyn WriteBackend>,
+    store: Arc<dyn Store>,
     repository: Repository<()>,
 }
 
 impl Found {
     pub fn new(access: Access, bars: Bars, runtime: Handle) -> Result<Found> {
-        let store: Arc<dyn WriteBackend> = match &access.repository {
+        let store: Arc<dyn Store> = match &access.repository {
             Place::Directory(path) => Arc::new(Directory { root: path.into() }),
             Place::S3 { endpoint, bucket, prefix } => Arc::new(S3::new(&access, endpoint, bucket, prefix, runtime)?),
         };
@@ -120,7 +128,7 @@ impl Found {
         }
         let credentials = self.credentials();
         match self.repository.open(&credentials) {
-            Ok(repository) => Ok(Opened { repository }),
+            Ok(repository) => Ok(Opened { repository, store: self.store }),
             Err(error) if error.is_incorrect_password() => Err(Fault::Locked(place)),
             Err(error) => Err(error.into()),
         }
@@ -145,30 +153,60 @@ impl Found {
         config.set_datapack_growfactor = Some(0);
         config.set_treepack_size = TREE_PACK_SIZE.parse().ok();
         config.set_treepack_growfactor = Some(0);
-        let credentials = self.credentials();
-        let repository = self.repository.init(&credentials, &KeyOptions::default(), &config)?;
-        Ok(Opened { repository })
+        let key = MasterKey::new();
+        let key_file = codec::key_file(&key, self.access.password.expose())?;
+        self.store.write_bytes(FileType::Key, &codec::hash(&key_file), false, key_file.into())?;
+        let repository = self.repository.init(&Credentials::Masterkey(key), &KeyOptions::default(), &config)?;
+        Ok(Opened { repository, store: self.store })
     }
 }
 
 pub struct Opened {
     pub(crate) repository: Repository<OpenStatus>,
+    pub(crate) store: Arc<dyn Store>,
 }
 
 impl Opened {
+    pub fn cipher(&self) -> Cipher {
+        Cipher::new(&self.repository.key())
+    }
+
+    pub fn lock(&self, mode: Mode) -> Result<Lock> {
+        Ok(Lock::acquire(self.store.clone(), self.cipher(), mode)?)
+    }
+
+    /// A shared lock, or none if the repository is read-only or full. A prune can then fail the read, but not falsify it.
+    pub fn lock_for_reading(&self) -> Result<Option<Lock>> {
+        match self.lock(Mode::Shared) {
+            Err(Fault::Lock(LockError::Unwritable(_))) => Ok(None),
+            locked => locked.map(Some),
+        }
+    }
+
+    /// Includes those of other programs. A backup deletes the snapshot of its first pass under a shared lock, so a listed
+    /// snapshot may be gone when it is read.
+    pub fn all_snapshots(&self) -> Result<Vec<SnapshotFile>> {
+        let mut read = self.repository.get_all_snapshots();
+        for _ in 1..LISTINGS_MAX {
+            read = read.or_else(|_| self.repository.get_all_snapshots());
+        }
+        Ok(read?)
+    }
+
     /// Those that Orca made, the oldest first.
     pub fn list(&self) -> Result<Vec<Snapshot>> {
         Ok(self.snapshots()?.iter().filter_map(known).collect())
     }
 
     fn snapshots(&self) -> Result<Vec<SnapshotFile>> {
-        let mut found = self.repository.get_all_snapshots()?;
+        let mut found = self.all_snapshots()?;
         found.retain(|snapshot| known(snapshot).is_some());
         found.sort_by(|one, other| one.time.cmp(&other.time));
         Ok(found)
     }
 
     pub fn restore(self, volume: &VolumeName, id: Option<&str>, host: &str, into: &Path) -> Result<Snapshot> {
+        let _lock = self.lock_for_reading()?;
         let of_volume = |snapshot: &SnapshotFile| known(snapshot).is_some_and(|known| known.volume == *volume);
         let mut found = self.snapshots()?;
         found.retain(of_volume);
@@ -187,13 +225,19 @@ impl Opened {
                 found.pop().ok_or_else(|| Fault::NoSnapshot(volume.clone()))?
             }
         };
-        let snapshot = known(&chosen).ok_or_else(|| Fault::NoSnapshot(volume.clone()))?;
+        let mut snapshot = known(&chosen).ok_or_else(|| Fault::NoSnapshot(volume.clone()))?;
 
         let repository = self.repository.to_indexed()?;
         // The parent, so that the volume's own directory gets its owner and mode back.
         let parent = path_of(volume).parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
         let node = repository.node_from_snapshot_and_path(&chosen, &parent)?;
-        let files = repository.ls(&node, &LsOptions::default())?;
+        let recorded = repository.ls(&node, &LsOptions::default())?;
+        snapshot.resized = resized_files(&repository, recorded.clone())?;
+        let files = recorded.map(|entry| {
+            let (path, mut node) = entry?;
+            node.meta.size = stored_size(&repository, &node)?;
+            Ok((path, node))
+        });
         let file = |source| Fault::File { path: into.to_owned(), source };
         fs::create_dir(into).map_err(file)?;
         let destination = LocalDestination::new(&into.to_string_lossy(), false, false)?;
@@ -218,6 +262,7 @@ impl Opened {
     }
 
     pub fn check(&self) -> Result<()> {
+        let _lock = self.lock_for_reading()?;
         let found = self.repository.check(CheckOptions::default().read_data(true))?;
         if found.is_ok().is_ok() {
             return Ok(());
@@ -252,13 +297,41 @@ impl Opened {
         if old.is_empty() {
             return Ok(());
         }
-        self.repository.delete_snapshots(&old)?;
-        // What is not needed any more is deleted a day later: another cluster may be adding to it now.
+        let lock = self.lock(Mode::Exclusive)?;
+        let backends = RepositoryBackends::new(lock.guarded_store(), None);
+        let repository = Repository::new(&RepositoryOptions::default().no_cache(true), &backends)?;
+        let repository = repository.open(&Credentials::Masterkey(self.repository.key()))?;
+        repository.delete_snapshots(&old)?;
+        // Unused packs are deleted a day later: an earlier release of Orca may be writing a backup without a lock.
         let options = PruneOptions::default();
-        let plan = self.repository.prune_plan(&options)?;
-        self.repository.prune(&options, plan)?;
+        let plan = repository.prune_plan(&options)?;
+        repository.prune(&options, plan)?;
         Ok(())
     }
+}
+
+/// The length of a file's stored content. Earlier releases recorded the size from before the file was read.
+fn stored_size(repository: &Repository<IndexedFullStatus>, node: &Node) -> RusticResult<u64> {
+    let Some(content) = node.content.as_ref().filter(|_| node.is_file()) else { return Ok(node.meta.size) };
+    content.iter().map(|id| Ok(u64::from(repository.get_index_entry(id)?.data_length()))).sum()
+}
+
+/// The files whose recorded size differs from their content, relative to the volume.
+fn resized_files(
+    repository: &Repository<IndexedFullStatus>,
+    entries: impl Iterator<Item = RusticResult<(PathBuf, Node)>>,
+) -> Result<Vec<String>> {
+    let (mut names, mut unnamed) = (Vec::new(), 0);
+    for entry in entries {
+        let (path, node) = entry?;
+        match stored_size(repository, &node)? == node.meta.size {
+            true => {}
+            false if names.len() == RESIZED_NAMED_MAX => unnamed += 1,
+            false => names.push(path.iter().skip(1).collect::<PathBuf>().display().to_string()),
+        }
+    }
+    names.extend((unnamed > 0).then(|| format!("and {unnamed} more")));
+    Ok(names)
 }
 
 /// Of a disk of this size, what is left free.
@@ -291,6 +364,7 @@ pub fn known(snapshot: &SnapshotFile) -> Option<Snapshot> {
         at: Timestamp(millis(&snapshot.time)),
         bytes: summary.map_or(0, |summary| summary.total_bytes_processed),
         added: summary.map_or(0, |summary| summary.data_added_packed),
+        resized: Vec::new(),
         copied: Copied::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
         why: None,
     })

@@ -1,21 +1,27 @@
 //! A repository in a bucket. Requests are signed by `rusty-s3` and sent by the client that Orca speaks to others with.
 //! [`rustic_core`] calls from threads of its own, each of which waits for its answer.
 
-use std::fmt;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+pub mod listing;
+pub mod retry;
 
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use hyper::header::{HeaderValue, RANGE};
 use hyper::{Method, Request, Response, StatusCode};
+use md5::{Digest as _, Md5};
 use orca_outbound as outbound;
 use outbound::{Client, Limits};
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
-use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use tokio::runtime::Handle;
 
-use crate::{Access, store};
+use self::retry::{Backoff, Failure};
+use crate::Access;
+use crate::store::{self, LOCKS, Store};
 
 /// How long a signed request may be under way before it is sent: clocks differ.
 const SIGNED_FOR: Duration = Duration::from_secs(15 * 60);
@@ -24,8 +30,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(10 * 60);
 /// More than any file of a repository that we write; others write packs of up to 128 MiB.
 const BYTES_MAX: usize = 160 << 20;
 const CLIENTS: usize = 4;
-const TRIES_MAX: u32 = 5;
-const PAUSE: Duration = Duration::from_millis(500);
+/// Buckets with Object Lock refuse uploads without a checksum. Unlike `x-amz-checksum-*`, every server supports this one.
+const CHECKSUM: &str = "content-md5";
 /// Of what a server says about an error.
 const WORDS_MAX: usize = 300;
 
@@ -38,6 +44,11 @@ pub struct S3 {
     /// Each keeps a connection: several threads ask at once.
     clients: [Client; CLIENTS],
     turn: AtomicUsize,
+    has_responded: AtomicBool,
+    /// Set when a request has used up its retries, and cleared by a success. Cleaning up must not wait as long again.
+    is_failing: AtomicBool,
+    /// Waits between attempts.
+    pub pause: fn(Duration),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +56,7 @@ pub enum Fault {
     #[error(transparent)]
     Unanswered(#[from] outbound::Fault),
     #[error("the server answers {status}{words}")]
-    Refused { status: StatusCode, words: String },
+    Refused { status: StatusCode, code: String, words: String },
     #[error("the server's answer cannot be understood: {0}")]
     Unclear(String),
     #[error("`{0}` is not the address of an S3 server")]
@@ -71,6 +82,9 @@ impl S3 {
             runtime,
             clients: std::array::from_fn(|_| Client::new(None)),
             turn: AtomicUsize::new(0),
+            has_responded: AtomicBool::new(false),
+            is_failing: AtomicBool::new(false),
+            pause: std::thread::sleep,
         })
     }
 
@@ -78,58 +92,94 @@ impl S3 {
         format!("{}{}", self.prefix, store::path(tpe, id))
     }
 
-    /// The answer to a request, however often it takes: each is the same when it is made twice.
+    fn lock_key(&self, id: &Id) -> String {
+        format!("{}{}", self.prefix, store::lock_path(id))
+    }
+
+    /// Sends a request, and repeats it after transient errors. Each attempt is signed again.
     fn ask(&self, request: impl Fn() -> Request<Bytes>) -> Result<Response<Bytes>, Fault> {
         let client = &self.clients[self.turn.fetch_add(1, Ordering::Relaxed) % CLIENTS];
         let limits = Limits { within: ANSWER_MAX, bytes: BYTES_MAX };
-        self.runtime.block_on(async {
-            let mut pause = PAUSE;
-            for _ in 1..TRIES_MAX {
-                match client.send(request(), limits).await {
-                    Ok(answer) if !is_passing(answer.status()) => return judged(answer),
-                    Err(fault @ (outbound::Fault::Untrusted { .. } | outbound::Fault::Address(_))) => {
-                        return Err(fault.into());
-                    }
-                    Ok(_) | Err(_) => {}
+        let (mut backoff, mut first_failure) = (Backoff::default(), None);
+        loop {
+            let response = self.runtime.block_on(client.send(request(), limits));
+            self.has_responded.fetch_or(response.is_ok(), Ordering::Relaxed);
+            let fault = match response.map_err(Fault::from).and_then(judged) {
+                Ok(response) => {
+                    self.is_failing.store(false, Ordering::Relaxed);
+                    return Ok(response);
                 }
-                tokio::time::sleep(pause).await;
-                pause *= 2;
+                Err(fault) => fault,
+            };
+            let failure = self.classify(&fault);
+            let elapsed = first_failure.get_or_insert_with(Instant::now).elapsed();
+            match backoff.next_pause(failure, elapsed, rand::random()) {
+                Some(pause) if !self.is_failing.load(Ordering::Relaxed) => (self.pause)(pause),
+                Some(_) | None => {
+                    self.is_failing.fetch_or(failure != Failure::Permanent, Ordering::Relaxed);
+                    return Err(fault);
+                }
             }
-            judged(client.send(request(), limits).await?)
-        })
+        }
+    }
+
+    fn classify(&self, fault: &Fault) -> Failure {
+        match fault {
+            Fault::Refused { status, code, .. } => Failure::of_response(*status, code),
+            Fault::Unanswered(outbound::Fault::Untrusted { .. } | outbound::Fault::Address(_))
+            | Fault::Unclear(_)
+            | Fault::Address(_) => Failure::Permanent,
+            Fault::Unanswered(outbound::Fault::Unreachable { .. }) if !self.has_responded.load(Ordering::Relaxed) => {
+                Failure::Unreachable
+            }
+            Fault::Unanswered(
+                outbound::Fault::Unreachable { .. } | outbound::Fault::Late { .. } | outbound::Fault::Broken { .. },
+            ) => Failure::Transient,
+        }
     }
 
     fn list(&self, directory: &str) -> Result<Vec<(Id, u32)>, Fault> {
         let prefix = format!("{}{directory}/", self.prefix);
-        let (mut found, mut more) = (Vec::new(), None);
+        let (mut found, mut token) = (Vec::new(), None::<String>);
         loop {
             let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
             action.with_prefix(prefix.as_str());
-            if let Some(token) = more.take() {
-                action.with_continuation_token(token);
+            if let Some(token) = &token {
+                action.with_continuation_token(token.clone());
             }
             let answer = self.ask(|| request(Method::GET, &action, Bytes::new()))?;
-            let text = String::from_utf8_lossy(answer.body());
-            let listed = ListObjectsV2::parse_response(&text).map_err(|error| Fault::Unclear(error.to_string()))?;
-            found.extend(listed.contents.into_iter().filter_map(|object| {
-                let id = object.key.rsplit('/').next()?.parse().ok()?;
-                Some((id, u32::try_from(object.size.unwrap_or(0)).unwrap_or(u32::MAX)))
-            }));
-            more = listed.next_continuation_token;
-            if more.is_none() {
-                return Ok(found);
+            let page = listing::parse(&String::from_utf8_lossy(answer.body())).map_err(Fault::Unclear)?;
+            found.extend(page.files);
+            match page.continuation_token {
+                None => return Ok(found),
+                next if next == token => return Err(Fault::Unclear("it repeats a page of the listing".to_owned())),
+                next => token = next,
             }
         }
     }
 
-    fn size_of_config(&self) -> Result<Option<u32>, Fault> {
-        let key = self.key(FileType::Config, &Id::default());
-        let action = self.bucket.get_object(Some(&self.credentials), &key);
-        match self.ask(|| request(Method::GET, &action, Bytes::new())) {
-            Ok(answer) => Ok(Some(u32::try_from(answer.body().len()).unwrap_or(u32::MAX))),
-            Err(Fault::Refused { status: StatusCode::NOT_FOUND, words }) if !words.contains("NoSuchBucket") => Ok(None),
-            Err(fault) => Err(fault),
-        }
+    /// The content of an object, or `None` if it does not exist.
+    fn get(&self, key: &str) -> Result<Option<Bytes>, Fault> {
+        let action = self.bucket.get_object(Some(&self.credentials), key);
+        if_present(self.ask(|| request(Method::GET, &action, Bytes::new())).map(Response::into_body))
+    }
+
+    fn put(&self, key: &str, body: &Bytes) -> Result<(), Fault> {
+        let checksum = BASE64_STANDARD.encode(Md5::digest(body));
+        let mut action = self.bucket.put_object(Some(&self.credentials), key);
+        action.headers_mut().insert(CHECKSUM, checksum.clone());
+        let written = self.ask(|| {
+            let mut request = request(Method::PUT, &action, body.clone());
+            request.headers_mut().insert(CHECKSUM, HeaderValue::from_str(&checksum).expect("Base64 is a valid value"));
+            request
+        });
+        written.map(drop)
+    }
+
+    /// Some servers respond with 404 if the object does not exist, as after an attempt whose response was lost.
+    fn delete(&self, key: &str) -> Result<(), Fault> {
+        let action = self.bucket.delete_object(Some(&self.credentials), key);
+        if_present(self.ask(|| request(Method::DELETE, &action, Bytes::new()))).map(drop)
     }
 
     fn read(&self, tpe: FileType, id: &Id, range: Option<(u32, u32)>) -> Result<Bytes, Fault> {
@@ -159,9 +209,12 @@ fn request<'a>(method: Method, action: &impl S3Action<'a>, body: Bytes) -> Reque
     Request::builder().method(method).uri(uri.as_str()).body(body).expect("a URL is a URI")
 }
 
-/// Whether another try may find it otherwise.
-fn is_passing(status: StatusCode) -> bool {
-    status.is_server_error() || matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT)
+fn if_present<T>(result: Result<T, Fault>) -> Result<Option<T>, Fault> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(Fault::Refused { status: StatusCode::NOT_FOUND, code, .. }) if code != "NoSuchBucket" => Ok(None),
+        Err(fault) => Err(fault),
+    }
 }
 
 fn judged(answer: Response<Bytes>) -> Result<Response<Bytes>, Fault> {
@@ -176,7 +229,7 @@ fn judged(answer: Response<Bytes>) -> Result<Response<Bytes>, Fault> {
         Some(from.split_once('<')?.0.chars().take(WORDS_MAX).collect::<String>())
     };
     let words = [part("Code"), part("Message")].into_iter().flatten().fold(String::new(), |all, one| all + ": " + &one);
-    Err(Fault::Refused { status, words })
+    Err(Fault::Refused { status, code: part("Code").unwrap_or_default(), words })
 }
 
 impl ReadBackend for S3 {
@@ -187,7 +240,8 @@ impl ReadBackend for S3 {
     fn list_with_size(&self, tpe: FileType) -> RusticResult<Vec<(Id, u32)>> {
         let fault = |error| store::fault("listed", tpe.dirname(), error);
         if tpe == FileType::Config {
-            let size = self.size_of_config().map_err(fault)?;
+            let config = self.get(&self.key(tpe, &Id::default())).map_err(fault)?;
+            let size = config.map(|config| u32::try_from(config.len()).unwrap_or(u32::MAX));
             return Ok(size.map(|size| (Id::default(), size)).into_iter().collect());
         }
         self.list(tpe.dirname()).map_err(fault)
@@ -208,20 +262,32 @@ impl ReadBackend for S3 {
 
 impl WriteBackend for S3 {
     fn write_bytes(&self, tpe: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
-        let key = self.key(tpe, id);
         let body = match content.into_vec() {
             mut one if one.len() == 1 => one.remove(0),
             several => several.concat().into(),
         };
-        let action = self.bucket.put_object(Some(&self.credentials), &key);
-        let written = self.ask(|| request(Method::PUT, &action, body.clone()));
-        written.map(drop).map_err(|error| store::fault("written", &store::path(tpe, id), error))
+        self.put(&self.key(tpe, id), &body).map_err(|error| store::fault("written", &store::path(tpe, id), error))
     }
 
     fn remove(&self, tpe: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        let key = self.key(tpe, id);
-        let action = self.bucket.delete_object(Some(&self.credentials), &key);
-        let removed = self.ask(|| request(Method::DELETE, &action, Bytes::new()));
-        removed.map(drop).map_err(|error| store::fault("removed", &store::path(tpe, id), error))
+        self.delete(&self.key(tpe, id)).map_err(|error| store::fault("removed", &store::path(tpe, id), error))
+    }
+}
+
+impl Store for S3 {
+    fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>> {
+        self.list(LOCKS).map_err(|error| store::fault("listed", LOCKS, error))
+    }
+
+    fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>> {
+        self.get(&self.lock_key(id)).map_err(|error| store::fault("read", &store::lock_path(id), error))
+    }
+
+    fn write_lock(&self, id: &Id, content: Bytes) -> RusticResult<()> {
+        self.put(&self.lock_key(id), &content).map_err(|error| store::fault("written", &store::lock_path(id), error))
+    }
+
+    fn remove_lock(&self, id: &Id) -> RusticResult<()> {
+        self.delete(&self.lock_key(id)).map_err(|error| store::fault("removed", &store::lock_path(id), error))
     }
 }

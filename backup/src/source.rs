@@ -8,18 +8,23 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use rustic_core::{
     ErrorKind, Excludes, LocalSource, LocalSourceFilterOptions, LocalSourceSaveOptions, ReadSource, ReadSourceEntry,
     ReadSourceOpen, RusticError, RusticResult,
 };
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 
 use crate::known::Known;
 use crate::store::brief;
 
 /// Go's bit for a directory, in which restic writes modes.
 const DIRECTORY_BIT: u32 = 1 << 31;
+/// Linux's limit for the value of an extended attribute, and for the list of names.
+const XATTR_BYTES_MAX: usize = 64 << 10;
 
 pub struct Volume {
     files: LocalSource,
@@ -78,9 +83,11 @@ impl Volume {
         self.seen.clone()
     }
 
-    /// The directory itself, which the library leaves out: databases insist on its owner and mode.
+    /// The directory itself, which the library leaves out: databases insist on its owner and mode, and new files inherit
+    /// its default ACL.
     fn directory(&self) -> RusticResult<ReadSourceEntry<Opening>> {
-        let found = fs::metadata(&self.root).map_err(|error| {
+        let found = fs::metadata(&self.root).and_then(|found| Ok((found, extended_attributes(&self.root)?)));
+        let (found, attributes) = found.map_err(|error| {
             let text = format!("{} cannot be read: {error}", self.root.display());
             self.seen.fault(text.clone());
             RusticError::new(ErrorKind::InputOutput, text)
@@ -99,11 +106,31 @@ impl Volume {
             gid: Some(found.gid()),
             inode: found.ino(),
             links: found.nlink(),
-            ..Metadata::default()
+            ..attributes
         };
         let node = Node::new_node(self.name.as_ref(), NodeType::Dir, meta);
         Ok(ReadSourceEntry { path: self.root.clone(), node, open: None })
     }
+}
+
+/// Metadata with only the extended attributes of `path`, which include its ACLs.
+fn extended_attributes(path: &Path) -> io::Result<Metadata> {
+    let (mut names, mut value) = (vec![0_u8; XATTR_BYTES_MAX], vec![0_u8; XATTR_BYTES_MAX]);
+    let length = match rustix::fs::listxattr(path, &mut names[..]) {
+        Err(Errno::NOTSUP) => 0,
+        listed => listed?,
+    };
+    let mut attributes = Vec::new();
+    for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
+        let length = match rustix::fs::getxattr(path, name, &mut value[..]) {
+            Err(Errno::NODATA) => continue,
+            read => read?,
+        };
+        let (name, value) = (String::from_utf8_lossy(name), BASE64_STANDARD.encode(&value[..length]));
+        attributes.push(serde_json::json!({ "name": name, "value": value }));
+    }
+    // The library does not export the type of an attribute.
+    Ok(Metadata { extended_attributes: serde_json::from_value(attributes.into())?, ..Metadata::default() })
 }
 
 /// A pattern for what is left out. One with a slash begins at the volume's root, as in `.gitignore`.
@@ -175,7 +202,7 @@ impl Iterator for Entries {
 #[derive(Debug)]
 pub struct Opening {
     path: PathBuf,
-    /// The size that the snapshot records. A file with more content than this cannot be restored.
+    /// The size when it was listed. No more is read, so that a file that keeps growing cannot prolong the backup.
     size: u64,
     seen: Arc<Seen>,
 }
@@ -184,11 +211,13 @@ impl ReadSourceOpen for Opening {
     type Reader = Reading;
 
     fn open(self) -> RusticResult<Reading> {
-        match File::open(&self.path) {
+        // The service may have replaced the file by a link to a file of the host, or by a FIFO.
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        match rustix::fs::open(&self.path, flags, Mode::empty()).map(File::from) {
             Ok(file) => Ok(Reading { file: file.take(self.size), opening: self }),
             Err(error) => {
                 let text = format!("{} cannot be opened: {error}", self.path.display());
-                if error.kind() == io::ErrorKind::NotFound {
+                if matches!(error, Errno::NOENT | Errno::LOOP | Errno::NOTDIR) {
                     self.seen.gone.fetch_add(1, Ordering::Relaxed);
                 } else {
                     self.seen.fault(text.clone());

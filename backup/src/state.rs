@@ -10,7 +10,7 @@ use orca_cluster::secret::Opaque;
 use orca_cluster::time::Timestamp;
 use rustic_core::jiff;
 use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
-use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult, SnapshotOptions};
+use rustic_core::{ReadSource, ReadSourceEntry, RusticResult, SnapshotOptions};
 
 use crate::Told;
 use crate::progress::tell;
@@ -109,22 +109,19 @@ impl Opened {
             ..Metadata::default()
         };
         let source = Source { node: Node::new_node(FILE.as_ref(), NodeType::File, meta), reader: Some(reader).into() };
-        let mut options = BackupOptions::default();
-        // There is nothing to compare it with: it is another file each time.
-        options.parent_opts.force = true;
-        let repository = self.repository.to_indexed_ids()?;
-        let made = repository.archive(&options, &source, snapshot, &[path()])?;
-        // The library goes on without a file that it cannot read to its end.
-        let arrived = made.summary.as_ref().map_or(0, |summary| summary.total_bytes_processed);
+        let archiver = self.archiver()?;
+        let draft = archiver.write(&source, &path(), &path(), snapshot, None)?;
+        let arrived = draft.summary.total_bytes_processed;
         if arrived != bytes {
-            repository.delete_snapshots(&[made.id])?;
             return Err(Fault::Volume(format!("only {arrived} of {bytes} bytes of the state arrived")));
         }
-        known_state(&made).ok_or_else(|| Fault::Volume("the repository lost the snapshot's name".to_owned()))
+        known_state(&archiver.commit(draft)?)
+            .ok_or_else(|| Fault::Volume("the repository lost the snapshot's name".to_owned()))
     }
 
     /// Writes the file of a backup, whose every piece is compared with the hash that it is known by.
     pub fn read_state(self, id: &str, writer: &mut impl Write) -> Result<StateBackup> {
+        let _lock = self.lock_for_reading()?;
         let mut found = self.states()?;
         found.retain(|snapshot| snapshot.id.to_hex().as_str() == id);
         let gone = || Fault::Volume(format!("there is no backup {id} of the cluster's state any more"));
@@ -141,7 +138,7 @@ impl Opened {
     }
 
     pub fn states(&self) -> Result<Vec<SnapshotFile>> {
-        let mut found = self.repository.get_all_snapshots()?;
+        let mut found = self.all_snapshots()?;
         found.retain(|snapshot| known_state(snapshot).is_some());
         Ok(found)
     }

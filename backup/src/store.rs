@@ -1,13 +1,30 @@
 //! Where the files of a repository are: the same names in a directory and in a bucket, those of restic's default layout.
 
-use rustic_core::{ErrorKind, FileType, Id, RusticError};
+use bytes::Bytes;
+use rustic_core::{ErrorKind, FileType, Id, RusticError, RusticResult, WriteBackend};
 
 /// What there is of a repository that was used, besides its config and its keys.
 pub const PARTS: [FileType; 3] = [FileType::Snapshot, FileType::Index, FileType::Pack];
+pub const LOCKS: &str = "locks";
 /// Within the text of [`fault`].
 const OF: &str = "of the repository cannot be";
 /// What the library says of data that has changed since it was written.
 const UNREADABLE: &str = "MAC check failed";
+
+/// A backend that also has lock files, which [`FileType`] does not cover.
+pub trait Store: WriteBackend {
+    /// The locks and their sizes.
+    fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>>;
+    /// `None` if the lock does not exist.
+    fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>>;
+    fn write_lock(&self, id: &Id, content: Bytes) -> RusticResult<()>;
+    /// Succeeds if the lock does not exist.
+    fn remove_lock(&self, id: &Id) -> RusticResult<()>;
+}
+
+pub fn lock_path(id: &Id) -> String {
+    format!("{LOCKS}/{}", id.to_hex().as_str())
+}
 
 /// The file's path within the repository.
 pub fn path(tpe: FileType, id: &Id) -> String {
@@ -30,6 +47,11 @@ pub fn fault(what: &str, path: &str, error: impl std::error::Error + Send + Sync
     }
     let text = format!("{path} {OF} {what}: {error}{causes}");
     RusticError::new(ErrorKind::Backend, text)
+}
+
+/// A file that has changed since it was written.
+pub fn corrupt(tpe: FileType, id: &Id) -> Box<RusticError> {
+    RusticError::new(ErrorKind::Repository, damage(&path(tpe, id)))
 }
 
 /// In as few words as say it: the library's own errors have a page each.

@@ -42,6 +42,9 @@ pub struct Snapshot {
     pub bytes: u64,
     /// That the repository grew by.
     pub added: u64,
+    /// After a restore: files that changed while an earlier release read them, so that it recorded a wrong size.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resized: Vec<String>,
     pub copied: Copied,
     /// Why it is not [frozen](Copied::Frozen), if that was tried. The repository does not say it.
     #[serde(default, skip_serializing_if = "Option::is_none")]

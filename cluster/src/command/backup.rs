@@ -251,6 +251,7 @@ mod tests {
             at: START,
             bytes: 1,
             added: 1,
+            resized: Vec::new(),
             copied: Copied::InUse,
             why: None,
         };

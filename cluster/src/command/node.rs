@@ -176,6 +176,7 @@ mod tests {
             at: Timestamp(1),
             bytes: 1,
             added: 1,
+            resized: Vec::new(),
             copied: Copied::AtRest,
             why: None,
         };

@@ -156,6 +156,13 @@ fn show(output: &Output, step: &BackupStep) {
             return;
         }
         BackupStep::Staged(snapshot) => {
+            if !snapshot.resized.is_empty() {
+                let warning = format!(
+                    "{}: these files changed size during the backup and are restored as they were read: {:?}",
+                    snapshot.volume, snapshot.resized
+                );
+                output.lines(&[Text::of(Ink::Yellow, warning)]);
+            }
             let text = format!("{}: {} of {} is read and verified", snapshot.volume, snapshot.short_id(), at(snapshot));
             return output.notice(&Text::of(Ink::Dim, text));
         }

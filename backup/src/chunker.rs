@@ -1,0 +1,84 @@
+//! Splits a file into blobs at positions that depend on its content, with restic's parameters, so that an insertion changes
+//! only the blobs around it.
+
+use std::io::{self, Read};
+
+use rustic_cdc::{Polynom as _, Rabin64};
+
+const SIZE_MIN: usize = 512 << 10;
+const SIZE_MAX: usize = 8 << 20;
+/// A blob ends where these bits of the fingerprint are zero.
+const MASK: u64 = (1 << 20) - 1;
+/// The number of bytes that the fingerprint covers.
+const WINDOW: usize = 64;
+/// Bytes that are read at a time. Those after the end of a blob have to be moved to the start of the buffer.
+const READ_MAX: usize = 256 << 10;
+
+/// Serves all files of a backup: computing the tables costs more than storing a small file.
+pub struct Chunker {
+    outgoing: [u64; 256],
+    reduction: [u64; 256],
+    shift: i32,
+    buffer: Vec<u8>,
+    /// The length of the blob that was returned last, which is at the start of the buffer.
+    consumed: usize,
+    filled: usize,
+}
+
+impl Chunker {
+    pub fn new(polynomial: u64) -> Chunker {
+        Chunker {
+            outgoing: Rabin64::calculate_out_table(WINDOW, &polynomial),
+            reduction: Rabin64::calculate_mod_table(&polynomial),
+            shift: polynomial.degree() - 8,
+            buffer: vec![0; SIZE_MAX],
+            consumed: 0,
+            filled: 0,
+        }
+    }
+
+    /// Starts a new file.
+    pub fn reset(&mut self) {
+        (self.consumed, self.filled) = (0, 0);
+    }
+
+    /// The next blob of the file, or `None` at its end.
+    pub fn next_blob(&mut self, file: &mut impl Read) -> io::Result<Option<&[u8]>> {
+        self.buffer.copy_within(self.consumed..self.filled, 0);
+        self.filled -= std::mem::take(&mut self.consumed);
+        let mut searched = SIZE_MIN;
+        self.consumed = loop {
+            if let Some(end) = self.boundary(searched) {
+                break end;
+            }
+            if self.filled == SIZE_MAX {
+                break SIZE_MAX;
+            }
+            searched = searched.max(self.filled);
+            match file.read(&mut self.buffer[self.filled..SIZE_MAX.min(self.filled + READ_MAX)]) {
+                Ok(0) => break self.filled,
+                Ok(read) => self.filled += read,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        };
+        Ok((self.consumed > 0).then(|| &self.buffer[..self.consumed]))
+    }
+
+    /// The first position from `start` at which a blob may end.
+    fn boundary(&self, start: usize) -> Option<usize> {
+        let bytes = &self.buffer[..self.filled];
+        let append =
+            |hash: u64, byte: u8| (hash << 8 | byte as u64) ^ self.reduction[(hash >> self.shift) as u8 as usize];
+        let mut hash = bytes.get(start - WINDOW..start)?.iter().fold(0, |hash, byte| append(hash, *byte));
+        let (mut at, end) = (start, bytes.len());
+        while hash & MASK != 0 {
+            if at == end {
+                return None;
+            }
+            hash = append(hash ^ self.outgoing[bytes[at - WINDOW] as usize], bytes[at]);
+            at += 1;
+        }
+        Some(at)
+    }
+}

@@ -1,0 +1,229 @@
+//! The blobs that a backup may refer to instead of storing them again.
+//!
+//! An index file can list a pack that no longer exists. The blobs of such a pack count as absent, so the backup stores them
+//! again. Every pack that the backup refers to is recorded, and checked once more before the snapshot is written.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustic_core::repofile::{BlobType, IndexFile, IndexPack};
+use rustic_core::{ErrorKind, FileType, Id, RusticError, RusticResult};
+use serde::Serialize;
+
+use crate::codec::{Cipher, Encoder, hash};
+use crate::store::{self, Store};
+
+/// Readers hold a whole index file in memory.
+const UNSAVED_BLOBS_MAX: usize = 30_000;
+/// After an interrupted backup, the next one reuses only the packs that an index file lists.
+const UNSAVED_AGE_MAX: Duration = Duration::from_secs(5 * 60);
+
+pub struct Index {
+    store: Arc<dyn Store>,
+    cipher: Cipher,
+    /// The index files that were read or written.
+    files: BTreeSet<Id>,
+    packs: Vec<PackState>,
+    /// Values are positions in `packs`.
+    data: BTreeMap<Id, u32>,
+    trees: BTreeMap<Id, (u32, Extent)>,
+    /// Pairs of a blob and a missing or truncated pack that is listed for it.
+    lost: BTreeSet<(Id, Id)>,
+    /// Lost packs that are listed for a blob of this backup. A restore could choose them over the new copy.
+    misleading: BTreeSet<Id>,
+    unsaved: NewFile,
+    saved_at: Instant,
+}
+
+struct PackState {
+    id: Id,
+    size: u32,
+    is_referenced: bool,
+}
+
+#[derive(Default, Serialize)]
+struct NewFile {
+    packs: Vec<Pack>,
+}
+
+/// A pack as an index file lists it.
+#[derive(Serialize)]
+pub struct Pack {
+    pub id: Id,
+    pub blobs: Vec<Blob>,
+    #[serde(skip)]
+    pub size: u32,
+}
+
+#[derive(Serialize)]
+pub struct Blob {
+    pub id: Id,
+    #[serde(rename = "type")]
+    pub kind: BlobType,
+    #[serde(flatten)]
+    pub extent: Extent,
+}
+
+/// The position of a blob in its pack.
+#[derive(Clone, Copy, Serialize)]
+pub struct Extent {
+    pub offset: u32,
+    pub length: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uncompressed_length: Option<NonZeroU32>,
+}
+
+impl Index {
+    pub fn load(store: Arc<dyn Store>, cipher: Cipher) -> RusticResult<Index> {
+        // A pack is written before its index file. In the other order, a concurrent backup's packs could appear lost.
+        let files: BTreeSet<Id> = store.list(FileType::Index)?.into_iter().collect();
+        let sizes = pack_sizes(&*store)?;
+        let mut index = Index {
+            store,
+            cipher,
+            files: files.clone(),
+            packs: Vec::new(),
+            data: BTreeMap::new(),
+            trees: BTreeMap::new(),
+            lost: BTreeSet::new(),
+            misleading: BTreeSet::new(),
+            unsaved: NewFile::default(),
+            saved_at: Instant::now(),
+        };
+        for file in &files {
+            for pack in index.read(file)?.packs.iter().map(Pack::from) {
+                if is_intact(&sizes, &pack.id, pack.size) {
+                    index.insert(&pack, false);
+                } else {
+                    index.lost.extend(pack.blobs.iter().map(|blob| (blob.id, pack.id)));
+                }
+            }
+        }
+        Ok(index)
+    }
+
+    /// Records that the backup needs this blob. Returns false if it has to be stored.
+    pub fn reference(&mut self, kind: BlobType, id: &Id) -> bool {
+        let lost = self.lost.range((*id, Id::default())..).take_while(|(blob, _)| blob == id);
+        self.misleading.extend(lost.map(|(_, pack)| *pack));
+        let pack = match kind {
+            BlobType::Data => self.data.get(id).copied(),
+            BlobType::Tree => self.trees.get(id).map(|(pack, _)| *pack),
+        };
+        pack.map(|pack| self.packs[pack as usize].is_referenced = true).is_some()
+    }
+
+    /// The content of a tree, or `None` if it is absent. A corrupt tree is an error, because the backup may refer to it.
+    pub fn read_tree(&self, id: &Id) -> RusticResult<Option<Vec<u8>>> {
+        let Some(&(pack, extent)) = self.trees.get(id) else { return Ok(None) };
+        let pack = self.packs[pack as usize].id;
+        let message = self.store.read_partial(FileType::Pack, &pack, false, extent.offset, extent.length)?;
+        let tree = self.cipher.decode_blob(&message, extent.uncompressed_length);
+        tree.map(Some).map_err(|_| store::corrupt(FileType::Pack, &pack))
+    }
+
+    /// Adds a pack that this backup has uploaded.
+    pub fn add(&mut self, pack: Pack, encoder: &mut Encoder) -> RusticResult<()> {
+        self.insert(&pack, true);
+        self.unsaved.packs.push(pack);
+        let blobs: usize = self.unsaved.packs.iter().map(|pack| pack.blobs.len()).sum();
+        if blobs >= UNSAVED_BLOBS_MAX || self.saved_at.elapsed() >= UNSAVED_AGE_MAX {
+            self.save(encoder)?;
+        }
+        Ok(())
+    }
+
+    /// Writes an index file for the packs that were added.
+    pub fn save(&mut self, encoder: &mut Encoder) -> RusticResult<()> {
+        if !self.unsaved.packs.is_empty() {
+            self.write(encoder.encode_file(&self.unsaved)?)?;
+            self.unsaved.packs.clear();
+        }
+        self.saved_at = Instant::now();
+        Ok(())
+    }
+
+    /// Removes lost packs from the index files if this backup has stored one of their blobs again.
+    pub fn repair(&mut self, encoder: &mut Encoder) -> RusticResult<()> {
+        let misleading = std::mem::take(&mut self.misleading);
+        if misleading.is_empty() {
+            return Ok(());
+        }
+        for id in self.store.list(FileType::Index)? {
+            let mut file = self.read(&id)?;
+            let count = file.packs.len();
+            file.packs.retain(|pack| !misleading.contains(&*pack.id));
+            if file.packs.len() < count {
+                self.write(encoder.encode_file(&file)?)?;
+                self.store.remove(FileType::Index, &id, false)?;
+                self.files.remove(&id);
+            }
+        }
+        self.lost.retain(|(_, pack)| !misleading.contains(pack));
+        Ok(())
+    }
+
+    /// Fails unless every referenced pack exists and is listed in an index file. Locks do not ensure this: older versions
+    /// of Orca and other programs prune without them.
+    pub fn verify(&self) -> RusticResult<()> {
+        let referenced = || self.packs.iter().filter(|pack| pack.is_referenced);
+        let sizes = pack_sizes(&*self.store)?;
+        let mut missing = referenced().find(|pack| !is_intact(&sizes, &pack.id, pack.size));
+        let files: BTreeSet<Id> = self.store.list(FileType::Index)?.into_iter().collect();
+        if missing.is_none() && !self.files.is_subset(&files) {
+            let mut listed = BTreeSet::new();
+            for file in &files {
+                listed.extend(self.read(file)?.packs.iter().map(|pack| *pack.id));
+            }
+            missing = referenced().find(|pack| !listed.contains(&pack.id));
+        }
+        let Some(pack) = missing else { return Ok(()) };
+        let path = store::path(FileType::Pack, &pack.id);
+        let text = format!("{path} was removed from the repository during the backup; run the backup again");
+        Err(RusticError::new(ErrorKind::Repository, text))
+    }
+
+    fn insert(&mut self, pack: &Pack, is_referenced: bool) {
+        let position = u32::try_from(self.packs.len()).expect("memory runs out before 2^32 packs");
+        self.packs.push(PackState { id: pack.id, size: pack.size, is_referenced });
+        for blob in &pack.blobs {
+            match blob.kind {
+                BlobType::Data => _ = self.data.insert(blob.id, position),
+                BlobType::Tree => _ = self.trees.insert(blob.id, (position, blob.extent)),
+            }
+        }
+    }
+
+    fn read(&self, id: &Id) -> RusticResult<IndexFile> {
+        let json = self.cipher.decode_file(&self.store.read_full(FileType::Index, id)?).ok();
+        json.and_then(|json| serde_json::from_slice(&json).ok()).ok_or_else(|| store::corrupt(FileType::Index, id))
+    }
+
+    fn write(&mut self, content: Vec<u8>) -> RusticResult<()> {
+        let id = hash(&content);
+        self.store.write_bytes(FileType::Index, &id, false, content.into())?;
+        self.files.insert(id);
+        Ok(())
+    }
+}
+
+impl From<&IndexPack> for Pack {
+    fn from(pack: &IndexPack) -> Pack {
+        let blobs = pack.blobs.iter().map(|blob| {
+            let at = blob.location;
+            let extent = Extent { offset: at.offset, length: at.length, uncompressed_length: at.uncompressed_length };
+            Blob { id: *blob.id, kind: blob.tpe, extent }
+        });
+        Pack { id: *pack.id, blobs: blobs.collect(), size: pack.pack_size() }
+    }
+}
+
+fn pack_sizes(store: &dyn Store) -> RusticResult<HashMap<Id, u32>> {
+    Ok(store.list_with_size(FileType::Pack)?.into_iter().collect())
+}
+
+fn is_intact(sizes: &HashMap<Id, u32>, pack: &Id, size: u32) -> bool {
+    sizes.get(pack).is_some_and(|found| *found >= size)
+}

@@ -1,0 +1,315 @@
+//! restic's locks, which keep a prune from deleting data that a running backup or restore depends on.
+//!
+//! A lock is a file below `locks/`. A process writes its file and then lists the others; if one conflicts, it removes its own
+//! and tries again. The holder replaces its file regularly. A stale lock is removed before anybody relies on its absence, so a
+//! holder whose file still exists has held the lock without interruption, whatever the clocks say.
+
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use bytes::Bytes;
+use rustic_core::jiff::Timestamp;
+use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{Cipher, hash, unencodable};
+use crate::store::Store;
+
+const REFRESH_EVERY: Duration = Duration::from_secs(30);
+/// Until a lock is this old, its holder relies on it without reading the repository.
+const TRUSTED_FOR: Duration = Duration::from_secs(60);
+/// The age at which one of Orca's locks is stale. It limits how long a crashed machine blocks the others.
+const STALE_ORCA: Duration = Duration::from_secs(2 * 60);
+/// The age at which restic considers any lock stale.
+const STALE_RESTIC: Duration = Duration::from_secs(30 * 60);
+/// The average time between attempts. It varies, so that two processes do not collide repeatedly.
+const RETRY_EVERY: Duration = Duration::from_secs(1);
+/// Listings that may be outdated by other holders' refreshes before an attempt counts as failed.
+const LISTINGS_MAX: usize = 5;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// For backups, restores and checks.
+    Shared,
+    /// For deleting data.
+    Exclusive,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum LockError {
+    #[error(
+        "the repository is locked by {0}; try again when that process has finished, or run `restic unlock --remove-all` if \
+         it no longer exists"
+    )]
+    Conflict(String),
+    /// The repository may be read-only or full.
+    #[error("{}", crate::store::brief(.0))]
+    Unwritable(Box<RusticError>),
+    #[error("{}", crate::store::brief(.0))]
+    Store(#[from] Box<RusticError>),
+}
+
+/// A lock that is refreshed in the background and removed when it is dropped.
+pub struct Lock {
+    lease: Arc<Lease>,
+    _stop_refreshing: Sender<()>,
+}
+
+struct Lease {
+    store: Arc<dyn Store>,
+    cipher: Cipher,
+    mode: Mode,
+    /// `None` once the lock is lost or released.
+    current: Mutex<Option<(Id, Timestamp)>>,
+}
+
+/// The content of a lock file.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LockFile {
+    pub time: Timestamp,
+    pub exclusive: bool,
+    #[serde(default)]
+    pub hostname: String,
+    #[serde(default)]
+    pub username: String,
+    #[serde(default)]
+    pub pid: i32,
+    /// Only in Orca's locks: the boot and PID namespace in which `pid` is valid. Machines can share a host name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub orca_pid_scope: Option<String>,
+}
+
+/// A store that refuses changes once the lock is lost, for a prune that was stopped and continues.
+struct Guarded(Arc<Lease>);
+
+impl Mode {
+    /// How long to wait for conflicting locks. A backup outlasts the lock of a crashed prune. Retention gives up sooner,
+    /// because it runs again after the next backup.
+    pub fn wait_max(self) -> Duration {
+        match self {
+            _ if cfg!(test) => Duration::ZERO,
+            Mode::Shared => STALE_ORCA + REFRESH_EVERY,
+            Mode::Exclusive => Duration::from_secs(20),
+        }
+    }
+}
+
+impl Lock {
+    pub fn acquire(store: Arc<dyn Store>, cipher: Cipher, mode: Mode) -> Result<Lock, LockError> {
+        let lease = Arc::new(Lease { store, cipher, mode, current: Mutex::new(None) });
+        let deadline = Instant::now() + mode.wait_max();
+        loop {
+            match lease.try_acquire() {
+                Err(LockError::Conflict(_)) if Instant::now() < deadline => {
+                    thread::sleep(RETRY_EVERY.mul_f64(0.5 + rand::random::<f64>()));
+                }
+                result => break result?,
+            }
+        }
+        let (stop, stopped) = mpsc::channel();
+        let refreshed = lease.clone();
+        thread::spawn(move || {
+            while stopped.recv_timeout(REFRESH_EVERY) == Err(RecvTimeoutError::Timeout) {
+                // A failed refresh is repeated, and `confirm` reports a lost lock.
+                let _ = refreshed.check(Timestamp::now(), Duration::ZERO);
+            }
+        });
+        Ok(Lock { lease, _stop_refreshing: stop })
+    }
+
+    /// Fails unless the lock has been held without interruption until now.
+    pub fn confirm(&self) -> RusticResult<()> {
+        self.confirm_at(Timestamp::now())
+    }
+
+    pub fn confirm_at(&self, now: Timestamp) -> RusticResult<()> {
+        self.lease.check(now, TRUSTED_FOR)
+    }
+
+    /// The store, writable only while the lock is held.
+    pub fn guarded_store(&self) -> Arc<dyn WriteBackend> {
+        Arc::new(Guarded(self.lease.clone()))
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        self.lease.release();
+    }
+}
+
+impl Lease {
+    fn current(&self) -> std::sync::MutexGuard<'_, Option<(Id, Timestamp)>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn try_acquire(&self) -> Result<(), LockError> {
+        // Waiting must not write locks: they would make the holder's next command fail.
+        self.check_others(None)?;
+        let now = Timestamp::now();
+        let id = self.write(now).map_err(LockError::Unwritable)?;
+        *self.current() = Some((id, now));
+        self.check_others(Some(id)).inspect_err(|_| self.release())
+    }
+
+    /// Fails if another lock conflicts with this one. Removes stale locks.
+    fn check_others(&self, own: Option<Id>) -> Result<(), LockError> {
+        for _ in 0..LISTINGS_MAX {
+            let mut is_outdated = false;
+            // As in restic, an empty file is an interrupted upload.
+            for (id, _) in self.store.list_locks()?.into_iter().filter(|(id, size)| Some(*id) != own && *size > 0) {
+                match self.store.read_lock(&id)? {
+                    Some(content) => self.check_other(&id, &content)?,
+                    // Its successor may be missing from the listing.
+                    None => is_outdated = true,
+                }
+            }
+            if !is_outdated {
+                return Ok(());
+            }
+        }
+        Err(LockError::Conflict("a process that replaces its lock continuously".to_owned()))
+    }
+
+    fn check_other(&self, id: &Id, content: &[u8]) -> Result<(), LockError> {
+        let json = self.cipher.decode_file(content).ok();
+        let Some(other) = json.and_then(|json| serde_json::from_slice::<LockFile>(&json).ok()) else {
+            // It may be a backup's lock. A backup can proceed, because it verifies its packs.
+            return match self.mode {
+                Mode::Shared => Ok(()),
+                Mode::Exclusive => Err(LockError::Conflict(format!("the writer of the unreadable file locks/{id}…"))),
+            };
+        };
+        let conflicts = other.exclusive || self.mode == Mode::Exclusive;
+        if other.is_stale(&LockFile::new(self.mode, Timestamp::now())) {
+            let removed = self.store.remove_lock(id);
+            return if conflicts { removed.map_err(LockError::Unwritable) } else { Ok(()) };
+        }
+        if conflicts {
+            let LockFile { time, hostname, pid, .. } = &other;
+            return Err(LockError::Conflict(format!("PID {pid} on {hostname} (lock refreshed at {time:.0})")));
+        }
+        Ok(())
+    }
+
+    fn write(&self, now: Timestamp) -> RusticResult<Id> {
+        let content = self.cipher.encrypt(&serde_json::to_vec(&LockFile::new(self.mode, now)).map_err(unencodable)?);
+        let id = hash(&content);
+        self.store.write_lock(&id, content.into())?;
+        Ok(id)
+    }
+
+    /// Checks that the lock's file exists, and replaces it if it is at least `age_max` old.
+    fn check(&self, now: Timestamp, age_max: Duration) -> RusticResult<()> {
+        let mut current = self.current();
+        let (id, written) = current.ok_or_else(lost)?;
+        let age = now.duration_since(written).unsigned_abs();
+        // The successor is written first, so that there is no moment without a lock.
+        let successor = (age >= age_max).then(|| self.write(now)).transpose()?;
+        let is_held = self.store.read_lock(&id).map(|found| found.is_some() && age <= STALE_RESTIC);
+        let obsolete = match is_held {
+            Ok(true) => successor.and_then(|successor| current.replace((successor, now))),
+            Ok(false) => current.take(),
+            Err(_) => None,
+        };
+        let unused = successor.filter(|_| !matches!(is_held, Ok(true)));
+        for id in obsolete.map(|(id, _)| id).into_iter().chain(unused) {
+            // A file that remains becomes stale.
+            let _ = self.store.remove_lock(&id);
+        }
+        if is_held? { Ok(()) } else { Err(lost()) }
+    }
+
+    /// Like `check`, but reads the repository only if the lock was not refreshed in time.
+    fn check_if_old(&self) -> RusticResult<()> {
+        let (now, current) = (Timestamp::now(), *self.current());
+        match current {
+            Some((_, written)) if now.duration_since(written).unsigned_abs() < TRUSTED_FOR => Ok(()),
+            Some(_) | None => self.check(now, TRUSTED_FOR),
+        }
+    }
+
+    fn release(&self) {
+        if let Some((id, _)) = self.current().take() {
+            // A file that remains becomes stale.
+            let _ = self.store.remove_lock(&id);
+        }
+    }
+}
+
+fn lost() -> Box<RusticError> {
+    let text = "the lock on the repository expired or was removed, so data may have been pruned meanwhile; run the command again";
+    RusticError::new(ErrorKind::Repository, text)
+}
+
+impl LockFile {
+    /// A lock of this process.
+    pub fn new(mode: Mode, time: Timestamp) -> LockFile {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
+        let scope = boot.zip(fs::read_link("/proc/self/ns/pid").ok());
+        let scope = scope.map(|(boot, namespace)| format!("{} {}", boot.trim(), namespace.display()));
+        LockFile {
+            time,
+            exclusive: mode == Mode::Exclusive,
+            hostname: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            username: "orca".to_owned(),
+            pid: rustix::process::getpid().as_raw_nonzero().get(),
+            orca_pid_scope: Some(scope.unwrap_or_default()),
+        }
+    }
+
+    /// Whether the lock is too old, or its process ran on this machine and has exited. `own` is a new lock of this process.
+    fn is_stale(&self, own: &LockFile) -> bool {
+        let (age_max, is_same_scope) = match &self.orca_pid_scope {
+            Some(scope) => (STALE_ORCA, !scope.is_empty() && self.orca_pid_scope == own.orca_pid_scope),
+            None => (STALE_RESTIC, true),
+        };
+        let is_old = Duration::try_from(own.time.duration_since(self.time)).is_ok_and(|age| age > age_max);
+        is_old || (is_same_scope && self.hostname == own.hostname && has_exited(self.pid))
+    }
+}
+
+fn has_exited(pid: i32) -> bool {
+    // A killed worker is a zombie until its parent waits for it.
+    let is_zombie = || fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|text| text.contains("\nState:\tZ"));
+    Pid::from_raw(pid.max(0)).is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH) || is_zombie())
+}
+
+impl ReadBackend for Guarded {
+    fn location(&self) -> String {
+        self.0.store.location()
+    }
+
+    fn list_with_size(&self, tpe: FileType) -> RusticResult<Vec<(Id, u32)>> {
+        self.0.store.list_with_size(tpe)
+    }
+
+    fn read_full(&self, tpe: FileType, id: &Id) -> RusticResult<Bytes> {
+        self.0.store.read_full(tpe, id)
+    }
+
+    fn read_partial(&self, tpe: FileType, id: &Id, cacheable: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
+        self.0.store.read_partial(tpe, id, cacheable, offset, length)
+    }
+
+    fn warmup_path(&self, tpe: FileType, id: &Id) -> String {
+        self.0.store.warmup_path(tpe, id)
+    }
+}
+
+impl WriteBackend for Guarded {
+    fn write_bytes(&self, tpe: FileType, id: &Id, cacheable: bool, content: BytesList) -> RusticResult<()> {
+        self.0.check_if_old()?;
+        self.0.store.write_bytes(tpe, id, cacheable, content)
+    }
+
+    fn remove(&self, tpe: FileType, id: &Id, cacheable: bool) -> RusticResult<()> {
+        // A deletion cannot be undone, so the lock's file is read each time.
+        self.0.check(Timestamp::now(), TRUSTED_FOR)?;
+        self.0.store.remove(tpe, id, cacheable)
+    }
+}
