@@ -7,6 +7,9 @@
 //!   ~/.config/orca/identities/prod/servers    the addresses that the cluster last reported
 //! ```
 //!
+//! Several context files in one directory share `identities`. If one of them already uses `identities/prod`, a context
+//! `prod` of another file gets `identities/prod@2`.
+//!
 //! Several versions of the CLI may share the file, and released ones refuse it if it has a key that they do not know. New
 //! data therefore goes into files beside it. This version accepts unknown keys and keeps them when it rewrites the file.
 
@@ -25,8 +28,11 @@ use crate::moment;
 
 /// Where a server of this machine listens unless told otherwise.
 pub const LOCAL: &str = "127.0.0.1:6880";
+const IDENTITIES: &str = "identities";
 const TOKEN_FILE: &str = "token";
 const SERVERS_FILE: &str = "servers";
+/// A larger file in the same directory is not examined as a context file.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Contexts {
@@ -198,6 +204,11 @@ pub fn with_port(address: &str) -> String {
 }
 
 impl Entry {
+    /// Whether its credentials are in a directory that `orca context add` created.
+    fn is_managed(&self) -> bool {
+        self.identity.parent() == Some(Path::new(IDENTITIES))
+    }
+
     /// In the order in which to try them.
     fn all(&self) -> Vec<String> {
         let more = self.servers.iter().filter(|server| !self.addresses.contains(server));
@@ -250,25 +261,27 @@ impl ContextFile {
             failure.fix("correct it, or delete it and add the contexts again")
         })?;
         for (name, entry) in contexts.contexts.iter_mut().filter(|(_, entry)| entry.servers.is_empty()) {
-            entry.servers = self.servers(name);
+            entry.servers = self.servers(name, entry);
         }
         Ok(contexts)
     }
 
     /// Nothing for a name that cannot be a directory, which a file edited by hand may have.
-    fn servers_file(&self, name: &str) -> Option<PathBuf> {
-        is_name(name).then(|| self.directory().join("identities").join(name).join(SERVERS_FILE))
+    fn servers_file(&self, name: &str, entry: &Entry) -> Option<PathBuf> {
+        // An identity that was configured by hand can be in a directory that is not ours to write to.
+        let directory = if entry.is_managed() { entry.identity.clone() } else { Path::new(IDENTITIES).join(name) };
+        is_name(name).then(|| self.directory().join(directory).join(SERVERS_FILE))
     }
 
     /// The list is a cache: if it cannot be read, the next command learns it again.
-    fn servers(&self, name: &str) -> Vec<String> {
-        let text = self.servers_file(name).and_then(|path| std::fs::read_to_string(path).ok());
+    fn servers(&self, name: &str, entry: &Entry) -> Vec<String> {
+        let text = self.servers_file(name, entry).and_then(|path| std::fs::read_to_string(path).ok());
         text.unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
     fn save(&self, contexts: &Contexts) -> Result<(), Failure> {
         for (name, entry) in &contexts.contexts {
-            if let Some(path) = self.servers_file(name).filter(|_| self.servers(name) != entry.servers) {
+            if let Some(path) = self.servers_file(name, entry).filter(|_| self.servers(name, entry) != entry.servers) {
                 file::replace(&path, entry.servers.join("\n").as_bytes()).map_err(not_written)?;
             }
         }
@@ -288,7 +301,7 @@ impl ContextFile {
                 .fix("use letters, digits, hyphens, dots and underscores"));
         }
         let mut contexts = self.load()?;
-        let identity = Path::new("identities").join(name);
+        let identity = self.identity_directory(name, &contexts);
         let directory = self.directory().join(&identity);
         let authority = match credential {
             Credential::Token(token) => {
@@ -312,6 +325,30 @@ impl ContextFile {
             contexts.current = Some(name.to_owned());
         }
         self.save(&contexts)
+    }
+
+    /// The directory for the credentials of a new or replaced context: the one that it has, unless another context
+    /// uses that too, or else one that does not exist yet.
+    fn identity_directory(&self, name: &str, contexts: &Contexts) -> PathBuf {
+        let mut others = self.other_files();
+        others.push(contexts.clone());
+        let entries = || others.iter().flat_map(|contexts| contexts.contexts.values());
+        let users = |identity: &Path| entries().filter(|entry| entry.identity == identity).count();
+        if let Some(own) = contexts.contexts.get(name).filter(|own| own.is_managed() && users(&own.identity) == 1) {
+            return own.identity.clone();
+        }
+        let names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}@{number}")));
+        let mut candidates = names.map(|name| Path::new(IDENTITIES).join(name));
+        let free = candidates.find(|identity| users(identity) == 0 && !self.directory().join(identity).exists());
+        free.expect("there is always another number")
+    }
+
+    /// The other context files in this directory.
+    fn other_files(&self) -> Vec<Contexts> {
+        let paths = std::fs::read_dir(self.directory()).into_iter().flatten().flatten().map(|entry| entry.path());
+        let is_small = |path: &Path| path.metadata().is_ok_and(|data| data.is_file() && data.len() <= FILE_BYTES_MAX);
+        let others = paths.filter(|path| path.file_name() != self.path.file_name() && is_small(path));
+        others.filter_map(|path| toml::from_str(&std::fs::read_to_string(path).ok()?).ok()).collect()
     }
 
     /// Keeps what a server told of the others, if that is new.
@@ -472,6 +509,35 @@ mod tests {
         assert_eq!(choose(Some("prod"), &around).unwrap().addresses, ["10.0.0.5:6880"]);
         around.token = Some("orca1.nonsense".to_owned());
         assert_eq!(choose(None, &around).unwrap_err().exit, Exit::Unauthorised);
+    }
+
+    #[test]
+    fn contexts_of_the_same_name_in_two_files_keep_their_own_credentials_and_servers() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = |name: &str| ContextFile { path: directory.path().join(name) };
+        let add = |name: &str| {
+            let token = token();
+            file(name).add("prod", vec!["a:1".to_owned()], Credential::Token(&token), true).unwrap();
+            file(name).learn("prod", vec![format!("{name}:1")]).unwrap();
+            (token.id.clone(), vec![format!("{name}:1")])
+        };
+        let read = |name: &str| {
+            let (_, entry) = file(name).load().unwrap().entry("prod").unwrap();
+            let Access::Token(token) = file(name).access("prod", &entry).unwrap() else { panic!("not a token") };
+            (token.id.clone(), entry.servers)
+        };
+        let (admin, limited) = (add("admin.toml"), add("contexts.toml"));
+        assert_eq!((read("admin.toml"), read("contexts.toml")), (admin.clone(), limited));
+
+        // Earlier releases left files that share a directory, as a copy does.
+        std::fs::copy(file("admin.toml").path(), file("copy").path()).unwrap();
+        assert_eq!(read("copy"), admin);
+        let replaced = add("admin.toml");
+        assert_eq!((read("admin.toml"), read("copy")), (replaced, admin));
+
+        add("copy");
+        let directories = std::fs::read_dir(directory.path().join(IDENTITIES)).unwrap().count();
+        assert_eq!(directories, 3, "unshared credentials are replaced in place");
     }
 
     #[test]
