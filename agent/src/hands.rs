@@ -141,7 +141,7 @@ impl Hands {
         let header = |(name, value): (&String, &Template)| {
             let open = |name: &str| Some(self.open(&goal.secrets, secrets.get(name)?).ok()?.to_string());
             let value = value.resolve(open).map_err(|missing| {
-                format!("secret {missing}, which its headers need, is not set for all projects: `orca secrets set {missing}`")
+                format!("secret {missing}, which its headers need, is not set: `orca secrets set {missing} --settings`")
             })?;
             let name = HeaderName::from_bytes(name.as_bytes()).map_err(|error| error.to_string())?;
             let mut value = HeaderValue::from_str(&value).map_err(|_| format!("the header {name} has an odd value"))?;

@@ -17,6 +17,7 @@ use crate::resource::Memory;
 use crate::secret::Scope;
 use crate::state::{Node, NodeRole, State};
 use crate::time::Timestamp;
+use crate::version::ClusterVersion;
 
 /// With less, pulling an image or writing the log may fail soon.
 const DISK_MIN: Memory = Memory(2 << 30);
@@ -140,12 +141,33 @@ pub fn rotations(state: &State) -> Vec<Finding> {
             Scope::Project(project) => {
                 (format!("project {project}"), format!("orca secrets rotate --project {project}"))
             }
+            Scope::Settings => ("the settings".to_owned(), "orca secrets rotate".to_owned()),
             Scope::Global | Scope::Cluster => ("every project".to_owned(), "orca secrets rotate".to_owned()),
         };
         let message = format!(
             "the rotation of the secrets of {scope} is not finished: {left} are still encrypted with an older key"
         );
         Finding::bad("secrets", message, fix)
+    });
+    found.collect()
+}
+
+/// Credentials of `cluster.toml` and of webhooks that are in the global scope, where any service can read them.
+pub fn global_credentials(state: &State) -> Vec<Finding> {
+    let found = state.secrets.keys().filter(|name| name.is_global()).filter_map(|name| {
+        let users = state.settings_with(name);
+        if users.is_empty() {
+            return None;
+        }
+        let message = format!("{name}, a credential of {}, is global: every project can read it", users.join(", "));
+        let fix = match state.secrets.contains_key(&name.in_settings()) {
+            true => format!("the settings scope has its own; remove the global one: `orca secrets rm {name}`"),
+            false => format!("`orca secrets set {name} --settings`, then `orca secrets rm {name}`"),
+        };
+        Some(match state.version >= ClusterVersion::V2 {
+            true => Finding::bad("secrets", message, fix),
+            false => Finding::note("secrets", message, format!("when all nodes are upgraded: {fix}")),
+        })
     });
     found.collect()
 }

@@ -188,6 +188,7 @@ impl fmt::Display for Owner<'_> {
         match self.0 {
             Scope::Project(project) => write!(f, "project {project}"),
             Scope::Global => f.write_str("the global scope"),
+            Scope::Settings => f.write_str("the settings scope"),
             Scope::Cluster => f.write_str("the cluster itself"),
         }
     }

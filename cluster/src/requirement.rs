@@ -46,6 +46,11 @@ pub fn command(value: &Command) -> Requirement {
             Requirement::all(steps.iter().map(step).chain(announcements.iter().map(announcement)))
         }
         Command::CreateToken { id: _, token } => self::token(token),
+        Command::NewDataKey { key, rotates: _ } => spec::secret_scope(&key.id.scope),
+        Command::ResealSecrets { key, values: _ } | Command::FinishRotation { key } => spec::secret_scope(&key.scope),
+        Command::SetSecret { name, version: _, value: _ } | Command::RemoveSecret { name, if_unused: _ } => {
+            spec::secret_scope(&name.scope())
+        }
         Command::Certificate(update) => certificate_update(update),
         Command::Webhook(update) => webhook_update(update),
         Command::PutPreview(preview) => put_preview(preview),
@@ -67,12 +72,7 @@ pub fn command(value: &Command) -> Requirement {
         | Command::Promote { service: _ }
         | Command::Rollback { service: _, to: _ }
         | Command::AddDataKey(_)
-        | Command::NewDataKey { key: _, rotates: _ }
-        | Command::SetSecret { name: _, version: _, value: _ }
-        | Command::RemoveSecret { name: _, if_unused: _ }
         | Command::RotateDataKey { key: _, values: _ }
-        | Command::ResealSecrets { key: _, values: _ }
-        | Command::FinishRotation { key: _ }
         | Command::RevokeToken { id: _ }
         | Command::RemovePreview { project: _ }
         | Command::Notified(_) => Requirement::NONE,
@@ -222,8 +222,10 @@ fn certificate_update(value: &certificate::Update) -> Requirement {
 
 fn webhook_update(value: &webhook::Update) -> Requirement {
     match value {
-        webhook::Update::Add { id: _, webhook: _ }
-        | webhook::Update::Remove { id: _ }
+        webhook::Update::Add { id: _, webhook } => {
+            Requirement::all(webhook.credential.iter().map(|name| spec::secret_scope(&name.scope())))
+        }
+        webhook::Update::Remove { id: _ }
         | webhook::Update::Take { id: _, delivery: _, push: _ }
         | webhook::Update::Ask { id: _ }
         | webhook::Update::Finish { id: _, since: _, handled: _ } => Requirement::NONE,

@@ -43,11 +43,13 @@ impl fmt::Debug for Opaque {
     }
 }
 
-/// A secret as a person names it: `project/NAME`, or `NAME` for one that every project may read.
+/// A secret as a person names it: `project/NAME`, `NAME` for one that every project may read, or `@settings/NAME` for one
+/// that only the cluster's settings may read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SecretName {
-    project: Option<Label>,
+    /// Never [`Scope::Cluster`].
+    scope: Scope,
     name: Box<str>,
 }
 
@@ -64,12 +66,29 @@ impl SecretName {
         if !is_secret_name(name) {
             return Err(SecretNameError::Name(name.to_owned()));
         }
-        Ok(SecretName { project, name: name.into() })
+        Ok(SecretName { scope: project.map_or(Scope::Global, Scope::Project), name: name.into() })
     }
 
-    /// `None`: global, for every project.
+    /// The secret of the same name in the settings scope.
+    #[must_use]
+    pub fn in_settings(&self) -> SecretName {
+        SecretName { scope: Scope::Settings, name: self.name.clone() }
+    }
+
+    /// `None` for the global scope and the settings scope.
     pub fn project(&self) -> Option<&Label> {
-        self.project.as_ref()
+        match &self.scope {
+            Scope::Project(project) => Some(project),
+            Scope::Cluster | Scope::Global | Scope::Settings => None,
+        }
+    }
+
+    pub fn is_global(&self) -> bool {
+        self.scope == Scope::Global
+    }
+
+    pub fn is_in_settings(&self) -> bool {
+        self.scope == Scope::Settings
     }
 
     pub fn name(&self) -> &str {
@@ -78,10 +97,7 @@ impl SecretName {
 
     /// Whose data key seals it.
     pub fn scope(&self) -> Scope {
-        match &self.project {
-            Some(project) => Scope::Project(project.clone()),
-            None => Scope::Global,
-        }
+        self.scope.clone()
     }
 }
 
@@ -90,6 +106,7 @@ impl FromStr for SecretName {
     fn from_str(text: &str) -> Result<SecretName, SecretNameError> {
         match text.split_once('/') {
             None => SecretName::new(None, text),
+            Some((SETTINGS, name)) => Ok(SecretName::new(None, name)?.in_settings()),
             Some((project, name)) => {
                 let project = Label::new(project)
                     .map_err(|source| SecretNameError::Project { secret: text.to_owned(), source })?;
@@ -114,10 +131,7 @@ impl From<SecretName> for String {
 
 impl fmt::Display for SecretName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.project {
-            Some(project) => write!(f, "{project}/{}", self.name),
-            None => f.write_str(&self.name),
-        }
+        if self.is_global() { f.write_str(&self.name) } else { write!(f, "{}/{}", self.scope, self.name) }
     }
 }
 
@@ -127,7 +141,9 @@ impl fmt::Debug for SecretName {
     }
 }
 
-/// What one data key seals. A project's name has no `@`, so the three can never be taken for one another.
+const SETTINGS: &str = "@settings";
+
+/// What one data key seals. A project's name has no `@`, so scopes can never be taken for one another.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Scope {
@@ -136,6 +152,8 @@ pub enum Scope {
     /// Secrets every project may read. Written `@global`.
     Global,
     Project(Label),
+    /// Credentials for `cluster.toml` and webhooks, which no service can read. Written `@settings`.
+    Settings,
 }
 
 impl FromStr for Scope {
@@ -144,6 +162,7 @@ impl FromStr for Scope {
         match text {
             "@cluster" => Ok(Scope::Cluster),
             "@global" => Ok(Scope::Global),
+            SETTINGS => Ok(Scope::Settings),
             project => Label::new(project).map(Scope::Project),
         }
     }
@@ -167,6 +186,7 @@ impl fmt::Display for Scope {
         match self {
             Scope::Cluster => f.write_str("@cluster"),
             Scope::Global => f.write_str("@global"),
+            Scope::Settings => f.write_str(SETTINGS),
             Scope::Project(project) => fmt::Display::fmt(project, f),
         }
     }
@@ -497,19 +517,19 @@ mod tests {
 
     #[test]
     fn a_secret_is_named_with_or_without_its_project() {
-        for text in ["web/DB_URL", "DB_URL", "a-b/_x9"] {
+        for text in ["web/DB_URL", "DB_URL", "a-b/_x9", "@settings/S3_KEY"] {
             let name: SecretName = text.parse().unwrap();
             assert_eq!(name.to_string(), text);
             assert_eq!(serde_json::from_str::<SecretName>(&format!("\"{text}\"")).unwrap(), name);
         }
-        for text in ["", "/A", "web/", "web/9", "Web/A", "web/a/b", "@global/A", "a|b"] {
+        for text in ["", "/A", "web/", "web/9", "Web/A", "web/a/b", "@global/A", "@cluster/A", "@settings/", "a|b"] {
             assert!(text.parse::<SecretName>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn scopes_are_never_confused() {
-        for scope in [Scope::Cluster, Scope::Global, Scope::Project(Label::new("global").unwrap())] {
+        for scope in [Scope::Cluster, Scope::Global, Scope::Settings, Scope::Project(Label::new("global").unwrap())] {
             assert_eq!(scope.to_string().parse::<Scope>().unwrap(), scope);
         }
         assert!("@other".parse::<Scope>().is_err());

@@ -380,8 +380,8 @@ impl Settings {
 
     /// The tables that refer to this secret.
     pub fn tables_with(&self, secret: &SecretName) -> Vec<&'static str> {
-        // But for the credential of a repository, they name global ones.
-        let is_meant = |name: &str| secret.project().is_none() && secret.name() == name;
+        // But for the credential of a repository, their references have no scope.
+        let is_meant = |name: &str| secret.is_global() && secret.name() == name;
         let mut ai = self.ai.iter().filter_map(|ai| ai.key.as_ref()).flat_map(Template::secrets);
         let mut backup = self.backup.iter().flat_map(BackupSettings::secrets);
         let headers = self.observability.iter().flat_map(|observability| observability.headers.values());

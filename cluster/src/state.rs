@@ -560,8 +560,27 @@ impl State {
         using.map(|(service, _)| service.clone()).collect()
     }
 
-    /// What else refers to this secret: tables of `cluster.toml`, and webhooks.
+    /// The secret that a reference in `cluster.toml` or in a webhook means. A name without a scope is looked up in the
+    /// settings scope first, then in the global one.
+    pub fn credential(&self, reference: &SecretName) -> Option<(&SecretName, &SecretRecord)> {
+        let in_settings = reference.is_global().then(|| self.secrets.get_key_value(&reference.in_settings()));
+        in_settings.flatten().or_else(|| self.secrets.get_key_value(reference))
+    }
+
+    /// The secret that `${secrets.NAME}` means in `cluster.toml`.
+    pub fn settings_secret(&self, name: &str) -> Option<(&SecretName, &SecretRecord)> {
+        self.credential(&SecretName::new(None, name).ok()?)
+    }
+
+    /// The tables of `cluster.toml` and the webhooks that read this secret.
     pub fn secret_settings(&self, name: &SecretName) -> Vec<String> {
+        let references = [Some(name.clone()), SecretName::new(None, name.name()).ok().filter(|global| global != name)];
+        let means_it = |reference: &SecretName| self.credential(reference).is_some_and(|(meant, _)| meant == name);
+        references.into_iter().flatten().filter(means_it).flat_map(|reference| self.settings_with(&reference)).collect()
+    }
+
+    /// The tables of `cluster.toml` and the webhooks that contain this reference.
+    pub fn settings_with(&self, name: &SecretName) -> Vec<String> {
         let webhooks = self.webhooks.hooks.values().filter(|webhook| webhook.credential.as_ref() == Some(name));
         let webhooks = webhooks.map(|webhook| format!("webhook {}", webhook.name));
         self.settings.tables_with(name).into_iter().map(str::to_owned).chain(webhooks).collect()

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Request, StatusCode};
-use orca_cluster::secret::SecretName;
 use orca_cluster::spec::ai::Ai;
 use orca_cluster::state::State;
 use orca_outbound::{Client, Fault, Limits};
@@ -26,7 +25,7 @@ const QUOTED_MAX: usize = 300;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ModelError {
-    #[error("secret {0}, which is its key, is not set: orca secrets set {0}")]
+    #[error("secret {0}, which is its key, is not set: orca secrets set {0} --settings")]
     NoKey(String),
     #[error("its key cannot be sent: it has characters that no header may have")]
     Key,
@@ -166,10 +165,9 @@ impl Model {
 /// The header that shows the key. It is never logged.
 fn bearer(name: &str, state: &State, vault: &Vault) -> Result<HeaderValue, ModelError> {
     let missing = || ModelError::NoKey(name.to_owned());
-    let full = SecretName::new(None, name).map_err(|_| missing())?;
-    let record = state.secrets.get(&full).ok_or_else(missing)?;
+    let (full, record) = state.settings_secret(name).ok_or_else(missing)?;
     let key = state.data_keys.get(&record.value.key).ok_or_else(missing)?;
-    let opened = vault.open_value(&key.key, &Place::secret(&full, record.version), &record.value)?;
+    let opened = vault.open_value(&key.key, &Place::secret(full, record.version), &record.value)?;
     let header = zeroize::Zeroizing::new([b"Bearer ", opened.expose().trim_ascii()].concat());
     let mut header = HeaderValue::from_bytes(&header).map_err(|_| ModelError::Key)?;
     header.set_sensitive(true);

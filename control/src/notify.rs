@@ -19,7 +19,6 @@ use orca_cluster::event::{Actor, Event, Kind};
 use orca_cluster::human::count;
 use orca_cluster::notice::{Delivery, Losses, Target, targets};
 use orca_cluster::outbox::Answer;
-use orca_cluster::secret::SecretName;
 use orca_cluster::spec::observability::Collector as Protocol;
 use orca_cluster::spec::template::Template;
 use orca_cluster::spec::{Notify, Receiver};
@@ -275,13 +274,12 @@ impl Notifier {
     /// The text with the secrets that it names: those that belong to no project.
     fn resolve(&self, state: &State, template: &Template) -> Result<String, String> {
         let open = |name: &str| {
-            let name = SecretName::new(None, name).ok()?;
-            let record = state.secrets.get(&name)?;
+            let (name, record) = state.settings_secret(name)?;
             let key = state.data_keys.get(&record.value.key)?;
-            let opened = self.vault.open_value(&key.key, &Place::secret(&name, record.version), &record.value).ok()?;
+            let opened = self.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value).ok()?;
             String::from_utf8(opened.expose().to_vec()).ok()
         };
-        let missing = |name| format!("secret {name} is not set for all projects: `orca secrets set {name}`");
+        let missing = |name| format!("secret {name} is not set: `orca secrets set {name} --settings`");
         template.resolve(open).map_err(missing)
     }
 }

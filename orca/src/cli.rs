@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use orca_cluster::id::{Generation, Label, ReplicaId, Revision, ServiceName};
 use orca_cluster::module_memory::MODULE_MEMORY_MIN;
 use orca_cluster::resource::{Memory, MemoryError};
-use orca_cluster::secret::{SecretName, TokenId};
+use orca_cluster::secret::SecretName;
 use orca_cluster::spec::check::node_label;
 use orca_cluster::state::{NodeRole, Role};
 use orca_cluster::webhook::repo::{Branch, Repo};
@@ -808,9 +808,19 @@ pub enum Secrets {
 
 #[derive(Debug, Clone, Args)]
 pub struct ProjectArgs {
-    /// Use this project's secrets [default: the secrets that every project may read; for `list` and `rotate`: all]
+    /// Use this project's secrets [default: all]
     #[arg(short, long)]
     pub project: Option<Label>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SecretScopeArgs {
+    /// Use this project's secrets [default: the global secrets, which every project can read]
+    #[arg(short, long)]
+    pub project: Option<Label>,
+    /// Use the secrets that only cluster.toml and webhooks can read
+    #[arg(long, conflicts_with = "project")]
+    pub settings: bool,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -818,14 +828,14 @@ pub struct SecretSetArgs {
     /// Letters, digits and underscores
     pub name: String,
     #[command(flatten)]
-    pub scope: ProjectArgs,
+    pub scope: SecretScopeArgs,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct SecretRmArgs {
     pub name: String,
     #[command(flatten)]
-    pub scope: ProjectArgs,
+    pub scope: SecretScopeArgs,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -834,7 +844,7 @@ pub struct SecretImportArgs {
     #[arg(default_value = "-")]
     pub file: PathBuf,
     #[command(flatten)]
-    pub scope: ProjectArgs,
+    pub scope: SecretScopeArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -897,8 +907,8 @@ impl From<RoleArg> for Role {
 
 #[derive(Debug, Clone, Args)]
 pub struct TokenRevokeArgs {
-    /// Its id, as `orca token list` shows it
-    pub id: TokenId,
+    /// Its ID or name, as `orca token list` shows them
+    pub id: String,
 }
 
 #[derive(Debug, Subcommand)]
@@ -1356,7 +1366,14 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ),
     ("env list", &["orca env list", "orca env list --json"]),
     ("env rm", &["orca env rm pr-123", "orca env rm pr-123 --from shop -y"]),
-    ("secrets set", &["orca secrets set DB_URL --project shop", "orca secrets set API_KEY"]),
+    (
+        "secrets set",
+        &[
+            "orca secrets set DB_URL --project shop",
+            "orca secrets set API_KEY",
+            "orca secrets set SMTP_PASSWORD --settings",
+        ],
+    ),
     ("secrets list", &["orca secrets list", "orca secrets list --project shop"]),
     ("secrets rm", &["orca secrets rm DB_URL --project shop"]),
     ("secrets import", &["orca secrets import .env --project shop"]),
@@ -1370,7 +1387,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         ],
     ),
     ("token list", &["orca token list"]),
-    ("token revoke", &["orca token revoke abcd2345"]),
+    ("token revoke", &["orca token revoke abcd2345", "orca token revoke ci"]),
     ("certs", &["orca certs", "orca certs --json"]),
     ("certs retry", &["orca certs retry", "orca certs retry shop.example.com"]),
     ("certs trust", &["orca certs trust", "orca certs trust --print", "orca certs trust --api"]),

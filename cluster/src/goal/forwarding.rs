@@ -29,7 +29,7 @@ impl Forwarding {
         let Some(to) = &state.settings.observability else { return Forwarding::default() };
         let named = to.headers.values().flat_map(|header| header.secrets());
         // What is the cluster's has the secrets of no project.
-        let means = |name: &str| SecretName::new(None, name).ok().filter(|full| state.secrets.contains_key(full));
+        let means = |name: &str| state.settings_secret(name).map(|(full, _)| full.clone());
         let secrets = named.filter_map(|name| Some((name.to_owned(), means(name)?))).collect();
         Forwarding { node: state.node_name(node), to: (**to).clone(), secrets }
     }

@@ -4,6 +4,7 @@
 use super::{ClusterVersion, Requirement};
 use crate::event::Kind;
 use crate::resource::Resources;
+use crate::secret::Scope;
 use crate::spec::ai::Ai;
 use crate::spec::backup::{Keep, Repository};
 use crate::spec::container::{File, LogLimits, Owner, PullPolicy, Ulimit};
@@ -56,8 +57,15 @@ fn allowance(value: &Allowance) -> Requirement {
 }
 
 fn gitops(value: &GitOps) -> Requirement {
-    let GitOps { repo: _, branch: _, path: _, interval_secs: _, credential: _, prune: _, allow_hosts: _ } = value;
-    Requirement::NONE
+    let GitOps { repo: _, branch: _, path: _, interval_secs: _, credential, prune: _, allow_hosts: _ } = value;
+    Requirement::all(credential.iter().map(|name| secret_scope(&name.scope())))
+}
+
+pub fn secret_scope(value: &Scope) -> Requirement {
+    match value {
+        Scope::Cluster | Scope::Global | Scope::Project(_) => Requirement::NONE,
+        Scope::Settings => Requirement::new(ClusterVersion::V2, "the settings scope of secrets"),
+    }
 }
 
 fn ai(value: &Ai) -> Requirement {

@@ -12,7 +12,7 @@ pub struct Ai {
     /// administrator sets it, so it may be on a private network.
     pub endpoint: String,
     pub model: String,
-    /// A reference to a global secret and nothing else; absent if the endpoint asks for none.
+    /// A reference to a secret and nothing else; absent if the endpoint asks for none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<Template>,
 }

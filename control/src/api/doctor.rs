@@ -20,6 +20,7 @@ pub async fn doctor(core: &Core, caller: &Caller) -> Answer {
     findings.extend(disk(core));
     findings.extend(unseal(core));
     findings.extend(doctor::rotations(&core.raft.state()));
+    findings.extend(doctor::global_credentials(&core.raft.state()));
     findings.extend(doctor::backups(&core.raft.state()));
     // Only the leader hears from all of them.
     if let Ok(Leads::Here) = core.leader().await {

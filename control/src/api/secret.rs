@@ -10,7 +10,7 @@ use orca_wire::message::client::{Refused, Response, SecretInfo, SetSecret};
 use zeroize::Zeroizing;
 
 use super::{Answer, Changed, Core, TRIES_MAX, actor_name, certificate, conflict, failed, invalid, refused};
-use crate::auth::{Caller, Object, Verb};
+use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
 use crate::vault::{Place, Secret, Vault, VaultError};
 
@@ -27,7 +27,7 @@ pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>) -> Answe
     let secrets: Vec<(SecretName, Zeroizing<String>)> =
         secrets.into_iter().map(|SetSecret { name, value }| (name, Zeroizing::new(value))).collect();
     for (name, _) in &secrets {
-        core.authorise(caller, Verb::ChangeSecrets, Object::from(name.project()))?;
+        authorise_change(core, caller, name)?;
     }
     let state = core.read().await?;
     let new = secrets.iter().map(|(name, value)| (name, value.as_str())).collect();
@@ -38,6 +38,12 @@ pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>) -> Answe
         generation = set_one(core, caller, name, &secret).await?.generation;
     }
     Ok(Response::Done { generation })
+}
+
+/// A secret in the settings scope is part of the settings: its value can be the address that events are sent to.
+pub(super) fn authorise_change(core: &Core, caller: &Caller, name: &SecretName) -> Result<(), Refused> {
+    let verb = if name.is_in_settings() { Verb::ChangeSettings } else { Verb::ChangeSecrets };
+    core.authorise(caller, verb, Object::from(name.project()))
 }
 
 /// The version is part of what a value is sealed with, so it is chosen before; who comes second chooses again.
@@ -81,7 +87,8 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> Answe
     let state = core.read().await?;
     // Without a project: all of them. With one: its own, and the global ones it may use.
     let visible = state.secrets.iter().filter(|(name, _)| match (&project, name.project()) {
-        (None, _) | (Some(_), None) => true,
+        (None, _) => true,
+        (Some(_), None) => name.is_global(),
         (Some(wanted), Some(own)) => wanted == own,
     });
     let secrets = visible.map(|(name, record)| SecretInfo {
@@ -96,11 +103,12 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> Answe
             .collect(),
         settings: state.secret_settings(name),
     });
-    Ok(Response::Secrets { secrets: secrets.collect() })
+    let (settings_secrets, secrets) = secrets.partition(|secret| secret.name.is_in_settings());
+    Ok(Response::Secrets { secrets, settings_secrets })
 }
 
 pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> Answer {
-    core.authorise(caller, Verb::ChangeSecrets, Object::from(name.project()))?;
+    authorise_change(core, caller, &name)?;
     // Not judged by `apply`: entries of the log were accepted without it.
     let users = core.read().await?.secret_settings(&name);
     if !users.is_empty() {
@@ -113,11 +121,17 @@ pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> Answer {
 }
 
 /// All values of a scope, sealed anew under a new data key ([`rotation`](orca_cluster::rotation)). Nothing is
-/// restarted: the values are the same.
+/// restarted: the values are the same. Without a project: the global scope, and for an administrator the settings scope.
 pub async fn rotate(core: &Core, caller: &Caller, project: Option<Label>) -> Answer {
     core.authorise(caller, Verb::ChangeSecrets, Object::from(project.as_ref()))?;
-    let scope = project.map_or(Scope::Global, Scope::Project);
-    core.read().await?;
+    let has_settings = core.read().await?.secrets.keys().any(SecretName::is_in_settings);
+    if project.is_none() && has_settings && auth::authorise(caller, Verb::ChangeSettings, Object::Cluster).is_ok() {
+        rotate_scope(core, caller, Scope::Settings).await?;
+    }
+    rotate_scope(core, caller, project.map_or(Scope::Global, Scope::Project)).await
+}
+
+async fn rotate_scope(core: &Core, caller: &Caller, scope: Scope) -> Answer {
     let (mut last, mut tries) = (None, 0);
     while tries < TRIES_MAX {
         let command = next_of_rotation(&core.raft.state(), &core.vault, &scope).map_err(vault)?;

@@ -16,9 +16,9 @@ use orca_cluster::webhook::delivery::{Commit, Push, Signature};
 use orca_cluster::webhook::{Ignored, POLLED, Progress, Target, Update, Webhook};
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
-use super::secret::{data_key, vault};
+use super::secret::{authorise_change, data_key, vault};
 use super::{Answer, Core, actor_name, invalid, not_found, refused};
-use crate::auth::{Caller, Object, Verb};
+use crate::auth::{Caller, Verb};
 use crate::clock::now;
 use crate::session::servers_of;
 use crate::vault::{Place, Secret, VaultError};
@@ -58,8 +58,8 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> Answer {
     };
     core.authorise(caller, Verb::ChangeTokens, project.as_ref().into())?;
     if let Some(name) = &credential {
-        core.authorise(caller, Verb::ChangeSecrets, Object::from(name.project()))?;
-        if !state.secrets.contains_key(name) {
+        authorise_change(core, caller, name)?;
+        if state.credential(name).is_none() {
             return Err(refused(Refusal::NoSecret(name.clone())));
         }
     }

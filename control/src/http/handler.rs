@@ -473,6 +473,25 @@ pub async fn set_global_secret(
     content(secret::set(&core, &caller, vec![value_of(None, &name, &value)?]).await)
 }
 
+pub async fn set_settings_secret(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    At(name): At<String>,
+    Whole(value): Whole,
+) -> Answer {
+    let mut secret = value_of(None, &name, &value)?;
+    secret.name = secret.name.in_settings();
+    content(secret::set(&core, &caller, vec![secret]).await)
+}
+
+pub async fn remove_settings_secret(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    At(name): At<String>,
+) -> Answer {
+    content(secret::remove(&core, &caller, secret_name(None, &name)?.in_settings()).await)
+}
+
 pub async fn set_secret(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,

@@ -200,6 +200,17 @@ pub fn routes() -> Vec<Route> {
         Route::put("/api/v1/secrets/{name}", "Set a secret that every project can use.", handler::set_global_secret)
             .takes("the value, as it is", &[(TEXT, "string")]),
         Route::delete("/api/v1/secrets/{name}", "Remove a global secret.", handler::remove_global_secret),
+        Route::put(
+            "/api/v1/settings/secrets/{name}",
+            "Set a secret that only the settings can use.",
+            handler::set_settings_secret,
+        )
+        .takes("the value, as it is", &[(TEXT, "string")]),
+        Route::delete(
+            "/api/v1/settings/secrets/{name}",
+            "Remove a secret of the settings.",
+            handler::remove_settings_secret,
+        ),
         Route::put("/api/v1/projects/{project}/secrets/{name}", "Set a secret of a project.", handler::set_secret)
             .takes("the value, as it is", &[(TEXT, "string")]),
         Route::delete("/api/v1/projects/{project}/secrets/{name}", "Remove a secret.", handler::remove_secret),

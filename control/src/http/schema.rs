@@ -456,7 +456,7 @@ const SHAPES: &[(&str, Shape)] = &[
         ]),
     ),
     ("LogStream", Words(&["stdout", "stderr"])),
-    ("Secrets", Object(&[("secrets", "[SecretInfo]")])),
+    ("Secrets", Object(&[("secrets", "[SecretInfo]"), ("settings_secrets?", "[SecretInfo]")])),
     (
         "SecretInfo",
         Object(&[

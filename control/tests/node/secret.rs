@@ -2,6 +2,7 @@
 
 use orca_cluster::id::NodeId;
 use orca_cluster::secret::SecretName;
+use orca_cluster::state::Role;
 use orca_control::Layout;
 use orca_wire::identity::{SealingKey, goal_context};
 use orca_wire::message::client::{Reason, Request, Response, SetSecret};
@@ -52,7 +53,9 @@ async fn a_secret_is_opened_by_its_node_and_found_nowhere_else() {
         assert_eq!(answered.status, 200, "{path}: {}", answered.body);
         said.push_str(&answered.body);
     }
-    let Response::Secrets { secrets } = admin.ask(Request::ListSecrets { project: None }).await else { panic!("none") };
+    let Response::Secrets { secrets, .. } = admin.ask(Request::ListSecrets { project: None }).await else {
+        panic!("none")
+    };
     assert_eq!(secrets[0].used_by.len(), 1);
     said.push_str(&format!("{secrets:?}"));
     let root = node.stop().await;
@@ -165,5 +168,49 @@ async fn secrets_set_at_the_same_time_all_get_their_version() {
     let state = node.handle.state().borrow().clone();
     assert_eq!(state.secrets[&"A".parse().unwrap()].version, 4);
     assert_eq!(state.data_keys.len(), 2, "one for the cluster, one for global secrets");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn only_the_settings_read_the_settings_scope_and_doctor_names_global_credentials() {
+    let node = Node::found().await;
+    let mut agent = node.agent().await;
+    let admin = node.admin().await;
+    let done = |response: Response| assert!(matches!(response, Response::Done { .. }), "{response:?}");
+    let refusal = |response: Response| match response {
+        Response::Refused(refused) => refused.reason,
+        other => panic!("not refused: {other:?}"),
+    };
+    let flagged = async || {
+        let Response::Doctor { findings } = admin.ask(Request::Doctor).await else { panic!("no findings") };
+        findings.iter().filter(|finding| !finding.ok && finding.message.contains("KEY, a credential")).count()
+    };
+    let remove = |name: &str| Request::RemoveSecret { name: name.parse().unwrap() };
+    done(admin.ask(set("KEY", "global")).await);
+    assert_eq!(flagged().await, 0, "the settings do not name it");
+    let mut settings = node.handle.state().borrow().settings.clone();
+    let to = serde_json::json!({ "loki_endpoint": "http://127.0.0.1:9", "headers": { "X-Key": "${secrets.KEY}" } });
+    settings.observability = Some(serde_json::from_value(to).unwrap());
+    let applied = admin.ask(Request::SetSettings(settings)).await;
+    assert!(!matches!(applied, Response::Refused(_)), "{applied:?}");
+    assert_eq!(flagged().await, 1);
+    assert_eq!(refusal(admin.ask(remove("KEY")).await), Reason::Conflict);
+
+    let (deployer, _) = node.user(Role::Deployer, None).await;
+    assert_eq!(refusal(deployer.ask(set("@settings/KEY", CANARY)).await), Reason::Unauthorised);
+    done(admin.ask(set("@settings/KEY", CANARY)).await);
+    let name: SecretName = "@settings/KEY".parse().unwrap();
+    agent.until("the new header", |goal| goal.forwarding.secrets.get("KEY") == Some(&name)).await;
+    assert_eq!(flagged().await, 1, "the global copy is still readable");
+    done(admin.ask(remove("KEY")).await);
+    assert_eq!(flagged().await, 0);
+    assert_eq!(refusal(admin.ask(remove("@settings/KEY")).await), Reason::Conflict);
+
+    assert_eq!(refusal(admin.deploy(SERVICE).await), Reason::Invalid, "no service finds it");
+    let (limited, _) = node.user(Role::Admin, Some("shop")).await;
+    let listed = serde_json::to_string(&limited.ask(Request::ListSecrets { project: None }).await).unwrap();
+    assert!(listed.contains("secrets") && !listed.contains("KEY"), "{listed}");
+    done(admin.ask(Request::RotateSecrets { project: None }).await);
+    assert_eq!(node.handle.state().borrow().secrets[&name].value.key.version, 2);
     node.stop().await;
 }

@@ -17,12 +17,14 @@ use zeroize::Zeroizing;
 
 use super::{done, session, terminal};
 use crate::cli::mistake::value_in_arguments;
-use crate::cli::{Global, ProjectArgs, SecretImportArgs, SecretRmArgs, SecretSetArgs, Secrets};
+use crate::cli::{Global, ProjectArgs, SecretImportArgs, SecretRmArgs, SecretScopeArgs, SecretSetArgs, Secrets};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::output::text::{Ink, Side, Text, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
+
+pub const GLOBAL: SecretScopeArgs = SecretScopeArgs { project: None, settings: false };
 
 /// Largest .env file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -33,7 +35,7 @@ pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<E
             if name.contains('=') {
                 return Err(value_in_arguments(&name));
             }
-            let name = secret_name(scope.project, &name).map_err(|_| {
+            let name = secret_name(&scope, &name).map_err(|_| {
                 // Perhaps it is the value: it is not said again.
                 Failure::input("this is not a valid secret name; nothing was set")
                     .why("use letters, digits and underscores, and do not start with a digit")
@@ -47,13 +49,13 @@ pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<E
             set(&session, output, vec![(name, value)]).await
         }
         Secrets::Import(SecretImportArgs { file, scope }) => {
-            let secrets = import(&file, scope.project.as_ref())?;
+            let secrets = import(&file, &scope)?;
             let session = session(global).await?;
             set(&session, output, secrets).await
         }
         Secrets::List(ProjectArgs { project }) => list(&session(global).await?, output, project).await,
         Secrets::Rm(SecretRmArgs { name, scope }) => {
-            let name = secret_name(scope.project, &name)?;
+            let name = secret_name(&scope, &name)?;
             let session = session(global).await?;
             // Nobody is asked about what the cluster will refuse.
             removable(&session, &name).await?;
@@ -68,9 +70,10 @@ pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<E
     }
 }
 
-fn secret_name(project: Option<Label>, text: &str) -> Result<SecretName, Failure> {
-    let name = match project {
-        Some(project) => SecretName::new(Some(project), text),
+fn secret_name(scope: &SecretScopeArgs, text: &str) -> Result<SecretName, Failure> {
+    let name = match &scope.project {
+        Some(project) => SecretName::new(Some(project.clone()), text),
+        None if scope.settings => SecretName::new(None, text).map(|name| name.in_settings()),
         // `shop/DB_URL` says the project itself.
         None => text.parse(),
     };
@@ -120,11 +123,13 @@ async fn set(
         [(name, _)] => format!("Set {name}"),
         several => format!("Set {}", count(several.len() as u64, "secret")),
     };
-    let is_global = secrets.iter().any(|(name, _)| name.project().is_none());
+    let is_global = secrets.iter().any(|(name, _)| name.is_global());
+    let is_for_services = secrets.iter().any(|(name, _)| !name.is_in_settings());
+    let running = if is_for_services { ". Running services keep the old value until `orca restart`" } else { "" };
     let whose = if is_global { ", for every project to read" } else { "" };
     let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
     let response = session.ask(&Request::SetSecrets { secrets }).await?;
-    changed(output, response, &format!("{what}{whose}. Running services keep the old value until `orca restart`"))
+    changed(output, response, &format!("{what}{whose}{running}"))
 }
 
 /// The answer to a change that is not waited for.
@@ -168,7 +173,7 @@ async fn removable(session: &Session, name: &SecretName) -> Result<(), Failure> 
 
 async fn known(session: &Session, project: Option<Label>) -> Result<Vec<SecretInfo>, Failure> {
     match session.ask(&Request::ListSecrets { project }).await? {
-        Response::Secrets { secrets } => Ok(secrets),
+        Response::Secrets { secrets, settings_secrets } => Ok([secrets, settings_secrets].concat()),
         other => Err(unexpected(&other)),
     }
 }
@@ -205,7 +210,7 @@ fn rows(screen: &Screen, secrets: &[SecretInfo]) -> Vec<Text> {
     table(0, &[Side::Left; 4], rows.collect())
 }
 
-fn import(path: &Path, project: Option<&Label>) -> Result<Vec<(SecretName, Zeroizing<String>)>, Failure> {
+pub fn import(path: &Path, scope: &SecretScopeArgs) -> Result<Vec<(SecretName, Zeroizing<String>)>, Failure> {
     let place = if path == Path::new("-") { "standard input".to_owned() } else { path.display().to_string() };
     // Nobody has such a file, and it may be a secret that was meant.
     if path.to_string_lossy().contains('=') && !path.exists() {
@@ -231,7 +236,7 @@ fn import(path: &Path, project: Option<&Label>) -> Result<Vec<(SecretName, Zeroi
     if pairs.is_empty() {
         return Err(Failure::input(format!("{place} contains no NAME=value lines")));
     }
-    let named = |(name, value): (&str, String)| Ok((secret_name(project.cloned(), name)?, Zeroizing::new(value)));
+    let named = |(name, value): (&str, String)| Ok((secret_name(scope, name)?, Zeroizing::new(value)));
     pairs.into_iter().map(named).collect()
 }
 
@@ -244,9 +249,9 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let longest = format!("A={}", "x".repeat(usize::try_from(FILE_BYTES_MAX).unwrap() - 2));
         fs::write(file.path(), &longest).unwrap();
-        assert_eq!(import(file.path(), None).unwrap()[0].1.len(), longest.len() - 2);
+        assert_eq!(import(file.path(), &GLOBAL).unwrap()[0].1.len(), longest.len() - 2);
         fs::write(file.path(), longest + "x").unwrap();
-        let failure = import(file.path(), None).unwrap_err();
+        let failure = import(file.path(), &GLOBAL).unwrap_err();
         assert!(failure.message.contains("larger than 1024 KiB"), "{}", failure.message);
     }
 }

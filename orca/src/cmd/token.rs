@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::secrets::changed;
 use super::{done, session};
 use crate::cli::{Global, TokenCreateArgs, Tokens, node_role};
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::output::text::{Ink, Side, Text, table};
 use crate::output::{Output, Screen};
@@ -37,8 +37,33 @@ pub async fn run(command: Tokens, global: &Global, output: &Output) -> Result<Ex
             other => Err(unexpected(&other)),
         },
         Tokens::Revoke(args) => {
-            let response = session.ask(&Request::RevokeToken { id: args.id.clone() }).await?;
-            changed(output, response, &format!("Revoked {}", args.id))
+            let id = match session.ask(&Request::ListTokens).await? {
+                Response::Tokens { tokens } => find(&tokens, &args.id)?,
+                other => return Err(unexpected(&other)),
+            };
+            let response = session.ask(&Request::RevokeToken { id: id.clone() }).await?;
+            changed(output, response, &format!("Revoked {id}"))
+        }
+    }
+}
+
+/// The token with this ID, or else with this name.
+fn find(tokens: &[TokenInfo], text: &str) -> Result<TokenId, Failure> {
+    if let Some(token) = tokens.iter().find(|token| token.id.as_str() == text) {
+        return Ok(token.id.clone());
+    }
+    let named: Vec<&TokenId> = tokens.iter().filter(|token| token.name == text).map(|token| &token.id).collect();
+    match named.as_slice() {
+        [id] => Ok((*id).clone()),
+        // Join tokens are not listed, so the server decides about anything that can be an ID.
+        [] => text.parse().map_err(|_| {
+            // The text is not repeated: it can be a whole token, with its secret.
+            Failure::new(Exit::NotFound, "there is no token with this ID or name")
+                .fix("`orca token list` lists all tokens")
+        }),
+        several => {
+            let failure = Failure::input(format!("{} tokens are named {text:?}", several.len()));
+            Err(several.iter().fold(failure, |failure, id| failure.fix(format!("orca token revoke {id}"))))
         }
     }
 }
@@ -158,6 +183,24 @@ fn rows(screen: &Screen, tokens: &[TokenInfo]) -> Vec<Text> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_token_is_found_by_its_id_and_then_by_an_unambiguous_name() {
+        let all = [("aaaaaaaa", "ci"), ("bbbbbbbb", "aaaaaaaa"), ("cccccccc", "restorer"), ("dddddddd", "restorer")];
+        let tokens = all.map(|(id, name)| TokenInfo {
+            id: id.parse().unwrap(),
+            name: name.to_owned(),
+            role: Role::Admin,
+            project: None,
+            created: Timestamp(1),
+            expires: None,
+        });
+        for (text, id) in [("ci", "aaaaaaaa"), ("aaaaaaaa", "aaaaaaaa"), ("join2345", "join2345")] {
+            assert_eq!(find(&tokens, text).unwrap().as_str(), id);
+        }
+        assert_eq!(find(&tokens, "restorer").unwrap_err().fix.len(), 2);
+        assert_eq!(find(&tokens, "anna").unwrap_err().exit, Exit::NotFound);
+    }
 
     #[test]
     fn a_machine_is_told_an_address_that_it_can_reach() {

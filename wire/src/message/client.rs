@@ -516,6 +516,9 @@ pub enum Response {
     },
     Secrets {
         secrets: Vec<SecretInfo>,
+        /// Those of the settings scope. An older CLI cannot decode their names, and ignores this field.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        settings_secrets: Vec<SecretInfo>,
     },
     /// The text is shown this once.
     Token {

@@ -15,6 +15,10 @@ impl Request {
             Request::Plan(deploy) | Request::Deploy(deploy) => deploy.requirement(),
             Request::PlanSettings(settings) | Request::SetSettings(settings) => spec::settings(settings),
             Request::PlanRebalance | Request::Rebalance { targets: _ } | Request::Moves => REBALANCE,
+            Request::SetSecrets { secrets } => {
+                Requirement::all(secrets.iter().map(|secret| spec::secret_scope(&secret.name.scope())))
+            }
+            Request::RemoveSecret { name } => spec::secret_scope(&name.scope()),
             Request::MissingModules { digests: _ }
             | Request::PutModule { digest: _, size: _ }
             | Request::Status { service: _ }
@@ -37,9 +41,7 @@ impl Request {
             | Request::Attempts { service: _ }
             | Request::Promote { service: _ }
             | Request::Rollback { service: _, to: _ }
-            | Request::SetSecrets { secrets: _ }
             | Request::ListSecrets { project: _ }
-            | Request::RemoveSecret { name: _ }
             | Request::RotateSecrets { project: _ }
             | Request::CreateToken(_)
             | Request::ListTokens

@@ -17,7 +17,7 @@ use orca_cluster::command::{Command, Entry};
 use orca_cluster::event::Actor;
 use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::backup::{self, Batch, Obstacle};
-use orca_cluster::secret::{Opaque, Scope, SealedDataKey, SecretName};
+use orca_cluster::secret::{Opaque, Scope, SealedDataKey};
 use orca_cluster::spec::BackupSettings;
 use orca_cluster::spec::template::Template;
 use orca_cluster::state::State;
@@ -198,7 +198,7 @@ fn access(core: &Core, state: &State) -> Result<Access, Refused> {
 fn access_with(core: &Core, state: &State, password: &str) -> Result<Access, Refused> {
     let settings = settings(state)?;
     let secret = |template: &Option<Template>| match template.as_ref().and_then(Template::as_secret) {
-        Some(name) => global_secret(core, state, name),
+        Some(name) => settings_secret(core, state, name),
         None => Ok(Opaque(Vec::new())),
     };
     Ok(Access {
@@ -212,15 +212,14 @@ fn access_with(core: &Core, state: &State, password: &str) -> Result<Access, Ref
     })
 }
 
-fn global_secret(core: &Core, state: &State, name: &str) -> Result<Opaque, Refused> {
+fn settings_secret(core: &Core, state: &State, name: &str) -> Result<Opaque, Refused> {
     let unset = || {
-        let hint = format!("orca secrets set {name}");
+        let hint = format!("orca secrets set {name} --settings");
         conflict(format!("`[backup]` needs secret {name}, which is not set"), &hint)
     };
-    let full = SecretName::new(None, name).map_err(|error| invalid(error.to_string(), None))?;
-    let record = state.secrets.get(&full).ok_or_else(unset)?;
+    let (full, record) = state.settings_secret(name).ok_or_else(unset)?;
     let key = state.data_keys.get(&record.value.key).ok_or_else(unset)?;
-    let opened = core.vault.open_value(&key.key, &Place::secret(&full, record.version), &record.value);
+    let opened = core.vault.open_value(&key.key, &Place::secret(full, record.version), &record.value);
     Ok(Opaque(opened.map_err(|error| failed(chain(&error)))?.expose().to_vec()))
 }
 

@@ -329,13 +329,13 @@ impl Source {
     }
 
     /// What decides, beside the Git host, whether the repository can be read: the push, the rules and the credential.
-    fn grounds(&self, state: &State) -> (Option<Timestamp>, Option<GitOps>, Option<u32>) {
+    fn grounds(&self, state: &State) -> (Option<Timestamp>, Option<GitOps>, Option<(u32, Timestamp)>) {
         let pending = state.webhooks.hooks.get(&self.id).and_then(|hook| hook.progress.pending.as_ref());
-        let credential = self.hook.credential.as_ref().and_then(|name| state.secrets.get(name));
+        let credential = self.hook.credential.as_ref().and_then(|name| state.credential(name));
         (
             pending.map(|pending| pending.since),
             state.settings.gitops.clone(),
-            credential.map(|credential| credential.version),
+            credential.map(|(_, record)| (record.version, record.at)),
         )
     }
 
@@ -483,7 +483,7 @@ fn changed(outcome: &PutOutcome) -> Vec<String> {
 
 fn opened(core: &Core, state: &State, name: &SecretName) -> Result<Secret, GitError> {
     let lost = || GitError::Refused(format!("the secret {name} that the repository is read with does not exist"));
-    let record = state.secrets.get(name).ok_or_else(lost)?;
+    let (name, record) = state.credential(name).ok_or_else(lost)?;
     let key = state.data_keys.get(&record.value.key).ok_or_else(lost)?;
     let opened = core.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value);
     opened.map_err(|error| GitError::Refused(chain(&error)))

@@ -184,7 +184,8 @@ pub async fn load(link: Arc<Link>, news: Sender, what: Load) {
 async fn ask(session: &Session, what: &Load) -> Result<Option<Fact>, Failure> {
     Ok(Some(match what {
         Load::Secrets => match session.ask(&Request::ListSecrets { project: None }).await? {
-            Response::Secrets { secrets } => {
+            Response::Secrets { mut secrets, settings_secrets } => {
+                secrets.extend(settings_secrets);
                 let row = |secret: orca_wire::message::client::SecretInfo| SecretRow {
                     name: secret.name.to_string(),
                     version: secret.version,
