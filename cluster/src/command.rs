@@ -442,7 +442,7 @@ impl Change<'_> {
             Command::MoveNode { node, address } => self.move_node(node, address),
             Command::Rebalance { parent, targets } => self.rebalance(parent, targets),
             Command::SetSettings(settings) => self.set_settings(*settings),
-            Command::PutServices(put) => self.put_services(put),
+            Command::PutServices(put) => self.put_project(put),
             Command::Scale { service, replicas } => self.scale(&service, replicas),
             Command::Stop { service } => self.set_stopped(&service, true),
             Command::Start { service } => self.set_stopped(&service, false),

@@ -9,12 +9,16 @@
 //! one project reads the secrets of another; it ends with the preview. Whoever may change the original may change its
 //! previews, and nobody else may: [`State::owner`] says whose rights count.
 
+pub mod address;
+mod identity;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::address::Addresses;
 use crate::id::{LABEL_LENGTH_MAX, Label, ServiceName};
 use crate::spec::edge::{Edge, RedirectFrom, Tls};
 use crate::spec::{Host, Project, Route, Service, Settings, Source, Strategy, Transport, check};
@@ -54,6 +58,13 @@ pub enum Unable {
     OfPreview { project: Label, from: Label },
     #[error("project {0} exists already and is not this preview; choose another name")]
     Taken(Label),
+    #[error("the name {project} belongs to another project, which still has {by}; choose another name")]
+    NameInUse { project: Label, by: String },
+    #[error(
+        "{project} is a preview of {from}, and will be deleted with its volumes; update it with `orca env create`, give \
+         this project another name, or remove the preview first: orca env rm {project}"
+    )]
+    IsPreview { project: Label, from: Label },
     #[error("{from} has {limit} previews, which is the most that a project can have; remove one with `orca env rm`")]
     TooMany { from: Label, limit: u64 },
     #[error(
@@ -128,6 +139,7 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
         return Err(Unable::TooLong { from: from.clone(), name: name.clone() });
     };
     state.can_preview(&project, from, PREVIEWS_MAX)?;
+    state.check_name_unused(&project)?;
     let originals =
         state.services.iter().filter(|(name, deployed)| name.project == *from && deployed.removal.is_none());
     let originals: Vec<_> = originals.collect();
@@ -168,6 +180,7 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
     });
     let names = Names { preview: name, project: &project, settings: &state.settings, hosts: hosts.collect() };
     let there: BTreeSet<Label> = services.keys().cloned().collect();
+    let addresses = Addresses::new(state, from, name, &project);
     for spec in services.values_mut() {
         spec.depends_on.retain(|other| there.contains(other));
         spec.conditions.retain(|other, _| there.contains(other));
@@ -176,6 +189,10 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
             spec.schedules.clear();
         }
         names.rename(spec, &mut notes);
+        let rewritten = Vec::from_iter(addresses.rewrite_service(spec)).join(", ");
+        if !rewritten.is_empty() {
+            notes.push(format!("{} has the preview's addresses instead of the original's in {rewritten}", spec.name));
+        }
     }
     for (service, spec) in &services {
         if let Some(fault) = check::service(spec).first() {
@@ -384,6 +401,35 @@ mod tests {
         let refused = copy(&state, &wish()).unwrap_err();
         assert!(matches!(&refused, Unable::Empty { .. }), "{refused}");
         assert!(refused.to_string().contains("shop/api is stopped"), "{refused}");
+    }
+
+    #[test]
+    fn backups_belong_to_the_project_that_had_the_name_when_they_were_created() {
+        use crate::backup::Snapshot;
+        use crate::time::Timestamp;
+        let snapshot = |at: u64| -> Snapshot {
+            let fields = serde_json::json!({
+                "id": "ab", "volume": "shop-pr-1/data", "at": at, "bytes": 1, "added": 1, "copied": "at-rest"
+            });
+            serde_json::from_value(fields).unwrap()
+        };
+        let (text, project) = ("[[service]]\nname = \"db\"\nimage = \"db\"\n", label("shop-pr-1"));
+        let mut state = shop(text);
+        state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(50));
+        assert!(matches!(copy(&state, &wish()), Err(Unable::NameInUse { .. })), "a removed project's backup");
+        assert!(state.is_own_backup(&snapshot(50)), "the project can be deployed again and restored");
+
+        state.ended_previews.insert(project.clone(), Timestamp(60));
+        assert!(copy(&state, &wish()).is_ok(), "an ended preview does not reserve its name");
+        assert!(!state.is_own_backup(&snapshot(50)));
+
+        deploy(&mut state, "shop-pr-1", text);
+        let db = state.services.get_mut(&"shop-pr-1/db".parse().unwrap()).unwrap();
+        db.revisions.values_mut().for_each(|record| record.at = Timestamp(70));
+        let Wish { from, name, lifetime, .. } = wish();
+        state.previews.insert(project, Preview { name, from, since: Timestamp(70), lifetime, announced: false });
+        state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(90));
+        assert_eq!([65, 80, 90, 95].map(|at| state.is_own_backup(&snapshot(at))), [false, true, true, false]);
     }
 
     #[test]

@@ -182,9 +182,13 @@ fn put_services(value: &PutServices) -> Requirement {
     ])
 }
 
+pub const fn preview_secrets(is_used: bool) -> Requirement {
+    Requirement::when(is_used, ClusterVersion::V2, "`orca env create --secrets`")
+}
+
 fn put_preview(value: &PutPreview) -> Requirement {
-    let PutPreview { name: _, from: _, lifetime: _, limit: _, put } = value;
-    put_services(put)
+    let PutPreview { name: _, from: _, lifetime: _, limit: _, put, secrets } = value;
+    put_services(put).max(preview_secrets(!secrets.is_empty()))
 }
 
 fn announcement(value: &Announcement) -> Requirement {

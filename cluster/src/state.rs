@@ -70,6 +70,9 @@ pub struct State {
     /// The projects that are copies of others for a while.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub previews: BTreeMap<Label, Preview>,
+    /// When the last preview of each name ended, by the wall clock. From cluster version 2.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ended_previews: BTreeMap<Label, Timestamp>,
     /// Projects of which a service is gone and its volumes are kept.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_volumes: BTreeSet<Label>,
@@ -575,7 +578,8 @@ impl State {
     /// The tables of `cluster.toml` and the webhooks that read this secret.
     pub fn secret_settings(&self, name: &SecretName) -> Vec<String> {
         let references = [Some(name.clone()), SecretName::new(None, name.name()).ok().filter(|global| global != name)];
-        let means_it = |reference: &SecretName| self.credential(reference).is_some_and(|(meant, _)| meant == name);
+        let means_it =
+            |reference: &SecretName| self.credential(reference).map_or(reference, |(meant, _)| meant) == name;
         references.into_iter().flatten().filter(means_it).flat_map(|reference| self.settings_with(&reference)).collect()
     }
 

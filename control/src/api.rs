@@ -139,6 +139,12 @@ impl Core {
             Object::Project(project) => Object::Project(state.owner(project)),
             Object::Cluster => object,
         };
+        self.authorise_name(caller, verb, object)
+    }
+
+    /// As [`authorise`](Core::authorise), without the rights of a preview's original: for credentials, which outlive a
+    /// preview and then apply to the next project of its name.
+    pub fn authorise_name(&self, caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Refused> {
         auth::authorise(caller, verb, object).map_err(|denied| {
             self.refusals.denied(caller, &denied, now());
             Refused {
@@ -395,7 +401,7 @@ async fn answer(core: &Arc<Core>, caller: &Caller, request: Request, stream: Str
         Request::TestWebhook { webhook, deploy } => webhook::test(core, caller, &webhook, deploy).await,
         Request::UpdateSource => status::update_source(core, caller),
         Request::Previews => preview::list(core, caller).await,
-        Request::PutPreview(wish) => preview::put(core, caller, wish).await,
+        Request::PutPreview(request) => preview::put(core, caller, request).await,
         Request::RemovePreview { project } => preview::remove(core, caller, project).await,
         Request::TestNotify => notify::test(core, caller).await,
         Request::Whoami => token::whoami(core, caller),
@@ -554,7 +560,9 @@ pub fn refused(refusal: Refusal) -> Refused {
         | Refusal::JoinTokenExpired
         | Refusal::LastServer(_) => (Reason::Conflict, None),
         Refusal::Preview(Unable::Absent(_) | Unable::NoProject(_) | Unable::NoService(_)) => (Reason::NotFound, None),
-        Refusal::Preview(Unable::Taken(_) | Unable::TooMany { .. }) => (Reason::Conflict, None),
+        Refusal::Preview(
+            Unable::Taken(_) | Unable::TooMany { .. } | Unable::NameInUse { .. } | Unable::IsPreview { .. },
+        ) => (Reason::Conflict, None),
         Refusal::Preview(_) => (Reason::Invalid, None),
         Refusal::NothingBefore(_) => (Reason::Conflict, Some("`orca history` shows its revisions")),
         Refusal::Moved { .. } => (Reason::Conflict, Some("plan again")),

@@ -757,6 +757,12 @@ pub struct EnvCreateArgs {
     /// Also run jobs and modules by their schedules
     #[arg(long)]
     pub schedules: bool,
+    /// Give the preview its own secrets from a .env file, or from standard input with `-`
+    #[arg(long, value_name = "FILE")]
+    pub secrets: Option<PathBuf>,
+    /// Inherit this secret although it connects the preview to the original's data; may be given several times
+    #[arg(long, value_name = "SECRET")]
+    pub inherit: Vec<String>,
     #[command(flatten)]
     pub wait: Wait,
 }

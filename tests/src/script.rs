@@ -327,7 +327,14 @@ fn step(world: &mut World, command: &str) -> Option<String> {
                     let put = put(copied.project, true, true);
                     let Command::PutServices(put) = put else { unreachable!("it puts services") };
                     let Wish { from, name, lifetime, .. } = wish;
-                    Command::PutPreview(Box::new(PutPreview { name, from, lifetime, limit: PREVIEWS_MAX, put }))
+                    Command::PutPreview(Box::new(PutPreview {
+                        name,
+                        from,
+                        lifetime,
+                        limit: PREVIEWS_MAX,
+                        put,
+                        secrets: BTreeMap::new(),
+                    }))
                 }
                 Err(unable) => return Some(format!("refused: {unable}")),
             }

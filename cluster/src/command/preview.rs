@@ -1,5 +1,6 @@
 //! Preview environments: made and updated by people, ended by people or by the leader when their time is over.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,9 @@ use super::{Change, Detail, Refusal};
 use crate::event::Kind;
 use crate::id::{Label, ServiceName};
 use crate::preview::{Preview, Unable};
+use crate::secret::{SealedValue, SecretName};
 use crate::state::Removal;
+use crate::version::ClusterVersion;
 
 /// A preview's services, with what links them to their original.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -21,16 +24,43 @@ pub struct PutPreview {
     pub limit: u64,
     /// All of them: others that the preview has are removed.
     pub put: PutServices,
+    /// The preview's own secrets. They are set in the same entry, so that no replica starts with an inherited value.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<SecretName, SealedValue>,
 }
+
+/// Bounds the state of a cluster that creates a preview for every pull request. The oldest entry is dropped.
+const ENDED_PREVIEWS_MAX: usize = 2_000;
 
 /// With all that is in them.
 const WITH_VOLUMES: Removal = Removal { volumes: true, hands_over: false };
 
 impl Change<'_> {
     pub(super) fn put_preview(&mut self, preview: PutPreview) -> Result<Option<Detail>, Refusal> {
-        let PutPreview { name, from, lifetime, limit, put } = preview;
+        // A refusal of the services must also undo the secrets and their events.
+        let before = (!preview.secrets.is_empty()).then(|| self.state.clone());
+        let result = self.link_and_put(preview);
+        if let Some(before) = before.filter(|_| result.is_err()) {
+            *self.state = before;
+        }
+        result
+    }
+
+    /// Repeats the check of the API, since a preview can be created between that check and this entry.
+    pub(super) fn put_project(&mut self, put: PutServices) -> Result<Option<Detail>, Refusal> {
+        if self.state.version >= ClusterVersion::V2 {
+            self.state.check_not_preview(&put.project, false).map_err(Refusal::Preview)?;
+        }
+        self.put_services(put)
+    }
+
+    fn link_and_put(&mut self, preview: PutPreview) -> Result<Option<Detail>, Refusal> {
+        let PutPreview { name, from, lifetime, limit, put, secrets } = preview;
         let project = put.project.clone();
         self.state.can_preview(&project, &from, limit).map_err(Refusal::Preview)?;
+        for (name, value) in secrets {
+            self.set_secret(name, value.version, value)?;
+        }
         let text = format!("{project}, a preview of {from}, is kept for {}", Span(lifetime));
         let preview = Preview { name, from, since: self.at, lifetime, announced: false };
         // First the link: the services need the original's secrets.
@@ -93,6 +123,16 @@ impl Change<'_> {
     pub(super) fn forget_preview(&mut self, project: &Label) -> Option<()> {
         self.state.previews.remove(project)?;
         self.state.secrets.retain(|name, _| name.project() != Some(project));
+        if self.state.version >= ClusterVersion::V2 {
+            let now = self.wall();
+            self.state.backups.volumes.retain(|volume, _| volume.project != *project);
+            let ended = &mut self.state.ended_previews;
+            ended.insert(project.clone(), now);
+            if ended.len() > ENDED_PREVIEWS_MAX {
+                let oldest = ended.values().min().copied();
+                ended.retain(|_, at| Some(*at) > oldest);
+            }
+        }
         self.say(Kind::PreviewRemoved, None, format!("{project} is gone"));
         Some(())
     }
@@ -133,7 +173,14 @@ mod tests {
     fn preview(name: &str, from: &str, limit: u64) -> Command {
         let put = PutServices { prune: true, ..put(&format!("{from}-{name}"), TEXT) };
         let (name, from) = (label(name), label(from));
-        Command::PutPreview(Box::new(PutPreview { name, from, lifetime: Duration::from_secs(60), limit, put }))
+        Command::PutPreview(Box::new(PutPreview {
+            name,
+            from,
+            lifetime: Duration::from_secs(60),
+            limit,
+            put,
+            secrets: BTreeMap::new(),
+        }))
     }
 
     fn set_secret(state: &mut State, name: &str) {

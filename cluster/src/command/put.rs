@@ -590,7 +590,8 @@ fn secret_place(spec: &Service, secret: &str) -> Place {
 pub fn preview_within(state: &State, put: &PutServices, reach: Reach, limits: &Limits) -> Result<PutOutcome, Refusal> {
     let outcome = preview(state, put, reach)?;
     match limits.refuses(state, &Command::PutServices(put.clone())) {
-        None => Ok(outcome),
+        // The services of a preview are put by another command, whose limits are checked when it is proposed.
+        None | Some(Refusal::Preview(_)) => Ok(outcome),
         Some(refusal) => Err(refusal),
     }
 }

@@ -5,6 +5,7 @@ mod keeper;
 
 use std::sync::Arc;
 
+use orca_cluster::backup::VolumeName;
 use orca_cluster::command::{Announcement, Command};
 use orca_cluster::event::Kind;
 use orca_cluster::id::ServiceName;
@@ -32,7 +33,9 @@ pub async fn list(core: &Core, caller: &Caller) -> Answer {
         Err(refused) => Listed { unread: vec![refused.message], ..Listed::default() },
     };
     let state = core.read().await?;
+    let snapshots = snapshots.into_iter().filter(|one| caller.project.is_none() || state.is_own_backup(one)).collect();
     let mut volumes = status::backup::all(&state, snapshots);
+    volumes.retain(|one| caller.project.is_none() || !one.services.is_empty() || !one.snapshots.is_empty());
     volumes.retain(|one| caller.sees(state.owner(&one.backup.volume.project)));
     let repository = state.settings.backup.as_ref().map(|backup| backup.repository.to_string());
     // Of the whole cluster.
@@ -71,9 +74,39 @@ pub fn restore(
     let ((tell, items), core, caller) = (mpsc::channel(STREAM_QUEUE), core.clone(), caller.clone());
     // By itself: a person who goes away leaves no service stopped.
     tokio::spawn(async move {
+        if let Err(refused) = check_ownership(&core, &caller, &service, snapshot.as_deref()).await {
+            return end(&tell, Err(refused)).await;
+        }
         end(&tell, keeper::restore::restore(&core, &caller, &service, snapshot, &tell).await).await;
     });
     Ok(items)
+}
+
+/// Refuses to restore the backup of another project that had the same name. A caller without a project limit can still
+/// select one by its ID.
+async fn check_ownership(core: &Core, caller: &Caller, service: &ServiceName, id: Option<&str>) -> Result<(), Refused> {
+    let state = core.read().await?;
+    if state.history_start(&service.project).is_none() || (id.is_some() && caller.project.is_none()) {
+        return Ok(());
+    }
+    let snapshots = keeper::list(core).await?.snapshots;
+    let is_own = match id {
+        Some(id) => {
+            let mut selected = snapshots.iter().filter(|one| one.id.starts_with(id)).peekable();
+            selected.peek().is_some() && selected.all(|one| state.is_own_backup(one))
+        }
+        None => {
+            let volumes = state.volumes_of(service);
+            let newest =
+                |volume: VolumeName| snapshots.iter().filter(|one| one.volume == volume).max_by_key(|one| one.at);
+            let mut newest = volumes.into_iter().filter_map(newest).peekable();
+            newest.peek().is_some() && newest.all(|one| state.is_own_backup(one))
+        }
+    };
+    let message =
+        format!("{service} has no such backup of its own; those of an earlier project of this name are not used");
+    let hint = "a token without a project limit can select any backup with `--snapshot ID`";
+    if is_own { Ok(()) } else { Err(super::not_found(message, Some(hint))) }
 }
 
 /// After the last step: why there is no more, if that is no good end. They may have gone.

@@ -39,6 +39,9 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
     version::require(core, deploy.requirement()).await?;
     let mut put = put(deploy)?;
     let state = core.read().await?;
+    state
+        .check_not_preview(&put.project, caller.project.is_some())
+        .map_err(|unable| refused(Refusal::Preview(unable)))?;
     put.settings = new_settings(core, caller, &state, put.settings.map(|settings| *settings))?.map(Box::new);
     look_at_images(core, &state, &mut put).await;
     let previewed = preview_within(&state, &put, reach(caller), &Limits::OURS);
@@ -70,6 +73,9 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
     let (outcome, changed) = loop {
         looks += 1;
         let state = core.read().await?;
+        state
+            .check_not_preview(&put.project, caller.project.is_some())
+            .map_err(|unable| refused(Refusal::Preview(unable)))?;
         put.settings = new_settings(core, caller, &state, settings.clone())?.map(Box::new);
         look_at_images(core, &state, &mut put).await;
         let previewed = preview(&state, &put, reach(caller));

@@ -23,8 +23,12 @@ pub async fn events(core: &Arc<Core>, caller: &Caller, query: EventsQuery) -> Re
     let wanted = move |event: &&Event| {
         let service = event.service.as_ref();
         // A preview belongs to the project that it was made from.
-        let is_owned =
-            |own: &Label| service.is_some_and(|service| followed.raft.state().owner(&service.project) == own);
+        let is_owned = |own: &Label| {
+            service.is_some_and(|service| {
+                let state = followed.raft.state();
+                state.owner(&service.project) == own && state.history_start(&service.project) <= Some(event.at)
+            })
+        };
         let is_own = own.as_ref().is_none_or(is_owned);
         let in_project =
             query.project.as_ref().is_none_or(|project| service.is_some_and(|service| service.project == *project));

@@ -73,6 +73,10 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
     // Who only follows is not told of what is over.
     if !query.follow || query.since.is_some() {
         let past = past(core, &query).await;
+        // Nodes keep these logs by name, so they can be those of an earlier project.
+        if caller.project.is_some() && past.iter().any(|(gone, _)| !state.placements.contains_key(gone)) {
+            query.since = query.since.max(state.history_start(&query.service.project));
+        }
         if let Some(replica) = query.replica
             && sources.is_empty()
             && past.iter().any(|(gone, _)| *gone == replica)

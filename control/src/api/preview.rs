@@ -1,5 +1,7 @@
 //! Preview environments. Who may deploy a project may have previews of it.
 
+mod secrets;
+
 use std::collections::BTreeMap;
 
 use orca_cluster::command::preview::PutPreview;
@@ -7,14 +9,15 @@ use orca_cluster::command::put::{PutServices, preview_within};
 use orca_cluster::command::{Command, Detail, Refusal};
 use orca_cluster::id::Label;
 use orca_cluster::limit::Limits;
+use orca_cluster::preview::address::Addresses;
 use orca_cluster::preview::{self, Copied, PREVIEWS_MAX, Preview, Wish};
 use orca_cluster::spec::Host;
-use orca_cluster::state::State;
+use orca_cluster::state::{SecretRecord, State};
 use orca_cluster::time::Timestamp;
-use orca_wire::message::client::{PreviewInfo, Reason, Refused, Response};
+use orca_wire::message::client::{PreviewInfo, PreviewRequest, Reason, Refused, Response};
 
 use super::deploy::{LOOKS_MAX, allowed, look_at_images, reach};
-use super::{Answer, Core, certificate, refused};
+use super::{Answer, Core, certificate, refused, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
 
@@ -26,14 +29,22 @@ pub async fn list(core: &Core, caller: &Caller) -> Answer {
     Ok(Response::Previews { previews })
 }
 
-pub async fn put(core: &Core, caller: &Caller, wish: Wish) -> Answer {
+pub async fn put(core: &Core, caller: &Caller, request: PreviewRequest) -> Answer {
+    let PreviewRequest { wish, secrets: own, inherit } = request;
     core.authorise(caller, Verb::Deploy, Object::Project(&wish.from))?;
+    version::require(core, orca_cluster::requirement::preview_secrets(!own.is_empty())).await?;
+    let accepted = inherit.into_iter().collect();
     let mut looks = 0;
-    let (planned, notes, changed) = loop {
+    let (planned, notes, inherited_secrets, changed) = loop {
         looks += 1;
         let state = core.read().await?;
-        let Copied { project, notes } =
+        let Copied { project, mut notes } =
             preview::copy(&state, &wish).map_err(|unable| refused(Refusal::Preview(unable)))?;
+        // The first value creates a data key. A put that is bound to the generation is then repeated.
+        let secrets = secrets::seal(core, caller, &project.name, &own).await?;
+        if !secrets.is_empty() && state.previews.contains_key(&project.name) {
+            notes.push("running replicas keep the previous values of changed secrets until `orca restart`".to_owned());
+        }
         let mut put = PutServices {
             project: project.name,
             services: project.services,
@@ -49,15 +60,24 @@ pub async fn put(core: &Core, caller: &Caller, wish: Wish) -> Answer {
         };
         look_at_images(core, &state, &mut put).await;
         // It fits if it does with the preview's rights.
-        let linked = linked(&state, &put.project, &wish);
+        let mut linked = linked(&state, &put.project, &wish);
+        for (name, value) in secrets.clone() {
+            let record = SecretRecord { version: value.version, value, at: Timestamp::default(), by: caller.actor() };
+            linked.secrets.insert(name, record);
+        }
+        linked.data_keys.clone_from(&core.raft.state().data_keys);
+        let addresses = Addresses::new(&state, &wish.from, &wish.name, &put.project);
+        let inherited = secrets::check(core, &linked, &put.project, &put.services, &addresses, &accepted)?;
+        notes.extend(inherited.warnings);
         let previewed = preview_within(&linked, &put, reach(caller), &Limits::OURS);
         let (outcome, _) = allowed(core, caller, &linked, &put, previewed)?;
         certificate::check_services(core, &linked, &put.project, &put.services)?;
         let (name, from, lifetime) = (wish.name.clone(), wish.from.clone(), wish.lifetime);
         let is_bound = put.if_generation.is_some();
-        let command = Command::PutPreview(Box::new(PutPreview { name, from, lifetime, limit: PREVIEWS_MAX, put }));
+        let command =
+            Command::PutPreview(Box::new(PutPreview { name, from, lifetime, limit: PREVIEWS_MAX, put, secrets }));
         match core.propose(caller, command).await {
-            Ok(changed) => break (outcome, notes, changed),
+            Ok(changed) => break (outcome, notes, Vec::from_iter(inherited.names), changed),
             // The state has moved for a reason of its own, which the caller did not ask to be told.
             Err(Refused { reason: Reason::Conflict, .. }) if is_bound && looks < LOOKS_MAX => {}
             Err(refused) => return Err(refused),
@@ -73,7 +93,7 @@ pub async fn put(core: &Core, caller: &Caller, wish: Wish) -> Answer {
         return Err(refused(Refusal::Preview(preview::Unable::Absent(wish.name))));
     };
     let preview = info(&state, project, record);
-    Ok(Response::Previewed { generation: changed.generation, preview, outcome, notes })
+    Ok(Response::Previewed { generation: changed.generation, preview, outcome, notes, inherited_secrets })
 }
 
 pub async fn remove(core: &Core, caller: &Caller, project: Label) -> Answer {

@@ -15,7 +15,7 @@ use crate::session::servers_of;
 
 pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> Answer {
     let CreateToken { name, role, project, expires } = create;
-    core.authorise(caller, Verb::ChangeTokens, Object::from(project.as_ref()))?;
+    core.authorise_name(caller, Verb::ChangeTokens, Object::from(project.as_ref()))?;
     let now = now();
     let hint = Some("name the person or pipeline that will use it: ci, anna, shop.deploys");
     let name = TokenName::new(&name).map_err(|error| invalid(error.to_string(), hint))?;
@@ -61,7 +61,7 @@ pub async fn list(core: &Core, caller: &Caller) -> Answer {
 pub async fn revoke(core: &Core, caller: &Caller, id: TokenId) -> Answer {
     let state = core.read().await?;
     let project = state.tokens.get(&id).and_then(|token| token.project.as_ref());
-    core.authorise(caller, Verb::ChangeTokens, Object::from(project))?;
+    core.authorise_name(caller, Verb::ChangeTokens, Object::from(project))?;
     if !state.tokens.contains_key(&id) && !state.join_tokens.contains_key(&id) {
         return Err(refused(orca_cluster::command::Refusal::NoToken(id)));
     }

@@ -59,6 +59,10 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> Answer {
     core.authorise(caller, Verb::ChangeTokens, project.as_ref().into())?;
     if let Some(name) = &credential {
         authorise_change(core, caller, name)?;
+        // The webhook would outlive the preview, and read the secret of the next project of that name.
+        if name.project().is_some_and(|project| state.previews.contains_key(project)) {
+            return Err(invalid(format!("{name} is a secret of a preview"), Some("use a secret of its original")));
+        }
         if state.credential(name).is_none() {
             return Err(refused(Refusal::NoSecret(name.clone())));
         }

@@ -21,8 +21,8 @@ use orca_cluster::time::Timestamp;
 use orca_cluster::why::disk_hangs;
 use orca_wire::message::agent::LogLine;
 use orca_wire::message::client::{
-    Ask, CreateToken, Deploy, EventsQuery, Generate, LogsQuery, NewWebhook, Progress, Refused, Response as Message,
-    SetSecret,
+    Ask, CreateToken, Deploy, EventsQuery, Generate, LogsQuery, NewWebhook, PreviewRequest, Progress, Refused,
+    Response as Message, SetSecret,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -285,16 +285,23 @@ pub struct NewPreview {
     images: BTreeMap<Label, String>,
     #[serde(default)]
     schedules: bool,
+    #[serde(default)]
+    secrets: BTreeMap<String, String>,
+    #[serde(default)]
+    inherit: Vec<String>,
 }
 
 pub async fn put_preview(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
     At(from): At<Label>,
-    Sent(NewPreview { name, lifetime_secs, images, schedules }): Sent<NewPreview>,
+    Sent(NewPreview { name, lifetime_secs, images, schedules, secrets, inherit }): Sent<NewPreview>,
 ) -> Answer {
     let lifetime = lifetime_secs.map_or(LIFETIME, Duration::from_secs);
-    content(preview::put(&core, &caller, Wish { from, name, lifetime, images, schedules }).await)
+    let wish = Wish { from, name, lifetime, images, schedules };
+    let secrets =
+        secrets.iter().map(|(name, value)| value_of(None, name, value.as_bytes())).collect::<Result<_, _>>()?;
+    content(preview::put(&core, &caller, PreviewRequest { wish, secrets, inherit }).await)
 }
 
 pub async fn remove_preview(

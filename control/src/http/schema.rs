@@ -50,6 +50,8 @@ const SHAPES: &[(&str, Shape)] = &[
             ("lifetime_secs?", "integer?"),
             ("images?", "{string}"),
             ("schedules?", "boolean"),
+            ("secrets?", "{string}"),
+            ("inherit?", "[string]"),
         ]),
     ),
     // As `orca` sends it after reading the file; people write the TOML.
@@ -174,7 +176,13 @@ const SHAPES: &[(&str, Shape)] = &[
     ),
     (
         "Previewed",
-        Object(&[("generation", "integer"), ("preview", "Preview"), ("outcome", "Outcome"), ("notes", "[string]")]),
+        Object(&[
+            ("generation", "integer"),
+            ("preview", "Preview"),
+            ("outcome", "Outcome"),
+            ("notes", "[string]"),
+            ("inherited_secrets", "[string]"),
+        ]),
     ),
     ("Untrusted", Words(&["no_email", "not_public", "wildcard"])),
     ("ServiceOutcome", OneOf(&["Created", "Replaced", "Unchanged", "Removed"])),

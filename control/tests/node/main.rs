@@ -8,6 +8,7 @@ mod ask;
 mod authorise;
 mod deploy;
 mod http;
+mod preview;
 mod restart;
 mod secret;
 mod support;

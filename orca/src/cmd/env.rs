@@ -6,10 +6,12 @@ use std::time::Duration;
 use orca_cluster::human::age;
 use orca_cluster::id::{Generation, Label};
 use orca_cluster::preview::Wish;
+use orca_cluster::secret::SecretName;
 use orca_cluster::status::verdict::Awaited;
-use orca_wire::message::client::{PreviewInfo, Request, Response};
+use orca_wire::message::client::{PreviewInfo, PreviewRequest, Request, Response, SetSecret};
 use serde::Serialize;
 
+use super::secrets::{GLOBAL, import};
 use super::settle;
 use super::{done, patient_session, session};
 use crate::cli::{EnvCreateArgs, EnvRmArgs, Envs, Global};
@@ -34,21 +36,39 @@ async fn create(args: EnvCreateArgs, global: &Global, output: &Output) -> Result
         #[serde(flatten)]
         preview: &'a PreviewInfo,
         notes: &'a [String],
+        inherited_secrets: &'a [SecretName],
     }
-    let EnvCreateArgs { name, from, ttl, images, schedules, wait } = args;
+    let EnvCreateArgs { name, from, ttl, images, schedules, secrets, inherit, wait } = args;
+    let secrets = secrets.map(|file| import(&file, &GLOBAL)).transpose()?.unwrap_or_default();
+    let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
     let session = patient_session(global).await?;
     let wish = Wish { from, name, lifetime: ttl, images: images.into_iter().collect(), schedules };
-    let (index, preview, outcome, notes) = match session.ask(&Request::PutPreview(wish)).await? {
-        Response::Previewed { generation, preview, outcome, notes } => (generation, preview, outcome, notes),
+    let request = Request::PutPreview(PreviewRequest { wish, secrets, inherit });
+    let (index, preview, outcome, notes, inherited) = match session.ask(&request).await? {
+        Response::Previewed { generation, preview, outcome, notes, inherited_secrets } => {
+            (generation, preview, outcome, notes, inherited_secrets)
+        }
         other => return Err(unexpected(&other)),
     };
     if output.json {
-        output.object("preview", &Created { index, preview: &preview, notes: &notes });
+        output.object("preview", &Created { index, preview: &preview, notes: &notes, inherited_secrets: &inherited });
     } else {
         // What has passed since is no reason to say two days instead of three.
         let left = age(preview.ends.since(moment::now()) + Duration::from_secs(1));
         output.notice(&Text::of(Ink::Bold, preview.project.as_str()).and(Ink::Plain, format!(" exists for {left}")));
-        notes.iter().for_each(|note| output.notice(&Text::of(Ink::Dim, format!("  {note}"))));
+        for note in &notes {
+            match note.strip_prefix("warning: ") {
+                Some(warning) => output.warn(warning),
+                None => output.notice(&Text::of(Ink::Dim, format!("  {note}"))),
+            }
+        }
+        if !inherited.is_empty() {
+            let names: Vec<String> = inherited.iter().map(ToString::to_string).collect();
+            output.notice(&Text::plain(format!(
+                "  inherited secrets: {}; override with --secrets FILE",
+                names.join(", ")
+            )));
+        }
         preview.hosts.iter().for_each(|host| output.print(&format!("{host}\n")));
     }
     let services = outcome.services.iter();

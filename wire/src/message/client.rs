@@ -192,7 +192,7 @@ pub enum Request {
     /// Preview environments.
     Previews,
     /// Create one, or make it anew and renew its time.
-    PutPreview(Wish),
+    PutPreview(PreviewRequest),
     /// By the name of its project.
     RemovePreview {
         project: Label,
@@ -339,6 +339,18 @@ pub struct Deploy {
     /// What the cluster's settings are to be, for these services already.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<Settings>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PreviewRequest {
+    #[serde(flatten)]
+    pub wish: Wish,
+    /// Values for the preview alone. Their names have no scope.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<SetSecret>,
+    /// Secrets that are inherited even if they connect the preview to the original's data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inherit: Vec<String>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -569,6 +581,8 @@ pub enum Response {
         outcome: PutOutcome,
         /// How it differs from its original.
         notes: Vec<String>,
+        #[serde(default)]
+        inherited_secrets: Vec<SecretName>,
     },
     Doctor {
         findings: Vec<Finding>,

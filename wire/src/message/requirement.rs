@@ -19,6 +19,7 @@ impl Request {
                 Requirement::all(secrets.iter().map(|secret| spec::secret_scope(&secret.name.scope())))
             }
             Request::RemoveSecret { name } => spec::secret_scope(&name.scope()),
+            Request::PutPreview(request) => orca_cluster::requirement::preview_secrets(!request.secrets.is_empty()),
             Request::MissingModules { digests: _ }
             | Request::PutModule { digest: _, size: _ }
             | Request::Status { service: _ }
@@ -61,7 +62,6 @@ impl Request {
             | Request::TestWebhook { webhook: _, deploy: _ }
             | Request::UpdateSource
             | Request::Previews
-            | Request::PutPreview(_)
             | Request::RemovePreview { project: _ }
             | Request::TestNotify
             | Request::Whoami

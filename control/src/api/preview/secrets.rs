@@ -1,0 +1,105 @@
+//! The secrets of a preview: its own values, and the check of those that it inherits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_cluster::id::Label;
+use orca_cluster::preview::address::{Addresses, texts_with_secrets};
+use orca_cluster::secret::{Scope, SealedValue, SecretName};
+use orca_cluster::spec::Service;
+use orca_cluster::state::{SecretRecord, State};
+use orca_wire::message::client::{Refused, SetSecret};
+use zeroize::Zeroizing;
+
+use crate::api::secret::{data_key, vault};
+use crate::api::{Core, conflict, invalid};
+use crate::auth::Caller;
+use crate::vault::{Place, Secret};
+
+/// Seals the values that differ from those that the preview has.
+pub async fn seal(
+    core: &Core,
+    caller: &Caller,
+    project: &Label,
+    secrets: &[SetSecret],
+) -> Result<BTreeMap<SecretName, SealedValue>, Refused> {
+    let mut sealed = BTreeMap::new();
+    for SetSecret { name, value } in secrets {
+        if !name.is_global() {
+            return Err(invalid(format!("secret {name} has a scope"), Some("give only its name")));
+        }
+        let name = SecretName::new(Some(project.clone()), name.name()).expect("it is the name of a secret");
+        let key = data_key(core, caller, Scope::Project(project.clone())).await?;
+        let state = core.raft.state();
+        let record = state.secrets.get(&name);
+        if record.and_then(|record| open(core, &state, &name, record)).is_some_and(|known| *known == *value) {
+            continue;
+        }
+        let place = Place::secret(&name, record.map_or(0, |record| record.version) + 1);
+        let value = core.vault.seal(&key, &place, &Secret::new(value.as_bytes().to_vec())).map_err(vault)?;
+        sealed.insert(name, value);
+    }
+    Ok(sealed)
+}
+
+fn open(core: &Core, state: &State, name: &SecretName, record: &SecretRecord) -> Option<Zeroizing<String>> {
+    let key = state.data_keys.get(&record.value.key)?;
+    let opened = core.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value).ok()?;
+    Some(Zeroizing::new(String::from_utf8_lossy(opened.expose()).into_owned()))
+}
+
+/// The secrets that a preview reads from its original or from the global scope.
+#[derive(Debug, Default)]
+pub struct Inherited {
+    pub names: BTreeSet<SecretName>,
+    pub warnings: BTreeSet<String>,
+}
+
+/// Refuses inherited secrets that connect the preview to the original's data, unless they are `accepted`. The state already
+/// has the preview and its own secrets. No message contains a part of a value.
+pub fn check(
+    core: &Core,
+    state: &State,
+    project: &Label,
+    services: &BTreeMap<Label, Service>,
+    addresses: &Addresses,
+    accepted: &BTreeSet<String>,
+) -> Result<Inherited, Refused> {
+    let (mut inherited, mut refusals) = (Inherited::default(), BTreeMap::new());
+    let inherit = |name: &str| Some(state.secret(project, name)?.0).filter(|full| full.project() != Some(project));
+    let value = |name: &str| state.secret(project, name).and_then(|(full, record)| open(core, state, &full, record));
+    for spec in services.values() {
+        inherited.names.extend(spec.secrets().into_iter().filter_map(inherit));
+        for template in texts_with_secrets(spec) {
+            // A missing secret is refused with the other faults of the services.
+            let Ok(text) = template.resolve(|name| Some(value(name)?.to_string())).map(Zeroizing::new) else {
+                continue;
+            };
+            let (finding, stops) = if *Zeroizing::new(addresses.rewrite(&text)) != *text {
+                ("an address of the original", true)
+            } else if addresses.has_external_database(&text) {
+                // These are the usual places of a migration.
+                ("a database outside the preview", spec.release.is_some() || spec.job.is_some())
+            } else {
+                continue;
+            };
+            for name in template.secrets().filter_map(inherit) {
+                let text = format!("{} connects to {finding} with the inherited secret {name}", spec.name);
+                if stops && !accepted.contains(name.name()) {
+                    refusals.insert(name.name().to_owned(), text);
+                } else {
+                    inherited.warnings.insert(format!("warning: {text}"));
+                }
+            }
+        }
+    }
+    if refusals.is_empty() {
+        return Ok(inherited);
+    }
+    let flags: Vec<String> = refusals.keys().map(|name| format!("--inherit {name}")).collect();
+    let causes: Vec<String> = refusals.into_values().collect();
+    let hint = format!(
+        "give the preview its own values with `--secrets FILE` (NAME=value lines), or accept the inherited ones with `{}`",
+        flags.join(" ")
+    );
+    Err(conflict(format!("{project} could change the original's data: {}", causes.join("; ")), &hint))
+}
