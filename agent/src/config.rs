@@ -26,6 +26,7 @@ use crate::docker::{self, Docker};
 use crate::driver::{Driver, USAGE_INTERVAL};
 use crate::errand::Errands;
 use crate::expose::{self, ExposedPorts, InKernel, Switch};
+use crate::fence::Fence;
 use crate::forward::Forwarded;
 use crate::hands::{Hands, Tools};
 use crate::ledger::Ledger;
@@ -198,7 +199,8 @@ impl Agent {
         });
         tokio::spawn(backup::resume_left(docker.clone()));
         let endpoint = Endpoint::client(Access::Certificate(present))?;
-        let session = Session::new(endpoint.clone(), address);
+        let fence = Fence::new(&keys);
+        let session = Session::new(endpoint.clone(), address).with_fence(fence.clone());
         let mut answering = JoinSet::new();
         let forwarded = Forwarded::default();
         let carriers = (dataplane.services(), forwarded.clone());
@@ -254,6 +256,7 @@ impl Agent {
             usage: docker.measure(USAGE_INTERVAL),
             dataplane,
             goals: goals_taken,
+            fence,
             legacy,
             reports,
             data: directory,

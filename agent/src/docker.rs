@@ -19,6 +19,7 @@ mod pause;
 mod pull;
 pub(crate) mod secrets;
 mod stats;
+mod transfer;
 mod volume;
 
 use std::collections::HashMap;

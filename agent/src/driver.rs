@@ -21,6 +21,7 @@ use crate::clock::{now, steady, until};
 use crate::docker::{Events, Measurements, Notice};
 use crate::expose::Seen;
 use crate::facts;
+use crate::fence::{Fence, empty_goal};
 use crate::hands::Hands;
 use crate::ledger::Ledger;
 use crate::mesh::Mesh;
@@ -39,6 +40,7 @@ pub struct Driver {
     pub usage: Measurements,
     pub dataplane: DataPlane,
     pub goals: mpsc::Receiver<Goal>,
+    pub fence: Fence,
     /// Of the proxy that hands over to ours.
     pub legacy: Option<watch::Receiver<Legacy>>,
     pub reports: watch::Sender<Option<Arc<Observed>>>,
@@ -56,6 +58,8 @@ impl Driver {
         let mut named = BTreeSet::new();
         let mut intake = Intake::new(self.ledger.clone());
         self.hands.forward(self.brain.goal());
+        let mut is_fenced = false;
+        let mut newest = self.brain.goal().number;
         loop {
             self.brain.handle_clock(now(), steady());
             while let Some(action) = self.brain.poll_action() {
@@ -74,10 +78,20 @@ impl Driver {
             let wake = self.brain.poll_timeout().map(|(at, _why)| at);
             tokio::select! {
                 goal = self.goals.recv() => match goal {
-                    Some(goal) if goal.number > self.brain.goal().number => intake.take(goal),
+                    Some(goal) if goal.number > self.brain.goal().number && !self.fence.is_closed() => {
+                        newest = newest.max(goal.number);
+                        intake.take(goal);
+                    }
                     Some(_old) => {}
                     None => return,
                 },
+                () = self.fence.closed(), if !is_fenced => {
+                    is_fenced = true;
+                    // Effective immediately: a disk that cannot be written must not keep the replicas running.
+                    self.brain.handle_goal(empty_goal(newest), steady());
+                    self.hands.forward(self.brain.goal());
+                    intake.take(empty_goal(newest));
+                }
                 goal = intake.written() => {
                     self.brain.handle_goal(goal, steady());
                     self.hands.forward(self.brain.goal());
@@ -243,6 +257,7 @@ mod tests {
             usage: docker.measure(USAGE_INTERVAL),
             dataplane,
             goals: goals_taken,
+            fence: Fence::default(),
             legacy: None,
             reports,
             data: directory.to_owned(),

@@ -23,6 +23,7 @@ use crate::backup;
 use crate::docker::{self, Docker};
 use crate::expose::ExposedPorts;
 use crate::module_log::{self, Logs};
+use crate::transfer;
 
 /// Read from a replica at a time.
 const CHUNK: usize = 32 * 1024;
@@ -48,6 +49,7 @@ impl Errands {
             Errand::Exec(errand) => self.exec(errand, stream).await,
             Errand::Connect { replica, port } => self.connect(replica, port, stream).await,
             Errand::TurnDataPlane { on } => self.turn_dataplane(on, stream).await,
+            Errand::Transfer(errand) => transfer::run(&self.docker, *errand, stream).await,
             Errand::Backup(errand) => backup::run(&self.docker, *errand, stream).await,
         };
         if let Err(error) = result {

@@ -18,7 +18,9 @@ pub mod once;
 
 pub mod backup;
 pub mod errand;
+pub mod fence;
 pub mod session;
+mod transfer;
 
 pub mod mesh;
 

@@ -26,6 +26,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{debug, info, warn};
 
 use crate::errand::Errands;
+use crate::fence::Fence;
 
 /// How long to wait for any server before it is said that there is none.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
@@ -113,6 +114,7 @@ pub struct Session {
     /// The restart notice, which has to be repeated in every new session.
     notice: Arc<OnceLock<AgentRequest>>,
     silence_max: Duration,
+    fence: Fence,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -156,7 +158,20 @@ struct Ends {
 
 impl Session {
     pub fn new(endpoint: Endpoint, address: Option<String>) -> Session {
-        Session { endpoint, address, connected: Arc::default(), notice: Arc::default(), silence_max: SILENCE_MAX }
+        Session {
+            endpoint,
+            address,
+            connected: Arc::default(),
+            notice: Arc::default(),
+            silence_max: SILENCE_MAX,
+            fence: Fence::default(),
+        }
+    }
+
+    /// Reports to the fence when a server refuses this node.
+    #[must_use]
+    pub fn with_fence(self, fence: Fence) -> Session {
+        Session { fence, ..self }
     }
 
     /// Tells every connected server that this node is restarting: any of them may be the next leader.
@@ -273,11 +288,16 @@ impl Session {
                     info!(%server, address, "connected to a server");
                     let lost = self.attach(server, &connection, &mut ends).await;
                     self.connected.send_modify(|connected| drop(connected.remove(&server)));
+                    self.fence.handle_refusal(&lost);
+                    if connection.is_closed() {
+                        self.fence.handle_refusal(&chain(&connection.closed().await));
+                    }
                     connection.close("the session has ended");
                     info!(%server, address, reason = lost, "the connection to a server was lost");
                 }
                 Err(error) => {
                     debug!(%server, address, error, "a server does not answer");
+                    self.fence.handle_refusal(&error);
                     pause = (pause * 2).min(PAUSE_MAX);
                 }
             }
@@ -295,7 +315,8 @@ impl Session {
     /// Serves one connection to its end; says why it ended.
     async fn attach(&self, server: NodeId, connection: &Connection, ends: &mut Ends) -> String {
         let (version, address) = (env!("CARGO_PKG_VERSION").to_owned(), self.address.clone());
-        let attach = AgentRequest::Attach(Attach { version, address });
+        let (instance, is_clone) = (self.fence.instance(), self.fence.is_clone());
+        let attach = AgentRequest::Attach(Attach { version, address, instance, is_clone });
         let stream = match connection.open(&attach).await {
             Ok(stream) => stream,
             Err(error) => return chain(&error),

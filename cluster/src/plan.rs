@@ -13,6 +13,7 @@ pub mod rollout;
 pub mod route;
 pub mod schedule;
 pub mod version;
+pub mod volume_move;
 pub mod voters;
 pub mod webhook;
 

@@ -7,6 +7,7 @@ pub mod moves;
 mod placements;
 pub mod preview;
 mod services;
+pub mod volume_move;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -35,6 +36,7 @@ use moves::Move;
 pub use placements::Placements;
 use preview::Preview;
 pub use services::Services;
+use volume_move::VolumeMove;
 
 /// Revisions kept for each service, besides those still in use.
 pub const REVISIONS_KEPT: usize = 20;
@@ -78,6 +80,8 @@ pub struct State {
     pub kept_volumes: BTreeSet<Label>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<VolumeName, VolumeRecord>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_move: Option<VolumeMove>,
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
     /// Shared by the states that have them.

@@ -6,6 +6,7 @@ pub mod backup;
 pub mod certificate;
 pub mod moves;
 pub mod verdict;
+pub mod volume_list;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

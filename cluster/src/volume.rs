@@ -100,6 +100,8 @@ pub enum RetainedReason {
     Restored,
     /// An image volume of a replica that was replaced.
     Replaced,
+    /// A move has not finished writing it.
+    Incomplete,
 }
 
 impl VolumeKind {

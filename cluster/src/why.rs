@@ -198,6 +198,10 @@ pub fn unready(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Optio
                 let cause = "its volumes are being replaced by a backup";
                 Diagnosis::new(Code::Stopped, cause, "wait until the restore ends: it starts again by itself")
             }
+            false if view.state.is_stopped_for_move(name) => {
+                let cause = "its volumes are being moved to another node";
+                Diagnosis::new(Code::Stopped, cause, "wait until the move ends: it starts again automatically")
+            }
             false => Diagnosis::new(Code::Stopped, "it was stopped by `orca stop`", format!("orca start {name}")),
         };
         return Some(stuck(view, name, deployed).unwrap_or_else(stopped));

@@ -23,6 +23,7 @@ pub mod snapshot;
 pub mod status;
 pub mod token;
 pub mod version;
+pub mod volume;
 pub mod webhook;
 
 use std::io;
@@ -44,6 +45,7 @@ use orca_cluster::state::State;
 use orca_wire::cause::chain;
 use orca_wire::identity::Fingerprint;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
+use orca_wire::message::volume::VolumeRequest;
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
 use serde::Serialize;
@@ -105,6 +107,8 @@ pub struct Core {
     pub backups: tokio::sync::Mutex<()>,
     /// What is done by whoever holds them, for those who wait.
     pub backup_work: std::sync::Mutex<String>,
+    /// Held by the task that runs a volume move.
+    pub volume_move: tokio::sync::Mutex<()>,
     /// Requests that are waited for when the control plane ends.
     pub under_way: TaskTracker,
 }
@@ -409,6 +413,14 @@ async fn answer(core: &Arc<Core>, caller: &Caller, request: Request, stream: Str
         Request::Spec { service } => status::spec(core, caller, service).await,
         Request::Ask(question) => ask::ask(core, caller, *question).await,
         Request::Generate(wanted) => ask::generate(core, caller, wanted).await,
+        Request::Volume(VolumeRequest::List) => volume::list(core, caller).await,
+        Request::Volume(VolumeRequest::Remove(deletion)) => volume::remove(core, caller, deletion).await,
+        Request::Volume(VolumeRequest::PlanMove { volume, to }) => {
+            volume::plan_move(core, caller, &volume, to.as_deref()).await
+        }
+        Request::Volume(VolumeRequest::Move { volume, to }) => {
+            return follow(stream, volume::start_move(core, caller, volume, to)).await;
+        }
         Request::Backups => backup::list(core, caller).await,
         Request::CreateBackup { service } => return follow(stream, backup::create(core, caller, service)).await,
         Request::RestoreBackup { service, snapshot } => {

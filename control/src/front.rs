@@ -22,6 +22,7 @@ use crate::auth::{self, Refusals};
 use crate::clock::now;
 use crate::config::{Config, Layout};
 use crate::raft::Raft;
+use crate::session::REMOVED;
 
 /// Cheap to clone; the ports are free when the last clone is gone.
 #[derive(Debug, Clone)]
@@ -239,6 +240,10 @@ impl Door {
             }
             (Plane::Peer, Peer::Node { .. }) => Ok(()),
             (Plane::Agent, Peer::Node { node, .. }) if state.nodes.contains_key(node) => Ok(()),
+            // Only a server that has applied the node's admission can know that it was removed. The node stops its replicas.
+            (Plane::Agent, Peer::Node { node, .. }) if known && Some(node.0) <= applied => {
+                Err(Rejection::Denied(format!("{REMOVED} (it is no longer a member)")))
+            }
             (Plane::Agent, Peer::Node { .. }) if known => not_a_member(),
             (Plane::Agent, Peer::Node { .. }) => starting(),
             (Plane::Client, peer) if known => admit_user(&state, &refusals, peer, dialer, now()),

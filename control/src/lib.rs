@@ -61,6 +61,7 @@ use orca_cluster::time::Timestamp;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::LocalError;
 use orca_wire::identity::{Authority, AuthorityError, Identity, IdentityError, KeyRequest, SealError, SealingKey};
+use orca_wire::message::agent::{CLONE_MARKER, CLONED};
 use orca_wire::{Connection, Endpoint, Listener, Peer, Plane};
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
@@ -157,6 +158,8 @@ pub enum StartError {
     Raft(#[from] raft::StartError),
     #[error(transparent)]
     Vault(#[from] VaultError),
+    #[error("{CLONED}")]
+    Cloned,
     #[error("the sealing key of this server cannot be used")]
     SealingKey(#[source] SealError),
     #[error("the certificate authority could not be opened")]
@@ -189,6 +192,8 @@ pub enum RunError {
     Raft(#[from] Fatal),
     #[error("the QUIC endpoint on {0} can no longer be used")]
     Endpoint(SocketAddr),
+    #[error("{CLONED}")]
+    Cloned,
 }
 
 /// A control node that listens and is ready to [`run`](Control::run).
@@ -241,6 +246,9 @@ impl Control {
     /// Opens the control plane of a cluster that was founded, behind ports that are open.
     pub async fn open(config: &Config, front: &Front) -> Result<(Control, Handle), StartError> {
         let layout = Layout::new(&config.data_dir);
+        if layout.node().join(CLONE_MARKER).exists() {
+            return Err(StartError::Cloned);
+        }
         // Opening would make an empty one where the disk with the right one is away. A server that has just joined has
         // none yet: the others send it what is in theirs.
         let exists =
@@ -309,6 +317,7 @@ impl Control {
             proposals: AtomicU64::new(0),
             backups: tokio::sync::Mutex::default(),
             backup_work: std::sync::Mutex::default(),
+            volume_move: tokio::sync::Mutex::default(),
             under_way: TaskTracker::new(),
         });
         let plane = AgentPlane {
@@ -382,6 +391,8 @@ impl Control {
             () = &mut http => Err(RunError::Endpoint(front.http_address())),
             never = certifier.run() => match never {},
             never = api::backup::keep(core.clone()) => match never {},
+            never = api::volume::recover(core.clone()) => match never {},
+            () = marked_as_clone(layout.node().join(CLONE_MARKER)) => Err(RunError::Cloned),
             never = notifier.run() => match never {},
             never = announce(core.clone(), refused) => match never {},
             never = members::look_after(raft.clone()) => match never {},
@@ -466,6 +477,13 @@ impl Handle {
     /// Makes [`Control::run`] end.
     pub fn shutdown(&self) {
         self.stop.cancel();
+    }
+}
+
+/// Completes when the agent of this process has learned that the machine is a clone, which must not vote or lead.
+async fn marked_as_clone(marker: PathBuf) {
+    while !tokio::fs::try_exists(&marker).await.unwrap_or(false) {
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 

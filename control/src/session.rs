@@ -2,7 +2,10 @@
 //! agent is comes from its certificate and never from what it says; the newest session of a node is the one that
 //! counts. There is no queue: only the newest goal matters to a node, and only the newest report to us.
 
-use std::collections::BTreeMap;
+mod clones;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -17,7 +20,7 @@ use orca_cluster::secret::Opaque;
 use orca_cluster::state::{NodeRole, State};
 use orca_cluster::version::ClusterVersion;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::{AgentRequest, Blob, Errand, FromAgent, Noted, Renewed, ToAgent};
+use orca_wire::message::agent::{AgentRequest, Attach, Blob, Errand, FromAgent, Noted, Renewed, ToAgent};
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
 use tokio::io::AsyncReadExt as _;
@@ -48,6 +51,7 @@ struct Held {
     /// Numbers sessions, so that the end of an old one is not taken for the end of its successor.
     opened: u64,
     sessions: BTreeMap<NodeId, Session>,
+    reported_clones: BTreeSet<(NodeId, IpAddr)>,
 }
 
 #[derive(Debug)]
@@ -55,6 +59,7 @@ struct Session {
     serial: u64,
     connection: Connection,
     goal: watch::Sender<Option<Arc<Goal>>>,
+    instance: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +105,7 @@ impl Sessions {
         let (goal, goals) = watch::channel(None);
         let (serial, older) = self.with(|held| {
             held.opened += 1;
-            let session = Session { serial: held.opened, connection, goal };
+            let session = Session { serial: held.opened, connection, goal, instance: None };
             (held.opened, held.sessions.insert(node, session))
         });
         if let Some(older) = older {
@@ -159,9 +164,13 @@ impl AgentPlane {
             let (plane, connection) = (plane.clone(), ours.clone());
             async move {
                 let served = match request {
+                    AgentRequest::Attach(attach) if plane.is_clone(node, &attach).await => {
+                        plane.refuse_clone(node, &attach, &connection).await;
+                        Ok(())
+                    }
                     AgentRequest::Attach(attach) => {
                         info!(%node, version = attach.version, address = %connection.remote_address(), "agent connected");
-                        plane.attach(node, attach.address, connection, stream).await
+                        plane.attach(node, attach, connection, stream).await
                     }
                     AgentRequest::Module { digest } => send_module(&plane.blobs, &digest, stream).await,
                     AgentRequest::Renew { request } => stream.answer(&plane.renew(node, &request)).await,
@@ -189,11 +198,16 @@ impl AgentPlane {
     async fn attach(
         &self,
         node: NodeId,
-        address: Option<String>,
+        Attach { address, instance, .. }: Attach,
         connection: Connection,
         stream: Stream,
     ) -> Result<(), StreamError> {
         let (serial, mut goals) = self.sessions.open(node, connection);
+        self.sessions.with(|held| {
+            if let Some(session) = held.sessions.get_mut(&node).filter(|session| session.serial == serial) {
+                session.instance = instance;
+            }
+        });
         self.inbox.attached(node, steady());
         let _session = Closing { sessions: self.sessions.clone(), inbox: self.inbox.clone(), node, serial };
         let Stream { mut sender, mut receiver } = stream;

@@ -184,6 +184,11 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: Option<DataPlanes>,
     },
+    /// List, move and delete volumes
+    Volume {
+        #[command(subcommand)]
+        command: Volumes,
+    },
     /// Back up the volumes of services, and restore them
     Backup {
         #[command(subcommand)]
@@ -1017,6 +1022,9 @@ pub struct NodeArgs {
 pub struct DrainArgs {
     /// The node's name or number, as `orca nodes` shows it
     pub node: String,
+    /// Also move its volumes to other nodes; their services stop for the final copy
+    #[arg(long, conflicts_with = "detach")]
+    pub move_volumes: bool,
     #[command(flatten)]
     pub wait: Wait,
 }
@@ -1060,6 +1068,42 @@ pub struct DataPlaneArgs {
     /// The data directory of this machine's node [default: that of `orca server`]
     #[arg(long, value_name = "DIR", conflicts_with = "node")]
     pub data_dir: Option<PathBuf>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Volumes {
+    /// List volumes with their node, status and retained copies
+    #[command(alias = "list")]
+    Ls,
+    /// Delete an unused volume or retained copies, or let the services of a missing or lost volume start empty
+    Rm(VolumeRmArgs),
+    /// Move volumes and their services to another node; the services stop only for the final copy
+    Move(VolumeMoveArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct VolumeRmArgs {
+    /// `volume`, or `project/volume`
+    pub volume: String,
+    /// Delete only retained copies, and keep the current one
+    #[arg(long)]
+    pub retained: bool,
+    /// Only the retained copies on this node
+    #[arg(long, requires = "retained")]
+    pub node: Option<String>,
+    /// Only the retained copies of this generation
+    #[arg(long, value_name = "NUMBER", requires = "retained")]
+    pub generation: Option<u32>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct VolumeMoveArgs {
+    /// A service or a volume; all volumes of a service, and the services that share them, move together
+    #[arg(value_name = "SERVICE_OR_VOLUME")]
+    pub name: String,
+    /// The name or number of the target node
+    #[arg(long, alias = "node", value_name = "NODE")]
+    pub to: String,
 }
 
 #[derive(Debug, Subcommand)]
@@ -1306,6 +1350,7 @@ impl Command {
             | ClientCommand::Drain(_)
             | ClientCommand::Undrain(_)
             | ClientCommand::Rebalance(_)
+            | ClientCommand::Volume { .. }
             | ClientCommand::Dataplane { .. }
             | ClientCommand::Backup { .. }
             | ClientCommand::Snapshot { .. }
@@ -1407,7 +1452,10 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("events", &["orca events", "orca events api --since 1h -f"]),
     ("nodes", &["orca nodes", "orca nodes --json"]),
     ("node rm", &["orca node rm n3", "orca node rm n3 --force -y"]),
-    ("drain", &["orca drain n3", "orca drain n3 --timeout 10m"]),
+    ("drain", &["orca drain n3", "orca drain n3 --timeout 10m", "orca drain n3 --move-volumes"]),
+    ("volume ls", &["orca volume ls", "orca volume ls --json"]),
+    ("volume rm", &["orca volume rm shop/data", "orca volume rm shop/data --retained --node n1"]),
+    ("volume move", &["orca volume move shop/db --to n2"]),
     ("undrain", &["orca undrain n3"]),
     ("rebalance", &["orca rebalance --dry-run", "orca rebalance -y --timeout 10m"]),
     ("dataplane", &["orca dataplane", "orca dataplane --json"]),
@@ -1475,13 +1523,14 @@ fn exits(path: &str) -> Vec<Exit> {
         "rebalance" => exits.extend(asks.into_iter().chain(changes)),
         "context use" | "context list" => exits.extend(names),
         "plan" => exits.extend(asks.iter().chain(&names).copied().chain([Exit::Changes, Exit::Conflict])),
-        "deploy" | "env create" | "up" | "redeploy" | "restart" | "scale" | "rollback" | "promote" | "start" => {
+        "deploy" | "volume move" | "env create" | "up" | "redeploy" | "restart" | "scale" | "rollback" | "promote"
+        | "start" => {
             exits.extend(asks.iter().chain(&names).chain(&changes).chain(&rolls).copied());
         }
         "stop" | "rm" | "env rm" | "down" | "run" | "job run" | "secrets set" | "secrets rm" | "secrets import"
         | "secrets rotate" | "token create" | "token revoke" | "webhooks add" | "webhooks rm" | "webhooks test"
-        | "certs retry" | "drain" | "undrain" | "node rm" | "dataplane off" | "dataplane on" | "backup create"
-        | "backup restore" | "backup drill" | "backup key" => {
+        | "certs retry" | "volume rm" | "drain" | "undrain" | "node rm" | "dataplane off" | "dataplane on"
+        | "backup create" | "backup restore" | "backup drill" | "backup key" => {
             exits.extend(asks.iter().chain(&names).chain(&changes).copied())
         }
         _ => exits.extend(asks.iter().chain(&names).copied()),

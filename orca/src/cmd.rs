@@ -34,6 +34,7 @@ pub mod tui;
 pub mod up;
 pub mod update;
 pub mod version;
+pub mod volume;
 pub mod webhooks;
 
 use std::process::ExitCode;
@@ -79,6 +80,7 @@ pub async fn run(command: ClientCommand, global: &Global, output: &Output) -> Re
         ClientCommand::Snapshot { command: Snapshots::Save(args) } => snapshot::save(&args, global, output).await,
         ClientCommand::Snapshot { command: Snapshots::Restore(args) } => snapshot::restore(&args, output).await,
         ClientCommand::Backup { command } => backup::run(command, global, output).await,
+        ClientCommand::Volume { command } => volume::run(command, global, output).await,
         ClientCommand::Top(args) => status::top(args, global, output).await,
         ClientCommand::Why(args) => status::why(args, global, output).await,
         ClientCommand::Ask(args) => ask::ask(args, global, output).await,

@@ -14,6 +14,7 @@ pub mod rebalance;
 pub mod sample;
 pub mod status;
 pub mod text;
+pub mod volume;
 pub mod why;
 
 use std::io::{self, IsTerminal as _, Write as _};

@@ -7,3 +7,4 @@ pub mod client;
 pub mod mesh;
 pub mod peer;
 mod requirement;
+pub mod volume;

@@ -123,6 +123,7 @@ impl Change<'_> {
         node: NodeId,
         state: PlacementState,
     ) -> ReplicaId {
+        self.note_placement_during_move(service);
         self.state.replicas_made += 1;
         let replica = ReplicaId(self.state.replicas_made);
         let placement = Placement { service: service.clone(), revision, node, since: self.at, state };

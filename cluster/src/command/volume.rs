@@ -3,6 +3,9 @@
 //! A copy becomes the current one in a single log entry ([`Update::Switch`]), so a crash at any other moment leaves the
 //! previous copy authoritative.
 
+mod deletion;
+mod moving;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -10,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::{Change, Detail, Refusal};
 use crate::backup::VolumeName;
 use crate::event::Kind;
-use crate::id::{Label, NodeId, ServiceName};
-use crate::state::{Deployed, State};
+use crate::id::{NodeId, ServiceName};
+use crate::state::volume_move::Destination;
 use crate::time::Timestamp;
-use crate::volume::{Location, RetainedCopy, RetainedReason, VolumeKind, VolumeStatus};
+use crate::volume::{Location, RetainedCopy, RetainedReason, VolumeId, VolumeStatus};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -29,6 +32,42 @@ pub enum Update {
         /// Wall-clock time at which the previous copies are deleted.
         expires: Option<Timestamp>,
     },
+    Delete(Deletion),
+    /// Records a move before its target creates any copy.
+    BeginMove {
+        id: u64,
+        to: NodeId,
+        destinations: BTreeMap<VolumeName, Destination>,
+    },
+    /// Stops all services that use the volumes.
+    StopForMove {
+        id: u64,
+    },
+    /// Switches to the new copies and starts the services, unless a container had a volume since they stopped.
+    FinishMove {
+        id: u64,
+    },
+    /// Starts the services on the old copies, and has the incomplete ones deleted.
+    AbortMove {
+        id: u64,
+        why: String,
+    },
+    /// Drops the record of a move that has ended.
+    ForgetMove {
+        id: u64,
+    },
+}
+
+/// The copies of a volume that a user has confirmed for deletion. It is refused if the volume has changed since.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deletion {
+    pub volume: VolumeName,
+    pub id: VolumeId,
+    pub generation: u32,
+    /// The status of the current copy, if that is to be deleted.
+    pub current: Option<VolumeStatus>,
+    /// Retained copies.
+    pub copies: Vec<(NodeId, Location)>,
 }
 
 /// The copy that replaces the current one.
@@ -53,6 +92,18 @@ pub enum VolumeRefusal {
     Changed(VolumeName),
     #[error("volume {volume} is in use by {service}")]
     InUse { volume: VolumeName, service: ServiceName },
+    #[error("volume {volume} is in use by {service}; remove the service, or deploy it without the volume")]
+    Mounted { volume: VolumeName, service: ServiceName },
+    #[error("a volume move is in progress; try again when it has ended")]
+    MoveInProgress,
+    #[error("the move was cancelled")]
+    MoveEnded,
+    #[error("a container of {0} was started during the final copy, which may therefore be incomplete")]
+    Interrupted(ServiceName),
+    #[error("its services got the additional volume {0} during the move")]
+    Added(VolumeName),
+    #[error("{0} is stopped while its volumes are moved; it starts automatically when the move ends")]
+    StoppedForMove(ServiceName),
 }
 
 impl From<VolumeRefusal> for Refusal {
@@ -61,27 +112,19 @@ impl From<VolumeRefusal> for Refusal {
     }
 }
 
-impl State {
-    /// The services that mount a volume, also read-only, or that would mount it again if their rollout failed.
-    pub fn services_using(&self, volume: &VolumeName) -> BTreeSet<ServiceName> {
-        let in_project = self.services.iter().filter(|(name, _)| name.project == volume.project);
-        let users = in_project.filter(|(name, deployed)| match self.volumes.get(volume).map(|record| &record.kind) {
-            Some(VolumeKind::Image { service, .. } | VolumeKind::Host { service, .. }) => name.service == *service,
-            Some(VolumeKind::Named) | None => self.mounts_named(name, deployed, &volume.volume),
-        });
-        users.map(|(name, _)| name.clone()).collect()
-    }
-
-    fn mounts_named(&self, name: &ServiceName, deployed: &Deployed, volume: &Label) -> bool {
-        let placed = self.placements_of(name).filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
-        deployed.records_at_stake().chain(placed).any(|record| record.spec.named_volumes().any(|own| own == volume))
-    }
-}
-
 impl Change<'_> {
     pub(super) fn update_volumes(&mut self, update: Update) -> Result<Option<Detail>, Refusal> {
         match update {
             Update::Switch { node, copies, reason, expires } => self.switch_volumes(node, copies, reason, expires)?,
+            Update::Delete(deletion) => self.delete_volume_copies(deletion)?,
+            Update::BeginMove { id, to, destinations } => self.begin_volume_move(id, to, destinations)?,
+            Update::StopForMove { id } => self.stop_for_volume_move(id)?,
+            Update::FinishMove { id } => self.finish_volume_move(id)?,
+            Update::AbortMove { id, why } => return Ok(self.abort_volume_move(id, &why).then_some(Detail::None)),
+            Update::ForgetMove { id } => {
+                let is_active = self.state.active_move().is_some();
+                return Ok(self.state.volume_move.take_if(|ended| ended.id == id && !is_active).map(|_| Detail::None));
+            }
         }
         Ok(Some(Detail::None))
     }

@@ -340,7 +340,9 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Upstream
     old.append(&mut new);
     let given_up = deployed.settled.is_none() && deployed.rollout.is_none();
     let is_swapped = deployed.rollout.as_ref().is_some_and(|rollout| rollout.left.is_some());
+    let is_moved = view.state.is_stopped_for_move(name) && deployed.removal.is_none();
     let absence = match deployed.wanted() {
+        _ if is_moved => Absence::Failing,
         _ if deployed.stopped || deployed.removal.is_some() => Absence::Stopped,
         0 => Absence::ScaledToZero,
         _ if is_swapped || given_up || placed && deployed.settled.is_some() => Absence::Failing,
@@ -356,7 +358,7 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Upstream
     let of_backend = |backend: &Backend| deployed.record_for(backend.revision)?.spec.response_head_max;
     let response_head_max = old.iter().filter_map(of_backend).max().or(spec.response_head_max);
     let deploy = &spec.deploy;
-    let hold = is_swapped.then_some(deploy.hold);
+    let hold = (is_swapped || is_moved).then_some(deploy.hold);
     let websocket_drain = match is_swapped {
         // What they are connected to ends now, and nothing else is there meanwhile.
         true => Duration::ZERO,

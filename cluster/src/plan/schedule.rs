@@ -284,6 +284,8 @@ impl<'a> Room<'a> {
         let deployed = state.services.get(name);
         match node.duty {
             NodeDuty::Serve => {}
+            // A move off this node has failed, and its services return to their data.
+            NodeDuty::Drain | NodeDuty::Leave if homes.contains(&id) && state.is_stopped_for_move(name) => {}
             NodeDuty::Drain | NodeDuty::Leave => return Err(NoRoom::Drained),
         }
         for (key, wanted) in &spec.placement.labels {

@@ -179,7 +179,7 @@ pub async fn remove(core: &Core, caller: &Caller, node: &str) -> Answer {
 }
 
 /// By its name, else by its number.
-fn named(state: &State, text: &str) -> Result<NodeId, Refused> {
+pub fn named(state: &State, text: &str) -> Result<NodeId, Refused> {
     let by_name = state.nodes.iter().find(|(_, node)| node.name == text).map(|(id, _)| *id);
     let by_number = || text.parse().ok().filter(|id| state.nodes.contains_key(id));
     let hint = Some("`orca nodes` lists all nodes");

@@ -199,7 +199,8 @@ impl Agent {
         let identity = Identity::load(&Layout::new(&node.data()).node(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
         let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, Wanted::Anyone).await.unwrap();
-        let attach = AgentRequest::Attach(Attach { version: "test".to_owned(), address: None });
+        let attach =
+            AgentRequest::Attach(Attach { version: "test".to_owned(), address: None, instance: None, is_clone: false });
         let stream = connection.open(&attach).await.unwrap();
         let (told, goals) = watch::channel(Goal::default());
         let work = tokio::spawn(async move {
@@ -341,6 +342,7 @@ async fn run(errand: Errand, mut stream: Stream) {
             let failed = BackupStep::Failed { volume: None, why: "this node keeps no volumes".to_owned() };
             stream.answer(&failed).await.unwrap();
         }
+        Errand::Transfer(_) => stream.finish().await.unwrap(),
         Errand::Images(_) => stream.answer(&Images::Here(Default::default())).await.unwrap(),
         Errand::Exec(errand) => {
             let text = errand.command.join(" ").into_bytes();

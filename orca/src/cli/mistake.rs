@@ -58,7 +58,7 @@ const COMMANDS: &[Word] = &[
     word(&["cp"], &["copy a file out of a replica: orca exec NAME -- cat FILE > FILE"]),
     word(&["port"], &["show a service and its URLs: orca status NAME"]),
     word(&["images", "image"], &["show services and their images: orca status"]),
-    word(&["volume", "volumes"], &["remove a service with its volumes: orca rm NAME --volumes"]),
+    word(&["volumes"], &["list volumes: orca volume ls", "remove a service with its volumes: orca rm NAME --volumes"]),
     word(&["network", "networks"], NOT_NEEDED),
     word(&["system", "prune"], &["remove services that are no longer in the files: orca deploy --prune"]),
     word(

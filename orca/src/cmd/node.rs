@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use orca_cluster::human::count;
 use orca_cluster::state::NodeDuty;
+use orca_cluster::status::volume_list::ListedVolume;
 use orca_cluster::status::{NodeCondition, NodeStatus, Status};
 use orca_cluster::version::ClusterVersion;
 use orca_wire::message::client::{Request, Response};
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::secrets::changed;
 use super::status::stopped;
-use super::{done, patient_session, session};
+use super::{done, patient_session, session, volume};
 use crate::cli::{DrainArgs, Global, NodeArgs, NodeRmArgs, Wait};
 use crate::exit::{Exit, Failure};
 use crate::moment;
@@ -70,12 +71,71 @@ fn version_line(current: ClusterVersion, nodes: &[NodeStatus]) -> String {
 
 pub async fn drain(args: DrainArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let session = patient_session(global).await?;
-    let node = named(&session.status(None).await?, &args.node)?.name.clone();
+    let status = session.status(None).await?;
+    let found = named(&status, &args.node)?;
+    let node = found.name.clone();
+    let volumes = match args.move_volumes || found.cluster_version >= ClusterVersion::V2 {
+        true => volumes_on(&session, &node).await?,
+        false => Vec::new(),
+    };
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Drain }).await?;
+    if args.move_volumes {
+        move_volumes(&session, &node, volumes, global, output).await?;
+    } else if !volumes.is_empty() {
+        output.warn(&format!(
+            "these volumes stay on {node}, and their services block the drain: {}; to move them: orca drain {node} \
+             --move-volumes",
+            described(&volumes)
+        ));
+    }
     if args.wait.detach {
         return changed(output, response, &format!("{node} is being drained"));
     }
     follow(&session, output, global, &node, NodeDuty::Drain).await
+}
+
+async fn volumes_on(session: &Session, node: &str) -> Result<Vec<ListedVolume>, Failure> {
+    let mut volumes = volume::listed(session).await?;
+    volumes.retain(|one| one.stored.node == node && !one.stored.node_removed && volume::is_current(one));
+    Ok(volumes)
+}
+
+fn described(volumes: &[ListedVolume]) -> String {
+    let describe = |volume: &ListedVolume| {
+        let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
+        format!("{} ({})", volume.name, if services.is_empty() { "unused".to_owned() } else { services.join(", ") })
+    };
+    volumes.iter().map(describe).collect::<Vec<_>>().join(", ")
+}
+
+/// Moves one group of volumes at a time. One that cannot be moved does not hold up the others.
+async fn move_volumes(
+    session: &Session,
+    node: &str,
+    mut volumes: Vec<ListedVolume>,
+    global: &Global,
+    output: &Output,
+) -> Result<(), Failure> {
+    let mut failures = Vec::new();
+    while let Some(ListedVolume { name, services, .. }) = volumes.pop() {
+        volumes.retain(|other| other.services.is_disjoint(&services));
+        let moved = match volume::plan_move(session, &name, None).await {
+            // It was moved with another volume.
+            Ok(plan) if plan.from != node => continue,
+            Ok(plan) => {
+                volumes.retain(|other| !plan.volumes.contains(&other.name));
+                Box::pin(volume::carry_out(session, &name, &plan, global, output)).await
+            }
+            Err(failure) => Err(failure),
+        };
+        match moved {
+            Ok(Some(ended)) if ended.has_failed() => failures.extend(ended.tell(output).err()),
+            Ok(_) => {}
+            Err(failure) if matches!(failure.exit, Exit::Interrupted | Exit::TimedOut) => return Err(failure),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    Failure::of_all(failures).map_or(Ok(()), Err)
 }
 
 pub async fn undrain(args: &NodeArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
@@ -89,12 +149,20 @@ pub async fn remove(args: NodeRmArgs, global: &Global, output: &Output) -> Resul
     let NodeRmArgs { node, force, wait: Wait { detach, .. } } = args;
     let session = patient_session(global).await?;
     let status = session.status(None).await?;
-    let NodeStatus { name: node, replicas, .. } = named(&status, &node)?.clone();
+    let NodeStatus { name: node, replicas, cluster_version, .. } = named(&status, &node)?.clone();
+    let volumes = if cluster_version >= ClusterVersion::V2 { volumes_on(&session, &node).await? } else { Vec::new() };
+    if !volumes.is_empty() {
+        output.warn(&format!(
+            "the only current copy of these volumes is on {node}: {}; if the node is reachable, move them first: orca \
+             drain {node} --move-volumes",
+            described(&volumes)
+        ));
+    }
     let replicas = count(replicas, "replica");
     if force {
         let question = format!(
-            "Shut {node} out at once? The cluster starts its {replicas} elsewhere. If the machine still runs, they \
-             run twice until you stop them there"
+            "Shut {node} out at once? The cluster starts its {replicas} elsewhere. If the machine still runs, it \
+             stops them as soon as it reaches a server, and keeps its volumes"
         );
         output.confirm(&question)?;
         let response = session.ask(&Request::RemoveNode { node: node.clone() }).await?;

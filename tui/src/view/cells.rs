@@ -290,6 +290,8 @@ fn kind(kind: Kind) -> Style {
         | Kind::RunFailed
         | Kind::BackupFailed
         | Kind::PushFailed
+        | Kind::VolumeMoveFailed
+        | Kind::NodeCloned
         | Kind::Refused => RED,
         Kind::RolledBack
         | Kind::ServiceRemoved

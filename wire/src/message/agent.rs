@@ -17,7 +17,16 @@ use orca_cluster::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupErrand;
+use super::volume::TransferErrand;
 use crate::identity::Issued;
+
+/// The beginning of the reason with which a server refuses a node that was removed. The node then stops its replicas.
+pub const REMOVED_PREFIX: &str = "this node was removed from the cluster";
+/// The reason with which a server refuses a second machine that has the identity of a connected node.
+pub const CLONED: &str = "this machine is a clone: another one already uses the identity of this node; stop Orca here, \
+                          delete its data directory, and join it under another name";
+/// The file that a clone writes next to its identity. While it exists, the machine is not a member.
+pub const CLONE_MARKER: &str = "cloned";
 
 /// The first message of an agent. Which node it is, its certificate says.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -26,6 +35,12 @@ pub struct Attach {
     /// Of a server: `host:port` at which others reach it now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
+    /// Differs between two machines, and between two boots of one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<String>,
+    /// It was refused as a clone before, and connects only to be reported.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_clone: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -109,6 +124,8 @@ pub enum Errand {
     TurnDataPlane { on: bool },
     /// Answered by [`BackupStep`](super::backup::BackupStep)s.
     Backup(Box<BackupErrand>),
+    /// This node's part in a volume move.
+    Transfer(Box<TransferErrand>),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

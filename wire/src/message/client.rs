@@ -14,6 +14,7 @@ use orca_cluster::doctor::Finding;
 use orca_cluster::event::Event;
 use orca_cluster::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_cluster::plan::rebalance::Rebalance;
+use orca_cluster::plan::volume_move::MovePlan;
 use orca_cluster::preview::Wish;
 use orca_cluster::secret::{Opaque, SealingPublicKey, SecretName, TokenId};
 use orca_cluster::spec::{Project, Service, Settings, Update};
@@ -21,6 +22,7 @@ use orca_cluster::state::{NodeDuty, NodeRole, Receipt, Role};
 use orca_cluster::status::attempt::ServiceAttempts;
 use orca_cluster::status::certificate::CertificateStatus;
 use orca_cluster::status::moves::MoveStatus;
+use orca_cluster::status::volume_list::ListedVolume;
 use orca_cluster::status::{NodeStatus, ServiceStatus, Status};
 use orca_cluster::time::Timestamp;
 use orca_cluster::webhook::delivery::Commit;
@@ -31,6 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use super::agent::Size;
 use super::backup::BackupList;
+use super::volume::VolumeRequest;
 use crate::identity::Issued;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -210,6 +213,7 @@ pub enum Request {
     Ask(Box<Ask>),
     /// A service.toml for what somebody describes.
     Generate(Generate),
+    Volume(VolumeRequest),
     /// What there is of backups.
     Backups,
     /// Answered by [`BackupStep`](super::backup::BackupStep)s, as are the next two. All go on without the client.
@@ -258,6 +262,7 @@ impl Request {
             | Request::Attempts { .. }
             | Request::Nodes
             | Request::PlanRebalance
+            | Request::Volume(VolumeRequest::List | VolumeRequest::PlanMove { .. })
             | Request::Moves
             | Request::ListSecrets { .. }
             | Request::ListTokens
@@ -277,6 +282,7 @@ impl Request {
             Request::Watch { .. } | Request::Events(_) | Request::Logs(_) => Effect::Follows,
             Request::Exec(_)
             | Request::Connect(_)
+            | Request::Volume(VolumeRequest::Move { .. })
             | Request::CreateBackup { .. }
             | Request::RestoreBackup { .. }
             | Request::DrillBackups { .. } => Effect::Runs,
@@ -302,6 +308,7 @@ impl Request {
             | Request::CreateJoinToken { .. }
             | Request::SetNodeDuty { .. }
             | Request::Rebalance { .. }
+            | Request::Volume(VolumeRequest::Remove(_))
             | Request::TurnDataPlane { .. }
             | Request::RemoveNode { .. }
             | Request::AddWebhook(_)
@@ -519,6 +526,10 @@ pub enum Response {
         nodes: Vec<NodeStatus>,
     },
     RebalancePlan(Box<Rebalance>),
+    Volumes {
+        volumes: Vec<ListedVolume>,
+    },
+    MovePlan(Box<MovePlan>),
     Moves {
         moves: Vec<MoveStatus>,
     },

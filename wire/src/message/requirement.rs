@@ -2,7 +2,7 @@
 //! reports success, so a request is never sent or forwarded to a server that lacks its version. The rules for new
 //! requests and fields are in [`orca_cluster::version`].
 
-use orca_cluster::requirement::{REBALANCE, spec};
+use orca_cluster::requirement::{REBALANCE, VOLUME_COMMANDS, spec};
 use orca_cluster::spec::Project;
 use orca_cluster::version::Requirement;
 
@@ -15,6 +15,7 @@ impl Request {
             Request::Plan(deploy) | Request::Deploy(deploy) => deploy.requirement(),
             Request::PlanSettings(settings) | Request::SetSettings(settings) => spec::settings(settings),
             Request::PlanRebalance | Request::Rebalance { targets: _ } | Request::Moves => REBALANCE,
+            Request::Volume(_) => VOLUME_COMMANDS,
             Request::SetSecrets { secrets } => {
                 Requirement::all(secrets.iter().map(|secret| spec::secret_scope(&secret.name.scope())))
             }

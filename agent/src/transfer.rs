@@ -1,0 +1,265 @@
+//! This node's part in a volume move: it sends its volumes, or receives those of another node.
+//!
+//! The file system work runs on a blocking thread, which exchanges chunks with the stream through a short queue, so memory
+//! does not grow with the size of a file. The work stops when the stream ends. The leader records a copy before it is
+//! created, and has an incomplete one deleted.
+
+mod format;
+mod inode;
+mod receive;
+mod send;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use bytes::{Buf as _, Bytes};
+use orca_cluster::backup::VolumeName;
+use orca_cluster::goal::ReplicaGoal;
+use orca_cluster::node::Finished;
+use orca_cluster::secret::{Opaque, SecretName};
+use orca_cluster::volume::Location;
+use orca_wire::Stream;
+use orca_wire::cause::chain;
+use orca_wire::codec::RAW_LENGTH_MAX;
+use orca_wire::message::volume::{SendPass, TransferErrand, TransferReply};
+use orca_wire::stream::{Item, StreamError};
+use tokio::sync::mpsc;
+use tokio::task::{JoinError, spawn_blocking};
+use zeroize::Zeroizing;
+
+use self::send::{Sink, TreeSender};
+use crate::docker::{self, Docker, Unopened};
+
+/// Chunks of 64 KiB between the stream and the thread.
+const QUEUE_LENGTH: usize = 16;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, thiserror::Error)]
+enum TransferError {
+    #[error(transparent)]
+    Docker(#[from] docker::Error),
+    #[error(transparent)]
+    Files(#[from] io::Error),
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    #[error(transparent)]
+    Thread(#[from] JoinError),
+    #[error("{0}")]
+    Replica(String),
+}
+
+pub async fn run(docker: &Docker, errand: TransferErrand, mut stream: Stream) -> Result<(), StreamError> {
+    let cancelled = stream.closed();
+    let work = async {
+        match errand {
+            TransferErrand::Measure(locations) => Ok(stream.send(&measure(docker, &locations).await?).await?),
+            TransferErrand::Prepare { volumes, replicas, secrets } => {
+                Ok(stream.send(&prepare(docker, &volumes, &replicas, &secrets).await?).await?)
+            }
+            TransferErrand::Send(locations) => send(docker, &locations, &mut stream).await,
+            TransferErrand::Receive(volumes) => receive(docker, &volumes, &mut stream).await,
+        }
+    };
+    let done = tokio::select! {
+        done = Box::pin(work) => done,
+        () = cancelled => return Ok(()),
+    };
+    match done {
+        Ok(()) => stream.finish().await,
+        Err(TransferError::Stream(error)) => Err(error),
+        Err(error) => {
+            // Dropping the stream before the leader has read the reason would report a cancellation instead.
+            let received = stream.closed();
+            stream.send(&TransferReply::Failed { why: chain(&error) }).await?;
+            stream.finish().await?;
+            received.await;
+            Ok(())
+        }
+    }
+}
+
+async fn measure(docker: &Docker, locations: &[Location]) -> Result<TransferReply, TransferError> {
+    let mut bytes = 0;
+    for location in locations {
+        let directory = docker.source_directory(location).await?;
+        bytes += spawn_blocking(move || send::measure(&directory)).await??;
+    }
+    Ok(TransferReply::Measured { bytes })
+}
+
+async fn prepare(
+    docker: &Docker,
+    volumes: &BTreeMap<VolumeName, BTreeSet<Location>>,
+    replicas: &[ReplicaGoal],
+    secrets: &BTreeMap<SecretName, Opaque>,
+) -> Result<TransferReply, TransferError> {
+    let open = |name: &SecretName| {
+        let value = secrets.get(name).ok_or(Unopened::Absent)?;
+        Ok(Zeroizing::new(String::from_utf8_lossy(&value.0).into_owned()))
+    };
+    for replica in replicas {
+        let checked = match docker.fetch(replica, &open, |_| {}).await {
+            Finished::Failed(cause) => Err(cause.into()),
+            _ => docker.check_host_paths(replica),
+        };
+        checked
+            .map_err(|error| TransferError::Replica(format!("cannot run {}: {}", replica.service, chain(&error))))?;
+    }
+    let mut locations = BTreeMap::new();
+    for (volume, taken) in volumes {
+        locations.insert(volume.clone(), docker.unused_location(volume, taken).await?);
+    }
+    let root = docker.volumes_root().await?;
+    let disk = spawn_blocking(move || rustix::fs::statvfs(&root)).await?.map_err(io::Error::from)?;
+    Ok(TransferReply::Prepared { locations, free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
+}
+
+async fn send(docker: &Docker, locations: &[Location], stream: &mut Stream) -> Result<(), TransferError> {
+    let mut senders = Vec::new();
+    for location in locations {
+        senders.push(TreeSender::new(docker.source_directory(location).await?));
+    }
+    while let Some(SendPass { is_final }) = stream.next().await? {
+        let unmounted = if is_final { locations } else { &[] };
+        check_unmounted(docker, unmounted).await?;
+        let (queue, mut queued) = mpsc::channel(QUEUE_LENGTH);
+        let reading = spawn_blocking(move || {
+            let mut outbox = Outbox { queue, chunk: Vec::new(), done: 0, reported: Instant::now() };
+            senders.iter_mut().try_for_each(|sender| sender.pass(&mut outbox, is_final))?;
+            outbox.report().map(|()| senders)
+        });
+        while let Some(item) = queued.recv().await {
+            match item {
+                Item::Bytes(bytes) => stream.send_bytes(&bytes).await?,
+                Item::Message(reply) => stream.send(&reply).await?,
+            }
+        }
+        senders = reading.await??;
+        check_unmounted(docker, unmounted).await?;
+        stream.send(&TransferReply::PassDone).await?;
+    }
+    Ok(())
+}
+
+async fn check_unmounted(docker: &Docker, locations: &[Location]) -> Result<(), docker::Error> {
+    for location in locations {
+        docker.check_unmounted(location).await?;
+    }
+    Ok(())
+}
+
+async fn receive(
+    docker: &Docker,
+    volumes: &[(VolumeName, Location)],
+    stream: &mut Stream,
+) -> Result<(), TransferError> {
+    let mut directories: Vec<(VolumeName, PathBuf)> = Vec::new();
+    for (volume, location) in volumes {
+        directories.push((volume.clone(), docker.create_location(volume, location).await?));
+    }
+    let (queue, queued) = mpsc::channel(QUEUE_LENGTH);
+    let (report, mut reports) = mpsc::channel(1);
+    spawn_blocking(move || {
+        let mut inbox = Inbox { queued, chunk: Bytes::new() };
+        loop {
+            let stored = directories.iter().try_for_each(|(volume, directory)| {
+                let stored = receive::receive_pass(directory, &mut inbox);
+                stored.map_err(|error| io::Error::new(error.kind(), format!("cannot write {volume}: {error}")))
+            });
+            let is_last = stored.is_err() || directories.is_empty();
+            if report.blocking_send(stored).is_err() || is_last {
+                return;
+            }
+        }
+    });
+    let Stream { sender, receiver } = stream;
+    let feeding = async {
+        while let Some(bytes) = receiver.next_bytes().await? {
+            if queue.send(bytes).await.is_err() {
+                // The thread has failed, and its report has the reason.
+                std::future::pending::<()>().await;
+            }
+        }
+        Ok(())
+    };
+    let reporting = async {
+        while let Some(stored) = reports.recv().await {
+            stored?;
+            sender.send(&TransferReply::PassDone).await?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = feeding => ended,
+        ended = reporting => ended,
+    }
+}
+
+/// The sending thread's end of the queue.
+struct Outbox {
+    queue: mpsc::Sender<Item<TransferReply>>,
+    chunk: Vec<u8>,
+    done: u64,
+    reported: Instant,
+}
+
+impl Outbox {
+    fn push(&self, item: Item<TransferReply>) -> io::Result<()> {
+        self.queue.blocking_send(item).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn report(&mut self) -> io::Result<()> {
+        // The receiver verifies unchanged blocks while the next ones are read, so their short frames must not wait.
+        self.flush()?;
+        self.reported = Instant::now();
+        self.push(Item::Message(TransferReply::Progress { done: self.done }))
+    }
+}
+
+impl Write for Outbox {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.chunk.len() == RAW_LENGTH_MAX {
+            self.flush()?;
+        }
+        let length = bytes.len().min(RAW_LENGTH_MAX - self.chunk.len());
+        self.chunk.extend_from_slice(&bytes[..length]);
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.chunk.is_empty() {
+            return Ok(());
+        }
+        let chunk = std::mem::replace(&mut self.chunk, Vec::with_capacity(RAW_LENGTH_MAX));
+        self.push(Item::Bytes(chunk.into()))
+    }
+}
+
+impl Sink for Outbox {
+    fn advance(&mut self, bytes: u64) -> io::Result<()> {
+        self.done += bytes;
+        if self.reported.elapsed() >= PROGRESS_INTERVAL { self.report() } else { Ok(()) }
+    }
+}
+
+/// The receiving thread's end of the queue.
+struct Inbox {
+    queued: mpsc::Receiver<Bytes>,
+    chunk: Bytes,
+}
+
+impl Read for Inbox {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            let Some(chunk) = self.queued.blocking_recv() else { return Ok(0) };
+            self.chunk = chunk;
+        }
+        let length = buffer.len().min(self.chunk.len());
+        self.chunk.copy_to_slice(&mut buffer[..length]);
+        Ok(length)
+    }
+}

@@ -1,0 +1,274 @@
+//! Reads a directory tree in passes. Each pass sends only the blocks that differ from the previous one.
+//!
+//! A file is not read again if its change time shows that it is unchanged. Two cases would defeat that test:
+//!
+//! - A second write within one timestamp tick. The test applies only to files that were at least [`SETTLE_TIME`] old
+//!   when the previous pass started.
+//! - A write through `mmap` to a page that is already dirty. Each pass starts with `syncfs`, which write-protects such
+//!   pages, so that the next write updates the timestamps. On file systems that do not guarantee this, every pass
+//!   reads every file.
+
+use std::collections::HashMap;
+use std::fs::{File, Metadata};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rustix::fs::SeekFrom;
+use rustix::io::Errno;
+
+use super::format::{BLOCK_LENGTH, Checksum, DEPTH_MAX, Frame, Name, block_range, checksum};
+use super::inode::{Inode, located};
+
+/// Longer than the coarsest timestamp tick of the file systems below, which is one second.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// `statfs` types of ext4, XFS and Btrfs.
+const RELIABLE_CHANGE_TIMES: [u32; 3] = [0xEF53, 0x5846_5342, 0x9123_683E];
+
+/// Receives the stream of a pass, and its progress.
+pub trait Sink: Write {
+    /// This many more bytes of the tree's files were sent or found unchanged.
+    fn advance(&mut self, bytes: u64) -> io::Result<()>;
+}
+
+#[derive(Debug)]
+pub struct TreeSender {
+    directory: PathBuf,
+    /// The regular files that the receiver has, by the checksum of their path.
+    sent: HashMap<Checksum, SentFile>,
+}
+
+#[derive(Debug)]
+struct SentFile {
+    version: FileVersion,
+    /// Any later change gives the file another version.
+    is_settled: bool,
+    /// Sorted by index.
+    blocks: Vec<(u64, Checksum)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct FileVersion {
+    inode: (u64, u64),
+    size: u64,
+    ctime: (i64, i64),
+}
+
+struct Pass<'a, S> {
+    sink: &'a mut S,
+    /// Nothing may write to the tree.
+    is_final: bool,
+    /// Seconds since the epoch.
+    settled_before: i64,
+    previous: HashMap<Checksum, SentFile>,
+    sent: HashMap<Checksum, SentFile>,
+    /// The first path of each inode that has several.
+    linked: HashMap<(u64, u64), Vec<Name>>,
+    path: Vec<Name>,
+    buffer: Vec<u8>,
+}
+
+impl TreeSender {
+    pub fn new(directory: PathBuf) -> TreeSender {
+        TreeSender { directory, sent: HashMap::new() }
+    }
+
+    /// Sends one pass. The final pass fails if it notices a concurrent change; the others tolerate any.
+    pub fn pass(&mut self, sink: &mut impl Sink, is_final: bool) -> io::Result<()> {
+        let root = Inode::root(&self.directory)?;
+        let mut settled_before = i64::MIN;
+        if !is_final && RELIABLE_CHANGE_TIMES.contains(&(rustix::fs::fstatfs(&root)?.f_type as u32)) {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            settled_before = i64::try_from(now.saturating_sub(SETTLE_TIME).as_secs()).unwrap_or(i64::MIN);
+            root.sync_file_system()?;
+        }
+        let mut pass = Pass {
+            sink,
+            is_final,
+            settled_before,
+            previous: std::mem::take(&mut self.sent),
+            sent: HashMap::new(),
+            linked: HashMap::new(),
+            path: Vec::new(),
+            buffer: vec![0; BLOCK_LENGTH as usize],
+        };
+        pass.directory(&root).map_err(|error| located(&pass.path, &error))?;
+        self.sent = pass.sent;
+        sink.flush()
+    }
+}
+
+impl FileVersion {
+    fn of(metadata: &Metadata) -> FileVersion {
+        let (inode, ctime) = ((metadata.dev(), metadata.ino()), (metadata.ctime(), metadata.ctime_nsec()));
+        FileVersion { inode, size: metadata.len(), ctime }
+    }
+}
+
+impl<S: Sink> Pass<'_, S> {
+    /// After an error, `path` names the entry that caused it.
+    fn directory(&mut self, directory: &Inode) -> io::Result<()> {
+        check_depth(&self.path)?;
+        for name in names(directory)? {
+            self.path.push(name.clone());
+            // An entry that was deleted meanwhile has also changed its directory.
+            if let Some(entry) = directory.child(&name)? {
+                self.entry(name, &entry)?;
+            }
+            self.path.pop();
+        }
+        self.check_unchanged(directory)?;
+        Frame::Leave { attributes: directory.attributes()? }.write(self.sink)
+    }
+
+    fn entry(&mut self, name: Name, entry: &Inode) -> io::Result<()> {
+        let metadata = &entry.metadata;
+        if metadata.is_dir() {
+            Frame::Enter { name }.write(self.sink)?;
+            return self.directory(entry);
+        }
+        if metadata.nlink() > 1 {
+            let inode = (metadata.dev(), metadata.ino());
+            if let Some(path) = self.linked.get(&inode) {
+                return Frame::HardLink { name, path: path.clone() }.write(self.sink);
+            }
+            self.linked.insert(inode, self.path.clone());
+        }
+        if metadata.is_file() {
+            return self.file(name, entry);
+        }
+        let attributes = entry.attributes()?;
+        match metadata.is_symlink() {
+            true => Frame::Symlink { name, target: entry.link_target()?, attributes }.write(self.sink),
+            false => Frame::Special { name, device: metadata.rdev(), attributes }.write(self.sink),
+        }
+    }
+
+    fn file(&mut self, name: Name, entry: &Inode) -> io::Result<()> {
+        let (key, version) = (checksum(&self.path.join(&b'/')), FileVersion::of(&entry.metadata));
+        let size = version.size;
+        // Another inode starts as a new file: the receiver's old one may have other names, which must keep their content.
+        let previous = self.previous.remove(&key).filter(|previous| previous.version.inode == version.inode);
+        let known = match previous {
+            Some(previous) if previous.is_settled && previous.version == version => {
+                self.sent.insert(key, previous);
+                Frame::Unchanged { name, size }.write(self.sink)?;
+                return self.sink.advance(stored_bytes(&entry.metadata));
+            }
+            previous => previous.map(|previous| previous.blocks),
+        };
+        let is_sparse = stored_bytes(&entry.metadata) < size;
+        let file = File::open(entry.path())?;
+        Frame::File { name, size, is_new: known.is_none(), is_sparse }.write(self.sink)?;
+        let known = known.unwrap_or_default();
+        let (mut blocks, mut next) = (Vec::new(), 0);
+        let mut uncounted = stored_bytes(&entry.metadata);
+        while let Some(index) = if is_sparse { next_block_with_data(&file, next)? } else { Some(next) } {
+            let Some((offset, length)) = block_range(index, size) else { break };
+            let block = &mut self.buffer[..length];
+            read_padded(&file, block, offset)?;
+            let checksum = checksum(block);
+            let has_content = known.binary_search(&(index, checksum)).is_err();
+            Frame::Block { index, checksum, has_content }.write(self.sink)?;
+            if has_content {
+                self.sink.write_all(block)?;
+            }
+            let counted = uncounted.min(length as u64);
+            uncounted -= counted;
+            self.sink.advance(counted)?;
+            blocks.push((index, checksum));
+            next = index + 1;
+        }
+        self.check_unchanged(entry)?;
+        blocks.shrink_to_fit();
+        self.sent.insert(key, SentFile { version, is_settled: version.ctime.0 < self.settled_before, blocks });
+        Frame::End { attributes: entry.attributes()? }.write(self.sink)?;
+        self.sink.advance(uncounted)
+    }
+
+    fn check_unchanged(&self, entry: &Inode) -> io::Result<()> {
+        match self.is_final && FileVersion::of(&entry.current_metadata()?) != FileVersion::of(&entry.metadata) {
+            true => Err(io::Error::other("another process modified it although the services are stopped")),
+            false => Ok(()),
+        }
+    }
+}
+
+/// The bytes that the files of a tree store, without holes and with hard-linked files counted once.
+pub fn measure(directory: &Path) -> io::Result<u64> {
+    fn sum(directory: &Inode, path: &mut Vec<Name>, linked: &mut HashMap<(u64, u64), u64>) -> io::Result<u64> {
+        check_depth(path)?;
+        let mut total = 0;
+        for name in names(directory)? {
+            let Some(entry) = directory.child(&name)? else { continue };
+            let metadata = &entry.metadata;
+            if metadata.is_dir() {
+                path.push(name);
+                total += sum(&entry, path, linked)?;
+                path.pop();
+            } else if metadata.is_file() && metadata.nlink() > 1 {
+                linked.insert((metadata.dev(), metadata.ino()), stored_bytes(metadata));
+            } else if metadata.is_file() {
+                total += stored_bytes(metadata);
+            }
+        }
+        Ok(total)
+    }
+    let (mut path, mut linked) = (Vec::new(), HashMap::new());
+    let total = sum(&Inode::root(directory)?, &mut path, &mut linked).map_err(|error| located(&path, &error))?;
+    Ok(total + linked.values().sum::<u64>())
+}
+
+/// A directory that was deleted after it was opened has none.
+fn names(directory: &Inode) -> io::Result<Vec<Name>> {
+    match directory.names() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && directory.current_metadata()?.nlink() == 0 => {
+            Ok(Vec::new())
+        }
+        names => names,
+    }
+}
+
+fn check_depth(path: &[Name]) -> io::Result<()> {
+    match path.len() > DEPTH_MAX {
+        true => Err(io::Error::other(format!("directories are nested more than {DEPTH_MAX} levels deep"))),
+        false => Ok(()),
+    }
+}
+
+fn stored_bytes(metadata: &Metadata) -> u64 {
+    metadata.len().min(metadata.blocks().saturating_mul(512))
+}
+
+fn next_block_with_data(file: &File, from: u64) -> io::Result<Option<u64>> {
+    match rustix::fs::seek(file, SeekFrom::Data(from * BLOCK_LENGTH)) {
+        Ok(offset) => Ok(Some(offset / BLOCK_LENGTH)),
+        Err(Errno::NXIO) => Ok(None),
+        // The file system cannot locate holes.
+        Err(Errno::INVAL) => Ok(Some(from)),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Fills the rest with zeros if the file was truncated meanwhile. The next pass then sees another version of it.
+fn read_padded(file: &File, mut block: &mut [u8], mut offset: u64) -> io::Result<()> {
+    while !block.is_empty() {
+        match file.read_at(block, offset) {
+            Ok(0) => break,
+            Ok(length) => (block, offset) = (&mut block[length..], offset + length as u64),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    block.fill(0);
+    Ok(())
+}
+
+#[cfg(test)]
+impl TreeSender {
+    /// Treats every file that was sent as older than the settle time.
+    pub fn settle(&mut self) {
+        self.sent.values_mut().for_each(|file| file.is_settled = true);
+    }
+}

@@ -1,0 +1,101 @@
+//! The move of volumes to another node. The cluster runs one at a time.
+//!
+//! The record lets any leader clean up after the one that ran the move: it names the incomplete copies and the services
+//! that must be started again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Deployed, State};
+use crate::backup::VolumeName;
+use crate::id::{Label, NodeId, ServiceName};
+use crate::volume::{Location, VolumeKind, VolumeStatus};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeMove {
+    /// Chosen by the leader that runs it, so that a late command cannot affect another move.
+    pub id: u64,
+    pub to: NodeId,
+    pub destinations: BTreeMap<VolumeName, Destination>,
+    pub phase: MovePhase,
+    /// The services that the move stopped, and that it starts again when it ends.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped: BTreeSet<ServiceName>,
+    /// A service that got a container with one of the volumes during the final copy, which may therefore be incomplete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interrupted_by: Option<ServiceName>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Destination {
+    /// Of the copy that is read.
+    pub generation: u32,
+    pub location: Location,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MovePhase {
+    /// The services run while their volumes are copied.
+    Copying,
+    /// The services are stopped, and the remaining differences are copied.
+    FinalCopy,
+    /// It succeeded or failed. Proxies still hold requests while the services start.
+    Ended,
+}
+
+/// Volumes and services that must be on one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VolumeGroup {
+    pub volumes: BTreeSet<VolumeName>,
+    pub services: BTreeSet<ServiceName>,
+}
+
+impl State {
+    /// The services that mount a volume, also read-only, or that would mount it again if their rollout failed.
+    pub fn services_using(&self, volume: &VolumeName) -> BTreeSet<ServiceName> {
+        let in_project = self.services.iter().filter(|(name, _)| name.project == volume.project);
+        let users = in_project.filter(|(name, deployed)| match self.volumes.get(volume).map(|record| &record.kind) {
+            Some(VolumeKind::Image { service, .. } | VolumeKind::Host { service, .. }) => name.service == *service,
+            Some(VolumeKind::Named) | None => self.mounts_named(name, deployed, &volume.volume),
+        });
+        users.map(|(name, _)| name.clone()).collect()
+    }
+
+    fn mounts_named(&self, name: &ServiceName, deployed: &Deployed, volume: &Label) -> bool {
+        let placed = self.placements_of(name).filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
+        deployed.records_at_stake().chain(placed).any(|record| record.spec.named_volumes().any(|own| own == volume))
+    }
+
+    /// These volumes, the services that use them, the other volumes of those services, and so on.
+    pub fn volume_group<'a>(&self, volumes: impl IntoIterator<Item = &'a VolumeName>) -> VolumeGroup {
+        let mut group = VolumeGroup::default();
+        let mut pending: Vec<VolumeName> = volumes.into_iter().cloned().collect();
+        let Some(project) = pending.first().map(|volume| volume.project.clone()) else { return group };
+        let is_current = |status| {
+            matches!(status, VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Missing | VolumeStatus::Lost)
+        };
+        let in_project =
+            self.volumes.iter().filter(|(name, record)| name.project == project && is_current(record.status));
+        let users: BTreeMap<_, _> = in_project.map(|(volume, _)| (volume, self.services_using(volume))).collect();
+        while let Some(volume) = pending.pop() {
+            let Some(services) = users.get(&volume).filter(|_| !group.volumes.contains(&volume)) else { continue };
+            let shared = users.iter().filter(|(_, others)| !others.is_disjoint(services));
+            pending.extend(shared.map(|(other, _)| (*other).clone()));
+            group.services.extend(services.iter().cloned());
+            group.volumes.insert(volume);
+        }
+        group
+    }
+
+    /// The move that has not ended yet, if there is one.
+    pub fn active_move(&self) -> Option<&VolumeMove> {
+        self.volume_move.as_ref().filter(|current| current.phase != MovePhase::Ended)
+    }
+
+    /// Whether a move has stopped this service, or has just started it again.
+    pub fn is_stopped_for_move(&self, service: &ServiceName) -> bool {
+        self.volume_move.as_ref().is_some_and(|current| current.stopped.contains(service))
+    }
+}

@@ -1,0 +1,95 @@
+//! Requests about volumes. Moving one needs the right to operate its project, and deleting one the right to remove its
+//! services.
+
+mod mover;
+mod relay;
+
+use std::sync::Arc;
+
+use orca_cluster::backup::VolumeName;
+use orca_cluster::command::Command;
+use orca_cluster::command::volume::{Deletion, Update};
+use orca_cluster::plan::volume_move::{self, MovePlan, Obstacle, Unsuitable};
+use orca_cluster::requirement::VOLUME_COMMANDS;
+use orca_cluster::status::volume_list;
+use orca_cluster::volume::VolumeStatus;
+use orca_cluster::waiting::NoRoom;
+use orca_wire::message::client::{Refused, Response};
+use orca_wire::message::volume::MoveStep;
+use tokio::sync::mpsc;
+
+pub use self::mover::recover;
+use super::{Answer, Core, Items, STREAM_QUEUE, conflict, node, not_found, version};
+use crate::auth::{Caller, Object, Verb};
+use crate::clock::steady;
+
+pub async fn list(core: &Core, caller: &Caller) -> Answer {
+    core.authorise(caller, Verb::See, Object::from(caller.project.as_ref()))?;
+    let state = core.read().await?;
+    // An empty list would claim that there is no data.
+    VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
+    let mut volumes = volume_list::list(&state);
+    volumes.retain(|volume| caller.sees(state.owner(&volume.name.project)));
+    Ok(Response::Volumes { volumes })
+}
+
+pub async fn remove(core: &Core, caller: &Caller, deletion: Deletion) -> Answer {
+    core.authorise(caller, Verb::Remove, Object::Project(&deletion.volume.project))?;
+    Ok(core.propose(caller, Command::Volume(Update::Delete(deletion))).await?.response())
+}
+
+pub async fn plan_move(core: &Core, caller: &Caller, volume: &VolumeName, to: Option<&str>) -> Answer {
+    core.authorise(caller, Verb::Operate, Object::Project(&volume.project))?;
+    Ok(Response::MovePlan(Box::new(plan(core, volume, to).await?)))
+}
+
+pub fn start_move(
+    core: &Arc<Core>,
+    caller: &Caller,
+    volume: VolumeName,
+    to: String,
+) -> Result<Items<MoveStep>, Refused> {
+    core.authorise(caller, Verb::Operate, Object::Project(&volume.project))?;
+    let ((steps, items), core, caller) = (mpsc::channel(STREAM_QUEUE), core.clone(), caller.clone());
+    // Its own task, so that a client that disconnects leaves no service stopped.
+    tokio::spawn(async move {
+        let moved = Box::pin(mover::run(&core, &caller, &volume, &to, &steps)).await;
+        // The client may have disconnected.
+        let _ = steps.send(moved.map(MoveStep::Moved)).await;
+    });
+    Ok(items)
+}
+
+async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<MovePlan, Refused> {
+    let state = core.read().await?;
+    VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
+    let to = to.map(|to| node::named(&state, to)).transpose()?;
+    let overview = core.overview().await?;
+    volume_move::plan(overview.view(steady()), volume, to).map_err(obstacle)
+}
+
+fn obstacle(obstacle: Obstacle) -> Refused {
+    let hint = match &obstacle {
+        Obstacle::NoVolume(_) => return not_found(obstacle.to_string(), Some("`orca volume ls` lists all volumes")),
+        Obstacle::Target(reason) => return unsuitable(reason),
+        Obstacle::HostDirectory { .. } => "see \"Moving a host directory\" in docs/volumes.md",
+        Obstacle::NoData { status: VolumeStatus::Missing | VolumeStatus::Lost, .. }
+        | Obstacle::SourceUnreachable(_) => {
+            "if the data is lost, restore it on another node: orca backup restore SERVICE --node NODE"
+        }
+        Obstacle::NoData { .. } | Obstacle::Scattered { .. } => "`orca volume ls` shows the status of each volume",
+        Obstacle::NoTarget { .. } => "add a node, or make one of these able to run the service",
+    };
+    conflict(obstacle.to_string(), hint)
+}
+
+pub fn unsuitable(unsuitable: &Unsuitable) -> Refused {
+    let hint = match &unsuitable.reason {
+        NoRoom::Pinned { .. } => "first deploy the service without `node` in `[service.placement]`".to_owned(),
+        NoRoom::ImageElsewhere { .. } => {
+            format!("push the image to a registry or load it on {}, then deploy again", unsuitable.node)
+        }
+        other => other.next_step(&unsuitable.node).unwrap_or_else(|| "choose another node".to_owned()),
+    };
+    conflict(unsuitable.to_string(), &hint)
+}

@@ -1,0 +1,331 @@
+//! Runs a volume move on the leader, and cleans up after a move whose leader was lost.
+//!
+//! The state decides whether each step is safe (`orca_cluster::command::volume`). Until the last one is committed, the
+//! source has the only authoritative copy.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use orca_cluster::backup::VolumeName;
+use orca_cluster::command::volume::Update;
+use orca_cluster::command::{Command, Entry};
+use orca_cluster::event::Actor;
+use orca_cluster::goal::ReplicaGoal;
+use orca_cluster::id::ServiceName;
+use orca_cluster::plan::volume_move::{self, MovePlan};
+use orca_cluster::secret::{Opaque, SecretName};
+use orca_cluster::state::State;
+use orca_cluster::state::volume_move::{Destination, MovePhase};
+use orca_cluster::volume::Location;
+use orca_wire::cause::chain;
+use orca_wire::message::client::Refused;
+use orca_wire::message::volume::{MoveStep, Moved, TransferErrand, TransferReply};
+use tokio::sync::{MutexGuard, mpsc};
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use super::relay::{self, Transfer};
+use crate::api::{Core, conflict, failed};
+use crate::auth::Caller;
+use crate::clock::steady;
+use crate::vault::Place;
+
+/// Passes while the services run. More would not shorten the final one for a service that writes continuously.
+const LIVE_PASSES_MAX: u32 = 3;
+/// After a pass that was this short, the final one is expected to be short too.
+const SHORT_PASS: Duration = Duration::from_secs(1);
+/// Space that must remain free on the target, for metadata and for the services' first writes.
+const FREE_BYTES_MIN: u64 = 32 << 20;
+/// For a rollout or a job to finish, and for the services to drain and stop.
+const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+type Steps = mpsc::Sender<Result<MoveStep, Refused>>;
+
+struct Mover<'a> {
+    core: &'a Core,
+    caller: &'a Caller,
+    steps: &'a Steps,
+    id: u64,
+    plan: MovePlan,
+}
+
+/// Both ends of a move that has begun.
+struct Copying {
+    source: Transfer,
+    target: Transfer,
+    passes: u32,
+    /// The size of the volumes.
+    total: u64,
+    sent: u64,
+}
+
+pub async fn run(core: &Core, caller: &Caller, volume: &VolumeName, to: &str, steps: &Steps) -> Result<Moved, Refused> {
+    super::plan(core, volume, Some(to)).await?;
+    let _turn = turn(core, volume, steps).await?;
+    let _running = core.volume_move.lock().await;
+    abort_abandoned(core).await;
+    let plan = super::plan(core, volume, Some(to)).await?;
+    if plan.from_id == plan.to_id {
+        return Err(conflict(format!("{volume} is already on {}", plan.to), "`orca volume ls` lists all volumes"));
+    }
+    let mover = Mover { core, caller, steps, id: rand::random(), plan };
+    let moved = tokio::select! {
+        moved = Box::pin(mover.carry_out()) => moved,
+        () = core.given_up() => Err(failed("this server is no longer the leader".to_owned())),
+    };
+    let Err(refused) = moved else { return moved };
+    let message = format!("cannot move {volume} to {}: {}", mover.plan.to, refused.message);
+    // If this fails too, `recover` repeats it on whichever server leads.
+    let hint = match mover.propose(Update::AbortMove { id: mover.id, why: refused.message.clone() }).await {
+        Ok(()) if core.raft.state().volumes.get(volume).is_some_and(|record| record.node == mover.plan.from_id) => {
+            refused
+                .hint
+                .clone()
+                .unwrap_or_else(|| format!("the data is unchanged on {}, where its services run", mover.plan.from))
+        }
+        Ok(()) | Err(_) => {
+            "`orca volume ls` shows where the data is; its services start there automatically".to_owned()
+        }
+    };
+    Err(Refused { message, hint: Some(hint), ..refused })
+}
+
+/// Excludes backups and restores, which pause containers and replace the content of volumes.
+async fn turn<'a>(core: &'a Core, volume: &VolumeName, steps: &Steps) -> Result<MutexGuard<'a, ()>, Refused> {
+    let work = || core.backup_work.lock().unwrap_or_else(PoisonError::into_inner);
+    let turn = match core.backups.try_lock() {
+        Ok(turn) => turn,
+        Err(_) => {
+            let waiting = format!("waiting until this is done: {}", *work());
+            report(steps, MoveStep::Note(waiting));
+            tokio::select! {
+                turn = core.backups.lock() => turn,
+                () = steps.closed() => return Err(cancelled()),
+            }
+        }
+    };
+    *work() = "a volume move".to_owned();
+    info!(%volume, "a volume move starts");
+    Ok(turn)
+}
+
+/// Drops the step if the client is slow or gone: stopped services must not wait for it.
+fn report(steps: &Steps, step: MoveStep) {
+    let _ = steps.try_send(Ok(step));
+}
+
+fn cancelled() -> Refused {
+    failed("the client disconnected".to_owned())
+}
+
+impl Mover<'_> {
+    async fn carry_out(&self) -> Result<Moved, Refused> {
+        let mut copying = tokio::select! {
+            copying = self.copy_live() => copying?,
+            () = self.steps.closed() => return Err(cancelled()),
+        };
+        let stopping = Instant::now();
+        self.propose(Update::StopForMove { id: self.id }).await?;
+        let state = self.core.raft.state();
+        let services = state.volume_group(&self.plan.volumes).services;
+        for service in services.iter().filter(|service| state.is_stopped_for_move(service)) {
+            self.note(format!("stopping {service}"));
+        }
+        let is_placed = |state: &State| services.iter().any(|service| state.placements_of(service).next().is_some());
+        let is_interrupted = |state: &State| state.active_move().is_none_or(|current| current.interrupted_by.is_some());
+        let is_away = |state: &State| {
+            [self.plan.from_id, self.plan.to_id].iter().any(|node| state.nodes.get(node).is_none_or(|node| node.dead))
+        };
+        self.wait("the services have not stopped", |state| {
+            !is_placed(state) || is_interrupted(state) || is_away(state)
+        })
+        .await?;
+        // The state refuses the switch if a container started meanwhile; one that is still running fails the pass.
+        if is_placed(&self.core.raft.state()) && !is_interrupted(&self.core.raft.state()) {
+            return Err(failed("a node became unreachable".to_owned()));
+        }
+        self.pass(&mut copying, true).await?;
+        self.check_target().await?;
+        let finish = Command::Volume(Update::FinishMove { id: self.id });
+        let index = self.core.propose(self.caller, finish).await?.generation;
+        let state = self.core.raft.state();
+        let MovePlan { volumes, from, to, .. } = self.plan.clone();
+        let restarted = services.iter().filter(|service| state.is_stopped_for_move(service)).cloned().collect();
+        let stopped_ms = u64::try_from(stopping.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Ok(Moved { volumes, from, to, restarted, bytes: copying.sent, stopped_ms, index })
+    }
+
+    /// Everything that happens while the services run.
+    async fn copy_live(&self) -> Result<Copying, Refused> {
+        let (core, MovePlan { from_id, to_id, .. }) = (self.core, &self.plan);
+        let state = core.raft.state();
+        let records: Vec<_> =
+            self.plan.volumes.iter().filter_map(|volume| state.volumes.get_key_value(volume)).collect();
+        let sources: Vec<Location> = records.iter().map(|(_, record)| record.location.clone()).collect();
+        let (total, mut locations) = self.prepare(&state, &sources).await?;
+        let mut destinations = BTreeMap::new();
+        for (volume, record) in records {
+            let location = locations.remove(volume).ok_or_else(|| failed(relay::unexpected(&self.plan.to)))?;
+            destinations.insert(volume.clone(), Destination { generation: record.generation, location });
+        }
+        let targets = destinations.iter().map(|(volume, to)| (volume.clone(), to.location.clone())).collect();
+        self.propose(Update::BeginMove { id: self.id, to: *to_id, destinations }).await?;
+        let target = Transfer::open(core, *to_id, TransferErrand::Receive(targets)).await.map_err(failed)?;
+        let source = Transfer::open(core, *from_id, TransferErrand::Send(sources)).await.map_err(failed)?;
+        let mut copying = Copying { source, target, passes: 0, total, sent: 0 };
+        while copying.passes < LIVE_PASSES_MAX {
+            let started = Instant::now();
+            self.pass(&mut copying, false).await?;
+            if started.elapsed() < SHORT_PASS {
+                break;
+            }
+        }
+        let busy =
+            |state: &State| -> Option<ServiceName> { volume_move::busy_service(state, &self.plan.services).cloned() };
+        if let Some(service) = busy(&core.raft.state()) {
+            self.note(format!("waiting for a rollout or a run of {service} to finish"));
+            self.wait(&format!("a rollout or a run of {service} has not finished"), |state| busy(state).is_none())
+                .await?;
+            self.pass(&mut copying, false).await?;
+        }
+        self.check_target().await?;
+        Ok(copying)
+    }
+
+    /// Has the target pull the images, and checks its disk. Returns the size of the volumes and their names on the target.
+    async fn prepare(
+        &self,
+        state: &State,
+        sources: &[Location],
+    ) -> Result<(u64, BTreeMap<VolumeName, Location>), Refused> {
+        let MovePlan { volumes, services, from, to, from_id, to_id } = &self.plan;
+        self.note(format!("checking images and disk space on {to}"));
+        let measured =
+            relay::ask(self.core, *from_id, TransferErrand::Measure(sources.to_vec())).await.map_err(failed)?;
+        let TransferReply::Measured { bytes } = measured else { return Err(failed(relay::unexpected(from))) };
+        let taken = |volume: &VolumeName| {
+            let retained = state.volumes.get(volume).into_iter().flat_map(|record| &record.retained);
+            (volume.clone(), retained.filter(|copy| copy.node == *to_id).map(|copy| copy.location.clone()).collect())
+        };
+        let replicas: Vec<ReplicaGoal> =
+            services.iter().filter_map(|service| volume_move::future_replica(state, service)).collect();
+        let secrets = self.credentials(state, &replicas)?;
+        let errand = TransferErrand::Prepare { volumes: volumes.iter().map(taken).collect(), replicas, secrets };
+        let TransferReply::Prepared { locations, free_bytes } =
+            relay::ask(self.core, *to_id, errand).await.map_err(failed)?
+        else {
+            return Err(failed(relay::unexpected(to)));
+        };
+        let needed = bytes.saturating_add(FREE_BYTES_MIN);
+        if free_bytes < needed {
+            let message = format!(
+                "{to} has {} MB of free disk space, but {} MB are needed",
+                free_bytes / 1_000_000,
+                needed.div_ceil(1_000_000)
+            );
+            return Err(conflict(message, "free some space there; `orca volume ls` lists retained copies"));
+        }
+        Ok((bytes, locations))
+    }
+
+    fn credentials(&self, state: &State, replicas: &[ReplicaGoal]) -> Result<BTreeMap<SecretName, Opaque>, Refused> {
+        let mut opened = BTreeMap::new();
+        for name in replicas.iter().flat_map(|replica| replica.secrets.values()) {
+            // The target names a missing secret if it needs it.
+            let Some(record) = state.secrets.get(name) else { continue };
+            let Some(key) = state.data_keys.get(&record.value.key) else { continue };
+            let value = self.core.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value);
+            opened.insert(name.clone(), Opaque(value.map_err(|error| failed(chain(&error)))?.expose().to_vec()));
+        }
+        Ok(opened)
+    }
+
+    async fn pass(&self, copying: &mut Copying, is_final: bool) -> Result<(), Refused> {
+        copying.passes += 1;
+        let Copying { source, target, passes: pass, total, sent } = copying;
+        let (pass, estimate) = (*pass, *total);
+        let step = |done: u64, total: u64| MoveStep::Progress { pass, is_final, done, total: total.max(done) };
+        report(self.steps, step(0, estimate));
+        let progress = |done| {
+            *total = done;
+            report(self.steps, step(done, estimate));
+        };
+        *sent += relay::pass(source, target, is_final, progress).await.map_err(failed)?;
+        Ok(())
+    }
+
+    /// The services or the node may have changed since the plan was made.
+    async fn check_target(&self) -> Result<(), Refused> {
+        let overview = self.core.overview().await?;
+        let group = overview.state.volume_group(&self.plan.volumes);
+        volume_move::check_target(overview.view(steady()), &group, self.plan.to_id)
+            .map_err(|reason| super::unsuitable(&reason))
+    }
+
+    async fn wait(&self, problem: &str, condition: impl Fn(&State) -> bool) -> Result<(), Refused> {
+        let mut states = self.core.raft.watch();
+        let waited = timeout(WAIT_MAX, async { states.wait_for(|state| condition(state)).await.is_ok() }).await;
+        match waited {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(failed("the control plane has stopped".to_owned())),
+            Err(_) => Err(failed(format!("{problem} after {} minutes", WAIT_MAX.as_secs() / 60))),
+        }
+    }
+
+    async fn propose(&self, update: Update) -> Result<(), Refused> {
+        self.core.propose(self.caller, Command::Volume(update)).await.map(drop)
+    }
+
+    fn note(&self, text: String) {
+        report(self.steps, MoveStep::Note(text));
+    }
+}
+
+/// Whenever this server leads: aborts a move that no task runs, and forgets one whose services had time to start.
+pub async fn recover(core: Arc<Core>) -> Infallible {
+    core.raft.while_leading(|| recover_in_term(&core)).await
+}
+
+async fn recover_in_term(core: &Core) {
+    let mut states = core.raft.watch();
+    while states.wait_for(|state| state.volume_move.is_some()).await.is_ok() {
+        let running = core.volume_move.lock().await;
+        abort_abandoned(core).await;
+        let state = core.raft.state();
+        drop(running);
+        let Some(ended) = state.volume_move.as_ref().filter(|current| current.phase == MovePhase::Ended) else {
+            sleep(RETRY_PAUSE).await;
+            continue;
+        };
+        let stopped = ended.stopped.iter().filter_map(|service| state.services.get(service));
+        let hold = stopped.map(|deployed| deployed.spec().deploy.hold).max().unwrap_or_default();
+        let is_replaced = |state: &Arc<State>| state.volume_move.as_ref().is_none_or(|current| current.id != ended.id);
+        let replaced = async { states.wait_for(is_replaced).await.is_ok() };
+        // While the record exists, a service may return to a node that is drained.
+        let is_placed = |service: &ServiceName| {
+            let state = core.raft.state();
+            state.services.get(service).is_none_or(|it| it.wanted() == 0)
+                || state.placements_of(service).next().is_some()
+        };
+        if timeout(hold.max(RETRY_PAUSE), replaced).await.is_err() && ended.stopped.iter().all(is_placed) {
+            propose(core, Update::ForgetMove { id: ended.id }).await;
+        }
+    }
+}
+
+/// The caller holds `Core::volume_move`, so no task of this server runs the recorded move.
+async fn abort_abandoned(core: &Core) {
+    if let Some(id) = core.raft.state().active_move().map(|current| current.id) {
+        propose(core, Update::AbortMove { id, why: "the server that ran the move was lost".to_owned() }).await;
+    }
+}
+
+async fn propose(core: &Core, update: Update) {
+    let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command: Command::Volume(update) };
+    if let Err(error) = core.raft.propose(entry).await {
+        warn!(error = chain(&error), "cannot record the end of a volume move; retrying");
+    }
+}

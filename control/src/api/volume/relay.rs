@@ -1,0 +1,101 @@
+//! The leader's streams to the two nodes of a move. It forwards one chunk at a time, so its memory is bounded.
+
+use std::time::Duration;
+
+use orca_cluster::id::NodeId;
+use orca_wire::Stream;
+use orca_wire::cause::chain;
+use orca_wire::message::agent::Errand;
+use orca_wire::message::volume::{SendPass, TransferErrand, TransferReply};
+use orca_wire::stream::{Item, Receiver, StreamError};
+use tokio::time::timeout;
+
+use crate::api::Core;
+
+/// A node that sends nothing for this long has a disk that hangs. Pulling an image or syncing a busy disk takes minutes.
+const SILENCE_MAX: Duration = Duration::from_secs(30 * 60);
+/// The same while the services are stopped.
+const FINAL_SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
+/// How long a node that stopped reading may take to send the reason.
+const REASON_MAX: Duration = Duration::from_secs(2);
+
+/// One errand of one node. Errors are messages that name the node.
+#[derive(Debug)]
+pub struct Transfer {
+    node: String,
+    stream: Stream,
+}
+
+impl Transfer {
+    pub async fn open(core: &Core, node: NodeId, errand: TransferErrand) -> Result<Transfer, String> {
+        let name = core.raft.state().node_name(node);
+        match core.sessions.errand(node, &Errand::Transfer(Box::new(errand))).await {
+            Ok(stream) => Ok(Transfer { node: name, stream }),
+            Err(error) => Err(format!("{name}: {}", chain(&error))),
+        }
+    }
+}
+
+/// Runs an errand that has one reply.
+pub async fn ask(core: &Core, node: NodeId, errand: TransferErrand) -> Result<TransferReply, String> {
+    let Transfer { node, mut stream } = Transfer::open(core, node, errand).await?;
+    match timeout(SILENCE_MAX, next(&node, &mut stream.receiver)).await.map_err(|_| silent(&node, SILENCE_MAX))?? {
+        Item::Message(reply) => Ok(reply),
+        Item::Bytes(_) => Err(unexpected(&node)),
+    }
+}
+
+/// Copies one pass, and returns its length when the target has verified it and written it to disk.
+pub async fn pass(
+    source: &mut Transfer,
+    target: &mut Transfer,
+    is_final: bool,
+    mut progress: impl FnMut(u64),
+) -> Result<u64, String> {
+    let limit = if is_final { FINAL_SILENCE_MAX } else { SILENCE_MAX };
+    source.stream.send(&SendPass { is_final }).await.map_err(|error| lost(&source.node, &error))?;
+    let Transfer { node: target, stream: Stream { sender, receiver } } = target;
+    let target = target.as_str();
+    sender.set_stall(limit);
+    let mut length = 0;
+    loop {
+        let item = timeout(limit, next(&source.node, &mut source.stream.receiver)).await;
+        match item.map_err(|_| silent(&source.node, limit))?? {
+            Item::Bytes(bytes) => {
+                length += bytes.len() as u64;
+                if let Err(error) = sender.send_bytes(&bytes).await {
+                    let reason = timeout(REASON_MAX, next(target, receiver)).await;
+                    return Err(reason.ok().and_then(Result::err).unwrap_or_else(|| lost(target, &error)));
+                }
+            }
+            Item::Message(TransferReply::Progress { done }) => progress(done),
+            Item::Message(TransferReply::PassDone) => break,
+            Item::Message(_) => return Err(unexpected(&source.node)),
+        }
+    }
+    match timeout(limit, next(target, receiver)).await.map_err(|_| silent(target, limit))?? {
+        Item::Message(TransferReply::PassDone) => Ok(length),
+        Item::Message(_) | Item::Bytes(_) => Err(unexpected(target)),
+    }
+}
+
+async fn next(node: &str, receiver: &mut Receiver) -> Result<Item<TransferReply>, String> {
+    match receiver.next_item().await {
+        Ok(Some(Item::Message(TransferReply::Failed { why }))) => Err(format!("{node}: {why}")),
+        Ok(Some(item)) => Ok(item),
+        Ok(None) => Err(lost(node, &StreamError::Ended)),
+        Err(error) => Err(lost(node, &error)),
+    }
+}
+
+fn lost(node: &str, error: &StreamError) -> String {
+    format!("the transfer with {node} was interrupted: {}", chain(error))
+}
+
+fn silent(node: &str, limit: Duration) -> String {
+    format!("{node} has not responded for {} minutes", limit.as_secs() / 60)
+}
+
+pub fn unexpected(node: &str) -> String {
+    format!("{node} sent an unexpected reply")
+}

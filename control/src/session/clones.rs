@@ -1,0 +1,66 @@
+//! Detects two machines that use the identity of one node.
+//!
+//! A node that attaches from another boot or data directory has usually restarted. It is a clone only if the session that
+//! it would replace still responds.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use orca_cluster::command::{Announcement, Command, Entry};
+use orca_cluster::event::{Actor, Kind};
+use orca_cluster::id::NodeId;
+use orca_cluster::version::ClusterVersion;
+use orca_wire::Connection;
+use orca_wire::message::agent::{Attach, CLONED, Errand, Images};
+use tracing::{debug, warn};
+
+use super::{AgentPlane, REFUSAL_PAUSE};
+use crate::clock::steady;
+
+/// Delays the session of a node that has rebooted before its old connection timed out.
+const PROBE_MAX: Duration = Duration::from_millis(1_500);
+
+impl AgentPlane {
+    pub(super) async fn is_clone(&self, node: NodeId, attach: &Attach) -> bool {
+        if attach.is_clone {
+            return true;
+        }
+        let other = self.sessions.with(|held| {
+            let session = held.sessions.get(&node)?;
+            (session.instance.as_ref()? != attach.instance.as_ref()?).then(|| session.connection.clone())
+        });
+        let Some(other) = other else { return false };
+        // An agent answers this request without asking its engine.
+        let probed: Result<Images, _> = other.request(&Errand::Images(BTreeSet::new()), PROBE_MAX).await;
+        probed.is_ok()
+    }
+
+    pub(super) async fn refuse_clone(&self, node: NodeId, attach: &Attach, connection: &Connection) {
+        if attach.is_clone {
+            // It knows already, and connects again immediately.
+            tokio::time::sleep(REFUSAL_PAUSE).await;
+        }
+        let (state, address) = (self.raft.state(), connection.remote_address().ip().to_canonical());
+        connection.close(CLONED);
+        let is_leader = self.raft.leadership().borrow().is_some();
+        if !is_leader || !self.sessions.with(|held| held.reported_clones.insert((node, address))) {
+            debug!(%node, %address, "a clone of a node is refused");
+            return;
+        }
+        let name = state.node_name(node);
+        warn!(node = name, %address, "a second machine uses the identity of a node, and is refused");
+        let text = format!(
+            "the machine at {address} is a clone of node {name} and was refused; stop Orca there, delete its data \
+             directory, and join it under another name"
+        );
+        let kind = if state.version >= ClusterVersion::V2 { Kind::NodeCloned } else { Kind::Refused };
+        let command = Command::Announce(vec![Announcement { kind, service: None, replica: None, text }]);
+        let (raft, sessions) = (self.raft.clone(), self.sessions.clone());
+        // The closed connection ends the calling task.
+        tokio::spawn(async move {
+            if raft.propose(Entry { at: steady(), actor: Actor::Orca, source: None, command }).await.is_err() {
+                sessions.with(|held| held.reported_clones.remove(&(node, address)));
+            }
+        });
+    }
+}

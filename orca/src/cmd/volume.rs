@@ -1,0 +1,232 @@
+//! `volume ls`, `volume rm` and `volume move`.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use orca_cluster::backup::VolumeName;
+use orca_cluster::command::volume::Deletion;
+use orca_cluster::plan::volume_move::MovePlan;
+use orca_cluster::status::verdict::Awaited;
+use orca_cluster::status::volume_list::{ListedCopy, ListedVolume, StoredAt};
+use orca_cluster::volume::{Location, VolumeStatus};
+use orca_wire::message::client::{Request, Response};
+use orca_wire::message::volume::{MoveStep, Moved, VolumeRequest};
+use serde::Serialize;
+
+use super::secrets::changed;
+use super::settle::{self, Ended};
+use super::{done, patient_session, session};
+use crate::cli::{Global, VolumeMoveArgs, VolumeRmArgs, Volumes, Wait};
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::output::board::{Board, Place};
+use crate::output::text::{Ink, Text};
+use crate::output::{Output, megabytes, volume as screen};
+use crate::session::{Broken, Session, unexpected};
+
+/// Between two progress lines where they cannot be redrawn.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const WHERE_IS_IT: &str = "`orca volume ls` shows where the data is; its services start there automatically";
+
+pub async fn run(command: Volumes, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+    match command {
+        Volumes::Ls => list(global, output).await,
+        Volumes::Rm(args) => remove(&args, global, output).await,
+        Volumes::Move(args) => move_to(args, global, output).await,
+    }
+}
+
+pub async fn listed(session: &Session) -> Result<Vec<ListedVolume>, Failure> {
+    match session.ask(&Request::Volume(VolumeRequest::List)).await? {
+        Response::Volumes { volumes } => Ok(volumes),
+        other => Err(unexpected(&other)),
+    }
+}
+
+async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct Listed {
+        volumes: Vec<ListedVolume>,
+    }
+    let volumes = listed(&session(global).await?).await?;
+    if output.json {
+        output.object("volumes", &Listed { volumes });
+    } else if volumes.is_empty() {
+        output.notice(&Text::plain("There are no volumes"));
+    } else {
+        output.lines(&screen::list(&output.screen(moment::now()), &volumes));
+    }
+    done()
+}
+
+/// Whether the record has a current copy, whose data may be missing.
+pub fn is_current(volume: &ListedVolume) -> bool {
+    matches!(volume.status, VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Missing | VolumeStatus::Lost)
+}
+
+/// The volume with this name, which may lack its project. With `or_service`, a service's name selects one of its volumes.
+fn find<'a>(volumes: &'a [ListedVolume], text: &str, or_service: bool) -> Result<&'a ListedVolume, Failure> {
+    let is_meant = |full: String| full == text || full.split_once('/').is_some_and(|(_, short)| short == text);
+    let has_service = |volume: &&ListedVolume| {
+        or_service && is_current(volume) && volume.services.iter().any(|name| is_meant(name.to_string()))
+    };
+    let mut found: Vec<&ListedVolume> = volumes.iter().filter(has_service).collect();
+    found.extend(volumes.iter().filter(|volume| is_meant(volume.name.to_string())));
+    let Some(first) = found.first().copied() else {
+        let what = if or_service { "volume, or service with a volume," } else { "volume" };
+        let failure = Failure::new(Exit::NotFound, format!("there is no {what} named `{text}`"));
+        return Err(failure.fix("`orca volume ls` lists all volumes"));
+    };
+    if found.iter().any(|other| other.name.project != first.name.project) {
+        let names: Vec<String> = found.iter().map(|volume| volume.name.to_string()).collect();
+        let failure = Failure::input(format!("several projects have `{text}`"));
+        return Err(failure.fix(format!("write one of {}", names.join(", "))));
+    }
+    Ok(first)
+}
+
+async fn remove(args: &VolumeRmArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+    let session = session(global).await?;
+    let volumes = listed(&session).await?;
+    let volume = find(&volumes, &args.volume, false)?;
+    let name = &volume.name;
+    let has_no_data = matches!(volume.status, VolumeStatus::Missing | VolumeStatus::Lost);
+    let current = (!args.retained && is_current(volume)).then_some(volume.status);
+    let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
+    if current.is_some() && !has_no_data && !services.is_empty() {
+        return Err(Failure::new(Exit::Conflict, format!("volume {name} is in use by {}", services.join(", ")))
+            .fix("remove the service or deploy it without the volume; --retained deletes only retained copies"));
+    }
+    // The retained copies of a missing volume may be all that is left of its data.
+    let is_selected = |copy: &&ListedCopy| {
+        (args.retained || !has_no_data)
+            && args.node.as_ref().is_none_or(|node| *node == copy.stored.node)
+            && args.generation.is_none_or(|generation| generation == copy.generation)
+    };
+    let copies: Vec<&ListedCopy> = volume.retained.iter().filter(is_selected).collect();
+    if current.is_none() && copies.is_empty() {
+        return Err(Failure::new(Exit::NotFound, format!("volume {name} has no such retained copy"))
+            .fix("`orca volume ls` lists all copies"));
+    }
+    let mut parts = Vec::new();
+    if current.is_some() {
+        parts.push(consequence(&volume.stored, &screen::word(&volume.status), volume.generation));
+    }
+    parts.extend(copies.iter().map(|copy| consequence(&copy.stored, &screen::word(&copy.status), copy.generation)));
+    if current.is_some() && !services.is_empty() {
+        parts.push(format!("{} will start with an empty volume", services.join(", ")));
+    }
+    let what = if current.is_some() { format!("volume {name}") } else { format!("retained copies of {name}") };
+    output.confirm(&format!("Remove {what}? {}.", parts.join("; ")))?;
+    let copies = copies.iter().map(|copy| (copy.stored.node_id, copy.stored.location.clone())).collect();
+    let deletion = Deletion { volume: name.clone(), id: volume.id, generation: volume.generation, current, copies };
+    let response = session.ask(&Request::Volume(VolumeRequest::Remove(deletion))).await?;
+    changed(output, response, &format!("Removing {what}: {}", parts.join("; ")))
+}
+
+fn consequence(stored: &StoredAt, status: &str, generation: u32) -> String {
+    let effect = match stored.location {
+        Location::Docker(_) if !stored.node_removed => "will be deleted",
+        Location::Docker(_) | Location::Host(_) => "will no longer be listed, and its files stay on that machine",
+    };
+    format!("the {} on {} ({status}, generation {generation}) {effect}", stored.location, screen::node(stored))
+}
+
+pub async fn plan_move(session: &Session, volume: &VolumeName, to: Option<String>) -> Result<MovePlan, Failure> {
+    match session.ask(&Request::Volume(VolumeRequest::PlanMove { volume: volume.clone(), to })).await? {
+        Response::MovePlan(plan) => Ok(*plan),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn joined<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
+    names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+async fn move_to(args: VolumeMoveArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+    let session = patient_session(global).await?;
+    let volume = find(&listed(&session).await?, &args.name, true)?.name.clone();
+    let plan = plan_move(&session, &volume, Some(args.to)).await?;
+    let volumes = joined(&plan.volumes);
+    if plan.from_id == plan.to_id {
+        if output.json {
+            output.object("volume_move", &plan);
+        }
+        output.notice(&Text::plain(format!("Nothing to move: the current copy of {volumes} is on {}", plan.to)));
+        return done();
+    }
+    let stops = match plan.services.is_empty() {
+        true => String::new(),
+        false => format!(" The final copy stops {}.", joined(&plan.services)),
+    };
+    output.confirm(&format!("Move {volumes} from {} to {}?{stops}", plan.from, plan.to))?;
+    carry_out(&session, &volume, &plan, global, output).await?.map_or_else(done, |ended| ended.tell(output))
+}
+
+/// Moves a volume with its group, and waits for the services that start again, if there are any.
+pub async fn carry_out(
+    session: &Session,
+    volume: &VolumeName,
+    plan: &MovePlan,
+    global: &Global,
+    output: &Output,
+) -> Result<Option<Ended>, Failure> {
+    output.notice(&Text::plain(format!("Moving {} from {} to {}", joined(&plan.volumes), plan.from, plan.to)));
+    let request = Request::Volume(VolumeRequest::Move { volume: volume.clone(), to: plan.to.clone() });
+    let unfinished = |exit, message: &str| {
+        Failure::new(exit, message).why("the move is cancelled unless its final copy has begun").fix(WHERE_IS_IT)
+    };
+    let moved = tokio::select! {
+        moved = Box::pin(follow(session, &request, output)) => moved?,
+        () = tokio::time::sleep(global.timeout.unwrap_or(Duration::MAX)) => {
+            return Err(unfinished(Exit::TimedOut, "the move did not finish in time"));
+        }
+        _ = tokio::signal::ctrl_c() => return Err(unfinished(Exit::Interrupted, "interrupted")),
+    };
+    if output.json {
+        output.object("volume_move", &moved);
+    } else {
+        let (volumes, sent) = (joined(&moved.volumes), megabytes(moved.bytes));
+        let took = moment::took(Duration::from_millis(moved.stopped_ms));
+        output.print(&format!(
+            "Moved {volumes} to {}: {sent} sent and verified; stopping and the final copy took {took}.\n\
+             The old copy stays on {} until you delete it: orca volume rm {volume} --retained\n",
+            moved.to, moved.from
+        ));
+    }
+    if moved.restarted.is_empty() {
+        return Ok(None);
+    }
+    let waiting = moved.restarted.into_iter().map(|service| (service, Awaited::Settled)).collect();
+    Ok(Some(settle::follow(session, output, global, &Wait::default(), waiting, moved.index).await))
+}
+
+async fn follow(session: &Session, request: &Request, output: &Output) -> Result<Moved, Failure> {
+    let mut following = session.follow(request).await?;
+    let (mut board, mut shown) = (Board::new(Place::Err), None::<(u32, Instant)>);
+    loop {
+        let step = following.next::<MoveStep>().await.map_err(|broken| match broken {
+            Broken::Refused(failure) => failure,
+            Broken::Lost(error) => session.broken(&error).fix(WHERE_IS_IT),
+        })?;
+        match step.ok_or_else(|| Failure::general("the server did not report the result").fix(WHERE_IS_IT))? {
+            MoveStep::Moved(moved) => return Ok(moved),
+            MoveStep::Note(text) => {
+                board = Board::new(Place::Err);
+                output.notice(&Text::of(Ink::Dim, text));
+            }
+            MoveStep::Progress { pass, is_final, done, total } => {
+                let line = screen::progress(pass, is_final, done, total);
+                if output.live {
+                    let side = output.side_screen(moment::now());
+                    board.draw(&[line], side.width, side.colour);
+                } else if done == total
+                    || shown.is_none_or(|(last, at)| last != pass || at.elapsed() >= PROGRESS_INTERVAL)
+                {
+                    shown = Some((pass, Instant::now()));
+                    output.notice(&line);
+                }
+            }
+        }
+    }
+}
