@@ -70,6 +70,16 @@ impl Layout {
         self.root.join("raft.founding")
     }
 
+    /// The Raft store while `orca snapshot restore` writes it. No cluster is founded in a directory that has it.
+    pub fn restoring(&self) -> PathBuf {
+        self.root.join("raft.restoring")
+    }
+
+    /// The checksum of the input of `orca snapshot restore`, by which a repeated command is recognized.
+    pub fn restored_from(&self) -> PathBuf {
+        self.admin().join("restored-from")
+    }
+
     /// There from when a server joined until it has the cluster's state for the first time.
     pub fn joining(&self) -> PathBuf {
         self.root.join("joining")

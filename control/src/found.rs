@@ -155,6 +155,8 @@ pub enum FoundError {
          cluster, remove the identity", node.display(), store.display()
     )]
     OlderNode { node: PathBuf, store: PathBuf },
+    #[error("`orca snapshot restore` was interrupted in {}; run it again", .0.display())]
+    Restoring(PathBuf),
     #[error(transparent)]
     Raft(#[from] crate::raft::StartError),
     #[error(transparent)]
@@ -185,6 +187,9 @@ impl PeerTransport for Alone {
 
 /// Founds a cluster in this data directory, which holds none.
 pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<Founded, FoundError> {
+    if layout.restoring().exists() {
+        return Err(FoundError::Restoring(config.data_dir.clone()));
+    }
     let advertise = config.advertise.clone();
     let cluster = ClusterId(rand::random());
     let (unseal, made) = unseal_key(config, layout)?;
@@ -273,7 +278,7 @@ fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<Pat
     if path.exists() && !begun {
         return Err(FoundError::OlderKey { data: config.data_dir.clone(), key: path.clone() });
     }
-    begin(layout)?;
+    begin(&layout.founding())?;
     match UnsealKey::create(path, &config.data_dir) {
         Ok(key) => Ok((key, Some(path.clone()))),
         // Left by a founding that was interrupted, which told nobody of it.
@@ -283,13 +288,12 @@ fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<Pat
 }
 
 /// Leaves a trace of the founding, before there is a key: by it an interrupted one is told from data that is away.
-fn begin(layout: &Layout) -> Result<(), FoundError> {
-    let making = layout.founding();
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&making);
-    made.and_then(|()| sync_parent(&making)).map_err(|source| FoundError::Directory { path: making, source })
+pub(crate) fn begin(making: &Path) -> Result<(), FoundError> {
+    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(making);
+    made.and_then(|()| sync_parent(making)).map_err(|source| FoundError::Directory { path: making.to_owned(), source })
 }
 
-fn empty(directory: &Path) -> io::Result<()> {
+pub(crate) fn empty(directory: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -326,13 +330,13 @@ async fn write(
         Applied::Done { detail: Detail::Node(NodeId(FOUNDER)), .. } => {}
         other => return Err(FoundError::Disturbed(format!("entry {}: {other:?}", committed.index))),
     }
-    put_in_place(layout).map_err(|source| FoundError::Directory { path: layout.raft(), source })
+    put_in_place(&making, layout).map_err(|source| FoundError::Directory { path: layout.raft(), source })
 }
 
 /// Makes the store that was prepared the one of this server.
-pub fn put_in_place(layout: &Layout) -> io::Result<()> {
+pub fn put_in_place(making: &Path, layout: &Layout) -> io::Result<()> {
     let place = layout.raft();
-    fs::rename(layout.founding(), &place)?;
+    fs::rename(making, &place)?;
     sync_parent(&place)
 }
 

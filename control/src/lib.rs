@@ -17,6 +17,7 @@ pub mod raft;
 pub mod store;
 pub mod vault;
 
+pub mod archive;
 pub mod blob;
 pub mod found;
 pub mod restore;

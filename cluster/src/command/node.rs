@@ -1,12 +1,13 @@
 //! Commands about nodes, and about who may become one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Change, Detail, NewNode, Refusal};
 use crate::backup::VolumeName;
 use crate::event::Kind;
 use crate::id::NodeId;
 use crate::secret::TokenId;
+use crate::spec::Source;
 use crate::state::{JoinToken, Node, NodeDuty, NodeRole, State};
 use crate::time::Timestamp;
 
@@ -29,10 +30,36 @@ impl State {
         self.nodes = BTreeMap::from([(id, node)]);
         self.placements = crate::state::Placements::default();
         self.join_tokens = BTreeMap::new();
+        self.moves.clear();
+        self.unpin_local_images();
         self.lose_volumes(now);
         // All of it is in the repository that is set now, which this node has to find there.
         let written = self.backups.written.pop_first();
         self.backups.written = written.map(|(_, repository)| (id, repository)).into_iter().collect();
+    }
+
+    /// The images of current revisions that no registry has.
+    pub fn local_images(&self) -> BTreeSet<String> {
+        let records = self.services.values().map(|deployed| deployed.target_record());
+        let images = records.filter_map(|record| match &record.spec.source {
+            Source::Image(image) if !record.built_on.is_empty() => Some(image.clone()),
+            Source::Image(_) | Source::Module(_) => None,
+        });
+        images.collect()
+    }
+
+    /// The nodes that had these images are gone, and an image that is built again has another ID.
+    fn unpin_local_images(&mut self) {
+        let names: Vec<_> = self.services.keys().cloned().collect();
+        for name in names {
+            let Some(deployed) = self.services.get_mut(&name) else { continue };
+            let local = deployed.revisions.values().filter(|record| !record.built_on.is_empty());
+            let templates: BTreeSet<_> = local.map(|record| record.template).collect();
+            for record in deployed.revisions.values_mut().filter(|record| templates.contains(&record.template)) {
+                record.built_on.clear();
+                record.digest = None;
+            }
+        }
     }
 
     /// The volumes were on nodes that are gone. Services begin with empty ones, of which nothing is backed up unasked: the

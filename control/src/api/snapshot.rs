@@ -3,11 +3,11 @@
 use orca_cluster::id::NodeId;
 use orca_cluster::time::Timestamp;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
 use orca_wire::message::client::{Refused, Response};
 use orca_wire::stream::StreamError;
 
 use super::{Core, backup, failed};
+use crate::archive;
 use crate::auth::{Caller, Object, Verb};
 use crate::vault::Origin;
 
@@ -16,7 +16,7 @@ pub async fn save(core: &Core, caller: &Caller, stream: Stream) -> Result<(), St
     let saved = async {
         core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
         core.read().await?;
-        core.raft.snapshot().await.map(|bytes| (bytes, None)).map_err(|error| failed(chain(&error)))
+        archive::export(&core.raft, &core.blobs).await.map(|exported| (exported.file, None)).map_err(failed)
     };
     send(core, saved.await, stream).await
 }

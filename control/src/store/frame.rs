@@ -28,6 +28,7 @@ pub enum Kind {
     Purged = 4,
     Snapshot = 5,
     Identity = 6,
+    Archive = 7,
     Request = 16,
     Response = 17,
 }

@@ -1,5 +1,6 @@
 //! `snapshot`: the cluster's state as one file.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -129,6 +130,8 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         services: usize,
         nodes: &'a [String],
         without_data: &'a [ServiceName],
+        without_module: &'a [ServiceName],
+        local_images: &'a BTreeSet<String>,
     }
     let SnapshotRestoreArgs { file, server } = args;
     let snapshot = std::fs::read(file)
@@ -141,7 +144,17 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
     let (cluster, services) = (restored.cluster.as_str(), restored.services);
     if output.json {
         let (nodes, without_data) = (&restored.nodes, &restored.without_data);
-        output.object("restored", &Made { cluster, services, nodes, without_data });
+        output.object(
+            "restored",
+            &Made {
+                cluster,
+                services,
+                nodes,
+                without_data,
+                without_module: &restored.without_module,
+                local_images: &restored.local_images,
+            },
+        );
         return done();
     }
     output.print(&format!(
@@ -149,10 +162,11 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         data.display(),
         count(services as u64, "service")
     ));
-    let mut lines = vec![
-        "Start it with `orca server` and the same arguments.".to_owned(),
-        "Modules are not in a snapshot: deploy the services that are modules once more.".to_owned(),
-    ];
+    let mut lines = vec!["Start it with `orca server` or `orca install-service`, and the same arguments.".to_owned()];
+    let modules = restored.without_module.iter();
+    lines.extend(modules.map(|service| format!("The module of {service} is not in this file: deploy it again.")));
+    let images = restored.local_images.iter();
+    lines.extend(images.map(|image| format!("Image {image} is in no registry: load or build it on every machine.")));
     if !restored.without_data.is_empty() {
         lines
             .push("The volumes of these services are empty until you restore their backups. When they run:".to_owned());

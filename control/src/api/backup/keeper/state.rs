@@ -18,16 +18,17 @@ use tracing::warn;
 
 use super::{Asked, SILENCE_MAX, Tell, access, ask, host, list, note, remember, say};
 use crate::api::{Core, failed, not_found, snapshot};
+use crate::archive::{self, Archive, Exported};
 use crate::clock::now;
-use crate::raft::RestoredStore;
-use crate::raft::network::MESSAGE_BYTES_MAX;
 
 /// Backs the state up. Returns the nodes whose repository has it now.
 pub async fn create(core: &Core, access: &Access, tell: &Tell) -> BTreeSet<NodeId> {
     let state = core.raft.state();
     let (at, mut made, mut failures) = (now(), Vec::<(NodeId, StateBackup)>::new(), Vec::new());
-    match core.raft.snapshot().await {
-        Ok(bytes) => {
+    let mut incomplete = Vec::new();
+    match archive::export(&core.raft, &core.blobs).await {
+        Ok(Exported { file: bytes, without_module }) => {
+            incomplete = without_module;
             for node in servers(core, &state) {
                 // All see the same.
                 if !made.is_empty() && !access.repository.is_directory() {
@@ -47,14 +48,18 @@ pub async fn create(core: &Core, access: &Access, tell: &Tell) -> BTreeSet<NodeI
                 failures.push("no server is connected that could write it".to_owned());
             }
         }
-        Err(error) => failures.push(chain(&error)),
+        Err(why) => failures.push(why),
     }
     if let Some((_, backup)) = made.first() {
         note(core, Update::StateMade(backup.clone())).await;
         say(tell, BackupStep::StateMade(backup.clone())).await;
     }
     // Of a bucket one copy is all that there can be. A server whose directory has none is worth knowing.
-    if !failures.is_empty() && (made.is_empty() || access.repository.is_directory()) {
+    if !made.is_empty() && !access.repository.is_directory() {
+        failures.clear();
+    }
+    failures.extend(incomplete.iter().map(|service| format!("the module of {service} is missing; deploy it again")));
+    if !failures.is_empty() {
         fail(core, failures.join("; "), tell).await;
     }
     made.into_iter().map(|(node, _)| node).collect()
@@ -126,14 +131,14 @@ impl Asked {
     }
 
     /// The file that was asked for.
-    async fn file(mut self) -> Result<Vec<u8>, String> {
+    async fn file(mut self, size: u64) -> Result<Vec<u8>, String> {
         let mut file = Vec::new();
         self.ended?;
         while let Some(stream) = &mut self.stream {
             let said = timeout(SILENCE_MAX, stream.next_item::<BackupStep>()).await;
             match said.map_err(|_| format!("{} has stopped sending it", self.node))? {
-                Ok(Some(Item::Bytes(bytes))) if file.len() + bytes.len() > MESSAGE_BYTES_MAX => {
-                    return Err("the backup is larger than any cluster's state".to_owned());
+                Ok(Some(Item::Bytes(bytes))) if (file.len() + bytes.len()) as u64 > size => {
+                    return Err(format!("it has more than the {size} bytes that were backed up"));
                 }
                 Ok(Some(Item::Bytes(bytes))) => file.extend_from_slice(&bytes),
                 Ok(Some(Item::Message(BackupStep::Failed { why, .. }))) => return Err(why),
@@ -149,13 +154,12 @@ impl Asked {
 /// The file of a backup, if it is a state that this version can read.
 async fn read(core: &Core, access: &Access, node: NodeId, backup: &StateBackup) -> Result<Vec<u8>, String> {
     let task = BackupTask::ReadState { id: backup.id.clone() };
-    let file = ask(core, node, access, task).await.file().await?;
+    let file = ask(core, node, access, task).await.file(backup.bytes).await?;
     if file.len() as u64 != backup.bytes {
         return Err(format!("it has {} bytes, and {} were backed up", file.len(), backup.bytes));
     }
-    let saved =
-        RestoredStore::read(&file).map_err(|error| format!("this version cannot read it: {}", chain(&error)))?;
-    match saved.state.cluster {
+    let saved = Archive::read(&file).map_err(|error| format!("this version cannot read it: {}", chain(&error)))?;
+    match saved.store.state.cluster {
         Some(_) => Ok(file),
         None => Err("there is no cluster in it".to_owned()),
     }
