@@ -385,3 +385,6 @@ impl PreviousNode {
 fn implied_directory(name: &OsStr) -> Node {
     Node::new_node(name, NodeType::Dir, Metadata { mode: Some(0o755), ..Metadata::default() })
 }
+
+#[cfg(test)]
+mod tests;

@@ -313,3 +313,6 @@ impl WriteBackend for Guarded {
         self.0.store.remove(tpe, id, cacheable)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -291,3 +291,6 @@ impl Store for S3 {
         self.delete(&self.lock_key(id)).map_err(|error| store::fault("removed", &store::lock_path(id), error))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,109 @@
+use rustic_core::repofile::MasterKey;
+use tempfile::TempDir;
+
+use super::*;
+use crate::directory::Directory;
+
+const MINUTE: Duration = Duration::from_secs(60);
+/// Above the kernel's limit, so no process has it.
+const EXITED: i32 = i32::MAX;
+
+struct Fixture {
+    _directory: TempDir,
+    store: Arc<dyn Store>,
+    cipher: Cipher,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Arc::new(Directory { root: directory.path().to_owned() });
+        Fixture { _directory: directory, store, cipher: Cipher::new(&MasterKey::new()) }
+    }
+
+    fn acquire(&self, mode: Mode) -> Result<Lock, LockError> {
+        Lock::acquire(self.store.clone(), self.cipher.clone(), mode)
+    }
+
+    fn locks(&self) -> Vec<Id> {
+        self.store.list_locks().unwrap().into_iter().map(|(id, _)| id).collect()
+    }
+}
+
+#[test]
+fn only_shared_locks_coexist() {
+    let fixture = Fixture::new();
+    for first in [Mode::Shared, Mode::Exclusive] {
+        for second in [Mode::Shared, Mode::Exclusive] {
+            let _held = fixture.acquire(first).unwrap();
+            assert_eq!(fixture.acquire(second).is_ok(), (first, second) == (Mode::Shared, Mode::Shared));
+        }
+    }
+    assert_eq!(fixture.locks(), []);
+}
+
+#[test]
+fn a_lock_is_removed_only_if_it_is_stale() {
+    let own = LockFile::new(Mode::Exclusive, Timestamp::now());
+    let restic = LockFile { orca_pid_scope: None, ..own.clone() };
+    let remote = |lock: &LockFile, minutes: u32| LockFile {
+        hostname: "another host".to_owned(),
+        pid: EXITED,
+        time: own.time - MINUTE * minutes,
+        ..lock.clone()
+    };
+    for (other, is_stale) in [
+        (restic.clone(), false),
+        (LockFile { pid: EXITED, ..restic.clone() }, true),
+        (remote(&restic, 20), false),
+        (remote(&restic, 31), true),
+        (LockFile { pid: EXITED, ..own.clone() }, true),
+        (
+            LockFile { pid: EXITED, orca_pid_scope: Some("a machine with the same name".to_owned()), ..own.clone() },
+            false,
+        ),
+        (remote(&own, 0), false),
+        (remote(&own, 3), true),
+    ] {
+        let fixture = Fixture::new();
+        // restic compresses its locks.
+        let content = crate::codec::Encoder::new(fixture.cipher.clone(), Some(0)).unwrap().encode_file(&other).unwrap();
+        fixture.store.write_lock(&hash(&content), content.into()).unwrap();
+        assert_eq!(fixture.acquire(Mode::Shared).is_ok(), is_stale, "{other:?}");
+        assert_eq!(fixture.locks().is_empty(), is_stale, "{other:?}");
+    }
+}
+
+#[test]
+fn a_late_holder_refreshes_its_lock_unless_it_has_expired() {
+    let fixture = Fixture::new();
+    let lock = fixture.acquire(Mode::Shared).unwrap();
+    let (first, now) = (fixture.locks(), Timestamp::now());
+    lock.confirm_at(now + 5 * MINUTE).unwrap();
+    assert!(fixture.locks().len() == 1 && fixture.locks() != first);
+    assert!(lock.confirm_at(now + 40 * MINUTE).is_err());
+    assert!(lock.confirm().is_err() && fixture.locks().is_empty(), "a lost lock is not taken again");
+}
+
+#[test]
+fn a_prune_that_has_lost_its_lock_changes_nothing() {
+    let fixture = Fixture::new();
+    let lock = fixture.acquire(Mode::Exclusive).unwrap();
+    let (guarded, pack) = (lock.guarded_store(), hash(b"pack"));
+    guarded.write_bytes(FileType::Pack, &pack, false, b"pack".to_vec().into()).unwrap();
+    fixture.store.remove_lock(&fixture.locks()[0]).unwrap();
+    assert!(guarded.remove(FileType::Pack, &pack, false).is_err());
+    assert!(guarded.write_bytes(FileType::Index, &pack, false, b"index".to_vec().into()).is_err());
+    assert_eq!(fixture.store.list(FileType::Pack).unwrap(), [pack]);
+}
+
+#[test]
+fn an_unreadable_lock_blocks_a_prune_but_not_a_backup() {
+    let fixture = Fixture::new();
+    for length in [1, 31, 32, 200] {
+        let content = vec![7; length];
+        fixture.store.write_lock(&hash(&content), content.into()).unwrap();
+    }
+    assert!(matches!(fixture.acquire(Mode::Exclusive), Err(LockError::Conflict(_))));
+    assert!(fixture.acquire(Mode::Shared).is_ok());
+}

@@ -1,0 +1,144 @@
+//! The client against a scripted server on loopback.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpListener;
+use std::sync::mpsc::{self, Receiver};
+
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::runtime::Runtime;
+
+use super::*;
+use crate::Secret;
+use crate::codec::hash;
+
+/// Closes the connection instead of responding.
+const DISCONNECT: u16 = 0;
+
+struct Mock {
+    client: S3,
+    /// The request line and headers of each request.
+    requests: Receiver<String>,
+    _runtime: Runtime,
+}
+
+/// Sends each response once, in order.
+fn mock(responses: Vec<(u16, String)>) -> Mock {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let (record, requests) = mpsc::channel();
+    std::thread::spawn(move || {
+        for (status, body) in responses {
+            let mut socket = BufReader::new(listener.accept().unwrap().0);
+            let mut head = String::new();
+            while socket.read_line(&mut head).unwrap() > 2 {}
+            let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+            socket.read_exact(&mut vec![0; length.map_or(0, |length| length.parse().unwrap())]).unwrap();
+            record.send(head).unwrap();
+            if status != DISCONNECT {
+                let head = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}", body.len());
+                socket.get_mut().write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
+            }
+        }
+    });
+    let secret = || Secret::from("secret".to_owned());
+    let access = Access {
+        repository: format!("s3:{endpoint}/bucket").parse().unwrap(),
+        password: secret(),
+        region: "us-east-1".to_owned(),
+        access_key: secret(),
+        secret_key: secret(),
+        expected: false,
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let client = S3::new(&access, &endpoint, "bucket", "", runtime.handle().clone()).unwrap();
+    Mock { client: S3 { pause: |_| {}, ..client }, requests, _runtime: runtime }
+}
+
+fn error(status: u16, code: &str) -> (u16, String) {
+    (status, format!("<Error><Code>{code}</Code><Message>text</Message></Error>"))
+}
+
+fn page(namespace: &str, files: &[(Id, u32)], token: Option<&str>) -> String {
+    let mut xml = format!("<?xml version='1.0' encoding='UTF-8'?><ListBucketResult {namespace}><Prefix/>");
+    for (id, size) in files {
+        xml += &format!("<Contents><Key>locks/{id:?}</Key><ETag>&quot;1&#34;</ETag><Size>{size}</Size></Contents>");
+    }
+    xml +=
+        &format!("<Contents><Key>locks/</Key><Size>0</Size></Contents><IsTruncated>{}</IsTruncated>", token.is_some());
+    xml += &format!("<NextContinuationToken>{}</NextContinuationToken>", token.unwrap_or_default());
+    xml + "</ListBucketResult>"
+}
+
+#[test]
+fn an_upload_outlasts_transient_errors_and_has_a_signed_checksum() {
+    let mut responses = vec![error(503, "SlowDown"); 6];
+    responses.extend([error(400, "RequestTimeout"), error(DISCONNECT, ""), error(429, ""), (200, String::new())]);
+    let mock = mock(responses);
+    mock.client.write_bytes(FileType::Pack, &hash(b"abc"), false, b"abc".to_vec().into()).unwrap();
+    let requests: Vec<String> = mock.requests.try_iter().collect();
+    assert_eq!(requests.len(), 10);
+    for request in requests {
+        assert!(request.contains("content-md5: kAFQmDzST7DWlj99KOF/cg=="), "{request}");
+        assert!(request.contains("X-Amz-SignedHeaders=content-md5"), "{request}");
+    }
+}
+
+#[test]
+fn a_permanent_error_is_not_retried_and_a_lasting_one_is_reported() {
+    let denied = mock(vec![error(403, "AccessDenied"); 2]);
+    assert!(store::brief(&denied.client.list_locks().unwrap_err()).contains("AccessDenied"));
+    assert_eq!(denied.requests.try_iter().count(), 1);
+    let throttled = mock(vec![error(503, "SlowDown"); 40]);
+    assert!(store::brief(&throttled.client.list_locks().unwrap_err()).contains("SlowDown"));
+    assert!(throttled.requests.try_iter().count() > 10);
+    assert!(throttled.client.remove_lock(&Id::default()).is_err());
+    assert_eq!(throttled.requests.try_iter().count(), 1, "cleaning up does not wait again");
+}
+
+#[test]
+fn transient_errors_are_retried_for_five_minutes() {
+    for jitter in [0.0, 1.0] {
+        let mut backoff = Backoff::default();
+        let total: Duration =
+            std::iter::from_fn(|| backoff.next_pause(Failure::Transient, Duration::ZERO, jitter)).sum();
+        assert!((300..=330).contains(&total.as_secs()), "{total:?}");
+    }
+}
+
+#[test]
+fn listings_are_read_in_any_namespace_and_across_pages() {
+    let files = [(hash(b"1"), 1), (hash(b"2"), 2), (hash(b"3"), 3)];
+    let mock = mock(vec![
+        (200, page("xmlns='http://doc.s3.amazonaws.com/2006-03-01'", &files[..1], Some("a&amp;b"))),
+        (200, page("xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"", &files[1..2], Some("c"))),
+        (200, page("", &files[2..], None)),
+    ]);
+    assert_eq!(mock.client.list_locks().unwrap(), files);
+    assert!(mock.requests.try_iter().nth(1).unwrap().contains("continuation-token=a%26b"));
+    let prefixed = format!(
+        "<s:ListBucketResult xmlns:s='x'><s:Contents><s:Key>locks%2F{:?}</s:Key><s:Size>1</s:Size></s:Contents></s:ListBucketResult>",
+        files[0].0
+    );
+    assert_eq!(listing::parse(&prefixed).unwrap().files, files[..1]);
+}
+
+#[test]
+fn a_partial_or_foreign_document_is_never_taken_for_a_listing() {
+    for xml in ["", "<html/>", "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>"] {
+        assert!(listing::parse(xml).is_err(), "{xml}");
+    }
+    for seed in 0..200 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let count = random.random_range(0..5);
+        let files: Vec<(Id, u32)> = (0..count).map(|_| (Id::new(random.random()), random.random())).collect();
+        let xml = page("", &files, None);
+        assert_eq!(listing::parse(&xml).unwrap().files, files, "seed {seed}");
+        assert!(listing::parse(&xml[..random.random_range(0..xml.len())]).is_err(), "seed {seed}");
+        let mut damaged = xml.into_bytes();
+        let at = random.random_range(0..damaged.len());
+        damaged[at] = random.random();
+        let parsed = listing::parse(&String::from_utf8_lossy(&damaged));
+        assert!(parsed.ok().is_none_or(|page| page.files.len() <= count), "seed {seed}");
+    }
+}
