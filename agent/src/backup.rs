@@ -4,19 +4,22 @@
 //! A restore never touches a volume before all of it is there: the backup is written beside the volume, on the same file
 //! system, and the two directories change places in one step.
 
+mod copies;
 mod state;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use orca_backup::{Access, Answer, Job, Outcome, Running, Secret, Task, Told};
-use orca_cluster::backup::{Copied, Drill, Snapshot, VolumeName};
+use orca_backup::{Access, Answer, Creation, Job, Member, Outcome, Running, Secret, Task, Told};
+use orca_cluster::backup::{Drill, Lineage, Snapshot, VolumeName};
 use orca_cluster::id::ReplicaId;
 use orca_cluster::replica::Saw;
 use orca_cluster::secret::Opaque;
+use orca_cluster::spec::BackupSettings;
+use orca_cluster::volume::Location;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::backup::{self as message, BackupErrand, BackupStep, BackupTask};
@@ -42,8 +45,6 @@ const BEFORE_MAX: Duration = Duration::from_secs(60 * 60);
 const STAGE: &str = ".orca-restore";
 /// Beside a volume: what is restored only to see that it can be.
 const DRILL: &str = ".orca-drill";
-/// Beside a volume: copies of what changed while it was read, for as long as they are read.
-const CHANGED: &str = ".orca-changed";
 /// Between two tries to find out from the engine what was left paused.
 const AGAIN: Duration = Duration::from_secs(1);
 
@@ -70,7 +71,7 @@ pub async fn run(docker: &Docker, errand: BackupErrand, mut stream: Stream) -> R
     };
     let is_beside = is_beside(&task);
     // What is staged waits for the errand that swaps it. Nothing else is needed after its errand.
-    let is_staging = matches!(task, BackupTask::Stage { .. });
+    let is_staging = matches!(task, BackupTask::Stage { .. } | BackupTask::StageCopies { .. });
     let backups = Backups { docker, access: opened(access), tell };
     let gone = stream.closed();
     let telling = async {
@@ -109,6 +110,9 @@ fn is_beside(task: &BackupTask) -> bool {
         BackupTask::Create { .. }
         | BackupTask::Stage { .. }
         | BackupTask::Swap { .. }
+        | BackupTask::StageCopies { .. }
+        | BackupTask::Commit { .. }
+        | BackupTask::DrillSet { .. }
         | BackupTask::Discard
         | BackupTask::Drill { .. } => true,
     }
@@ -131,13 +135,20 @@ impl Backups<'_> {
     async fn work(self, task: BackupTask) {
         let _turn = if is_beside(&task) { Some(BESIDE.lock().await) } else { None };
         // There is one errand at a time: what is left is of one that was broken off, or of this program's last run.
-        if matches!(task, BackupTask::Create { .. } | BackupTask::Stage { .. } | BackupTask::Drill { .. }) {
+        if is_beside(&task)
+            && !matches!(task, BackupTask::Swap { .. } | BackupTask::Commit { .. } | BackupTask::Discard)
+        {
             self.wait(tidy(self.docker)).await;
         }
         let done = match task {
-            BackupTask::Create { volumes, host, copied, before, exclude } => {
-                self.create(volumes, &host, copied, before, &exclude).await
+            BackupTask::Create { volumes, host, copied, before, exclude, more_before, sources, pause } => {
+                let pause = pause.unwrap_or(BackupSettings::PAUSE);
+                let creation = Creation { volumes: Vec::new(), host, copied, exclude, pause };
+                self.create(creation, volumes, &sources, before.into_iter().chain(more_before).collect()).await
             }
+            BackupTask::StageCopies { copies } => self.stage_copies(copies).await,
+            BackupTask::Commit { copies } => self.commit(&copies).await,
+            BackupTask::DrillSet { snapshots, command, check } => self.drill_set(snapshots, command, check).await,
             BackupTask::List => self.list().await,
             BackupTask::Stage { volumes, snapshot, host } => self.stage(&volumes, snapshot.as_deref(), &host).await,
             BackupTask::Swap { volumes } => self.swap(&volumes).await,
@@ -170,6 +181,17 @@ impl Backups<'_> {
     }
 
     async fn job(&self, volume: Option<&VolumeName>, task: Task) -> Result<Outcome, String> {
+        self.job_on(volume.cloned(), &[], task).await
+    }
+
+    /// Progress is reported for `volume`. The job can have the writers of `locations` paused.
+    async fn job_on(
+        &self,
+        mut volume: Option<VolumeName>,
+        locations: &[Location],
+        task: Task,
+    ) -> Result<Outcome, String> {
+        let limit = if let Task::Create(creation) = &task { creation.pause } else { Duration::ZERO };
         let job = Job { access: self.access.clone(), task };
         let mut running = Running::start(Path::new(PROGRAM), &job).await.map_err(|error| chain(&error))?;
         let mut paused: Option<Paused> = None;
@@ -185,26 +207,29 @@ impl Backups<'_> {
                     }
                 },
             };
-            let step = match (told.map_err(|error| chain(&error))?, volume) {
+            let step = match (told.map_err(|error| chain(&error))?, volume.clone()) {
                 (Told::Ended(outcome), _) => return Ok(outcome),
                 (Told::Failed(why), _) => return Err(why),
-                (Told::Progress { done, of }, Some(volume)) => {
-                    BackupStep::Progress { volume: volume.clone(), done, of }
-                }
+                (Told::Progress { done, of }, Some(volume)) => BackupStep::Progress { volume, done, of },
                 (Told::Progress { .. } | Told::Working | Told::Bytes(_), _) => BackupStep::Working,
-                (Told::Pause, None) => {
-                    running.answer(&Answer::Failed("it has no volume".to_owned())).await;
+                (Told::Reading(next), _) => {
+                    volume = Some(next);
                     continue;
                 }
-                (Told::Pause, Some(volume)) => {
-                    let writers = self.docker.pause_writers(volume).await.map(|writers| paused = Some(writers));
+                (Told::CheckIdle, _) => {
+                    running.answer(&answer(self.docker.check_no_writers(locations).await)).await;
+                    continue;
+                }
+                (Told::Pause, _) => {
+                    let writers =
+                        self.docker.pause_writers(locations, limit).await.map(|writers| paused = Some(writers));
                     running.answer(&answer(writers)).await;
                     continue;
                 }
                 (Told::Resume, _) => {
                     let still = match paused.take() {
                         Some(writers) => writers.resume().await,
-                        None => Err("copying what changed took longer than containers are paused for".to_owned()),
+                        None => Err(format!("copying the changed files exceeded the pause limit of {limit:?}")),
                     };
                     running.answer(&answer(still)).await;
                     continue;
@@ -217,13 +242,12 @@ impl Backups<'_> {
 
     async fn create(
         &self,
+        mut creation: Creation,
         volumes: BTreeSet<VolumeName>,
-        host: &str,
-        copied: Copied,
-        before: Option<(ReplicaId, Vec<String>)>,
-        exclude: &[String],
+        sources: &BTreeMap<VolumeName, (Location, Lineage)>,
+        before: Vec<(ReplicaId, Vec<String>)>,
     ) -> Result<(), String> {
-        if let Some((replica, command)) = before {
+        for (replica, command) in before {
             let program = command.first().map(String::as_str).unwrap_or_default();
             match self.wait(self.docker.run(replica, &command, BEFORE_MAX)).await {
                 Ok(docker::Ended { code: 0, .. }) => {}
@@ -240,27 +264,33 @@ impl Backups<'_> {
                 }
             }
         }
+        let mut locations = Vec::new();
         for volume in volumes {
-            let made = async {
-                let directory = self.directory(&volume).await?;
-                let (host, exclude) = (host.to_owned(), exclude.to_vec());
-                let beside = (copied == Copied::InUse).then(|| beside_of(&directory, CHANGED));
-                let task = Task::Create { volume: volume.clone(), directory, host, copied, exclude, beside };
-                self.job(Some(&volume), task).await
-            };
-            let step = match made.await {
-                Ok(Outcome::Made(snapshot)) => BackupStep::Made(snapshot),
-                Ok(other) => BackupStep::Failed { volume: Some(volume), why: unexpected(&other) },
-                Err(why) => BackupStep::Failed { volume: Some(volume), why },
-            };
-            self.say(step).await;
+            let source = sources.get(&volume);
+            let location = source.map_or_else(|| Location::named(&volume), |(location, _)| location.clone());
+            let directory = self.directory_of(&location).await?;
+            creation.volumes.push(Member { volume, directory, lineage: source.map(|(_, lineage)| *lineage) });
+            locations.push(location);
         }
-        Ok(())
+        match self.job_on(None, &locations, Task::Create(creation)).await? {
+            Outcome::Made(snapshots) => {
+                for snapshot in snapshots {
+                    self.say(BackupStep::Made(snapshot)).await;
+                }
+                Ok(())
+            }
+            other => Err(unexpected(&other)),
+        }
     }
 
-    /// A volume's directory, if this process may read it.
+    /// The directory of a volume that has no record.
     async fn directory(&self, volume: &VolumeName) -> Result<PathBuf, String> {
-        let directory = self.docker.volume_directory(volume).await.map_err(|error| chain(&error))?;
+        self.directory_of(&Location::named(volume)).await
+    }
+
+    /// The directory of a copy, if this process may read it.
+    async fn directory_of(&self, location: &Location) -> Result<PathBuf, String> {
+        let directory = self.docker.directory_of(location).await.map_err(|error| chain(&error))?;
         match fs::read_dir(&directory) {
             Ok(_) => Ok(directory),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -382,7 +412,11 @@ pub async fn resume_left(docker: Docker) {
     loop {
         // A new backup may pause others.
         let turn = BESIDE.lock().await;
-        let Err(why) = docker.resume_left().await else { return };
+        let Err(why) = docker.resume_left().await else {
+            // The next backup tries again.
+            let _ = docker.remove_checks().await;
+            return;
+        };
         drop(turn);
         if !is_said {
             warn!(why, "containers that a backup paused before this start may stand still; Orca tries again");
@@ -407,6 +441,7 @@ async fn tidy(docker: &Docker) {
         Ok(directories) => directories,
         Err(error) => return warn!(error = chain(&error), "what restores have left cannot be looked for"),
     };
+    copies::discard(docker, &directories).await;
     let beside = |directory: &PathBuf| [STAGE, DRILL].map(|name| beside_of(directory, name));
     let mut found: Vec<PathBuf> = directories.iter().flat_map(beside).collect();
     found.retain(|left| left.is_absolute() && left.symlink_metadata().is_ok());

@@ -7,6 +7,7 @@
 
 mod check;
 mod create;
+mod drill;
 mod error;
 mod events;
 mod exec;

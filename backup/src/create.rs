@@ -1,61 +1,239 @@
-//! Makes a backup. One of a volume in use is made in two passes: the first takes as long as it takes, and the second has what
-//! the volume was at one moment, of which the first has nearly all.
+//! Backs up a set of volumes. Volumes in use take two passes: the first runs while services write, and the second stores the
+//! files that [changed](crate::frozen) until one instant.
+//!
+//! The snapshots of a set have the same time, and either all of them are stored or none. A snapshot of the first pass lacks
+//! Orca's tag, so an interrupted run leaves nothing that could be restored by mistake.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use orca_cluster::backup::{Copied, Snapshot, VolumeName};
+use orca_cluster::backup::{Copied, Lineage, Snapshot, VolumeName};
 use orca_cluster::resource::Memory;
+use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{SnapshotFile, SnapshotSummary};
 use rustic_core::{ReadSource, SnapshotOptions};
+use serde::{Deserialize, Serialize};
 
-use crate::NICE;
 use crate::archive::Archiver;
-use crate::frozen::{self, Captured};
+use crate::frozen::{self, Captured, Copies};
 use crate::known::Known;
-use crate::repository::{Fault, Opened, Result, TAG, known, path_of, reserve};
+use crate::progress::tell;
+use crate::repository::{Fault, Opened, Result, known, path_of};
 use crate::source::{Seen, Volume};
+use crate::{NICE, Told, tags};
 
-/// A rehearsal may have to read from the disk what is in memory afterwards.
-const REHEARSAL_MAX: Duration = Duration::from_secs(10);
-/// Containers are not paused for a copy that took longer than this when it was rehearsed, and are not paused for twice as
-/// long in any case.
-const STILL: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 1 });
+/// For one copy of the changed files while services write. The first one may have to read them from disk.
+const PRECOPY_MAX: Duration = Duration::from_secs(5 * 60);
+/// Copies without a pause. Each one leaves less work for the next.
+const PRECOPIES_MAX: u32 = 5;
+/// A failed pause is repeated once: it has delayed requests, and the next one may fail too.
+const PAUSES_MAX: u32 = 2;
 
-/// Containers that write to a volume.
+/// The containers that write to the volumes.
 pub trait Writers {
-    /// Returns when they stand still.
+    /// Returns when they are paused.
     fn pause(&mut self) -> std::result::Result<(), String>;
-    /// Fails if they did not stand still all the time.
+    /// Fails if they were not paused all the time.
     fn resume(&mut self) -> std::result::Result<(), String>;
+    /// Whether no container can write to the volumes.
+    fn are_absent(&mut self) -> bool;
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Creation {
-    pub volume: VolumeName,
-    pub directory: PathBuf,
+    pub volumes: Vec<Member>,
+    /// The cluster's name, which is the host name for `restic`.
     pub host: String,
+    /// The label of the snapshots unless they are [frozen](Copied::Frozen).
     pub copied: Copied,
     pub exclude: Vec<String>,
-    pub beside: Option<PathBuf>,
+    /// The longest pause of the writers. With zero they are never paused.
+    pub pause: Duration,
+}
+
+/// One volume of a set.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Member {
+    pub volume: VolumeName,
+    pub directory: PathBuf,
+    pub lineage: Option<Lineage>,
+}
+
+/// The result of the first pass over a volume.
+struct FirstPass<'a> {
+    member: &'a Member,
+    noted: Arc<Known>,
+    snapshot: SnapshotFile,
+}
+
+impl Opened {
+    pub fn create(self, asked: &Creation, writers: &mut dyn Writers) -> Result<Vec<Snapshot>> {
+        let repository = self.archiver()?;
+        let mut copied = asked.copied;
+        if copied == Copied::AtRest {
+            let made = asked.in_one_pass(&repository, copied)?;
+            if writers.are_absent() {
+                return described(&made, None);
+            }
+            // A service was started meanwhile.
+            repository.delete_snapshots(&Vec::from_iter(made.iter().map(|snapshot| snapshot.id)))?;
+            copied = Copied::InUse;
+        }
+        if asked.pause.is_zero() {
+            return described(&asked.in_one_pass(&repository, copied)?, Some("`pause_secs` is 0"));
+        }
+
+        let mut noted = Vec::new();
+        let partial = all_or_none(&repository, &asked.volumes, |member| {
+            let known = Arc::new(Known::begin(&member.directory));
+            noted.push(known.clone());
+            asked.archive_live(&repository, member, known, asked.snapshot(tags::PARTIAL, &Zoned::now())?, None)
+        })?;
+        let first = asked.volumes.iter().zip(noted).zip(partial);
+        let first: Vec<_> = first.map(|((member, noted), snapshot)| FirstPass { member, noted, snapshot }).collect();
+        let made = match asked.frozen_pass(&repository, &first, writers) {
+            Ok(made) => described(&made, None),
+            Err(why) => {
+                asked.live_pass(&repository, &first, copied).and_then(|made| described(&made, Some(&why.to_string())))
+            }
+        };
+        // Retention deletes any that remain.
+        let _ = repository.delete_snapshots(&Vec::from_iter(first.iter().map(|first| first.snapshot.id)));
+        made
+    }
 }
 
 impl Creation {
-    fn source(&self) -> Result<Volume> {
-        Ok(Volume::new(&self.directory, self.volume.volume.hyphenated(), &self.exclude)?)
+    fn in_one_pass(&self, repository: &Archiver, copied: Copied) -> Result<Vec<SnapshotFile>> {
+        let at = Zoned::now();
+        all_or_none(repository, &self.volumes, |member| {
+            let snapshot = self.snapshot(&tags::of(copied, member.lineage, self.volumes.len()), &at)?;
+            self.archive_live(repository, member, Arc::new(Known::begin(&member.directory)), snapshot, None)
+        })
     }
 
-    fn snapshot(&self, copied: Copied) -> Result<SnapshotFile> {
+    /// The second pass, from a copy of all volumes at one instant.
+    fn frozen_pass(
+        &self,
+        repository: &Archiver,
+        first: &[FirstPass<'_>],
+        writers: &mut dyn Writers,
+    ) -> Result<Vec<SnapshotFile>> {
+        // Services wait for this thread during the pause, and the copies before it have to predict its speed.
+        let is_urgent = rustix::process::nice(-NICE).is_ok();
+        let captured = self.capture(first, writers);
+        if is_urgent {
+            let _ = rustix::process::nice(NICE);
+        }
+        let (at, captured) = captured?;
+        all_or_none(repository, first.iter().zip(captured), |(first, captured)| {
+            let snapshot = self.second_snapshot(first, Copied::Frozen, &at)?;
+            self.archive(repository, first.member, &captured, &captured.seen(), snapshot, Some(&first.snapshot))
+        })
+    }
+
+    /// The second pass if the writers could not be paused.
+    fn live_pass(&self, repository: &Archiver, first: &[FirstPass<'_>], copied: Copied) -> Result<Vec<SnapshotFile>> {
+        let at = Zoned::now();
+        all_or_none(repository, first, |first| {
+            let snapshot = self.second_snapshot(first, copied, &at)?;
+            self.archive_live(repository, first.member, first.noted.clone(), snapshot, Some(&first.snapshot))
+        })
+    }
+
+    /// Copies the changed files until that is fast enough for a pause, and then once more with the writers paused.
+    fn capture(&self, first: &[FirstPass<'_>], writers: &mut dyn Writers) -> Result<(Zoned, Vec<Captured>)> {
+        let copies = first.iter().map(|first| Ok(Copies::beside(&first.member.directory)?));
+        let mut copies = copies.collect::<Result<Vec<_>>>()?;
+        let capture_all = |copies: &mut [Copies], longest: Duration| -> Result<Vec<Captured>> {
+            let until = Instant::now() + longest;
+            let volumes = first.iter().zip(copies);
+            volumes
+                .map(|(first, copies)| Ok(copies.capture(&self.source(first.member)?, &first.noted, until)?))
+                .collect()
+        };
+        let (mut pauses, mut failure) = (0, None);
+        for _ in 0..PRECOPIES_MAX {
+            let started = Instant::now();
+            match capture_all(&mut copies, PRECOPY_MAX.max(self.pause)) {
+                Ok(_) => {}
+                Err(Fault::Capture(frozen::Fault::Late)) => break,
+                Err(fault) => return Err(fault),
+            }
+            // The engine needs the rest of the limit to pause the containers.
+            if started.elapsed() > self.pause * 3 / 4 {
+                first.iter().zip(&mut copies).for_each(|(first, copies)| copies.skip_settled(&first.member.directory));
+                continue;
+            }
+            let paused = writers.pause().map_err(Fault::Volume).and_then(|()| {
+                let (at, captured) = (Zoned::now(), capture_all(&mut copies, self.pause));
+                let resumed = writers.resume().map_err(Fault::Volume);
+                captured.and_then(|captured| resumed.map(|()| (at, captured)))
+            });
+            pauses += 1;
+            match paused {
+                Err(fault) if pauses < PAUSES_MAX => failure = Some(fault),
+                paused => return paused,
+            }
+        }
+        Err(match failure {
+            Some(fault) => fault,
+            None => self.too_slow(first)?,
+        })
+    }
+
+    fn too_slow(&self, first: &[FirstPass<'_>]) -> Result<Fault> {
+        let (mut files, mut bytes) = (0, 0);
+        for first in first {
+            let changed = frozen::changed(&first.noted, &self.source(first.member)?);
+            (files, bytes) = (files + changed.0, bytes + changed.1);
+        }
+        Ok(Fault::Volume(format!(
+            "checking {files} files and copying {} of changed files does not fit in the pause limit of {:?}",
+            Memory(bytes),
+            self.pause
+        )))
+    }
+
+    fn source(&self, member: &Member) -> Result<Volume> {
+        Ok(Volume::new(&member.directory, member.volume.volume.hyphenated(), &self.exclude)?)
+    }
+
+    fn snapshot(&self, tags: &str, at: &Zoned) -> Result<SnapshotFile> {
         let mut options = SnapshotOptions::default();
         (options.host, options.command) = (Some(self.host.clone()), Some("orca backup create".to_owned()));
-        Ok(options.add_tags(&format!("{TAG},{}", copied.as_str()))?.to_snapshot()?)
+        options.time = Some(at.clone());
+        Ok(options.add_tags(tags)?.to_snapshot()?)
     }
 
-    /// Has what `source` has, or nothing is left of it.
+    fn second_snapshot(&self, first: &FirstPass<'_>, copied: Copied, at: &Zoned) -> Result<SnapshotFile> {
+        let mut snapshot = self.snapshot(&tags::of(copied, first.member.lineage, self.volumes.len()), at)?;
+        // Both passes are one backup.
+        if let (Some(summary), Some(before)) = (&mut snapshot.summary, &first.snapshot.summary) {
+            add(summary, before);
+        }
+        Ok(snapshot)
+    }
+
+    /// Reads the volume itself.
+    fn archive_live(
+        &self,
+        repository: &Archiver,
+        member: &Member,
+        known: Arc<Known>,
+        snapshot: SnapshotFile,
+        parent: Option<&SnapshotFile>,
+    ) -> Result<SnapshotFile> {
+        let source = self.source(member)?.known_to(known);
+        self.archive(repository, member, &source, &source.seen(), snapshot, parent)
+    }
+
+    /// Stores all of `source`, or no snapshot.
     fn archive<S>(
         &self,
         repository: &Archiver,
+        member: &Member,
         source: &S,
         seen: &Seen,
         snapshot: SnapshotFile,
@@ -64,76 +242,38 @@ impl Creation {
     where
         S: ReadSource<Open: Send, Iter: Send> + 'static,
     {
-        repository.archive(source, seen, &self.directory, &path_of(&self.volume), snapshot, parent)
+        tell(&Told::Reading(member.volume.clone()));
+        repository.archive(source, seen, &member.directory, &path_of(&member.volume), snapshot, parent)
     }
 }
 
-impl Opened {
-    pub fn create(self, asked: &Creation, writers: &mut dyn Writers) -> Result<Snapshot> {
-        let repository = self.archiver()?;
-        let noted = Arc::new(Known::begin(&asked.directory));
-        let source = asked.source()?.known_to(noted.clone());
-        let made = asked.archive(&repository, &source, &source.seen(), asked.snapshot(asked.copied)?, None)?;
-        let unnamed = || Fault::Volume("the repository lost the snapshot's name".to_owned());
-        let first = known(&made).ok_or_else(unnamed)?;
-        let Some(beside) = &asked.beside else { return Ok(first) };
-        match freeze(repository, asked, &made, &noted, beside, writers) {
-            Ok(frozen) => known(&frozen).ok_or_else(unnamed),
-            Err(why) => Ok(Snapshot { why: Some(why.to_string()), ..first }),
+/// Stores a snapshot for each item. If one fails, the earlier ones are deleted.
+fn all_or_none<T>(
+    repository: &Archiver,
+    items: impl IntoIterator<Item = T>,
+    mut store: impl FnMut(T) -> Result<SnapshotFile>,
+) -> Result<Vec<SnapshotFile>> {
+    let mut made = Vec::new();
+    for item in items {
+        match store(item) {
+            Ok(snapshot) => made.push(snapshot),
+            Err(fault) => {
+                // If they remain, their tags show that the set is incomplete.
+                let _ = repository.delete_snapshots(&Vec::from_iter(made.iter().map(|snapshot| snapshot.id)));
+                return Err(fault);
+            }
         }
     }
-}
-
-/// Makes a backup of one moment from one of a volume in use, and puts it in its place.
-fn freeze(
-    repository: Archiver,
-    asked: &Creation,
-    first: &SnapshotFile,
-    noted: &Known,
-    beside: &Path,
-    writers: &mut dyn Writers,
-) -> Result<SnapshotFile> {
-    let room = room(&asked.directory)?;
-    let capture = |longest| Captured::of(&asked.source()?, noted, beside, room, longest).map_err(Fault::from);
-    let rehearse = |longest| {
-        let begun = Instant::now();
-        match capture(longest) {
-            Ok(_) => Ok(begun.elapsed() <= STILL),
-            Err(Fault::Capture(frozen::Fault::Late)) => Ok(false),
-            Err(fault) => Err(fault),
-        }
-    };
-    if !rehearse(REHEARSAL_MAX)? && !rehearse(STILL)? {
-        let (files, changed) = frozen::changed(noted, &asked.source()?);
-        return Err(Fault::Volume(format!(
-            "looking at {files} files and copying {} of changed ones takes longer than containers are paused for",
-            Memory(changed)
-        )));
-    }
-
-    writers.pause().map_err(Fault::Volume)?;
-    // While others stand still for it, this thread is no less important than they are, if the kernel allows that.
-    let is_urgent = rustix::process::nice(-NICE).is_ok();
-    let captured = capture(STILL * 3 / 2);
-    if is_urgent {
-        let _ = rustix::process::nice(NICE);
-    }
-    let resumed = writers.resume();
-    let captured = captured?;
-    resumed.map_err(Fault::Volume)?;
-
-    let mut snapshot = asked.snapshot(Copied::Frozen)?;
-    // Both passes are one backup.
-    if let (Some(summary), Some(before)) = (&mut snapshot.summary, &first.summary) {
-        add(summary, before);
-    }
-    let made = asked.archive(&repository, &captured, &captured.seen(), snapshot, Some(first))?;
-    // If it stays, it is one more backup.
-    let _ = repository.delete_snapshots(&[first.id]);
     Ok(made)
 }
 
-/// What the repository grew by.
+/// `why` is the reason that the snapshots are not point-in-time.
+fn described(made: &[SnapshotFile], why: Option<&str>) -> Result<Vec<Snapshot>> {
+    let unnamed = || Fault::Volume("the repository lost the snapshot's name".to_owned());
+    made.iter().map(|made| Ok(Snapshot { why: why.map(str::to_owned), ..known(made).ok_or_else(unnamed)? })).collect()
+}
+
+/// Adds the growth of the repository in the first pass.
 fn add(summary: &mut SnapshotSummary, before: &SnapshotSummary) {
     summary.data_blobs += before.data_blobs;
     summary.tree_blobs += before.tree_blobs;
@@ -143,12 +283,4 @@ fn add(summary: &mut SnapshotSummary, before: &SnapshotSummary) {
     summary.data_added_files_packed += before.data_added_files_packed;
     summary.data_added_trees += before.data_added_trees;
     summary.data_added_trees_packed += before.data_added_trees_packed;
-}
-
-/// Bytes that copies beside the volume may take up.
-fn room(directory: &Path) -> Result<u64> {
-    let disk = rustix::fs::statvfs(directory);
-    let disk = disk.map_err(|error| Fault::File { path: directory.to_owned(), source: error.into() })?;
-    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-    Ok(bytes(disk.f_bavail).saturating_sub(reserve(bytes(disk.f_blocks))))
 }

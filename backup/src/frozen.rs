@@ -1,14 +1,16 @@
-//! A copy of a volume as it is at one moment, without a file system that could make one. The volume is backed up while it is
-//! written to; then its writers stand still for as long as it takes to look at every file again, and to copy those that have
-//! changed since. What has not changed is in the repository already.
+//! A point-in-time copy of a volume on a file system without snapshots. The volume is backed up while it is written to. Then
+//! its writers are paused while every file is examined again and the changed files are copied. Unchanged files are already in
+//! the repository.
+//!
+//! The changed files are also copied before the pause, so the pause only has to compare them and write the blocks that differ.
 
-use std::collections::hash_map::{Entry as Slot, HashMap};
-use std::fs::{self, File};
+use std::collections::HashMap;
+use std::fs::File;
 use std::io::{self, Read, Seek as _};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::Node;
@@ -16,6 +18,7 @@ use rustic_core::{ErrorKind, ReadSource, ReadSourceEntry, ReadSourceOpen, Rustic
 use rustix::io::Errno;
 
 use crate::known::Known;
+use crate::repository::reserve;
 use crate::source::{Seen, Volume};
 use crate::store::brief;
 
@@ -23,6 +26,10 @@ use crate::store::brief;
 const CHUNK: u64 = 32 << 20;
 /// Copies begin at blocks, so that a file system that shares blocks can share them.
 const BLOCK: u64 = 4096;
+/// Bytes that are compared at a time. Both buffers fit in the processor's cache.
+const COMPARED: usize = 128 << 10;
+/// A copy has room for its file to double in size, and for at least this many bytes. Unused room is a hole.
+const CAPACITY_MIN: u64 = 1 << 20;
 
 /// How many files there are, and the bytes of those that changed since.
 pub fn changed(known: &Known, volume: &Volume) -> (usize, u64) {
@@ -32,9 +39,9 @@ pub fn changed(known: &Known, volume: &Volume) -> (usize, u64) {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    #[error("it takes too long")]
+    #[error("copying the changed files exceeded the pause limit")]
     Late,
-    #[error("there is too little free disk space for a copy of what changed")]
+    #[error("there is too little free disk space for a copy of the changed files")]
     Space,
     #[error("{0}")]
     Other(String),
@@ -67,85 +74,160 @@ struct Place {
 }
 
 impl Captured {
-    /// `beside` is a name for a file on the volume's file system, which is deleted as soon as it is there. It takes up no more
-    /// than `room`.
-    pub fn of(volume: &Volume, known: &Known, beside: &Path, room: u64, longest: Duration) -> Result<Captured, Fault> {
-        let until = Instant::now() + longest;
+    pub fn seen(&self) -> Arc<Seen> {
+        self.seen.clone()
+    }
+}
+
+/// Copies of a volume's changed files, in one unnamed file: creating a file for each takes longer than copying a small one.
+pub struct Copies {
+    file: Arc<File>,
+    /// The file system shares blocks between files, which is faster than comparing them.
+    can_clone: bool,
+    end: u64,
+    slots: HashMap<PathBuf, Slot>,
+    /// Files that cannot have changed since they were copied.
+    settled: Option<Known>,
+}
+
+/// The copy of one file from an earlier capture.
+#[derive(Clone, Copy)]
+struct Slot {
+    place: Place,
+    capacity: u64,
+    is_complete: bool,
+}
+
+/// The limits of one capture.
+struct Budget {
+    until: Instant,
+    /// Bytes of free disk space.
+    room: u64,
+}
+
+impl Budget {
+    fn spend(&mut self, bytes: u64) -> Result<(), Fault> {
+        self.room = self.room.checked_sub(bytes).ok_or(Fault::Space)?;
+        if Instant::now() >= self.until { Err(Fault::Late) } else { Ok(()) }
+    }
+}
+
+impl Copies {
+    /// The copies are stored on the file system of the volume's parent directory.
+    pub fn beside(volume: &Path) -> Result<Copies, Fault> {
+        let directory = volume.parent().unwrap_or(volume);
+        let create = || tempfile::tempfile_in(directory).map_err(|error| other(volume, error));
+        let file = create()?;
+        let can_clone = rustix::fs::ioctl_ficlone(create()?, &file).is_ok();
+        Ok(Copies { file: file.into(), can_clone, end: 0, slots: HashMap::new(), settled: None })
+    }
+
+    /// Lets later captures skip the files that have stopped changing. This flushes the file system, so it can be slow.
+    pub fn skip_settled(&mut self, volume: &Path) {
+        self.settled.get_or_insert_with(|| Known::begin(volume));
+    }
+
+    /// Lists the volume and updates the copies of the files that are not `known`. Invalidates earlier captures.
+    pub fn capture(&mut self, volume: &Volume, known: &Known, until: Instant) -> Result<Captured, Fault> {
         let at = Timestamp::now();
-        let mut options = File::options();
-        let copies = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(beside);
-        let copies = copies.and_then(|copies| fs::remove_file(beside).map(|()| copies));
-        let mut copying = Copying {
-            copies: copies.map_err(|error| other(beside, error))?,
-            end: 0,
-            copied: 0,
-            room,
-            until,
-            linked: HashMap::new(),
-        };
+        let scratch = |error: io::Error| Fault::Other(format!("the changed files cannot be copied: {error}"));
+        let disk = rustix::fs::fstatvfs(&*self.file).map_err(|error| scratch(error.into()))?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        let mut budget = Budget { until, room: bytes(disk.f_bavail).saturating_sub(reserve(bytes(disk.f_blocks))) };
+        // Files with several names, by inode.
+        let mut linked = HashMap::new();
         let mut entries = Vec::new();
         for entry in volume.entries() {
             let entry = entry.map_err(|error| Fault::Other(brief(&error)))?;
-            let copy = if known.is_changed(&entry) { copying.take(&entry.path, &entry.node)? } else { None };
+            let meta = &entry.node.meta;
+            let inode = (meta.links > 1).then_some((meta.device_id, meta.inode));
+            let copy = match inode.and_then(|inode| linked.get(&inode)) {
+                _ if !known.is_changed(&entry) => None,
+                Some(place) => Some(*place),
+                None => self.take(&entry, &mut budget)?,
+            };
+            linked.extend(inode.zip(copy));
             let ReadSourceEntry { path, mut node, .. } = entry;
             if copy.is_some() {
                 // See `Known`.
                 node.meta.ctime = Some(at);
             }
             entries.push(Entry { path, node, copy });
-            if Instant::now() >= until {
-                return Err(Fault::Late);
-            }
+            budget.spend(0)?;
         }
-        // What ends in a hole is longer than what was written of it.
-        copying.copies.set_len(copying.end).map_err(|error| other(beside, error))?;
         let size = entries.iter().map(|entry| entry.node.meta.size).sum();
-        Ok(Captured { entries: entries.into(), size, copies: copying.copies.into(), seen: volume.seen() })
+        Ok(Captured { entries: entries.into(), size, copies: self.file.clone(), seen: volume.seen() })
     }
 
-    pub fn seen(&self) -> Arc<Seen> {
-        self.seen.clone()
-    }
-}
-
-/// Copies files into one, each after the other: making a file for each takes longer than copying a small one.
-struct Copying {
-    copies: File,
-    end: u64,
-    copied: u64,
-    room: u64,
-    until: Instant,
-    /// By their inodes, those with several names.
-    linked: HashMap<(u64, u64), Place>,
-}
-
-impl Copying {
-    fn take(&mut self, path: &Path, node: &Node) -> Result<Option<Place>, Fault> {
-        let inode = (node.meta.device_id, node.meta.inode);
-        if node.meta.links > 1
-            && let Slot::Occupied(same) = self.linked.entry(inode)
-        {
-            return Ok(Some(*same.get()));
+    /// Makes the copy of a file current. Returns `None` if the file no longer exists.
+    fn take<O>(&mut self, entry: &ReadSourceEntry<O>, budget: &mut Budget) -> Result<Option<Place>, Fault> {
+        let (path, size) = (&entry.path, entry.node.meta.size);
+        let earlier = self.slots.get(path).copied();
+        if let Some(settled) = &self.settled {
+            if let Some(slot) = earlier.filter(|slot| slot.is_complete && !settled.is_changed(entry)) {
+                return Ok(Some(slot.place));
+            }
+            settled.note(path, &mut entry.node.clone());
         }
         let file = match File::open(path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(other(path, error)),
         };
-        let place = Place { at: self.end, size: node.meta.size };
-        self.copy(&file, place).map_err(|error| match error {
+        // Comparing would read the holes of a sparse file.
+        let is_dense = || rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(0)).map_or(true, |hole| hole >= size);
+        let reused = earlier.filter(|slot| !self.can_clone && size <= slot.capacity && is_dense());
+        let (at, capacity) = match reused {
+            Some(slot) => (slot.place.at, slot.capacity),
+            None => self.allocate(size).map_err(|error| other(path, error))?,
+        };
+        let place = Place { at, size };
+        self.slots.insert(path.clone(), Slot { place, capacity, is_complete: false });
+        let copied = match reused {
+            Some(_) => self.update(&file, place, budget),
+            None => self.copy(&file, place, budget),
+        };
+        copied.map_err(|error| match error {
             Stopped::By(fault) => fault,
             Stopped::Error(error) => other(path, error),
         })?;
-        self.end = (place.at + place.size).next_multiple_of(BLOCK);
-        if node.meta.links > 1 {
-            self.linked.insert(inode, place);
-        }
+        self.slots.insert(path.clone(), Slot { place, capacity, is_complete: true });
         Ok(Some(place))
     }
 
+    /// Appends a hole for a file of this size, and returns its offset and length.
+    fn allocate(&mut self, size: u64) -> io::Result<(u64, u64)> {
+        let (at, capacity) = (self.end, size.saturating_mul(2).max(CAPACITY_MIN).next_multiple_of(BLOCK));
+        self.file.set_len(at.saturating_add(capacity))?;
+        self.end = at + capacity;
+        Ok((at, capacity))
+    }
+
+    /// Rewrites the parts of an earlier copy that differ from the file.
+    fn update(&self, file: &File, Place { at, size }: Place, budget: &mut Budget) -> Result<(), Stopped> {
+        let most = |left: u64| usize::try_from(left).unwrap_or(usize::MAX).min(COMPARED);
+        let (mut new, mut old) = (vec![0; most(size)], vec![0; most(size)]);
+        let mut done = 0;
+        while done < size {
+            let read = file.read_at(&mut new[..most(size - done)], done)?;
+            // It was truncated, so its writer is not paused yet.
+            if read == 0 {
+                break;
+            }
+            self.file.read_exact_at(&mut old[..read], at + done)?;
+            let differs = new[..read] != old[..read];
+            budget.spend(if differs { read as u64 } else { 0 }).map_err(Stopped::By)?;
+            if differs {
+                self.file.write_all_at(&new[..read], at + done)?;
+            }
+            done += read as u64;
+        }
+        Ok(())
+    }
+
     /// Holes stay holes.
-    fn copy(&mut self, mut file: &File, Place { at, size }: Place) -> Result<(), Stopped> {
+    fn copy(&self, mut file: &File, Place { at, size }: Place, budget: &mut Budget) -> Result<(), Stopped> {
+        let mut copies = &*self.file;
         let mut done = 0;
         while done < size {
             let from = match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(done)) {
@@ -154,19 +236,18 @@ impl Copying {
                 Err(Errno::NXIO) => break,
                 Err(error) => return Err(Stopped::Error(error.into())),
             };
-            let to = rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(from)).map_err(io::Error::from)?;
+            let to = match rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(from)) {
+                Ok(to) => to,
+                // It was truncated, so its writer is not paused yet.
+                Err(Errno::NXIO) => break,
+                Err(error) => return Err(Stopped::Error(error.into())),
+            };
             let length = to.min(size).saturating_sub(from).min(CHUNK);
-            self.copied += length;
-            if self.copied > self.room {
-                return Err(Stopped::By(Fault::Space));
-            }
+            budget.spend(length).map_err(Stopped::By)?;
             file.seek(io::SeekFrom::Start(from))?;
-            self.copies.seek(io::SeekFrom::Start(at + from))?;
-            io::copy(&mut file.take(length), &mut self.copies)?;
+            copies.seek(io::SeekFrom::Start(at + from))?;
+            io::copy(&mut file.take(length), &mut copies)?;
             done = from + length.max(1);
-            if Instant::now() >= self.until {
-                return Err(Stopped::By(Fault::Late));
-            }
         }
         Ok(())
     }

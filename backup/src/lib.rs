@@ -21,6 +21,7 @@ mod s3;
 mod source;
 mod state;
 mod store;
+mod tags;
 #[cfg(test)]
 mod tests;
 mod worker;
@@ -29,13 +30,14 @@ use std::fmt;
 use std::path::PathBuf;
 
 use orca_cluster::backup::state::StateBackup;
-use orca_cluster::backup::{Copied, Snapshot, VolumeName};
+use orca_cluster::backup::{Snapshot, VolumeName};
 use orca_cluster::secret::Opaque;
 use orca_cluster::spec::backup::{Keep, Repository};
 use orca_cluster::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+pub use create::{Creation, Member};
 pub use process::{Fault, Running};
 pub use worker::work;
 
@@ -67,17 +69,7 @@ pub struct Job {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Task {
     /// Makes the repository if there is none. Ends in [`Outcome::Made`].
-    Create {
-        volume: VolumeName,
-        directory: PathBuf,
-        /// By which `restic` calls where it comes from.
-        host: String,
-        copied: Copied,
-        exclude: Vec<String>,
-        /// For a volume that is written to: a name for a file on its file system, which is there for no more than a moment.
-        /// The process says [`Told::Pause`] then, and tries for [`Copied::Frozen`].
-        beside: Option<PathBuf>,
-    },
+    Create(Creation),
     /// Ends in [`Outcome::Listed`], the oldest first.
     List,
     /// Writes a backup of the volume into a directory that does not exist yet, and reads back every byte. Ends in
@@ -113,10 +105,14 @@ pub enum Told {
     Working,
     /// The next part of the file that was asked for.
     Bytes(Opaque),
-    /// Whatever writes to the volume has to stand still. Waits for an [`Answer`].
+    /// Further progress is about this volume.
+    Reading(VolumeName),
+    /// The containers that write to the volumes are to be paused. Waits for an [`Answer`].
     Pause,
-    /// It can go on. Waits for an [`Answer`]: whether it stood still until now.
+    /// They can be resumed. Waits for an [`Answer`], which fails if they were not paused until now.
     Resume,
+    /// Waits for an [`Answer`], which fails if a container can write to the volumes.
+    CheckIdle,
     Ended(Outcome),
     Failed(String),
 }
@@ -130,7 +126,7 @@ pub enum Answer {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    Made(Snapshot),
+    Made(Vec<Snapshot>),
     Listed(Vec<Snapshot>, Vec<StateBackup>),
     Restored(Snapshot),
     Done,

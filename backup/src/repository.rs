@@ -294,6 +294,12 @@ impl Opened {
             let judged = options.apply(snapshots, &Zoned::now())?;
             old.extend(judged.into_iter().filter(|judged| !judged.keep).map(|judged| judged.snapshot.id));
         }
+        let mut own = self.repository.get_all_snapshots()?;
+        own.retain(|snapshot| snapshot.hostname == host);
+        let protected = orca_cluster::backup::set::protected(&Vec::from_iter(own.iter().filter_map(known)));
+        old.retain(|id| !protected.contains(id.to_hex().as_str()));
+        // A cluster runs one backup at a time, so these are from interrupted runs.
+        old.extend(own.iter().filter(|one| one.tags.contains(crate::tags::PARTIAL)).map(|one| one.id));
         if old.is_empty() {
             return Ok(());
         }
@@ -367,6 +373,7 @@ pub fn known(snapshot: &SnapshotFile) -> Option<Snapshot> {
         resized: Vec::new(),
         copied: Copied::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
         why: None,
+        origin: Some(crate::tags::origin(snapshot)),
     })
 }
 

@@ -1,5 +1,7 @@
 //! Jobs as the process does them, in a directory and in a bucket of a server in this process.
 
+mod sets;
+
 use std::fs;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
@@ -18,7 +20,7 @@ use s3s_fs::FileSystem;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
-use crate::create::Writers;
+use crate::create::{Creation, Member, Writers};
 use crate::progress::Bars;
 use crate::repository::Found;
 use crate::worker::attempt;
@@ -26,6 +28,8 @@ use crate::{Access, Job, Outcome, Secret, Task};
 
 const BUCKET: &str = "backups";
 const HOST: &str = "test";
+/// Long enough for any machine.
+const PAUSE: std::time::Duration = std::time::Duration::from_secs(120);
 const KEYS: [&str; 2] = ["AKIAEXAMPLE", "a-secret-key"];
 
 /// A volume, and a repository for it.
@@ -105,15 +109,9 @@ impl World {
 
     /// Of a volume that is written to.
     fn freeze(&self, writers: &mut dyn Writers, exclude: &[&str]) -> Snapshot {
-        let Task::Create { volume, directory, host, copied, exclude, .. } = self.creation(HOST, exclude) else {
-            unreachable!()
-        };
-        let beside = Some(self.path("changed"));
-        let task = Task::Create { volume, directory, host, copied, exclude, beside };
-        let made = attempt(Job { access: self.access.clone(), task }, writers);
-        assert!(!self.path("changed").exists());
-        match made {
-            Ok(Outcome::Made(snapshot)) => snapshot,
+        let task = Task::Create(Creation { pause: PAUSE, ..self.creation(HOST, exclude) });
+        match attempt(Job { access: self.access.clone(), task }, writers) {
+            Ok(Outcome::Made(mut snapshots)) => snapshots.remove(0),
             other => panic!("{other:?}"),
         }
     }
@@ -122,20 +120,20 @@ impl World {
         self.create_as(HOST, exclude)
     }
 
-    fn creation(&self, host: &str, exclude: &[&str]) -> Task {
-        Task::Create {
-            volume: volume(),
-            directory: self.path("volume"),
+    fn creation(&self, host: &str, exclude: &[&str]) -> Creation {
+        Creation {
+            volumes: vec![Member { volume: volume(), directory: self.path("volume"), lineage: None }],
             host: host.to_owned(),
             copied: Copied::InUse,
             exclude: exclude.iter().map(|pattern| (*pattern).to_owned()).collect(),
-            beside: None,
+            pause: std::time::Duration::ZERO,
         }
     }
 
     fn create_as(&self, host: &str, exclude: &[&str]) -> Result<Snapshot, String> {
-        self.job(self.creation(host, exclude)).map(|outcome| match outcome {
-            Outcome::Made(snapshot) => snapshot,
+        self.job(Task::Create(self.creation(host, exclude))).map(|outcome| match outcome {
+            // The repository does not store the reason.
+            Outcome::Made(mut snapshots) => Snapshot { why: None, ..snapshots.remove(0) },
             other => panic!("{other:?}"),
         })
     }
@@ -186,6 +184,10 @@ impl Writers for Writing<'_> {
 
     fn resume(&mut self) -> Result<(), String> {
         self.after.as_mut().map_or(Ok(()), |after| after())
+    }
+
+    fn are_absent(&mut self) -> bool {
+        self.before.is_none()
     }
 }
 
@@ -460,6 +462,10 @@ impl Writers for Held<'_> {
     fn resume(&mut self) -> Result<(), String> {
         self.held = None;
         Ok(())
+    }
+
+    fn are_absent(&mut self) -> bool {
+        false
     }
 }
 

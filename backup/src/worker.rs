@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::create::{Creation, Writers};
+use crate::create::Writers;
 use crate::progress::{Bars, tell};
 use crate::repository::{Fault, Found, Opened};
 use crate::state::{Input, Output};
@@ -75,6 +75,10 @@ impl Writers for Asked {
     fn resume(&mut self) -> Result<(), String> {
         self.ask(&Told::Resume)
     }
+
+    fn are_absent(&mut self) -> bool {
+        self.ask(&Told::CheckIdle).is_ok()
+    }
 }
 
 /// The library is silent while it reads a restored volume back, which can take hours.
@@ -121,10 +125,7 @@ fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcom
     let Job { access, task } = job;
     let found = Found::new(access, Bars, runtime)?;
     Ok(match task {
-        Task::Create { volume, directory, host, copied, exclude, beside } => {
-            let asked = Creation { volume, directory, host, copied, exclude, beside };
-            Outcome::Made(yielding(found.open_or_make()?).create(&asked, writers)?)
-        }
+        Task::Create(asked) => Outcome::Made(yielding(found.open_or_make()?).create(&asked, writers)?),
         Task::List if !found.is_there()? => Outcome::Listed(Vec::new(), Vec::new()),
         Task::List => {
             let opened = found.open()?;

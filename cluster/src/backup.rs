@@ -4,6 +4,7 @@
 //!
 //! All times are of the wall clock: schedules are by it.
 
+pub mod set;
 pub mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use crate::id::{Label, LabelError, NodeId, ServiceName};
 use crate::secret::SealedValue;
 use crate::spec::backup::Repository;
 use crate::time::Timestamp;
+use crate::volume::VolumeId;
 
 /// Most characters of what is kept of a failure.
 pub const WHY_LENGTH_MAX: usize = 1_000;
@@ -49,19 +51,42 @@ pub struct Snapshot {
     /// Why it is not [frozen](Copied::Frozen), if that was tried. The repository does not say it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
+    /// Absent if an earlier release describes the snapshot, and in the state of a version 1 cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+}
+
+/// The source of a snapshot, from its host name and tags.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The cluster's name.
+    pub cluster: String,
+    /// Absent if the volume had no record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<Lineage>,
+    /// The number of snapshots in its [set]. Absent if an earlier release created it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<usize>,
+}
+
+/// Distinguishes the data that a volume name has referred to over time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Lineage {
+    pub id: VolumeId,
+    pub generation: u32,
 }
 
 /// What happened to a volume while its files were read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Copied {
-    /// Nothing had it.
+    /// No container had the volume.
     AtRest,
-    /// Services went on writing, after each that says so had run its command.
+    /// As [`InUse`](Copied::InUse), after the service's `before` command.
     Prepared,
-    /// Services stood still for a moment, and it has all files as they were then.
+    /// The files of all volumes of the service are from one instant, at which its containers were paused.
     Frozen,
-    /// Services went on writing while one file was read after the other: two files may be of two moments.
+    /// Services kept writing while the files were read, so the copy can be inconsistent.
     InUse,
 }
 
@@ -234,6 +259,13 @@ impl From<VolumeName> for String {
 impl Copied {
     pub const ALL: [Copied; 4] = [Copied::AtRest, Copied::Prepared, Copied::Frozen, Copied::InUse];
 
+    pub fn is_point_in_time(self) -> bool {
+        match self {
+            Copied::AtRest | Copied::Frozen => true,
+            Copied::Prepared | Copied::InUse => false,
+        }
+    }
+
     /// As a repository's tag has it.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -268,6 +300,12 @@ impl Snapshot {
             Some(why) => format!("{}, since {why}", self.copied),
             None => self.copied.to_string(),
         }
+    }
+
+    /// The warning for a copy that is not point-in-time.
+    pub fn warning(&self) -> Option<String> {
+        let why = self.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        (!self.copied.is_point_in_time()).then(|| format!("not a point-in-time copy{why}"))
     }
 
     /// As much of its ID as people need.

@@ -109,6 +109,8 @@ pub enum Kind {
     BackupMade,
     /// None was made, or the newest cannot be restored.
     BackupFailed,
+    /// A backup is not a point-in-time copy.
+    BackupWarning,
     /// The newest was restored on trial.
     BackupDrilled,
     /// Somebody put a backup in the place of a volume.
@@ -199,6 +201,7 @@ impl fmt::Display for Kind {
             Kind::CertificateFailed => "certificate-failed",
             Kind::BackupMade => "backup-made",
             Kind::BackupFailed => "backup-failed",
+            Kind::BackupWarning => "backup-warning",
             Kind::BackupDrilled => "backup-drilled",
             Kind::BackupRestored => "backup-restored",
             Kind::BackupKeyUsed => "backup-key-used",

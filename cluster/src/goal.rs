@@ -215,7 +215,7 @@ fn as_asked(probe: &Probe, spec: &Service) -> Probe {
     probe
 }
 
-fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
+pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
     match &spec.source {
         Source::Image(image) => Workload::Container(Container {
             image: image.clone(),

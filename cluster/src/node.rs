@@ -730,6 +730,7 @@ mod tests {
         let volume = Volume {
             path: "/data".to_owned(),
             source: VolumeSource::Named(Label::new("data").unwrap()),
+            backup: None,
             read_only: false,
         };
         let workload = Workload::Container(Container {

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::event::{Event, Progress};
+use crate::event::{Event, Kind, Progress};
 use crate::human::grouped;
 use crate::id::NodeId;
 use crate::inventory::Inventory;
@@ -38,7 +38,11 @@ impl Target<'_> {
 
     fn wants(&self, event: &Event) -> bool {
         match self {
-            Target::Notify(notify) => notify.events.contains(&event.kind),
+            // The default list of events is stored with each receiver, so lists of earlier releases lack the warning.
+            Target::Notify(notify) => {
+                notify.events.contains(&event.kind)
+                    || (event.kind == Kind::BackupWarning && notify.events.contains(&Kind::BackupFailed))
+            }
             Target::Collector(..) => true,
         }
     }

@@ -238,19 +238,24 @@ fn webhook_update(value: &webhook::Update) -> Requirement {
 
 fn backup_update(value: &backup::Update) -> Requirement {
     match value {
+        backup::Update::Made(made) => snapshot(made),
+        backup::Update::Restored { service: _, snapshots } => Requirement::all(snapshots.iter().map(snapshot)),
         backup::Update::Key(_)
         | backup::Update::Begin { what: _, at: _ }
         | backup::Update::Written { node: _, repository: _ }
         | backup::Update::Stopping(_)
         | backup::Update::Resume
-        | backup::Update::Made(_)
         | backup::Update::Failed { volume: _, why: _ }
         | backup::Update::Drilled { volume: _, drill: _ }
-        | backup::Update::Restored { service: _, snapshots: _ }
         | backup::Update::StateMade(_)
         | backup::Update::StateFailed { why: _ }
         | backup::Update::StateDrilled(_) => Requirement::NONE,
     }
+}
+
+fn snapshot(value: &backup::Snapshot) -> Requirement {
+    let backup::Snapshot { id: _, volume: _, at: _, bytes: _, added: _, resized: _, copied: _, why: _, origin } = value;
+    Requirement::when(origin.is_some(), ClusterVersion::V2, "the origin of a backup")
 }
 
 fn baseline(value: &Baseline) -> Requirement {

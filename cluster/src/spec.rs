@@ -296,6 +296,9 @@ pub struct Volume {
     pub source: VolumeSource,
     /// Absolute, inside the container.
     pub path: String,
+    /// Whether backups include it. See [`Volume::is_backed_up`] for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<bool>,
     pub read_only: bool,
 }
 

@@ -422,7 +422,9 @@ async fn answer(core: &Arc<Core>, caller: &Caller, request: Request, stream: Str
             return follow(stream, volume::start_move(core, caller, volume, to)).await;
         }
         Request::Backups => backup::list(core, caller).await,
-        Request::CreateBackup { service } => return follow(stream, backup::create(core, caller, service)).await,
+        Request::CreateBackup { service, exclude } => {
+            return follow(stream, backup::create(core, caller, service, exclude)).await;
+        }
         Request::RestoreBackup { service, snapshot } => {
             return follow(stream, backup::restore(core, caller, service, snapshot)).await;
         }

@@ -1109,7 +1109,7 @@ pub struct VolumeMoveArgs {
 #[derive(Debug, Subcommand)]
 pub enum Backups {
     /// Back up the volumes of a service, or all that there are and the cluster's own state
-    Create(BackupArgs),
+    Create(BackupCreateArgs),
     /// Show what is backed up, when, and whether it can be restored
     List(BackupListArgs),
     /// Replace the volumes of a service by a backup, or write the cluster's own state to a file; a service is stopped for it, and
@@ -1119,6 +1119,15 @@ pub enum Backups {
     Drill(BackupArgs),
     /// Show the key of the repository, without which no backup can be read
     Key(BackupKeyArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupCreateArgs {
+    /// Only this service [default: all that have volumes, and the cluster's own state]
+    pub service: Option<ServiceArg>,
+    /// Skip this volume, as VOLUME or PROJECT/VOLUME; can be repeated
+    #[arg(long, value_name = "VOLUME")]
+    pub exclude: Vec<String>,
 }
 
 #[derive(Debug, Clone, Args)]

@@ -74,7 +74,9 @@ async fn pass(mut running: Running, stream: &mut Stream) -> Result<Option<String
         match running.next().await {
             Ok(Told::Bytes(bytes)) => stream.send_bytes(&bytes.0).await?,
             Ok(Told::Ended(_)) => return Ok(None),
-            Ok(Told::Progress { .. } | Told::Working | Told::Pause | Told::Resume) => {}
+            Ok(
+                Told::Progress { .. } | Told::Working | Told::Reading(_) | Told::Pause | Told::Resume | Told::CheckIdle,
+            ) => {}
             Ok(Told::Failed(why)) => return Ok(Some(why)),
             Err(error) => return Ok(Some(chain(&error))),
         }

@@ -23,7 +23,7 @@ use super::{
 };
 
 /// Processes and threads in one container; a fork bomb ends here, and no honest service comes near.
-const PIDS_MAX: i64 = 4096;
+pub(super) const PIDS_MAX: i64 = 4096;
 /// By which a container could pretend to be another one of its network.
 const NET_RAW: &str = "NET_RAW";
 

@@ -5,25 +5,23 @@
 //! A container is never paused while a command, such as an exec probe, is starting in it. The runtime's process would be
 //! frozen while Docker holds the container's locks, and `docker unpause` would block forever.
 
-use std::collections::{BTreeMap, HashMap};
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bollard::models::{ContainerStateStatusEnum, ContainerSummary, ContainerSummaryStateEnum};
+use bollard::models::{ContainerStateStatusEnum, ContainerSummary, ContainerSummaryStateEnum, MountPoint};
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures_util::future::{join_all, try_join_all};
-use orca_cluster::backup::VolumeName;
 use orca_cluster::replica::Cause;
+use orca_cluster::volume::Location;
 use orca_wire::cause::chain;
 use orca_wire::identity::file;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::error;
 
-use super::{Docker, error, is_running, volume, words};
+use super::{Docker, LABEL_CLUSTER, error, is_running, words};
 
-/// How long they stand still at most, whatever happens to the copy: requests wait for them.
-const STILL_MAX: Duration = Duration::from_secs(2);
 /// For commands that are starting in a container that is about to be paused.
 const EXEC_START_MAX: Duration = Duration::from_secs(5);
 /// For a command that was created and is not starting yet. It may be waiting for this pause, or its client may be gone.
@@ -40,15 +38,17 @@ const RESUME_AGAIN: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Standing {
     containers: BTreeMap<String, String>,
+    /// The limit of the latest pause.
+    limit: Duration,
     /// This process ends, and pauses nothing more.
     is_over: bool,
 }
 
-/// The containers that write to one volume.
+/// The containers that write to a set of volumes.
 #[derive(Debug)]
 pub struct Paused {
     docker: Docker,
-    volume: String,
+    locations: Vec<Location>,
     /// A person has paused them.
     quiet: Vec<String>,
     pub until: Instant,
@@ -61,11 +61,10 @@ struct Writer {
 }
 
 impl Docker {
-    /// Has every container stand still that may write to the volume.
-    pub async fn pause_writers(&self, of: &VolumeName) -> Result<Paused, String> {
+    /// Pauses every container that can write to these locations. The caller resumes them within `limit`.
+    pub async fn pause_writers(&self, locations: &[Location], limit: Duration) -> Result<Paused, String> {
         self.resume_left().await?;
-        let volume = volume::name(&of.project, &of.volume);
-        let writers = self.writers(&volume).await.map_err(|cause| words(&cause))?;
+        let writers = self.writers(locations, false).await.map_err(|cause| words(&cause))?;
         let (quiet, running): (Vec<_>, Vec<_>) = writers.into_iter().partition(|writer| writer.is_paused);
         let containers: BTreeMap<_, _> = running.into_iter().map(|writer| (writer.id, writer.name)).collect();
         let ids: Vec<&str> = containers.keys().map(String::as_str).collect();
@@ -77,13 +76,14 @@ impl Docker {
             is_over = standing.is_over;
             if !is_over {
                 standing.containers.clone_from(&containers);
+                standing.limit = limit;
             }
         });
         if is_over {
             return Err("the server was stopped".to_owned());
         }
         let quiet = quiet.into_iter().map(|writer| writer.id).collect();
-        let mut paused = Paused { docker: self.clone(), volume, quiet, until: Instant::now() };
+        let mut paused = Paused { docker: self.clone(), locations: locations.to_vec(), quiet, until: Instant::now() };
         let started = try_join_all(containers.keys().map(|id| self.wait_for_starting_execs(id)));
         let started = timeout(EXEC_START_MAX, started).await;
         let started = started.map_err(|_| "a command in the container is slow to start".to_owned());
@@ -92,9 +92,11 @@ impl Docker {
             self.resumed(Ok(()));
             return Err(why);
         }
-        paused.until = Instant::now() + STILL_MAX;
+        paused.until = Instant::now() + limit;
         let pausing = join_all(containers.iter().map(|(id, name)| self.pause(id, name)));
-        let done = timeout(STILL_MAX, pausing).await.unwrap_or_else(|_| vec![Err("the engine is too slow".to_owned())]);
+        let done = timeout(limit, pausing)
+            .await
+            .unwrap_or_else(|_| vec![Err("Docker did not pause the containers within the pause limit".to_owned())]);
         if let Some(why) = done.into_iter().find_map(Result::err) {
             // That it was not possible is said, whatever else went wrong.
             let _ = paused.resume().await;
@@ -150,13 +152,28 @@ impl Docker {
         }
     }
 
-    async fn writers(&self, volume: &str) -> Result<Vec<Writer>, Cause> {
-        let filters = HashMap::from([("volume", vec![volume])]);
-        let options = ListContainersOptionsBuilder::default().filters(&filters).build();
+    /// Whether no container, running or not, can write to these locations.
+    pub async fn check_no_writers(&self, locations: &[Location]) -> Result<(), String> {
+        let writers = self.writers(locations, true).await.map_err(|cause| words(&cause))?;
+        writers.first().map_or(Ok(()), |writer| Err(format!("the container {} still has the volume", writer.name)))
+    }
+
+    async fn writers(&self, locations: &[Location], also_stopped: bool) -> Result<Vec<Writer>, Cause> {
+        let options = ListContainersOptionsBuilder::default().all(also_stopped).build();
         let running = self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
         let writes = |container: &ContainerSummary| {
+            let cluster = container.labels.as_ref().and_then(|labels| labels.get(LABEL_CLUSTER));
+            let is_in = |mount: &MountPoint, location: &Location| match (location, mount.source.as_deref()) {
+                (Location::Docker(name), _) => mount.name.as_ref() == Some(name),
+                // Foreign containers that mount large parts of the host, such as monitoring agents, are not paused.
+                (Location::Host(path), Some(source)) if mount.name.is_none() && !source.is_empty() => {
+                    Path::new(source).starts_with(path)
+                        || (cluster == Some(&self.config().cluster) && Path::new(path).starts_with(source))
+                }
+                (Location::Host(_), _) => false,
+            };
             let mut mounts = container.mounts.iter().flatten();
-            mounts.any(|mount| mount.name.as_deref() == Some(volume) && mount.rw != Some(false))
+            mounts.any(|mount| mount.rw != Some(false) && locations.iter().any(|location| is_in(mount, location)))
         };
         let writer = |container: ContainerSummary| {
             let name = container.names.unwrap_or_default().pop().unwrap_or_default();
@@ -274,7 +291,7 @@ impl Paused {
         if let Some(name) = moved.first().and_then(|id| containers.get(*id)) {
             return Err(format!("{name} did not stand still"));
         }
-        let now = self.docker.writers(&self.volume).await.map_err(|cause| words(&cause))?;
+        let now = self.docker.writers(&self.locations, false).await.map_err(|cause| words(&cause))?;
         let is_new = |writer: &&Writer| match self.quiet.contains(&writer.id) {
             true => !writer.is_paused,
             false => !containers.contains_key(&writer.id),
@@ -318,8 +335,7 @@ impl Pauses {
         }
         // The sender is in the handle on the engine that whoever asks has.
         // One that hangs hides no replica that fails.
-        timeout(EXEC_START_MAX + 2 * STILL_MAX, self.0.wait_for(|standing| standing.containers.is_empty()))
-            .await
-            .is_ok()
+        let limit = self.0.borrow().limit;
+        timeout(EXEC_START_MAX + 2 * limit, self.0.wait_for(|standing| standing.containers.is_empty())).await.is_ok()
     }
 }

@@ -89,6 +89,13 @@ impl Docker {
         })
     }
 
+    /// The ID of a container's image, if it is on this node.
+    pub(super) async fn local_id(&self, container: &Container) -> Result<Option<String>, Cause> {
+        let reference = Reference::parse(&container.image);
+        let wanted = container.digest.as_ref().map_or_else(|| reference.whole(), |digest| reference.pinned(digest));
+        Ok(self.local(container, &wanted).await?.and_then(|image| image.id))
+    }
+
     /// Why the image that a revision ran is not to be had. One that was built here has no other place to come from.
     async fn explained(&self, cause: Cause, container: &Container, reference: &Reference<'_>) -> Cause {
         let Some(digest) = &container.digest else { return cause };

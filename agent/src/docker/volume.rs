@@ -84,21 +84,6 @@ impl Docker {
         }
     }
 
-    /// Where its files are on this machine.
-    pub async fn volume_directory(&self, volume: &VolumeName) -> Result<PathBuf, Error> {
-        let name = name(&volume.project, &volume.volume);
-        match self.client()?.inspect_volume(&name).await {
-            Ok(found) if found.labels.get(LABEL_CLUSTER) == Some(&self.config().cluster) => {
-                Ok(PathBuf::from(found.mountpoint))
-            }
-            Ok(_) => Err(Error::Refused(format!("the Docker volume {name} does not belong to this cluster"))),
-            Err(error) if error::status(&error) == Some(404) => {
-                Err(Error::Refused(format!("there is no Docker volume {name} on this node")))
-            }
-            Err(error) => Err(self.cause(error).into()),
-        }
-    }
-
     /// Where the files of all of this cluster's volumes are on this machine.
     pub async fn volume_directories(&self) -> Result<Vec<PathBuf>, Error> {
         let filters = HashMap::from([("label", vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)])]);

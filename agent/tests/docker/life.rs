@@ -326,7 +326,7 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
     let volume = Label::new("data").unwrap();
     let goal = bed.goal_with(|goal, _| {
         let source = VolumeSource::Named(volume.clone());
-        container(goal).volumes.push(Volume { source, path: "/data".to_owned(), read_only: false });
+        container(goal).volumes.push(Volume { source, path: "/data".to_owned(), backup: None, read_only: false });
     });
     bed.up(R1, &goal).await;
     let volume = orca_cluster::backup::VolumeName { project: bed.project.clone(), volume };
@@ -343,7 +343,11 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
         let pause = async {
             bed.docker.run(R1, &probe, PATIENCE).await.unwrap();
             // A busy engine may be too slow to pause; that is no fault.
-            let Ok(paused) = bed.docker.pause_writers(&volume).await else { return 0 };
+            let Ok(paused) =
+                bed.docker.pause_writers(&[orca_cluster::volume::Location::named(&volume)], PATIENCE).await
+            else {
+                return 0;
+            };
             assert!(bed.inspect(R1).contains("\"Paused\": true"));
             paused.resume().await.unwrap();
             1
@@ -360,7 +364,7 @@ async fn named_volumes_outlive_the_container_and_go_only_when_erased() {
     let bed = Bed::new("volumes");
     let goal = bed.goal_with(|goal, _| {
         let source = VolumeSource::Named(Label::new("data").unwrap());
-        container(goal).volumes.push(Volume { source, path: "/data".to_owned(), read_only: false });
+        container(goal).volumes.push(Volume { source, path: "/data".to_owned(), backup: None, read_only: false });
     });
     let volume = format!("orca-{}.data", bed.project);
     let exists = || run("docker", &["volume", "inspect", &volume]).is_ok();
@@ -398,7 +402,7 @@ async fn the_host_is_not_mounted_whatever_it_is_called() {
     let with = |source: &str| {
         bed.goal_with(|goal, _| {
             let source = VolumeSource::Host(source.to_owned());
-            container(goal).volumes.push(Volume { source, path: "/mnt".to_owned(), read_only: true });
+            container(goal).volumes.push(Volume { source, path: "/mnt".to_owned(), backup: None, read_only: true });
         })
     };
     for bad in ["/", "/etc", "/proc/1", "/var/run/docker.sock", "/run", &path("innocent"), &path("state"), &path("")] {

@@ -21,6 +21,7 @@ fn drilled(what: &str, drill: &Drill) -> (Kind, String) {
 impl Change<'_> {
     pub(super) fn update_backups(&mut self, update: Update) -> Result<Option<Detail>, Refusal> {
         let now = self.wall();
+        let has_records = self.state.has_volume_records();
         let backups = &mut self.state.backups;
         match update {
             Update::Written { node, repository } => _ = backups.written.insert(node, repository),
@@ -55,7 +56,7 @@ impl Change<'_> {
                 for snapshot in &snapshots {
                     if let Some(record) = backups.volumes.get_mut(&snapshot.volume) {
                         // Else people would go on restoring it, over what was written since.
-                        if std::mem::take(&mut record.lost) {
+                        if std::mem::take(&mut record.lost) || has_records {
                             record.failure = None;
                         }
                     }
@@ -165,6 +166,7 @@ mod tests {
             drill: None,
             keep: Default::default(),
             exclude: Vec::new(),
+            pause: None,
         };
         Settings { backup: Some(backup), ..Settings::default() }
     }
@@ -186,6 +188,23 @@ mod tests {
         apply(&mut state, late, Command::SetSettings(Box::new(settings("0 4 * * *"))));
         assert_eq!(state.next_backup(late), Some(START + 100 * HOUR));
         assert_eq!(state.next_backup(START), Some(START + 4 * HOUR));
+    }
+
+    #[test]
+    fn a_failed_scheduled_run_is_retried_at_growing_intervals_until_it_succeeds() {
+        let mut state = State::default();
+        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
+        let run = START + 3 * HOUR;
+        update(&mut state, run, Update::Begin { what: Schedulable::Backup, at: run });
+        assert_eq!(state.backup_retry(), None);
+        for (failed, due) in [(1, 31), (31, 62), (600, 1_200), (36_000, 50_400)] {
+            let [failed, due] = [failed, due].map(|secs| run + Duration::from_secs(secs));
+            update(&mut state, failed, Update::StateFailed { why: "no space".to_owned() });
+            assert_eq!(state.backup_retry(), Some(due));
+        }
+        let made = StateBackup { id: "01".to_owned(), cluster: "prod".to_owned(), at: run, bytes: 1, added: 1 };
+        update(&mut state, run + 14 * HOUR, Update::StateMade(made));
+        assert_eq!(state.backup_retry(), None);
     }
 
     #[test]
@@ -254,6 +273,7 @@ mod tests {
             resized: Vec::new(),
             copied: Copied::InUse,
             why: None,
+            origin: None,
         };
         update(&mut state, START, Update::Made(made.clone()));
         assert_eq!(state.backups.volumes[&volume].trouble(), None);

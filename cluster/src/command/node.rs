@@ -206,6 +206,7 @@ mod tests {
             resized: Vec::new(),
             copied: Copied::AtRest,
             why: None,
+            origin: None,
         };
         apply(&mut state, Command::Backup(Box::new(Update::Made(made.clone()))));
         assert_eq!(without_data(&state), []);

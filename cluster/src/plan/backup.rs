@@ -1,13 +1,22 @@
 //! Which backups are due, which node reads which volumes, and what has to stand still for a restore.
 
-use std::collections::BTreeSet;
+pub mod restore;
 
-use crate::backup::{Copied, Schedulable, VolumeName};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::backup::{Copied, Failure, Schedulable, VolumeName};
 use crate::id::{NodeId, ReplicaId, ServiceName};
 use crate::replica::Phase;
-use crate::state::{Deployed, PlacementState, State};
+use crate::spec::{BackupSettings, VolumeSource};
+use crate::state::{PlacementState, State};
 use crate::time::{Timestamp, next_after};
 use crate::view::View;
+use crate::volume::{VolumeKind, VolumeStatus};
+
+/// A failed backup is retried after as much time as has passed since the scheduled run began, within these bounds.
+pub const RETRY_MIN: Duration = Duration::from_secs(30);
+const RETRY_MAX: Duration = Duration::from_secs(4 * 60 * 60);
 
 impl State {
     /// What is due now by the settings, and has been for longest. What was missed without a leader is made up for,
@@ -20,6 +29,37 @@ impl State {
     /// When something is due next.
     pub fn next_backup(&self, now: Timestamp) -> Option<Timestamp> {
         self.backup_moments(now).map(|(_, at)| at).min()
+    }
+
+    /// When to retry the backups that have failed since the last scheduled run began.
+    pub fn backup_retry(&self) -> Option<Timestamp> {
+        let begun = *self.backups.begun.get(&Schedulable::Backup)?;
+        let volumes = self.services.keys().flat_map(|name| self.backed_up_volumes(name));
+        let volumes = volumes.filter(|volume| self.backup_hindrance(volume).is_none());
+        let failures = volumes.filter_map(|volume| self.backups.volumes.get(&volume)?.failure.as_ref());
+        let due = |failure: &Failure| failure.at + failure.at.since(begun).clamp(RETRY_MIN, RETRY_MAX);
+        failures.chain(&self.backups.state.failure).filter(|failure| failure.at >= begun).map(due).min()
+    }
+
+    /// The volumes of a service that its file does not exclude from backups.
+    pub fn backed_up_volumes(&self, name: &ServiceName) -> BTreeSet<VolumeName> {
+        let Some(deployed) = self.services.get(name) else { return BTreeSet::new() };
+        let declared = deployed.spec().volumes.iter().filter(|volume| volume.is_backed_up());
+        let declared: BTreeSet<_> = declared.map(|volume| declared_name(name, &volume.source)).collect();
+        let is_image = |volume: &VolumeName| {
+            self.volumes.get(volume).is_some_and(|record| matches!(record.kind, VolumeKind::Image { .. }))
+        };
+        self.volumes_of(name).into_iter().filter(|volume| declared.contains(volume) || is_image(volume)).collect()
+    }
+
+    /// Why a volume has no data that a backup may read.
+    pub fn backup_hindrance(&self, volume: &VolumeName) -> Option<&'static str> {
+        match self.volumes.get(volume).map(|record| record.status) {
+            Some(VolumeStatus::Missing) => Some("it is missing on its node"),
+            Some(VolumeStatus::Lost) => Some("its node is no longer in the cluster"),
+            Some(VolumeStatus::Deleting) => Some("it is being deleted"),
+            Some(VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Absent) | None => None,
+        }
     }
 
     fn backup_moments(&self, now: Timestamp) -> impl Iterator<Item = (Schedulable, Timestamp)> {
@@ -35,35 +75,24 @@ impl State {
     }
 }
 
-/// The volumes of one service, which are read together.
+/// The volumes of one service and of those that share a volume with it, which are copied at one instant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     pub service: ServiceName,
     pub node: NodeId,
     pub volumes: BTreeSet<VolumeName>,
     pub copied: Copied,
-    pub before: Before,
+    pub before: Vec<Before>,
+    pub pause: Duration,
 }
 
-/// What has to run before the volumes are read.
+/// A command that runs before the volumes are read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Before {
-    Nothing,
-    Run {
-        replica: ReplicaId,
-        command: Vec<String>,
-    },
-    /// The service wants a command to run, and no replica is there to run it.
-    Nobody,
-}
-
-/// Volumes that a restore replaces.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restore {
-    pub node: NodeId,
-    pub volumes: BTreeSet<VolumeName>,
-    /// Those that have a volume of these and are to run: they are stopped for it, and started again.
-    pub stops: Vec<ServiceName>,
+pub struct Before {
+    pub service: ServiceName,
+    /// Absent if no replica is running.
+    pub replica: Option<ReplicaId>,
+    pub command: Vec<String>,
 }
 
 /// Why nothing of a service can be backed up or restored.
@@ -71,49 +100,73 @@ pub struct Restore {
 pub enum Obstacle {
     #[error("there is no service {0}")]
     NoService(ServiceName),
-    #[error("{0} has no named volume that it writes to")]
+    #[error("{0} has no volume that is backed up")]
     NoVolume(ServiceName),
     #[error("{0} has never run, so its volumes do not exist yet")]
     NoHome(ServiceName),
-    #[error("{service} has no volume {volume}")]
-    OtherVolume { service: ServiceName, volume: VolumeName },
     #[error("{0} is being rolled out")]
     Busy(ServiceName),
+    #[error("the node with the volumes of {0} is no longer in the cluster")]
+    NoNode(ServiceName),
+    #[error("{0} cannot be restored on another node, because it has no record yet or is excluded from backups")]
+    Immovable(VolumeName),
 }
 
-fn volumes(name: &ServiceName, deployed: &Deployed) -> BTreeSet<VolumeName> {
-    let own = |volume: &crate::id::Label| VolumeName { project: name.project.clone(), volume: volume.clone() };
-    deployed.spec().written_volumes().map(own).collect()
+/// The name of a volume that a service's file declares.
+pub fn declared_name(service: &ServiceName, source: &VolumeSource) -> VolumeName {
+    match source {
+        VolumeSource::Named(volume) => VolumeName::of(service, volume),
+        VolumeSource::Host(host) => VolumeName::of_host(service, host),
+    }
 }
 
-/// All that is to be read, or what one service has. A volume that services share is read once, unless several of them
-/// prepare it.
+/// The volumes to back up that exist or have existed, and their node.
+fn placed(state: &State, name: &ServiceName) -> Option<(NodeId, BTreeSet<VolumeName>)> {
+    let has_run = state.placements_of(name).next().is_some();
+    let is_new = |volume: &VolumeName| state.volumes.get(volume).is_some_and(|one| one.status == VolumeStatus::New);
+    let home = |volume: &VolumeName| state.volume_home(&volume.project, &volume.volume);
+    let mut volumes = state.backed_up_volumes(name);
+    volumes.retain(|volume| home(volume).is_some() && (has_run || !is_new(volume)));
+    let node = home(volumes.iter().min_by_key(|volume| state.backup_hindrance(volume).is_some())?)?;
+    Some((node, volumes))
+}
+
+/// The batches of all services, or the one that has this service's volumes.
 pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>, Obstacle> {
     let state = view.state;
     if let Some(name) = only {
-        let deployed = state.services.get(name).ok_or_else(|| Obstacle::NoService(name.clone()))?;
-        if !deployed.spec().keeps_data() {
+        state.services.get(name).ok_or_else(|| Obstacle::NoService(name.clone()))?;
+        if state.backed_up_volumes(name).is_empty() {
             return Err(Obstacle::NoVolume(name.clone()));
         }
-        let node = deployed.home.ok_or_else(|| Obstacle::NoHome(name.clone()))?;
-        return Ok(vec![batch(view, name, deployed, node, volumes(name, deployed))]);
+        placed(state, name).ok_or_else(|| Obstacle::NoHome(name.clone()))?;
     }
-    let with_home = state.services.iter().filter_map(|(name, deployed)| Some((name, deployed, deployed.home?)));
-    let mut homes: Vec<_> =
-        with_home.filter(|(_, deployed, _)| deployed.removal.is_none() && deployed.spec().keeps_data()).collect();
-    homes.sort_by_key(|(_, deployed, _)| deployed.spec().backup.is_none());
-    let mut read = BTreeSet::new();
-    let mut batches = Vec::new();
-    for (name, deployed, node) in homes {
-        let mut own = volumes(name, deployed);
-        if deployed.spec().backup.is_none() {
-            own.retain(|volume| !read.contains(volume));
+    // An agent of a version 1 cluster runs only one command for each batch.
+    let merges = state.has_volume_records();
+    let is_wanted = |name: &ServiceName| only.is_none_or(|only| only == name);
+    let mut services: Vec<_> = state.services.iter().filter(|(name, _)| merges || is_wanted(name)).collect();
+    services.retain(|(name, deployed)| deployed.removal.is_none() || only == Some(*name));
+    services.sort_by_key(|(_, deployed)| deployed.spec().before_backup().is_none());
+    let mut groups: Vec<(Vec<&ServiceName>, NodeId, BTreeSet<VolumeName>)> = Vec::new();
+    for (name, deployed) in services {
+        let Some((node, mut volumes)) = placed(state, name) else { continue };
+        let mut names = vec![name];
+        if merges {
+            let (sharing, others): (Vec<_>, _) = groups.into_iter().partition(|group| !group.2.is_disjoint(&volumes));
+            groups = others;
+            for (more_names, _, more_volumes) in sharing {
+                names.extend(more_names);
+                volumes.extend(more_volumes);
+            }
+        } else if deployed.spec().before_backup().is_none() {
+            volumes.retain(|volume| groups.iter().all(|group| !group.2.contains(volume)));
         }
-        read.extend(own.iter().cloned());
-        if !own.is_empty() {
-            batches.push(batch(view, name, deployed, node, own));
-        }
+        names.sort();
+        groups.push((names, node, volumes));
     }
+    groups.retain(|(names, _, volumes)| !volumes.is_empty() && names.iter().any(|name| is_wanted(name)));
+    let mut batches: Vec<_> =
+        groups.into_iter().map(|(names, node, volumes)| batch(view, &names, node, volumes)).collect();
     batches.sort_by(|one, other| (one.node, &one.service).cmp(&(other.node, &other.service)));
     Ok(batches)
 }
@@ -121,89 +174,56 @@ pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>,
 /// Services that have a volume whose data was lost with all nodes and is not restored yet.
 pub fn without_data(state: &State) -> Vec<ServiceName> {
     let is_lost = |volume: VolumeName| state.backups.volumes.get(&volume).is_some_and(|record| record.lost);
-    let found = state.services.iter().filter(|(name, deployed)| volumes(name, deployed).into_iter().any(is_lost));
+    let found = state.services.iter().filter(|(name, _)| state.volumes_of(name).into_iter().any(is_lost));
     found.map(|(name, _)| name.clone()).collect()
 }
 
-/// Takes those volumes out whose data was lost with all nodes and is not restored yet, and says whose they are.
-pub fn leave_out_lost(state: &State, batches: &mut Vec<Batch>) -> Vec<(ServiceName, VolumeName)> {
-    let is_lost = |volume: &VolumeName| state.backups.volumes.get(volume).is_some_and(|record| record.lost);
-    let mut lost = Vec::new();
+/// Removes volumes from their batches, and returns them with their services.
+pub fn leave_out(batches: &mut Vec<Batch>, is_left: impl Fn(&VolumeName) -> bool) -> Vec<(ServiceName, VolumeName)> {
+    let mut left = Vec::new();
     for batch in batches.iter_mut() {
-        let (gone, there) = std::mem::take(&mut batch.volumes).into_iter().partition(is_lost);
+        let (gone, there): (BTreeSet<_>, _) = std::mem::take(&mut batch.volumes).into_iter().partition(&is_left);
         batch.volumes = there;
-        lost.extend(gone.into_iter().map(|volume| (batch.service.clone(), volume)));
+        left.extend(gone.into_iter().map(|volume| (batch.service.clone(), volume)));
     }
     batches.retain(|batch| !batch.volumes.is_empty());
-    lost
+    left
 }
 
-fn batch(
-    view: View<'_>,
-    name: &ServiceName,
-    deployed: &Deployed,
-    node: NodeId,
-    volumes: BTreeSet<VolumeName>,
-) -> Batch {
-    let service = name.clone();
-    if is_free(view.state, &volumes) {
-        return Batch { service, node, volumes, copied: Copied::AtRest, before: Before::Nothing };
+fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: BTreeSet<VolumeName>) -> Batch {
+    let state = view.state;
+    let members = || names.iter().filter_map(|name| Some((*name, state.services.get(*name)?)));
+    let pause = members().filter_map(|(_, deployed)| deployed.spec().backup.as_ref()?.pause).min();
+    let pause = pause.or(state.settings.backup.as_ref().and_then(|all| all.pause)).unwrap_or(BackupSettings::PAUSE);
+    let service = names[0].clone();
+    if is_free(state, &volumes) {
+        return Batch { service, node, volumes, copied: Copied::AtRest, before: Vec::new(), pause };
     }
-    let Some(preparation) = &deployed.spec().backup else {
-        return Batch { service, node, volumes, copied: Copied::InUse, before: Before::Nothing };
-    };
-    let mut running: Vec<(bool, ReplicaId)> = view
-        .state
-        .placements_of(name)
-        .filter(|(_, placement)| placement.state == PlacementState::Serve && placement.node == node)
-        .filter_map(|(id, placement)| {
-            let phase = view.inventory.replica(placement.node, id)?.phase;
-            matches!(phase, Phase::Starting | Phase::Ready | Phase::Unready).then_some((phase != Phase::Ready, id))
-        })
-        .collect();
-    running.sort_unstable();
-    let before = match running.first() {
-        Some((_, replica)) => Before::Run { replica: *replica, command: preparation.before.clone() },
-        None => Before::Nobody,
-    };
-    Batch { service, node, volumes, copied: Copied::Prepared, before }
+    let before = members().filter(|(_, deployed)| !deployed.stopped).filter_map(|(name, deployed)| {
+        let command = deployed.spec().before_backup()?.to_vec();
+        Some(Before { service: name.clone(), replica: running(view, name, node), command })
+    });
+    let before: Vec<_> = before.collect();
+    let copied = if before.is_empty() { Copied::InUse } else { Copied::Prepared };
+    Batch { service, node, volumes, copied, before, pause }
+}
+
+/// A running replica on this node, a ready one if possible.
+fn running(view: View<'_>, name: &ServiceName, node: NodeId) -> Option<ReplicaId> {
+    let placed = view.state.placements_of(name);
+    let serving = placed.filter(|(_, placement)| placement.state == PlacementState::Serve && placement.node == node);
+    let running = serving.filter_map(|(id, _)| {
+        let phase = view.inventory.replica(node, id)?.phase;
+        matches!(phase, Phase::Starting | Phase::Ready | Phase::Unready).then_some((phase != Phase::Ready, id))
+    });
+    running.min().map(|(_, id)| id)
 }
 
 /// Whether no container has any of these volumes, or will have.
 pub fn is_free(state: &State, volumes: &BTreeSet<VolumeName>) -> bool {
-    users(state, volumes).all(|(name, _)| state.placements_of(name).next().is_none())
+    users(state, volumes).iter().all(|name| state.placements_of(name).next().is_none())
 }
 
-fn users<'a>(
-    state: &'a State,
-    volumes: &'a BTreeSet<VolumeName>,
-) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
-    state.services.iter().filter(move |(name, deployed)| {
-        let is_one = |volume: &VolumeName| {
-            volume.project == name.project && deployed.spec().named_volumes().any(|own| *own == volume.volume)
-        };
-        volumes.iter().any(is_one)
-    })
-}
-
-/// What it takes to replace a service's volumes, or one of them.
-pub fn restore(state: &State, name: &ServiceName, only: Option<&VolumeName>) -> Result<Restore, Obstacle> {
-    let deployed = state.services.get(name).ok_or_else(|| Obstacle::NoService(name.clone()))?;
-    let mut own = volumes(name, deployed);
-    if own.is_empty() {
-        return Err(Obstacle::NoVolume(name.clone()));
-    }
-    if let Some(only) = only {
-        own.retain(|volume| volume == only);
-        if own.is_empty() {
-            return Err(Obstacle::OtherVolume { service: name.clone(), volume: only.clone() });
-        }
-    }
-    let node = deployed.home.ok_or_else(|| Obstacle::NoHome(name.clone()))?;
-    if let Some((busy, _)) = users(state, &own).find(|(_, deployed)| deployed.rollout.is_some()) {
-        return Err(Obstacle::Busy(busy.clone()));
-    }
-    let running = users(state, &own).filter(|(_, deployed)| !deployed.stopped && deployed.removal.is_none());
-    let stops = running.map(|(name, _)| name.clone()).collect();
-    Ok(Restore { node, volumes: own, stops })
+fn users(state: &State, volumes: &BTreeSet<VolumeName>) -> BTreeSet<ServiceName> {
+    volumes.iter().flat_map(|volume| state.services_using(volume)).collect()
 }

@@ -79,9 +79,19 @@ fn update(value: &Update) -> Requirement {
 }
 
 fn backup(value: &BackupSettings) -> Requirement {
-    let BackupSettings { repository, region: _, access_key: _, secret_key: _, schedule: _, drill: _, keep, exclude: _ } =
-        value;
-    Requirement::all([self::repository(repository), self::keep(keep)])
+    let BackupSettings {
+        repository,
+        region: _,
+        access_key: _,
+        secret_key: _,
+        schedule: _,
+        drill: _,
+        keep,
+        exclude: _,
+        pause,
+    } = value;
+    let pause = Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`");
+    Requirement::all([self::repository(repository), self::keep(keep), pause])
 }
 
 fn repository(value: &Repository) -> Requirement {
@@ -115,6 +125,7 @@ fn receiver(value: &Receiver) -> Requirement {
 
 pub(super) fn event_kind(value: &Kind) -> Requirement {
     match value {
+        Kind::BackupWarning => Requirement::new(ClusterVersion::V2, "the event `backup-warning`"),
         Kind::Rebalanced => Requirement::new(ClusterVersion::V2, "the event `rebalanced`"),
         Kind::VolumeMoved => Requirement::new(ClusterVersion::V2, "the event `volume_moved`"),
         Kind::VolumeMoveFailed => Requirement::new(ClusterVersion::V2, "the event `volume_move_failed`"),
@@ -328,8 +339,8 @@ fn placement(value: &Placement) -> Requirement {
 }
 
 fn volume(value: &Volume) -> Requirement {
-    let Volume { source, path: _, read_only: _ } = value;
-    volume_source(source)
+    let Volume { source, path: _, backup, read_only: _ } = value;
+    volume_source(source).max(Requirement::when(backup.is_some(), ClusterVersion::V2, "`backup` of a volume"))
 }
 
 fn volume_source(value: &VolumeSource) -> Requirement {
@@ -513,6 +524,9 @@ fn condition(value: &Condition) -> Requirement {
 }
 
 fn preparation(value: &Preparation) -> Requirement {
-    let Preparation { before: _ } = value;
-    Requirement::NONE
+    let Preparation { before: _, pause, check, check_timeout } = value;
+    Requirement::all([
+        Requirement::when(pause.is_some(), ClusterVersion::V2, "`[service.backup] pause_secs`"),
+        Requirement::when(!check.is_empty() || check_timeout.is_some(), ClusterVersion::V2, "`[service.backup] check`"),
+    ])
 }

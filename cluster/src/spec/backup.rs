@@ -3,10 +3,12 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::template::Template;
+use super::{Service, Volume, VolumeSource};
 
 /// Only an administrator sets it, so a repository may be anywhere.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +33,9 @@ pub struct BackupSettings {
     /// Patterns as in `.gitignore`, relative to each volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
+    /// The longest time for which a backup pauses a container. The default is [`PAUSE`](BackupSettings::PAUSE).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause: Option<Duration>,
 }
 
 /// Where a restic repository is, written as `restic` takes it.
@@ -71,19 +76,50 @@ pub struct Keep {
 }
 
 /// `[service.backup]`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Preparation {
-    /// Runs in a replica before its volumes are read, such as a database's dump into the volume.
+    /// Runs in a replica before its volumes are read, such as a database's dump into the volume. May be empty.
     pub before: Vec<String>,
+    /// Overrides [`BackupSettings::pause`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause: Option<Duration>,
+    /// A drill runs it in a temporary container that has the restored volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub check: Vec<String>,
+    /// The default is [`CHECK_TIMEOUT`](Preparation::CHECK_TIMEOUT).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check_timeout: Option<Duration>,
+}
+
+impl Preparation {
+    pub const CHECK_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+    /// Other backups wait for a drill.
+    pub const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 }
 
 impl BackupSettings {
+    pub const PAUSE: Duration = Duration::from_secs(5);
+    pub const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
     /// Of S3 repositories that do not say theirs, and of most servers that are not Amazon's.
     pub const REGION: &str = "us-east-1";
 
     /// The global secrets that it refers to.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         [&self.access_key, &self.secret_key].into_iter().flatten().flat_map(Template::secrets)
+    }
+}
+
+impl Volume {
+    /// Named volumes are backed up by default, and host directories on request.
+    pub fn is_backed_up(&self) -> bool {
+        self.backup.unwrap_or(matches!(self.source, VolumeSource::Named(_)))
+    }
+}
+
+impl Service {
+    /// The command that runs in a replica before a backup.
+    pub fn before_backup(&self) -> Option<&[String]> {
+        self.backup.as_ref().map(|backup| backup.before.as_slice()).filter(|command| !command.is_empty())
     }
 }
 

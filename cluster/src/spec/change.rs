@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::gitops::GitOps;
 use super::{
     AutoPromote, Check, Deploy, HostAccess, HttpRequest, Job, Label, Module, ModuleLimits, Notify, Observability,
-    Placement, Preparation, Probe, Registry, Release, Scheme, SecretsAs, Service, Settings, Source, Strategy, Update,
-    Volume, VolumeSource,
+    Placement, Probe, Registry, Release, Scheme, SecretsAs, Service, Settings, Source, Strategy, Update, Volume,
+    VolumeSource,
 };
 use crate::resource::{Memory, Resources};
 
@@ -287,8 +287,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
     release_change(&mut change, old.release.as_ref(), release.as_ref());
     job_change(&mut change, old.job.as_ref(), job.as_ref());
     change.compare_maps(Effect::Remember, "condition of", &old.conditions, conditions);
-    let before = |backup: &Option<Preparation>| backup.as_ref().map(|backup| backup.before.join(" "));
-    change.compare(Effect::Remember, "command before a backup", &before(&old.backup), &before(backup), or_none);
+    backup::service(&mut change, old, volumes, backup.as_ref());
     change
 }
 
@@ -376,11 +375,11 @@ fn deploy_change(change: &mut Change, old: &Deploy, new: &Deploy) {
 
 fn volumes_change(change: &mut Change, old: &[Volume], new: &[Volume]) {
     let by_path = |volumes: &[Volume]| -> BTreeMap<String, Volume> {
-        volumes.iter().map(|volume| (volume.path.clone(), volume.clone())).collect()
+        volumes.iter().map(|volume| (volume.path.clone(), Volume { backup: None, ..volume.clone() })).collect()
     };
     let named = |volumes: BTreeMap<String, Volume>| -> BTreeMap<String, Volume> {
         let name = |volume: &Volume| {
-            let Volume { source, path, read_only: _ } = volume;
+            let Volume { source, path, backup: _, read_only: _ } = volume;
             match source {
                 VolumeSource::Named(name) => format!("{name} at {path}"),
                 VolumeSource::Host(host) => format!("of the host, {host}, at {path}"),

@@ -1060,8 +1060,12 @@ impl Faults {
     fn volumes(&mut self, volumes: &[Volume], secrets_as: SecretsAs) {
         self.at_most("volume", volumes.len(), VOLUMES_MAX, "volumes");
         for (index, volume) in volumes.iter().enumerate().take(VOLUMES_MAX) {
-            let Volume { source, path, read_only } = volume;
+            let Volume { source, path, backup, read_only } = volume;
             let place = Place::of("volume").index(index);
+            if *read_only && *backup == Some(true) {
+                self.add_at(place.key("backup"), "a read-only volume is not backed up with this service".to_owned())
+                    .advise("set `backup` in the service that writes to it");
+            }
             if let VolumeSource::Host(host) = source {
                 if let Err(problem) = file_path(host) {
                     self.add_at(place.key("host"), problem).advise("an absolute path of the host: \"/srv/media\"");

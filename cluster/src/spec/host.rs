@@ -269,7 +269,9 @@ mod tests {
 
     fn mounts(path: &str) -> Service {
         let source = VolumeSource::Host(path.to_owned());
-        service(|service| service.volumes.push(Volume { source, path: "/data".to_owned(), read_only: true }))
+        service(|service| {
+            service.volumes.push(Volume { source, path: "/data".to_owned(), backup: None, read_only: true })
+        })
     }
 
     fn settings(allowed: &[&str]) -> Settings {
@@ -353,6 +355,7 @@ mod tests {
             let volume = |path: &str| Volume {
                 source: VolumeSource::Host(path.to_owned()),
                 path: path.to_owned(),
+                backup: None,
                 read_only: true,
             };
             service.volumes = vec![volume("/srv/a"), volume("/srv/b"), volume("/opt")];

@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::state::{StateBackup, StateRecord};
 use crate::backup::{Record, Snapshot, VolumeName};
-use crate::id::{Label, ServiceName};
+use crate::id::ServiceName;
+use crate::plan::backup::declared_name;
+use crate::spec::VolumeSource;
 use crate::state::{Deployed, State};
 
 /// Of a service's volume, where the cluster has a repository.
@@ -15,6 +17,9 @@ pub struct VolumeBackup {
     pub volume: VolumeName,
     /// The service runs a command before it is read.
     pub prepared: bool,
+    /// Why backups do not include it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped: Option<String>,
     #[serde(flatten)]
     pub record: Record,
 }
@@ -31,16 +36,42 @@ pub struct VolumeBackups {
     pub snapshots: Vec<Snapshot>,
 }
 
-fn volume_backup(state: &State, project: &Label, volume: &Label) -> VolumeBackup {
-    let volume = VolumeName { project: project.clone(), volume: volume.clone() };
-    let prepared = writers(state, &volume).any(|(_, deployed)| deployed.spec().backup.is_some());
-    let record = state.backups.volumes.get(&volume).cloned().unwrap_or_default();
-    VolumeBackup { volume, prepared, record }
+fn volume_backup(state: &State, volume: VolumeName) -> VolumeBackup {
+    let prepared = writers(state, &volume).any(|(_, deployed)| deployed.spec().before_backup().is_some());
+    let skipped = skipped(state, &volume);
+    let mut record = state.backups.volumes.get(&volume).cloned().unwrap_or_default();
+    record.failure = record.failure.filter(|_| skipped.is_none());
+    VolumeBackup { volume, prepared, skipped, record }
+}
+
+fn skipped(state: &State, volume: &VolumeName) -> Option<String> {
+    if writers(state, volume).any(|(name, _)| state.backed_up_volumes(name).contains(volume)) {
+        return None;
+    }
+    let (name, deployed) = writers(state, volume).next()?;
+    let declared = deployed.spec().volumes.iter().find(|own| declared_name(name, &own.source) == *volume)?;
+    Some(match (&declared.source, declared.backup) {
+        (VolumeSource::Host(host), None) => format!("{host} is a host path; set `backup = true` on the volume"),
+        (VolumeSource::Host(host), Some(true)) => format!("{host} is not a directory that only one replica writes to"),
+        (VolumeSource::Host(_), Some(false)) | (VolumeSource::Named(_), _) => "it has `backup = false`".to_owned(),
+    })
+}
+
+/// The volumes that a service writes to, and its writable host paths even if they have no record.
+fn written(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec<VolumeName> {
+    let mut volumes = state.volumes_of(name);
+    for volume in deployed.spec().volumes.iter().filter(|volume| !volume.read_only) {
+        let declared = declared_name(name, &volume.source);
+        if !volumes.contains(&declared) {
+            volumes.push(declared);
+        }
+    }
+    volumes
 }
 
 fn writers<'a>(state: &'a State, volume: &'a VolumeName) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
-    let writes = |deployed: &Deployed| deployed.spec().written_volumes().any(|own| *own == volume.volume);
-    state.services.iter().filter(move |(name, deployed)| name.project == volume.project && writes(deployed))
+    let in_project = state.services.iter().filter(move |(name, _)| name.project == volume.project);
+    in_project.filter(move |(name, deployed)| written(state, name, deployed).contains(volume))
 }
 
 /// Of one service; nothing where the cluster makes no backups.
@@ -48,17 +79,13 @@ pub fn of_service(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec
     if state.settings.backup.is_none() {
         return Vec::new();
     }
-    deployed.spec().written_volumes().map(|volume| volume_backup(state, &name.project, volume)).collect()
+    written(state, name, deployed).into_iter().map(|volume| volume_backup(state, volume)).collect()
 }
 
-/// Every volume that there is, or that the repository has something of.
+/// Every volume that is backed up, or that the repository has something of.
 pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
-    let mut found: BTreeMap<VolumeName, Vec<Snapshot>> = BTreeMap::new();
-    for (name, deployed) in &state.services {
-        for volume in deployed.spec().written_volumes() {
-            found.entry(VolumeName { project: name.project.clone(), volume: volume.clone() }).or_default();
-        }
-    }
+    let volumes = state.services.keys().flat_map(|name| state.backed_up_volumes(name));
+    let mut found: BTreeMap<VolumeName, Vec<Snapshot>> = volumes.map(|volume| (volume, Vec::new())).collect();
     for snapshot in snapshots {
         found.entry(snapshot.volume.clone()).or_default().push(snapshot);
     }
@@ -66,7 +93,7 @@ pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
         snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.at));
         snapshots.dedup();
         VolumeBackups {
-            backup: volume_backup(state, &volume.project, &volume.volume),
+            backup: volume_backup(state, volume.clone()),
             services: writers(state, &volume).map(|(name, _)| name.clone()).collect(),
             node: state.volume_home(&volume.project, &volume.volume).map(|node| state.node_name(node)),
             snapshots,

@@ -50,10 +50,18 @@ fn object(service: Option<&ServiceName>) -> Object<'_> {
     Object::from(service.map(|service| &service.project))
 }
 
-pub fn create(core: &Arc<Core>, caller: &Caller, service: Option<ServiceName>) -> Result<Items<BackupStep>, Refused> {
+pub fn create(
+    core: &Arc<Core>,
+    caller: &Caller,
+    service: Option<ServiceName>,
+    exclude: Vec<String>,
+) -> Result<Items<BackupStep>, Refused> {
     core.authorise(caller, Verb::Operate, object(service.as_ref()))?;
     let ((tell, items), core) = (mpsc::channel(STREAM_QUEUE), core.clone());
-    tokio::spawn(async move { end(&tell, keeper::create::create(&core, service.as_ref(), &tell).await).await });
+    tokio::spawn(async move {
+        let run = keeper::create::Run { only: service.as_ref(), exclude: &exclude, is_retry: false };
+        end(&tell, keeper::create::create(&core, run, &tell).await).await;
+    });
     Ok(items)
 }
 
@@ -77,7 +85,7 @@ pub fn restore(
         if let Err(refused) = check_ownership(&core, &caller, &service, snapshot.as_deref()).await {
             return end(&tell, Err(refused)).await;
         }
-        end(&tell, keeper::restore::restore(&core, &caller, &service, snapshot, &tell).await).await;
+        end(&tell, keeper::restore::restore(&core, &caller, &service, snapshot, None, &tell).await).await;
     });
     Ok(items)
 }

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use orca_cluster::backup::{Copied, Snapshot};
+use orca_cluster::backup::Snapshot;
 use orca_cluster::id::ServiceName;
 use orca_cluster::secret::Opaque;
 use orca_wire::message::backup::BackupStep;
@@ -45,9 +45,9 @@ async fn carry_out(command: Backups, global: &Global, output: &Output) -> Result
     match command {
         Backups::Create(args) => {
             let service = resolved(&session, args.service.as_ref()).await?;
-            let made = follow(&session, output, &Request::CreateBackup { service }).await?;
+            let made = follow(&session, output, &Request::CreateBackup { service, exclude: args.exclude }).await?;
             if made.volumes == 0 {
-                output.notice(&Text::plain("No service has a named volume that it writes to"));
+                output.notice(&Text::plain("No service has a volume to back up"));
             // With the state, the server says which keys it takes to restore it.
             } else if made.is_good && !made.has_state && !output.json {
                 output.notice(&Text::of(
@@ -126,7 +126,7 @@ fn show(output: &Output, step: &BackupStep) {
             let of = if *of > 0 { format!(" of {}", megabytes(*of)) } else { String::new() };
             return output.notice(&Text::of(Ink::Dim, format!("{volume}: {}{of}", megabytes(*done))));
         }
-        BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Working => return,
+        BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Spare { .. } | BackupStep::Working => return,
         BackupStep::StateMade(made) => Text::of(Ink::Green, "✔ ")
             .and(Ink::Bold, screen::STATE)
             .and(Ink::Plain, format!("  {}", made.short_id()))
@@ -138,18 +138,17 @@ fn show(output: &Output, step: &BackupStep) {
             Text::new().and(Ink::Bold, screen::STATE).and(Ink::Plain, "  ").then(screen::drill(&screen, drill))
         }
         BackupStep::Made(snapshot) => {
-            let Snapshot { volume, bytes, added, copied, .. } = snapshot;
+            let Snapshot { volume, bytes, added, .. } = snapshot;
             let size = format!("  {}, {} new", megabytes(*bytes), megabytes(*added));
             let line = Text::of(Ink::Green, "✔ ")
                 .and(Ink::Bold, volume.to_string())
                 .and(Ink::Plain, format!("  {}", snapshot.short_id()))
                 .and(Ink::Dim, size);
             output.lines(&[line]);
-            if *copied == Copied::InUse {
+            if let Some(warning) = snapshot.warning() {
                 let advice = format!(
-                    "  {}: two files may be of two moments. Let the service run a command before, such as a dump: \
-                     `[service.backup] before`",
-                    snapshot.manner()
+                    "  warning: {warning}. A database may be inconsistent after a restore. Raise `pause_secs` in \
+                     `[service.backup]`, or write a dump with `before`"
                 );
                 output.lines(&[Text::of(Ink::Yellow, advice)]);
             }
@@ -210,7 +209,7 @@ async fn restore(session: &Session, args: BackupRestoreArgs, output: &Output) ->
         (None, None) => return Err(Failure::input("name a service, or a file with --state")),
     };
     let which = snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
-    output.confirm(&format!("Replace the volumes of {service} by {which}? What is in them now is deleted"))?;
+    output.confirm(&format!("Replace the volumes of {service} by {which}?"))?;
     follow(session, output, &Request::RestoreBackup { service, snapshot }).await?.end()
 }
 

@@ -46,8 +46,8 @@ pub fn list(screen: &Screen, listed: &BackupList, all: bool) -> Vec<Text> {
             let text = format!("  not backed up {} ago: {}", screen.ago(failure.at), failure.why);
             lines.push(Text::of(Ink::Red, text));
         }
-        if let Some(why) = newest(volume).and_then(|snapshot| snapshot.why.as_ref()) {
-            lines.push(Text::of(Ink::Yellow, format!("  not copied at one moment, since {why}")));
+        if let Some(warning) = newest(volume).and_then(Snapshot::warning) {
+            lines.push(Text::of(Ink::Yellow, format!("  warning: {warning}")));
         }
         for snapshot in volume.snapshots.iter().filter(|_| all) {
             let at = moment::date(snapshot.at, &screen.zone);
@@ -95,7 +95,7 @@ fn newest(volume: &VolumeBackups) -> Option<&Snapshot> {
 }
 
 fn made(screen: &Screen, snapshot: &Snapshot, manner: String) -> Text {
-    let ink = if snapshot.copied == Copied::InUse { Ink::Yellow } else { Ink::Dim };
+    let ink = if snapshot.copied.is_point_in_time() { Ink::Dim } else { Ink::Yellow };
     Text::plain(format!("{} ago", screen.ago(snapshot.at))).and(ink, format!(", {manner}"))
 }
 
@@ -120,10 +120,19 @@ pub fn troubled(services: &[ServiceStatus]) -> Option<Text> {
     // Services can share one.
     let troubled = volumes.collect::<BTreeSet<_>>().len() as u64;
     if troubled == 0 {
-        return None;
+        let backups = services.iter().flat_map(|service| &service.backups);
+        let inexact: BTreeSet<_> = backups.filter_map(|backup| warning(backup).map(|_| &backup.volume)).collect();
+        let text =
+            format!("  the last backup of {} is not a point-in-time copy", count(inexact.len() as u64, "volume"));
+        return (!inexact.is_empty())
+            .then(|| Text::of(Ink::Yellow, text).and(Ink::Dim, ": `orca backup list` says why"));
     }
     let text = format!("  backups fail for {}", count(troubled, "volume"));
     Some(Text::of(Ink::Red, text).and(Ink::Dim, ": `orca backup list` says why"))
+}
+
+fn warning(backup: &VolumeBackup) -> Option<String> {
+    backup.record.last.as_ref().filter(|_| backup.skipped.is_none())?.warning()
 }
 
 /// For `why`: what is wrong with the backups of a service, which keeps nothing from running.
@@ -137,13 +146,22 @@ pub fn remarks(service: &ServiceStatus) -> Vec<Text> {
 
 /// For the status of a service.
 pub fn of_service(screen: &Screen, backup: &VolumeBackup) -> Text {
-    let VolumeBackup { volume, record, .. } = backup;
+    let VolumeBackup { volume, prepared, skipped, record } = backup;
     let Record { last, failure, drill: drilled, lost } = record;
     let mut text = Text::plain(format!("{volume}: "));
+    if let Some(why) = skipped {
+        return text.and(Ink::Yellow, format!("not backed up: {why}"));
+    }
     text = match last {
-        Some(last) => text.then(made(screen, last, last.manner())),
+        Some(last) if *prepared && last.copied == Copied::Frozen => {
+            text.then(made(screen, last, format!("{}, {}", Copied::Prepared, last.copied)))
+        }
+        Some(last) => text.then(made(screen, last, last.copied.to_string())),
         None => text.and(Ink::Yellow, "never backed up"),
     };
+    if let Some(warning) = warning(backup) {
+        text = text.and(Ink::Yellow, format!("; warning: {warning}"));
+    }
     if *lost {
         text = text.and(Ink::Red, "; not restored yet since the cluster was made anew from its saved state");
     }

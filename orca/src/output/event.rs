@@ -67,6 +67,7 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | Kind::CertificateFailed
         | Kind::PreviewEnds
         | Kind::NotifyFailed
+        | Kind::BackupWarning
         | Kind::LogsLost => Ink::Yellow,
     };
     let service = event.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();

@@ -95,7 +95,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
 pub fn unbacked(volume: &str) -> VolumeBackup {
     let failure = Some(backup::Failure { at: at(60), why: "no space is left on the device".to_owned() });
     let record = backup::Record { failure, ..backup::Record::default() };
-    VolumeBackup { volume: volume.parse().unwrap(), prepared: false, record }
+    VolumeBackup { volume: volume.parse().unwrap(), prepared: false, skipped: None, record }
 }
 
 pub fn window(requests: u64, errors: u64, p99_us: u64) -> Window {

@@ -300,6 +300,7 @@ fn kind(kind: Kind) -> Style {
         | Kind::CertificateFailed
         | Kind::PreviewEnds
         | Kind::NotifyFailed
+        | Kind::BackupWarning
         | Kind::LogsLost => YELLOW,
         Kind::NodeAlive | Kind::RolloutDone | Kind::ServiceRecovered | Kind::ReplicaRecovered | Kind::RunDone => GREEN,
         _ => PLAIN,

@@ -1,14 +1,17 @@
 //! Backups: what a control node asks of the node that has a volume, and what both it and people hear of how it goes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use orca_cluster::backup::state::StateBackup;
-use orca_cluster::backup::{Copied, Drill, Snapshot, VolumeName};
+use orca_cluster::backup::{Copied, Drill, Lineage, Snapshot, VolumeName};
 use orca_cluster::id::ReplicaId;
+use orca_cluster::plan::backup::restore::Check;
 use orca_cluster::secret::Opaque;
 use orca_cluster::spec::backup::{Keep, Repository};
 use orca_cluster::status::backup::{StateBackups, VolumeBackups};
 use orca_cluster::time::Timestamp;
+use orca_cluster::volume::Location;
 use serde::{Deserialize, Serialize};
 
 /// A repository and what opens it. Only on its way to a node, and never kept there.
@@ -43,6 +46,15 @@ pub enum BackupTask {
         /// What runs in a replica before.
         before: Option<(ReplicaId, Vec<String>)>,
         exclude: Vec<String>,
+        /// The commands of further services that share the volumes.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        more_before: Vec<(ReplicaId, Vec<String>)>,
+        /// From the records. A volume without one is in the Docker volume of its name.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        sources: BTreeMap<VolumeName, (Location, Lineage)>,
+        /// The longest pause, if it is not the default.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pause: Option<Duration>,
     },
     List,
     /// Restore beside the volumes, and read every byte back. A [`BackupStep::Staged`] for each, or nothing is left of any.
@@ -57,6 +69,22 @@ pub enum BackupTask {
     /// What was staged takes the place of the volumes, which no container has now.
     Swap {
         volumes: BTreeSet<VolumeName>,
+    },
+    /// Restores each snapshot into a new copy and verifies it. A [`BackupStep::Staged`] and a [`BackupStep::Spare`] for each.
+    /// The next errand deletes the copies unless it is [`BackupTask::Commit`]. From cluster version 2, like the next two.
+    StageCopies {
+        copies: BTreeMap<VolumeName, Staging>,
+    },
+    /// Keeps the staged copies. Those with a current location exchange their content with it.
+    Commit {
+        copies: Vec<(Location, Option<Location>)>,
+    },
+    /// Restores these snapshots temporarily and runs the check command. A [`BackupStep::Drilled`] for each.
+    DrillSet {
+        snapshots: BTreeMap<VolumeName, String>,
+        command: Option<Box<Check>>,
+        /// Also read the whole repository.
+        check: bool,
     },
     /// Delete what was staged: it is not wanted any more.
     Discard,
@@ -87,6 +115,16 @@ pub enum BackupTask {
     },
 }
 
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Staging {
+    /// The snapshot's ID.
+    pub snapshot: String,
+    /// The recorded location of the volume.
+    pub location: Location,
+    /// Whether that location has the current data on this node.
+    pub in_place: bool,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupStep {
@@ -102,6 +140,11 @@ pub enum BackupStep {
     Made(Snapshot),
     Listed(Vec<Snapshot>),
     Staged(Snapshot),
+    /// The location of a staged copy. Only for the control node.
+    Spare {
+        volume: VolumeName,
+        location: Location,
+    },
     /// The volume is what this was.
     Restored(Snapshot),
     Drilled {

@@ -219,6 +219,9 @@ pub enum Request {
     /// Answered by [`BackupStep`](super::backup::BackupStep)s, as are the next two. All go on without the client.
     CreateBackup {
         service: Option<ServiceName>,
+        /// Volumes to skip, as `VOLUME` or `PROJECT/VOLUME`.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        exclude: Vec<String>,
     },
     /// Put a backup in the place of a service's volumes: the newest, or the one whose ID begins so.
     RestoreBackup {

@@ -21,6 +21,9 @@ impl Request {
             }
             Request::RemoveSecret { name } => spec::secret_scope(&name.scope()),
             Request::PutPreview(request) => orca_cluster::requirement::preview_secrets(!request.secrets.is_empty()),
+            Request::CreateBackup { service: _, exclude } => {
+                Requirement::when(!exclude.is_empty(), orca_cluster::version::ClusterVersion::V2, "`--exclude`")
+            }
             Request::MissingModules { digests: _ }
             | Request::PutModule { digest: _, size: _ }
             | Request::Status { service: _ }
@@ -71,7 +74,6 @@ impl Request {
             | Request::Ask(_)
             | Request::Generate(_)
             | Request::Backups
-            | Request::CreateBackup { service: _ }
             | Request::RestoreBackup { service: _, snapshot: _ }
             | Request::DrillBackups { service: _ }
             | Request::BackupKey { set: _ } => Requirement::NONE,

@@ -1,16 +1,20 @@
 //! What must be true of backups.
 
+use std::time::Duration;
+
 use super::{Faults, LABELS_MAX, Place, cron};
+use crate::spec::Service;
 use crate::spec::backup::{BackupSettings, Preparation, Repository};
 use crate::spec::template::argument_secrets;
-use crate::spec::{Service, VolumeSource};
 
 /// No name in a file system is longer, and no path of restic's is.
 const TEXT_MAX: usize = 4_096;
 
 impl Faults {
     pub(super) fn backup_settings(&mut self, backup: &BackupSettings) {
-        let BackupSettings { repository, region, access_key, secret_key, schedule, drill, keep: _, exclude } = backup;
+        let BackupSettings { repository, region, access_key, secret_key, schedule, drill, keep: _, exclude, pause } =
+            backup;
+        self.backup_pause(*pause);
         match repository {
             Repository::Directory(_) => {
                 let keys = [("access_key", access_key.is_some()), ("secret_key", secret_key.is_some())];
@@ -43,21 +47,41 @@ impl Faults {
         }
     }
 
-    pub(super) fn preparation(&mut self, service: &Service, preparation: &Preparation) {
-        let is_named = |source: &VolumeSource| matches!(source, VolumeSource::Named(_));
-        if !service.volumes.iter().any(|volume| !volume.read_only && is_named(&volume.source)) {
-            self.add_at(Place::of("backup"), "it has no volume that is backed up".to_owned())
-                .advise("add one: `volumes = [{ name = \"data\", path = \"/data\" }]`");
+    fn backup_pause(&mut self, pause: Option<Duration>) {
+        if pause.is_some_and(|pause| pause > BackupSettings::PAUSE_MAX) {
+            let message = format!("the limit is {} seconds", BackupSettings::PAUSE_MAX.as_secs());
+            self.add_at(Place::of("backup").key("pause_secs"), message)
+                .advise("to back up without a limit, stop the service first");
         }
-        if preparation.before.is_empty() {
+    }
+
+    /// A container needs no declared volume: its image may have one.
+    pub(super) fn preparation(&mut self, service: &Service, preparation: &Preparation) {
+        let Preparation { before, pause, check, check_timeout } = preparation;
+        if service.is_module() {
+            self.add_at(Place::of("backup"), "a module has no volume to back up".to_owned()).advise("remove it");
+        }
+        if before.is_empty() && check.is_empty() && pause.is_none() {
             self.add_at(Place::of("backup").key("before"), "the command is empty".to_owned())
                 .advise("for example [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]");
         }
-        self.arguments("backup.before", &preparation.before, service.secrets_as);
-        let refers = |argument: &String| argument_secrets(argument).next().is_some();
-        if let Some(at) = preparation.before.iter().position(refers) {
-            self.add_at(Place::of("backup.before").index(at), "a secret cannot be used here".to_owned())
-                .advise("put it into `env`: the command has the service's variables");
+        self.backup_pause(*pause);
+        let place = || Place::of("backup").key("check_timeout_secs");
+        if check_timeout.is_some() && check.is_empty() {
+            self.add_at(place(), "there is no `check` command".to_owned()).advise("add `check`, or remove this key");
+        } else if check_timeout.is_some_and(|limit| limit.is_zero() || limit > Preparation::CHECK_TIMEOUT_MAX) {
+            let most = Preparation::CHECK_TIMEOUT_MAX.as_secs();
+            self.add_at(place(), format!("it must be more than 0 and at most {most} seconds"));
+        }
+        let commands = [
+            ("backup.before", before, "put it into `env`: the command has the service's variables"),
+            ("backup.check", check, "the check runs without secrets: read the restored files directly"),
+        ];
+        for (key, command, advice) in commands {
+            self.arguments(key, command, service.secrets_as);
+            if let Some(at) = command.iter().position(|argument| argument_secrets(argument).next().is_some()) {
+                self.add_at(Place::of(key).index(at), "a secret cannot be used here".to_owned()).advise(advice);
+            }
         }
     }
 }

@@ -34,8 +34,9 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
                 yearly: count("yearly"),
             }
         });
+        let pause = backup.seconds("pause_secs");
         let repository = repository?;
-        Some(BackupSettings { repository, region, access_key, secret_key, schedule, drill, keep, exclude })
+        Some(BackupSettings { repository, region, access_key, secret_key, schedule, drill, keep, exclude, pause })
     })
 }
 
@@ -55,11 +56,16 @@ pub(super) fn preparation(table: &mut Table<'_>) -> Option<Preparation> {
         if !backup.is_present() {
             return None;
         }
-        if backup.get("before").is_none() {
+        if ["before", "check", "pause_secs"].map(|key| backup.get(key).is_none()) == [true; 3] {
             let hint = "add `before = [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]`";
-            backup.missing("before", "this backup has no `before`", hint);
+            backup.missing("before", "this backup has no `before`, `check` or `pause_secs`", hint);
         }
-        let before = arguments(backup, "before");
-        (!before.is_empty()).then_some(Preparation { before })
+        let preparation = Preparation {
+            before: arguments(backup, "before"),
+            pause: backup.seconds("pause_secs"),
+            check: arguments(backup, "check"),
+            check_timeout: backup.seconds("check_timeout_secs"),
+        };
+        (preparation != Preparation::default()).then_some(preparation)
     })
 }

@@ -630,7 +630,8 @@ fn volumes(table: &mut Table<'_>) -> Vec<(Volume, Place)> {
                 }
             };
             let read_only = volume.flag("read_only").unwrap_or_default();
-            Some((Volume { source: source?, path: path?, read_only }, volume.place.clone()))
+            let backup = volume.flag("backup");
+            Some((Volume { source: source?, path: path?, backup, read_only }, volume.place.clone()))
         })
         .into_iter()
         .flatten()

@@ -12,9 +12,9 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use orca_cluster::backup::state::StateBackup;
-use orca_cluster::backup::{Snapshot, Update};
-use orca_cluster::command::{Command, Entry};
-use orca_cluster::event::Actor;
+use orca_cluster::backup::{Snapshot, Update, WHY_LENGTH_MAX};
+use orca_cluster::command::{Announcement, Command, Entry};
+use orca_cluster::event::{Actor, Kind};
 use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::backup::{self, Batch, Obstacle};
 use orca_cluster::secret::{Opaque, Scope, SealedDataKey};
@@ -91,7 +91,33 @@ async fn remember(core: &Core, node: NodeId, access: &Access) {
 
 /// Tells the state; whether it knows now.
 async fn note(core: &Core, update: Update) -> bool {
-    let command = Command::Backup(Box::new(update));
+    propose(core, Command::Backup(Box::new(update))).await
+}
+
+async fn announce(core: &Core, kind: Kind, service: Option<&ServiceName>, text: &str) {
+    let text = text.chars().take(WHY_LENGTH_MAX).collect();
+    propose(core, Command::Announce(vec![Announcement { kind, service: service.cloned(), replica: None, text }])).await;
+}
+
+/// A snapshot without the fields that a version 1 cluster cannot store.
+fn storable(core: &Core, snapshot: &Snapshot) -> Snapshot {
+    let origin = snapshot.origin.clone().filter(|_| core.raft.state().has_volume_records());
+    Snapshot { origin, ..snapshot.clone() }
+}
+
+/// The backups of volumes that a node can read.
+async fn snapshots_on(core: &Core, node: NodeId, access: &Access) -> Result<Vec<Snapshot>, String> {
+    let mut found = Vec::new();
+    let mut asked = ask(core, node, access, BackupTask::List).await;
+    while let Some(step) = asked.next().await {
+        if let BackupStep::Listed(snapshots) = step {
+            found.extend(snapshots);
+        }
+    }
+    asked.end().await.map(|()| found)
+}
+
+async fn propose(core: &Core, command: Command) -> bool {
     let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
     match core.raft.propose(entry).await {
         Ok(_) => true,
@@ -110,7 +136,9 @@ fn settings(state: &State) -> Result<&BackupSettings, Refused> {
 fn obstacle(obstacle: Obstacle) -> Refused {
     match obstacle {
         Obstacle::NoService(_) => not_found(obstacle.to_string(), Some("`orca status` lists all services")),
-        Obstacle::NoVolume(_) | Obstacle::OtherVolume { .. } => invalid(obstacle.to_string(), None),
+        Obstacle::NoVolume(_) => invalid(obstacle.to_string(), None),
+        Obstacle::NoNode(_) => conflict(obstacle.to_string(), "name the node to restore on with `--node`"),
+        Obstacle::Immovable(_) => conflict(obstacle.to_string(), "`orca volume move` moves a volume with its data"),
         Obstacle::NoHome(_) | Obstacle::Busy(_) => {
             conflict(obstacle.to_string(), "`orca status` shows what it is doing")
         }

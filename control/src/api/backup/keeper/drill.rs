@@ -1,14 +1,16 @@
 //! Test restores.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::backup::{Drill, Update};
-use orca_cluster::id::ServiceName;
-use orca_cluster::plan::backup::Batch;
-use orca_wire::message::backup::{BackupStep, BackupTask};
+use orca_cluster::backup::set::{self, Wanted};
+use orca_cluster::backup::{Drill, Update, VolumeName};
+use orca_cluster::id::{NodeId, ServiceName};
+use orca_cluster::plan::backup::{Batch, restore};
+use orca_cluster::state::State;
+use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
 
-use super::{Tell, UNSAID, access, ask, batches, check, host, note, say, state, turn};
+use super::{Tell, UNSAID, access, ask, batches, check, host, note, say, snapshots_on, state, turn};
 use crate::api::Core;
 use crate::clock::now;
 
@@ -19,21 +21,36 @@ pub async fn drill(core: &Core, only: Option<&ServiceName>, tell: &Tell) -> Resu
     let state = core.read().await?;
     let access = access(core, &state)?;
     let mut checked = BTreeSet::new();
-    for Batch { node, volumes, .. } in batches(core, only).await? {
-        let mut left = volumes.clone();
-        let place = access.repository.is_directory().then_some(node);
-        let task = BackupTask::Drill { volumes, check: checked.insert(place), host: host(&state) };
-        let mut asked = ask(core, node, &access, task).await;
-        while let Some(step) = asked.next().await {
-            if let BackupStep::Drilled { volume, drill } = &step {
-                left.remove(volume);
-                note(core, Update::Drilled { volume: volume.clone(), drill: drill.clone() }).await;
+    let mut results = BTreeMap::<VolumeName, Drill>::new();
+    for Batch { service, node, volumes, .. } in batches(core, only).await? {
+        // A lost volume is tested on a node that can restore it.
+        let node = restore::plan(&state, &service, None).map_or(node, |plan| plan.node);
+        let check = checked.insert(access.repository.is_directory().then_some(node));
+        let (tasks, mut why) = match tasks(core, &state, &access, node, &volumes, check).await {
+            Ok(tasks) => (tasks, None),
+            Err(why) => (Vec::new(), Some(why)),
+        };
+        for task in tasks {
+            let mut asked = ask(core, node, &access, task).await;
+            while let Some(step) = asked.next().await {
+                match step {
+                    // The first failure counts if several services check a volume.
+                    BackupStep::Drilled { volume, .. } if results.get(&volume).is_some_and(|one| one.why.is_some()) => {
+                    }
+                    BackupStep::Drilled { volume, drill } => _ = results.insert(volume, drill),
+                    step => say(tell, step).await,
+                }
             }
-            say(tell, step).await;
+            why = why.or(asked.end().await.err());
         }
-        let why = asked.end().await.err().unwrap_or_else(|| UNSAID.to_owned());
-        for volume in left {
-            let drill = Drill { at: now(), snapshot: None, took_ms: 0, why: Some(why.clone()) };
+        for volume in volumes {
+            let unsaid = match state.has_volume_records() {
+                true => format!("there is no backup of {volume}"),
+                false => UNSAID.to_owned(),
+            };
+            let untested = Drill { at: now(), snapshot: None, took_ms: 0, why: why.clone().or(Some(unsaid)) };
+            let mut drill = results.remove(&volume).unwrap_or(untested);
+            drill.why = drill.why.or_else(|| why.clone());
             note(core, Update::Drilled { volume: volume.clone(), drill: drill.clone() }).await;
             say(tell, BackupStep::Drilled { volume, drill }).await;
         }
@@ -42,4 +59,37 @@ pub async fn drill(core: &Core, only: Option<&ServiceName>, tell: &Tell) -> Resu
         None => state::drill(core, &access, tell).await,
         Some(_) => Ok(()),
     }
+}
+
+/// One task for each check command of the services that use the volumes, or one without a command. With `check`, the first
+/// also reads the whole repository.
+async fn tasks(
+    core: &Core,
+    state: &State,
+    access: &Access,
+    node: NodeId,
+    volumes: &BTreeSet<VolumeName>,
+    check: bool,
+) -> Result<Vec<BackupTask>, String> {
+    let cluster = host(state);
+    if !state.has_volume_records() {
+        return Ok(vec![BackupTask::Drill { volumes: volumes.clone(), check, host: cluster }]);
+    }
+    let all = snapshots_on(core, node, access).await?;
+    let required: BTreeSet<_> =
+        all.iter().map(|one| &one.volume).filter(|one| volumes.contains(*one)).cloned().collect();
+    let selection = set::select(&all, Wanted { volumes, required: &required, id: None, cluster: &cluster });
+    let selection = selection.map_err(|error| error.to_string())?;
+    let snapshots: BTreeMap<_, _> = selection.snapshots.into_iter().map(|one| (one.volume, one.id)).collect();
+    let services: BTreeSet<_> = volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
+    let mut commands: Vec<_> = services.iter().filter_map(|name| restore::check(state, name)).map(Some).collect();
+    if commands.is_empty() {
+        commands.push(None);
+    }
+    let tasks = commands.into_iter().enumerate().map(|(at, command)| BackupTask::DrillSet {
+        snapshots: snapshots.clone(),
+        command: command.map(Box::new),
+        check: check && at == 0,
+    });
+    Ok(tasks.collect())
 }

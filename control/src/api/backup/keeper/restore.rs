@@ -1,20 +1,27 @@
 //! Restores the volumes of a service.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use orca_cluster::backup::set::{self, Selection, Unavailable, Wanted};
 use orca_cluster::backup::{Snapshot, Update, VolumeName};
 use orca_cluster::command::Command;
+use orca_cluster::command::volume::{self, NewCopy};
+use orca_cluster::event::Kind;
 use orca_cluster::id::{NodeId, ServiceName};
-use orca_cluster::plan::backup::{self, Obstacle, Restore};
-use orca_wire::message::backup::{Access, BackupStep, BackupTask};
+use orca_cluster::plan::backup::restore::{self as planning, RESTORED_KEPT, Restore};
+use orca_cluster::state::State;
+use orca_cluster::status::{self, ServiceState};
+use orca_cluster::volume::{Location, RetainedReason};
+use orca_wire::message::backup::{Access, BackupStep, BackupTask, Staging};
 use orca_wire::message::client::Refused;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::{PAUSE, Tell, access, ask, host, name_work, note, obstacle, say, turn};
+use super::{PAUSE, Tell, access, announce, ask, host, name_work, note, obstacle, say, snapshots_on, storable, turn};
 use crate::api::{Core, failed, invalid, not_found};
 use crate::auth::{Caller, Object, Verb};
+use crate::clock::{now, steady};
 
 /// Between two looks at whether a node is connected.
 const CONNECTED_EVERY: Duration = Duration::from_millis(200);
@@ -52,121 +59,230 @@ pub async fn resume(core: &Core) {
     }
 }
 
-/// Fails for names that are wrong, before anybody waits for a turn. A rollout may be over by then.
-async fn check_restorable(core: &Core, service: &ServiceName, id: Option<&str>) -> Result<(), Refused> {
-    if let Some(id) = id.filter(|id| !Snapshot::is_id(id)) {
-        let hint = Some("`orca backup list` shows them; without `--snapshot` it is the newest");
-        return Err(invalid(format!("`{id}` is not the beginning of a backup's ID"), hint));
-    }
-    let state = core.read().await?;
-    match backup::restore(&state, service, None) {
-        Ok(_) | Err(Obstacle::Busy(_)) => Ok(()),
-        Err(other) => Err(obstacle(other)),
-    }
+/// Restored data that is ready to replace the volumes.
+#[derive(Default)]
+struct Staged {
+    snapshots: Vec<Snapshot>,
+    /// Empty if the volumes have no records: the node then keeps the data beside them.
+    spares: BTreeMap<VolumeName, Location>,
 }
 
-/// Replaces a service's volumes by their newest backups, or one of them by this backup. Nothing is stopped before all that
-/// is to be restored lies ready, and what was stopped starts again whatever happens.
+/// Replaces a service's volumes by one set of backups: the newest, or the one that has the snapshot `id`. They are restored on
+/// `node`, which defaults to their own. No service stops before the data is verified, and all start again in any case.
 pub async fn restore(
     core: &Core,
     caller: &Caller,
     service: &ServiceName,
     id: Option<String>,
+    node: Option<NodeId>,
     tell: &Tell,
 ) -> Result<(), Refused> {
-    check_restorable(core, service, id.as_deref()).await?;
-    let _turn = turn(core, &format!("the restore of {service}"), tell).await?;
+    if let Some(id) = id.as_ref().filter(|id| !Snapshot::is_id(id)) {
+        let hint = Some("`orca backup list` shows them; without `--snapshot` it is the newest");
+        return Err(invalid(format!("`{id}` is not the beginning of a backup's ID"), hint));
+    }
+    planning::plan(&*core.read().await?, service, node).map_err(obstacle)?;
+    let turn = turn(core, &format!("the restore of {service}"), tell).await?;
     let state = core.read().await?;
     let access = access(core, &state)?;
-    let whole = backup::restore(&state, service, None).map_err(obstacle)?;
-    let only = match &id {
-        Some(id) => Some(volume_of(core, whole.node, &access, id).await?),
-        None => None,
-    };
-    let plan = backup::restore(&state, service, only.as_ref()).map_err(obstacle)?;
-    for stops in &plan.stops {
-        core.authorise(caller, Verb::Operate, Object::Project(&stops.project))?;
+    let mut plan = planning::plan(&state, service, node).map_err(obstacle)?;
+    plan.stops(&state).map_err(obstacle)?;
+    core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
+    let (task, warnings) = choose(core, caller, &state, &access, &mut plan, id).await?;
+    for warning in warnings {
+        say(tell, BackupStep::Note(format!("warning: {warning}"))).await;
     }
-
-    let (mut staged, mut why) = (Vec::new(), None);
-    let task = BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: id, host: host(&state) };
-    let mut asked = ask(core, plan.node, &access, task).await;
-    while let Some(step) = asked.next().await {
-        match step {
-            BackupStep::Failed { volume: Some(volume), why: because } => why = Some(format!("{volume}: {because}")),
-            BackupStep::Staged(snapshot) => {
-                staged.push(snapshot.clone());
-                say(tell, BackupStep::Staged(snapshot)).await;
-            }
-            step => say(tell, step).await,
-        }
-    }
-    if let Some(why) = asked.end().await.err().or(why) {
-        let hint = "nothing was changed; `orca backup list` shows other backups";
-        return Err(Refused { hint: Some(hint.to_owned()), ..failed(why) });
-    }
+    let staged = stage(core, &access, &plan, task, tell).await?;
 
     // The services may have changed while the backup was read.
-    let changed = core.read().await;
-    let changed = changed.and_then(|state| backup::restore(&state, service, only.as_ref()).map_err(obstacle));
-    let plan = match changed {
-        Ok(plan) => plan,
+    let stops = match core.read().await.and_then(|state| plan.stops(&state).map_err(obstacle)) {
+        Ok(stops) => stops,
         Err(refused) => {
-            if let Err(why) = ask(core, plan.node, &access, BackupTask::Discard).await.end().await {
-                warn!(why, "a backup that was not restored is on the disk until the next errand");
-            }
+            discard(core, plan.node, &access).await;
             return Err(refused);
         }
     };
-    let replaced = replace(core, caller, &plan, &access, tell).await;
+    let replaced = match free(core, caller, &plan, &stops, tell).await {
+        Ok(()) => replace(core, caller, &state, &plan, &staged, &access).await,
+        Err(why) => Err(why),
+    };
     let mut down = Vec::new();
-    for stopped in &plan.stops {
+    for stopped in &stops {
         say(tell, BackupStep::Note(format!("starting {stopped}"))).await;
         if let Err(refused) = core.propose(caller, Command::Start { service: stopped.clone() }).await {
             down.push(format!("{stopped} could not be started again ({refused}): orca start {stopped}"));
         }
     }
     note(core, Update::Stopping(BTreeSet::new())).await;
+    if replaced.is_err() {
+        discard(core, plan.node, &access).await;
+    }
     // Whatever else there is to say, nobody may overlook a service that is down.
     let with_down = |refused: Refused| {
         let texts: Vec<&str> = [&refused.message].into_iter().chain(&down).map(String::as_str).collect();
         Refused { message: texts.join("; "), ..refused }
     };
-    replaced.map_err(|why| with_down(failed(format!("{service} was not restored: {why}"))))?;
-    let update = Update::Restored { service: service.clone(), snapshots: staged.clone() };
+    let kept = replaced.map_err(|why| with_down(failed(format!("{service} was not restored: {why}"))))?;
+    let snapshots = staged.snapshots.iter().map(|snapshot| storable(core, snapshot)).collect();
+    let update = Update::Restored { service: service.clone(), snapshots };
     core.propose(caller, Command::Backup(Box::new(update))).await.map_err(with_down)?;
-    for snapshot in staged {
+    for snapshot in staged.snapshots {
         info!(volume = %snapshot.volume, snapshot = snapshot.short_id(), by = caller.name, "a backup was restored");
         say(tell, BackupStep::Restored(snapshot)).await;
     }
-    if down.is_empty() { Ok(()) } else { Err(failed(down.join("; "))) }
+    for text in kept {
+        announce(core, Kind::BackupRestored, Some(service), &text).await;
+        say(tell, BackupStep::Note(text)).await;
+    }
+    if !down.is_empty() {
+        return Err(failed(down.join("; ")));
+    }
+    drop(turn);
+    for stopped in &stops {
+        wait_until_ready(core, stopped).await?;
+    }
+    Ok(())
 }
 
-/// Stops whoever has the volumes, and puts what was staged in their place.
-async fn replace(core: &Core, caller: &Caller, plan: &Restore, access: &Access, tell: &Tell) -> Result<(), String> {
-    let freed = free(core, caller, plan, tell).await;
-    let task = match &freed {
-        Ok(()) => BackupTask::Swap { volumes: plan.volumes.clone() },
-        Err(_) => BackupTask::Discard,
-    };
-    let done = ask(core, plan.node, access, task).await.end().await;
-    freed.and(done)
+/// Selects the snapshots, and limits the plan to their volumes. Returns the task that stages them, and warnings.
+async fn choose(
+    core: &Core,
+    caller: &Caller,
+    state: &State,
+    access: &Access,
+    plan: &mut Restore,
+    id: Option<String>,
+) -> Result<(BackupTask, Vec<String>), Refused> {
+    let cluster = host(state);
+    let has_records = plan.volumes.iter().all(|volume| state.volumes.contains_key(volume));
+    if !has_records && id.is_none() {
+        return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: None, host: cluster }, Vec::new()));
+    }
+    let mut all = snapshots_on(core, plan.node, access).await.map_err(unchanged)?;
+    all.retain(|one| state.is_own_backup(one) || (id.is_some() && caller.project.is_none()));
+    let wanted = Wanted { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
+    let Selection { snapshots, warnings } = set::select(&all, wanted).map_err(|error| {
+        let hint = Some("`orca backup list` shows all backups");
+        match &error {
+            Unavailable::UnknownId(_) => not_found(error.to_string(), hint),
+            Unavailable::AmbiguousId(_) | Unavailable::OtherVolume { .. } => invalid(error.to_string(), hint),
+            Unavailable::NoBackup(volume) if plan.required.contains(volume) => unchanged(format!(
+                "{error} in the repository of {}; to start with an empty volume: `orca volume rm {volume}`",
+                state.node_name(plan.node)
+            )),
+            Unavailable::NoBackup(_) => unchanged(error.to_string()),
+        }
+    })?;
+    if !has_records {
+        let is_named = |one: &&Snapshot| id.as_ref().is_some_and(|id| one.id.starts_with(id));
+        plan.volumes = snapshots.iter().filter(is_named).map(|one| one.volume.clone()).collect();
+        return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: id, host: cluster }, Vec::new()));
+    }
+    plan.volumes = snapshots.iter().map(|one| one.volume.clone()).collect();
+    let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
+        let (location, in_place) = (state.volume_location(&volume), !plan.required.contains(&volume));
+        (volume, Staging { snapshot: id, location, in_place })
+    });
+    Ok((BackupTask::StageCopies { copies: copies.collect() }, warnings))
 }
 
-/// Stops whoever has the volumes, and waits until they are free.
-async fn free(core: &Core, caller: &Caller, plan: &Restore, tell: &Tell) -> Result<(), String> {
+fn unchanged(why: String) -> Refused {
+    Refused { hint: Some("nothing was changed; `orca backup list` shows other backups".to_owned()), ..failed(why) }
+}
+
+async fn stage(core: &Core, access: &Access, plan: &Restore, task: BackupTask, tell: &Tell) -> Result<Staged, Refused> {
+    let (mut staged, mut why) = (Staged::default(), None);
+    let mut asked = ask(core, plan.node, access, task).await;
+    while let Some(step) = asked.next().await {
+        match step {
+            BackupStep::Failed { volume: Some(volume), why: because } => why = Some(format!("{volume}: {because}")),
+            BackupStep::Spare { volume, location } => _ = staged.spares.insert(volume, location),
+            BackupStep::Staged(snapshot) => {
+                staged.snapshots.push(snapshot.clone());
+                say(tell, BackupStep::Staged(snapshot)).await;
+            }
+            step => say(tell, step).await,
+        }
+    }
+    let Some(why) = asked.end().await.err().or(why) else { return Ok(staged) };
+    discard(core, plan.node, access).await;
+    Err(unchanged(why))
+}
+
+async fn discard(core: &Core, node: NodeId, access: &Access) {
+    if let Err(why) = ask(core, node, access, BackupTask::Discard).await.end().await {
+        warn!(why, "a backup that was not restored stays on the disk until the next backup or restore");
+    }
+}
+
+/// Makes the staged data current. `state` is the one that it was staged for. Returns a notice for each retained copy.
+async fn replace(
+    core: &Core,
+    caller: &Caller,
+    state: &State,
+    plan: &Restore,
+    staged: &Staged,
+    access: &Access,
+) -> Result<Vec<String>, String> {
+    let node = plan.node;
+    if staged.spares.is_empty() {
+        let swapped = ask(core, node, access, BackupTask::Swap { volumes: plan.volumes.clone() }).await.end().await;
+        return swapped.map(|()| Vec::new());
+    }
+    let expires = now() + RESTORED_KEPT;
+    let (mut in_place, mut fresh, mut copies, mut kept) = (BTreeMap::new(), BTreeMap::new(), Vec::new(), Vec::new());
+    for (volume, spare) in &staged.spares {
+        let record = state.volumes.get(volume).ok_or_else(|| format!("{volume} has no record"))?;
+        let generation = record.generation;
+        if plan.required.contains(volume) {
+            fresh.insert(volume.clone(), NewCopy { generation, location: spare.clone(), previous: None });
+            copies.push((spare.clone(), None));
+        } else {
+            let copy = NewCopy { generation, location: record.location.clone(), previous: Some(spare.clone()) };
+            in_place.insert(volume.clone(), copy);
+            copies.push((spare.clone(), Some(record.location.clone())));
+            kept.push(format!(
+                "the replaced data of {volume} is kept in the {spare} until {}; `orca volume ls` lists it",
+                expires.to_minute()
+            ));
+        }
+    }
+    // The replaced data is recorded before it moves, and a new copy after it is permanent, so a crash loses neither.
+    switch(core, caller, node, in_place, RetainedReason::Restored, Some(expires)).await?;
+    ask(core, node, access, BackupTask::Commit { copies }).await.end().await?;
+    switch(core, caller, node, fresh, RetainedReason::Superseded, None).await?;
+    Ok(kept)
+}
+
+async fn switch(
+    core: &Core,
+    caller: &Caller,
+    node: NodeId,
+    copies: BTreeMap<VolumeName, NewCopy>,
+    reason: RetainedReason,
+    expires: Option<orca_cluster::time::Timestamp>,
+) -> Result<(), String> {
+    if copies.is_empty() {
+        return Ok(());
+    }
+    let update = volume::Update::Switch { node, copies, reason, expires };
+    core.propose(caller, Command::Volume(update)).await.map(drop).map_err(|refused| refused.message)
+}
+
+/// Stops the services, and waits until the volumes are free.
+async fn free(core: &Core, caller: &Caller, plan: &Restore, stops: &[ServiceName], tell: &Tell) -> Result<(), String> {
     // If this leader is lost before it starts them again, the next one does.
-    if !note(core, Update::Stopping(plan.stops.iter().cloned().collect())).await {
+    if !note(core, Update::Stopping(stops.iter().cloned().collect())).await {
         return Err("the state could not be written, so no service was stopped".to_owned());
     }
-    for stops in &plan.stops {
-        say(tell, BackupStep::Note(format!("stopping {stops}"))).await;
-        core.propose(caller, Command::Stop { service: stops.clone() }).await.map_err(|refused| refused.message)?;
+    for service in stops {
+        say(tell, BackupStep::Note(format!("stopping {service}"))).await;
+        core.propose(caller, Command::Stop { service: service.clone() }).await.map_err(|refused| refused.message)?;
     }
     let mut states = core.raft.watch();
     let free = async {
         tokio::select! {
-            free = states.wait_for(|state| backup::is_free(state, &plan.volumes)) => free.is_ok(),
+            free = states.wait_for(|state| plan.is_free(state)) => free.is_ok(),
             // The next leader starts the services. Volumes that were exchanged after that would undo its own restores.
             () = core.given_up() => false,
         }
@@ -178,20 +294,20 @@ async fn free(core: &Core, caller: &Caller, plan: &Restore, tell: &Tell) -> Resu
     }
 }
 
-/// Whose backup has an ID that begins like this.
-async fn volume_of(core: &Core, node: NodeId, access: &Access, id: &str) -> Result<VolumeName, Refused> {
-    let mut found = BTreeSet::new();
-    let mut asked = ask(core, node, access, BackupTask::List).await;
-    while let Some(step) = asked.next().await {
-        if let BackupStep::Listed(snapshots) = step {
-            found.extend(snapshots.into_iter().filter(|snapshot| snapshot.id.starts_with(id)).map(|one| one.volume));
+/// Fails if the service keeps crashing, or is not ready within its `ready_timeout`.
+async fn wait_until_ready(core: &Core, name: &ServiceName) -> Result<(), Refused> {
+    let started = Instant::now();
+    loop {
+        let overview = core.overview().await?;
+        let Some(deployed) = overview.state.services.get(name) else { return Ok(()) };
+        let status = status::service(overview.view(steady()), name, deployed, &[]);
+        if status.ready >= status.wanted || status.job || deployed.stopped {
+            return Ok(());
         }
-    }
-    asked.end().await.map_err(failed)?;
-    let hint = Some("`orca backup list` shows all backups");
-    match found.pop_first() {
-        None => Err(not_found(format!("there is no backup {id}"), hint)),
-        Some(_) if !found.is_empty() => Err(invalid(format!("more than one backup begins with {id}"), hint)),
-        Some(volume) => Ok(volume),
+        if status.state == ServiceState::CrashLooping || started.elapsed() > deployed.spec().deploy.ready_timeout {
+            let hint = Some(format!("`orca why {name}` shows the cause"));
+            return Err(Refused { hint, ..failed(format!("the volumes were restored, but {name} is not ready")) });
+        }
+        sleep(CONNECTED_EVERY).await;
     }
 }

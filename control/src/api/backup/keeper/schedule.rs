@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::backup::{Schedulable, Update};
+use orca_cluster::plan::backup::RETRY_MIN;
+use orca_cluster::time::Timestamp;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::create::create;
+use super::create::{Run, create};
 use super::drill::drill;
 use super::restore::resume;
-use super::{PAUSE, batches, note};
+use super::{PAUSE, Tell, batches, note};
 use crate::api::Core;
 use crate::clock::now;
 
@@ -28,34 +30,31 @@ pub async fn keep(core: Arc<Core>) -> Infallible {
 async fn lead(core: &Core) {
     resume(core).await;
     let mut states = core.raft.watch();
+    // A retry that records no result is not repeated immediately.
+    let mut retried = Timestamp::default();
     loop {
         let state = states.borrow_and_update().clone();
         let wall = now();
         if let Some(due) = state.due_backup(wall) {
-            // Nobody reads along, and it waits for its turn all the same.
-            let (tell, mut unread) = mpsc::channel(1);
-            tokio::spawn(async move { while unread.recv().await.is_some() {} });
-            let done = match due {
-                Schedulable::Backup => create(core, None, &tell).await,
-                Schedulable::Drill => drill(core, None, &tell).await,
-            };
-            if let Err(refused) = done {
-                warn!(error = refused.message, ?due, "scheduled backups were not made");
-                for batch in batches(core, None).await.unwrap_or_default() {
-                    for volume in batch.volumes {
-                        note(core, Update::Failed { volume, why: refused.message.clone() }).await;
-                    }
-                }
-                note(core, Update::StateFailed { why: refused.message.clone() }).await;
-                sleep(PAUSE).await;
-            }
+            run(core, due, false).await;
             // Not before: if this leader is lost on the way, the next one does it again, which is harmless.
             while !note(core, Update::Begin { what: due, at: wall }).await {
                 sleep(PAUSE).await;
             }
             continue;
         }
-        let next = state.next_backup(wall).map_or(CLOCK_CHECK, |at| at.since(wall).min(CLOCK_CHECK));
+        let retry = state.backup_retry().map(|at| at.max(retried.min(wall) + RETRY_MIN));
+        if retry.is_some_and(|at| at <= wall) {
+            run(core, Schedulable::Backup, true).await;
+            retried = now();
+            continue;
+        }
+        let next = state
+            .next_backup(wall)
+            .into_iter()
+            .chain(retry)
+            .min()
+            .map_or(CLOCK_CHECK, |at| at.since(wall).min(CLOCK_CHECK));
         tokio::select! {
             changed = states.changed() => if changed.is_err() {
                 return;
@@ -63,4 +62,23 @@ async fn lead(core: &Core) {
             () = sleep(next) => {}
         }
     }
+}
+
+async fn run(core: &Core, due: Schedulable, is_retry: bool) {
+    // The run has no client, and is cancelled if its channel closes.
+    let (tell, mut unread): (Tell, _) = mpsc::channel(1);
+    tokio::spawn(async move { while unread.recv().await.is_some() {} });
+    let done = match due {
+        Schedulable::Backup => Box::pin(create(core, Run { is_retry, ..Run::default() }, &tell)).await,
+        Schedulable::Drill => Box::pin(drill(core, None, &tell)).await,
+    };
+    let Err(refused) = done else { return };
+    warn!(error = refused.message, ?due, "scheduled backups were not made");
+    for batch in batches(core, None).await.unwrap_or_default() {
+        for volume in batch.volumes {
+            note(core, Update::Failed { volume, why: refused.message.clone() }).await;
+        }
+    }
+    note(core, Update::StateFailed { why: refused.message }).await;
+    sleep(PAUSE).await;
 }

@@ -1,0 +1,120 @@
+//! The node and the volumes of a restore, the services that it stops, and the check container of a drill.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Obstacle, declared_name, users};
+use crate::backup::VolumeName;
+use crate::goal::{Container, Workload, workload};
+use crate::id::{NodeId, ServiceName};
+use crate::resource::Resources;
+use crate::spec::Preparation;
+use crate::state::State;
+use crate::volume::VolumeStatus;
+
+/// How long the data that a restore replaces is kept.
+pub const RESTORED_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Restore {
+    pub node: NodeId,
+    pub volumes: BTreeSet<VolumeName>,
+    /// The volumes that have no data on `node`.
+    pub required: BTreeSet<VolumeName>,
+}
+
+/// The temporary container in which a drill checks restored volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Check {
+    pub command: Vec<String>,
+    pub timeout: Duration,
+    pub container: Container,
+    /// `NAME=value` for the service's variables that have no secret.
+    pub env: Vec<String>,
+    pub resources: Resources,
+    /// By the path in the container.
+    pub mounts: BTreeMap<String, VolumeName>,
+}
+
+/// Plans the restore of a service on `node`. The default is the node of its volumes, or the only possible one if that is gone.
+pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<Restore, Obstacle> {
+    let deployed = state.services.get(name).ok_or_else(|| Obstacle::NoService(name.clone()))?;
+    let mut volumes = state.backed_up_volumes(name);
+    if volumes.is_empty() {
+        return Err(Obstacle::NoVolume(name.clone()));
+    }
+    let home = |volume: &VolumeName| state.volume_home(&volume.project, &volume.volume);
+    volumes.retain(|volume| home(volume).is_some());
+    if volumes.is_empty() {
+        return Err(Obstacle::NoHome(name.clone()));
+    }
+    let pinned = deployed.spec().placement.node.as_ref().map(ToString::to_string);
+    let is_possible = |id: &NodeId| pinned.as_ref().is_none_or(|pinned| *pinned == state.node_name(*id));
+    let possible: Vec<NodeId> = state.nodes.keys().copied().filter(is_possible).collect();
+    let only = if let [only] = possible[..] { Some(only) } else { None };
+    let node = node.or_else(|| volumes.iter().filter_map(home).find(|home| state.nodes.contains_key(home))).or(only);
+    let node = node.ok_or_else(|| Obstacle::NoNode(name.clone()))?;
+
+    let is_elsewhere = |volume: &VolumeName| home(volume).is_some_and(|home| home != node);
+    let is_movable = |volume: &VolumeName| volumes.contains(volume) && state.volumes.contains_key(volume);
+    // A volume that is lost anyway does not prevent the restore of the others.
+    let stays =
+        |volume: &VolumeName| is_elsewhere(volume) && !is_movable(volume) && state.backup_hindrance(volume).is_none();
+    if let Some(volume) = state.volumes_of(name).into_iter().find(stays) {
+        return Err(Obstacle::Immovable(volume));
+    }
+    let is_gone = |volume: &VolumeName| {
+        let status = state.volumes.get(volume).map(|record| record.status);
+        is_elsewhere(volume) || matches!(status, Some(VolumeStatus::Missing | VolumeStatus::Lost))
+    };
+    let required = volumes.iter().filter(|volume| is_gone(volume)).cloned().collect();
+    Ok(Restore { node, volumes, required })
+}
+
+impl Restore {
+    /// The services to stop and start again.
+    pub fn stops(&self, state: &State) -> Result<Vec<ServiceName>, Obstacle> {
+        let mut stops = Vec::new();
+        for name in users(state, &self.volumes) {
+            let Some(deployed) = state.services.get(&name) else { continue };
+            // A rollout that waits for a volume cannot finish before the restore.
+            if deployed.rollout.is_some() && self.required.is_empty() {
+                return Err(Obstacle::Busy(name));
+            }
+            if !deployed.stopped && deployed.removal.is_none() {
+                stops.push(name);
+            }
+        }
+        Ok(stops)
+    }
+
+    /// Whether the volumes can be replaced. Replicas on another node that is dead are given up.
+    pub fn is_free(&self, state: &State) -> bool {
+        let is_given_up = |node: NodeId| node != self.node && state.nodes.get(&node).is_none_or(|node| node.dead);
+        let is_stopped =
+            |name: &ServiceName| state.placements_of(name).all(|(_, placement)| is_given_up(placement.node));
+        users(state, &self.volumes).iter().all(is_stopped)
+    }
+}
+
+/// The check of a service that has a `check` command.
+pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
+    let deployed = state.services.get(name)?;
+    let spec = deployed.spec();
+    let backup = spec.backup.as_ref().filter(|backup| !backup.check.is_empty())?;
+    let Workload::Container(container) = workload(spec, deployed.target_record()) else { return None };
+    let declared = spec.volumes.iter().map(|volume| (volume.path.clone(), declared_name(name, &volume.source)));
+    let detected = state.detected_volumes(name, spec);
+    let detected = detected.filter_map(|(volume, record)| Some((record.kind.path()?.to_owned(), volume.clone())));
+    let env = spec.env.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.resolve(|_| None).ok()?)));
+    Some(Check {
+        command: backup.check.clone(),
+        timeout: backup.check_timeout.unwrap_or(Preparation::CHECK_TIMEOUT),
+        container,
+        env: env.collect(),
+        resources: spec.resources,
+        mounts: declared.chain(detected).collect(),
+    })
+}
