@@ -236,6 +236,7 @@ impl Agent {
             sealing_key,
             modules: directory.join("modules"),
             once: Once::in_directory(&directory.join("once")),
+            leftovers: docker::Leftovers::in_directory(directory.join("leftovers")),
             shipper: shipper.clone(),
         });
         let resuming = docker::Resuming(docker.clone());

@@ -18,6 +18,7 @@ mod mounts;
 mod network;
 mod pause;
 mod pull;
+mod scan;
 pub(crate) mod secrets;
 mod stats;
 mod transfer;
@@ -49,6 +50,7 @@ pub use exec::{Ended, Exec, ExecInput, ExecRequest, Output, Screen, Size, ending
 pub use logs::{LogEntry, LogLine, LogRequest, Source};
 pub use network::{Naming, Resident};
 pub use pause::{Paused, Resuming};
+pub use scan::Leftovers;
 pub use secrets::{Open, Unopened, arguments, concealed, resolve};
 pub use stats::Measurements;
 

@@ -14,6 +14,7 @@ use orca_cluster::replica::{Engine, Facts, Observed};
 use orca_cluster::traffic::Legacy;
 use orca_dataplane::DataPlane;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use self::intake::Intake;
@@ -58,12 +59,16 @@ impl Driver {
         let mut named = BTreeSet::new();
         let mut intake = Intake::new(self.ledger.clone());
         self.hands.forward(self.brain.goal());
+        let mut scans = JoinSet::new();
         let mut is_fenced = false;
         let mut newest = self.brain.goal().number;
         loop {
             self.brain.handle_clock(now(), steady());
             while let Some(action) = self.brain.poll_action() {
                 self.hands.start(action);
+            }
+            if let Some(goal) = self.brain.poll_scan(steady()) {
+                scans.spawn(Arc::clone(&self.hands).scan_volumes(goal));
             }
             has_news |= self.brain.take_changed();
             let mut due = reported + self.brain.report_interval();
@@ -106,6 +111,7 @@ impl Driver {
                     }
                 },
                 legacy = news(&mut self.legacy) => self.brain.handle_legacy(legacy, steady()),
+                Some(scanned) = scans.join_next() => self.brain.handle_scan(scanned.ok().flatten(), steady()),
                 usage = self.usage.next() => self.brain.handle_usage(usage),
                 () = sleep_until(due) => {}
                 () = until(wake) => self.brain.handle_timeout(steady()),
@@ -134,7 +140,7 @@ impl Driver {
             traffic.inherit(&legacy.traffic);
         }
         let facts = self.facts(engine, fault);
-        let mut observed = Observed { at: now, replicas, acknowledged, traffic, facts };
+        let mut observed = Observed { at: now, replicas, acknowledged, traffic, facts, volumes: self.brain.volumes() };
         if let Some(before) = &*self.reports.borrow() {
             observed.share(before);
         }

@@ -23,12 +23,13 @@ use orca_cluster::secret::{Sealed, SecretName};
 use orca_cluster::spec::template::Template;
 use orca_cluster::spec::{Check, HttpRequest, Probe};
 use orca_cluster::time::Timestamp;
+use orca_cluster::volume::scan::{VolumeGoal, VolumeReport};
 use orca_dataplane::{DataPlane, Opened};
 use orca_wire::cause::chain;
 use orca_wire::identity::{SealingKey, goal_context, key_context};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
-use tracing::{error, info, warn};
+use tracing::{debug, error, info, warn};
 use zeroize::Zeroizing;
 
 use crate::clock::steady;
@@ -73,6 +74,7 @@ pub struct Tools {
     /// Where the bytes of modules are kept, by digest.
     pub modules: PathBuf,
     pub once: Once,
+    pub leftovers: docker::Leftovers,
     pub shipper: Shipper,
 }
 
@@ -164,6 +166,13 @@ impl Hands {
     pub fn module_memory(&self) -> Option<ModuleMemoryUse> {
         let runs_any = !self.components.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
         runs_any.then(|| self.tools.wasm.memory())
+    }
+
+    /// Scans the node's volumes; nothing if that fails.
+    pub async fn scan_volumes(self: Arc<Hands>, goal: VolumeGoal) -> Option<VolumeReport> {
+        let scanned = self.tools.docker.scan_volumes(goal, &self.tools.leftovers).await;
+        // The node reports an engine that does not respond.
+        scanned.inspect_err(|cause| debug!(error = docker::words(cause), "cannot scan volumes")).ok()
     }
 
     pub fn start(self: &Arc<Hands>, action: Action) {
@@ -478,13 +487,14 @@ impl Hands {
         let Some(goal) = goal else {
             self.keep_lines(replica, service).await;
             self.tools.once.forget(replica);
-            return self.tools.docker.remove_found(replica, service).await;
+            return self.tools.docker.retire((replica, service), None, false, &self.tools.leftovers).await;
         };
         self.components.lock().unwrap_or_else(PoisonError::into_inner).remove(&replica);
         match &goal.workload {
             Workload::Container(_) => {
                 self.keep_lines(replica, service).await;
-                let removed = self.tools.docker.remove(replica, goal, erase).await;
+                let removed =
+                    self.tools.docker.retire((replica, service), Some(goal), erase, &self.tools.leftovers).await;
                 if removed == Finished::Removed {
                     self.tools.once.forget(replica);
                 }

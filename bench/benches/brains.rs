@@ -105,7 +105,8 @@ impl World {
         let replicas = here.map(|(id, placement)| (*id, Arc::new(ready(*id, placement)))).collect();
         let traffic = Traffic { at: self.now, started: START, ..Traffic::default() };
         let acknowledged = self.goals.get(&node).copied().unwrap_or_default();
-        let mut observed = Observed { at: self.now, replicas, acknowledged, traffic, facts };
+        let mut observed =
+            Observed { at: self.now, replicas, acknowledged, traffic, facts, volumes: Default::default() };
         if let Some(before) = self.said.get(&node) {
             observed.share(before);
         }

@@ -12,6 +12,7 @@ mod node;
 pub mod preview;
 pub mod put;
 mod rebalance;
+mod record;
 mod secret;
 pub mod service;
 mod token;

@@ -123,6 +123,14 @@ pub enum Kind {
     LogsLost,
     /// A rebalance was started, or one of its moves has ended.
     Rebalanced,
+    /// A service has data in an image volume or a host directory, and stays on its node from now on.
+    VolumePinned,
+    /// A volume without a record, or a missing one, was found.
+    VolumeAdopted,
+    /// A volume no longer exists on its node.
+    VolumeMissing,
+    /// Data that no service uses was set aside.
+    VolumeRetained,
     /// The current copy of a volume is on another node now.
     VolumeMoved,
     /// A move was abandoned, and the volumes stay where they were.
@@ -207,6 +215,10 @@ impl fmt::Display for Kind {
             Kind::BackupKeyUsed => "backup-key-used",
             Kind::NotifyFailed => "notify-failed",
             Kind::Rebalanced => "rebalanced",
+            Kind::VolumePinned => "volume-pinned",
+            Kind::VolumeAdopted => "volume-adopted",
+            Kind::VolumeMissing => "volume-missing",
+            Kind::VolumeRetained => "volume-retained",
             Kind::VolumeMoved => "volume-moved",
             Kind::VolumeMoveFailed => "volume-move-failed",
             Kind::VolumeRemoved => "volume-removed",

@@ -3,6 +3,7 @@
 
 mod changes;
 mod forwarding;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,8 +24,10 @@ use crate::spec::{
 };
 use crate::state::RevisionRecord;
 use crate::time::Timestamp;
+use crate::volume::scan::{Mount, VolumeGoal};
 pub use changes::{Difference, GoalChanges};
 pub use forwarding::Forwarding;
+pub(crate) use volumes::copies_on;
 
 /// A scheduled run may begin this long after it was due: time enough to give a silent node up and to have another replica
 /// ready elsewhere.
@@ -45,6 +48,8 @@ pub struct Goal {
     pub keys: BTreeMap<KeyName, Sealed>,
     #[serde(default, skip_serializing_if = "Forwarding::is_nowhere")]
     pub forwarding: Forwarding,
+    #[serde(default, skip_serializing_if = "VolumeGoal::is_empty")]
+    pub volumes: VolumeGoal,
 }
 
 impl Goal {
@@ -114,6 +119,10 @@ pub struct Container {
     pub command: Vec<String>,
     pub secrets_as: SecretsAs,
     pub volumes: Vec<Volume>,
+    /// The storage of the volumes that have records, by the path in the container. A named volume without an entry is
+    /// created under its plain name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub mounts: BTreeMap<String, Mount>,
     pub host: HostAccess,
     /// Whether an init is process 1. Not said: unless the image brings its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -225,6 +234,7 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
             command: spec.command.clone(),
             secrets_as: spec.secrets_as,
             volumes: spec.volumes.clone(),
+            mounts: BTreeMap::new(),
             host: spec.host,
             init: spec.init,
             options: Box::new(spec.container.clone()),

@@ -11,13 +11,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backup::VolumeName;
 use crate::command::{Announcement, Command};
 use crate::event::{self, Event, Kind};
-use crate::goal::{Duty, Forwarding, Goal, ReplicaGoal, Workload, attempt_goal, replica_goal};
+use crate::goal::{Duty, Forwarding, Goal, ReplicaGoal, Workload, attempt_goal, copies_on, replica_goal};
 use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, ServiceName};
 use crate::inventory::{Inventory, Restart};
 use crate::plan::outage::Outages;
-use crate::plan::{cron, job, plan, preview, rollout, route, version};
+use crate::plan::{cron, job, plan, preview, rollout, route, version, volume};
 use crate::replica::{Observed, Phase, ReplicaReport, share};
 use crate::route::{Tables, Upstream};
 use crate::secret::SecretName;
@@ -26,6 +27,8 @@ use crate::state::attempt::Purpose;
 use crate::state::{Deployed, Placement, PlacementState, RevisionRecord, State, Window};
 use crate::time::Timestamp;
 use crate::view::View;
+use crate::volume::VolumeRecord;
+use crate::volume::scan::VolumeGoal;
 use crate::waiting::Waiting;
 use crate::why;
 
@@ -56,6 +59,8 @@ pub struct Leader {
     parts: BTreeMap<ReplicaId, Part>,
     /// The secrets that were there then: which of them a name means depends on that.
     secrets_there: BTreeSet<SecretName>,
+    /// The volume records at that time.
+    volumes_there: BTreeMap<VolumeName, VolumeRecord>,
     sent: BTreeMap<NodeId, (GoalNumber, Generation)>,
     /// The secrets that each node was last sent, by their versions: a goal may be the same but for what they say.
     secrets_sent: BTreeMap<NodeId, BTreeMap<SecretName, u32>>,
@@ -117,6 +122,7 @@ impl Leader {
             upstreams: BTreeMap::new(),
             parts: BTreeMap::new(),
             secrets_there: BTreeSet::new(),
+            volumes_there: BTreeMap::new(),
             sent: BTreeMap::new(),
             secrets_sent: BTreeMap::new(),
             informed: false,
@@ -309,7 +315,9 @@ impl Leader {
         }
         self.recent = Arc::new(self.measure_recent());
         let made = plan(self.view(&self.recent, now), &tables);
-        self.waiting = made.waiting;
+        if !made.is_partial {
+            self.waiting = made.waiting;
+        }
         let mut outages = std::mem::take(&mut self.outages);
         // First: the plan may delete a service.
         let mut steps = outages.next(self.view(&self.recent, now));
@@ -345,12 +353,15 @@ impl Leader {
             let replicas = self.replica_goals(*node);
             let tables = route::tables_of(self.view(&BTreeMap::new(), now), tables, *node);
             let forwarding = Forwarding::of(&self.state, *node);
-            let goal = Goal { replicas, tables, forwarding, ..Goal::default() };
+            let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
+            let volumes = VolumeGoal { copies: copies_on(&self.state, *node), rescan };
+            let goal = Goal { replicas, tables, forwarding, volumes, ..Goal::default() };
             let secrets = self.secret_versions(&goal);
             let same = self.goals.get(node).is_some_and(|last| {
                 last.replicas == goal.replicas
                     && last.tables.is_same(&goal.tables)
                     && last.forwarding == goal.forwarding
+                    && last.volumes == goal.volumes
                     && self.secrets_sent.get(node) == Some(&secrets)
                     && !self.owes_acknowledgement(*node)
             });
@@ -420,11 +431,15 @@ impl Leader {
             before.clear();
             self.secrets_there = self.state.secrets.keys().cloned().collect();
         }
+        let volumes_changed = self.state.volumes != self.volumes_there;
+        if volumes_changed {
+            self.volumes_there.clone_from(&self.state.volumes);
+        }
         for (id, placement) in &self.state.placements {
             let Some(deployed) = self.state.services.shared(&placement.service) else { continue };
             let before = before.remove(id);
             let is_same = |part: &Part| Arc::ptr_eq(&part.deployed, deployed) && part.placement == *placement;
-            if before.as_ref().is_some_and(is_same) {
+            if !volumes_changed && before.as_ref().is_some_and(is_same) {
                 self.parts.extend(before.map(|part| (*id, part)));
                 continue;
             }
@@ -459,11 +474,21 @@ impl Leader {
         let mut goal = replica_goal(&placement.service, placement.revision, duty, template, newest, means, runs);
         if let (Duty::StopAndErase, Workload::Container(container)) = (duty, &mut goal.workload) {
             container.volumes.retain(|volume| match &volume.source {
-                VolumeSource::Named(name) => !self.state.is_volume_shared(&placement.service, name),
+                // A volume with a record is deleted through its record.
+                VolumeSource::Named(name) => {
+                    !self.state.is_volume_shared(&placement.service, name)
+                        && !self.state.volumes.contains_key(&VolumeName::of(&placement.service, name))
+                }
                 VolumeSource::Host(_) => true,
             });
         }
-        match deployed.attempts.of(id).map(|attempt| &attempt.purpose) {
+        let purpose = deployed.attempts.of(id).map(|attempt| &attempt.purpose);
+        if let Workload::Container(container) = &mut goal.workload {
+            container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
+            let is_command = matches!(purpose, Some(Purpose::Command { .. })) && deployed.spec().job.is_none();
+            container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
+        }
+        match purpose {
             None => goal,
             Some(Purpose::Job { .. }) => attempt_goal(goal, None),
             Some(Purpose::Command { command }) => attempt_goal(goal, Some(command)),

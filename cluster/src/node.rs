@@ -9,6 +9,7 @@ pub mod backoff;
 pub mod health;
 mod replica;
 mod run;
+mod scan;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -27,8 +28,10 @@ use crate::secret::{Sealed, SecretName};
 use crate::spec::Probe;
 use crate::time::{Timestamp, WallClock};
 use crate::traffic::Legacy;
+use crate::volume::scan::{VolumeGoal, VolumeReport};
 use replica::{Doing, Replica, Stage, Want};
 use run::Runs;
+use scan::Scans;
 
 /// Names one [`Action`], so that its result finds its way back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -206,6 +209,7 @@ pub struct Reconciler {
     /// It has once been so; a replica that is being fetched later does not silence the node again.
     oriented: bool,
     runs: Runs,
+    scans: Scans,
     clock: WallClock,
     /// Of the proxy that ran here before ours and has handed over to it.
     legacy: Option<Legacy>,
@@ -235,6 +239,7 @@ impl Reconciler {
             oriented_by: now + ORIENTATION_MAX,
             oriented: false,
             runs: Runs::default(),
+            scans: Scans::default(),
             clock: WallClock::default(),
             legacy: None,
             changed: false,
@@ -338,6 +343,24 @@ impl Reconciler {
                 replica.usage = usage;
             }
         }
+    }
+
+    /// The scan of the node's volumes to begin now, if one is due. Drivers call this at least once per report interval, and
+    /// pass the result to [`handle_scan`](Reconciler::handle_scan).
+    pub fn poll_scan(&mut self, now: Timestamp) -> Option<VolumeGoal> {
+        if self.has_goal { self.scans.poll(now) } else { None }
+    }
+
+    /// The result of a scan; nothing if it failed.
+    pub fn handle_scan(&mut self, result: Option<VolumeReport>, now: Timestamp) {
+        let (is_news, covered) = self.scans.finish(result, now);
+        // The leader waits for the scan of a replica only in these phases.
+        let is_awaited = |replica: &Replica| matches!(replica.phase(), Phase::Ready | Phase::Ended | Phase::Gone);
+        self.changed |= is_news || covered.iter().filter_map(|id| self.replicas.get(id)).any(is_awaited);
+    }
+
+    pub fn volumes(&self) -> VolumeReport {
+        self.scans.report(&self.replicas)
     }
 
     /// What the proxy that has handed over to ours leaves.
@@ -481,6 +504,9 @@ impl Reconciler {
                 (Workload::Container(_), Duty::Stop | Duty::StopAndErase) => Stage::Stopped,
                 (Workload::Module(_), Duty::Stop | Duty::StopAndErase) => Stage::Gone,
             };
+            if matches!(stage, Stage::Unknown) {
+                self.scans.invalidate(*id);
+            }
             let replica = self
                 .replicas
                 .entry(*id)
@@ -497,6 +523,7 @@ impl Reconciler {
         }
         self.replicas.retain(|id, replica| goal.replicas.contains_key(id) || !replica.is_gone());
         self.runs.set(&goal, &self.clock, now);
+        self.scans.set_goal(&goal.volumes);
         let backends = goal.tables.services.values().flat_map(|upstream| &upstream.backends);
         let told = backends.filter_map(|backend| Some((backend.replica, backend.reach.address()?)));
         self.told = told.filter(|(id, _)| goal.replicas.contains_key(id)).collect();
@@ -529,12 +556,14 @@ impl Reconciler {
     fn take_found(&mut self, found: Found, now: Timestamp) {
         let found = self.in_steady_time(found, now);
         let Found { replica: id, service, revision, digest, condition } = found;
+        self.scans.invalidate(id);
         let replica =
             self.replicas.entry(id).or_insert_with(|| Replica::new(id, service, revision, Stage::Unknown, now));
         replica.found(digest, condition, now);
     }
 
     fn exited(&mut self, id: ReplicaId, exited: Exited, now: Timestamp) {
+        self.scans.invalidate_unrecorded(id);
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         if replica.takes_due_exit(&exited) {
             return;
@@ -559,6 +588,11 @@ impl Reconciler {
             return;
         }
         let Some(replica) = self.replicas.get_mut(&id) else { return };
+        if finished == Finished::Created && replica.is_container() {
+            self.scans.invalidate(id);
+        } else if matches!(finished, Finished::Started { .. } | Finished::Ended(_) | Finished::Removed) {
+            self.scans.invalidate_unrecorded(id);
+        }
         self.changed |= match finished {
             Finished::Probed(result) => replica.take_probe(action, Some(result), now),
             Finished::Unprobed => replica.take_probe(action, None, now),
@@ -674,7 +708,8 @@ impl Reconciler {
     fn volume_holder(&self, id: ReplicaId) -> Option<(String, ReplicaId)> {
         let replica = self.replicas.get(&id)?;
         let mut others = self.replicas.values().filter(|other| other.id != id && other.holds_volumes());
-        others.find_map(|other| Some((replica.contends_for(other)?, other.id)))
+        let contended = |other| replica.contends_for(other).or_else(|| replica.contends_for_mount(other));
+        others.find_map(|other| Some((contended(other)?, other.id)))
     }
 
     fn act(&mut self, about: Option<ReplicaId>, task: impl FnOnce(ReplicaId) -> Task) -> ActionId {
@@ -734,6 +769,7 @@ mod tests {
             read_only: false,
         };
         let workload = Workload::Container(Container {
+            mounts: BTreeMap::new(),
             image: "web:1".to_owned(),
             digest: None,
             pull: false,

@@ -13,6 +13,7 @@ pub mod rollout;
 pub mod route;
 pub mod schedule;
 pub mod version;
+pub mod volume;
 pub mod volume_move;
 pub mod voters;
 pub mod webhook;
@@ -22,12 +23,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::backup::VolumeName;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::route::{RouteKey, Tables};
 use crate::state::attempt::{AttemptResult, Cancelled, Purpose};
 use crate::state::{Baseline, Failure, Receipt, RunEnding, Trial, Window};
 use crate::time::{SET_MIN, Timestamp};
 use crate::view::View;
+use crate::volume::step::VolumeStep;
 use crate::waiting::Waiting;
 
 /// One change to the state, decided by the leader.
@@ -129,6 +132,10 @@ pub enum Step {
     Erase {
         service: ServiceName,
         node: NodeId,
+    },
+    Volume {
+        volume: VolumeName,
+        step: VolumeStep,
     },
     /// These are its schedules from here on, and when those that are new are due next.
     Schedule {
@@ -241,6 +248,8 @@ pub struct Plan {
     pub parent: Generation,
     pub steps: Vec<Step>,
     pub waiting: BTreeMap<ServiceName, Vec<Waiting>>,
+    /// Services were not planned, so `waiting` says nothing about them.
+    pub is_partial: bool,
 }
 
 pub fn plan(view: View<'_>, tables: &Tables) -> Plan {
@@ -251,6 +260,12 @@ pub fn plan(view: View<'_>, tables: &Tables) -> Plan {
         return plan;
     }
     plan.clock(view);
+    let mut volume_steps = volume::next(view);
+    if !volume_steps.is_empty() {
+        plan.steps.append(&mut volume_steps);
+        plan.is_partial = true;
+        return plan;
+    }
     let mut room = schedule::Room::new(view);
     for (name, deployed) in &view.state.services {
         let mut next = rollout::next(view, name, deployed, tables, &mut room);

@@ -20,6 +20,8 @@ use crate::spec::size::TooLong;
 use crate::time::Timestamp;
 use crate::traffic::Traffic;
 use crate::version::ClusterVersion;
+use crate::volume::Location;
+use crate::volume::scan::VolumeReport;
 use crate::xdp::DeviceHook;
 pub use changes::Changes;
 
@@ -33,6 +35,8 @@ pub struct Observed {
     pub acknowledged: (GoalNumber, Generation),
     pub traffic: Traffic,
     pub facts: Facts,
+    #[serde(default, skip_serializing_if = "VolumeReport::is_empty")]
+    pub volumes: VolumeReport,
 }
 
 impl Observed {
@@ -63,13 +67,14 @@ impl Observed {
 
     /// Whether a decision may come out otherwise than by the report before: not by what is measured all the time.
     pub fn is_news(&self, before: &Observed) -> bool {
-        let Observed { at: _, replicas, acknowledged, traffic, facts } = self;
+        let Observed { at: _, replicas, acknowledged, traffic, facts, volumes } = self;
         let is_same = |(id, report): (&ReplicaId, &Arc<ReplicaReport>)| {
             before.replicas.get(id).is_some_and(|before| Arc::ptr_eq(report, before) || !report.is_news(before))
         };
         *acknowledged != before.acknowledged
             || (traffic.started, traffic.gaps) != (before.traffic.started, before.traffic.gaps)
             || facts.is_news(&before.facts)
+            || *volumes != before.volumes
             || replicas.len() != before.replicas.len()
             || !replicas.iter().all(is_same)
     }
@@ -437,6 +442,10 @@ pub enum Cause {
         volume: String,
         by: ReplicaId,
     },
+    /// The storage of a volume that has had data does not exist, and is not created again.
+    VolumeMissing {
+        location: Location,
+    },
     DiskFull {
         reason: String,
     },
@@ -530,6 +539,7 @@ impl Cause {
             | Cause::NoEngine { .. }
             | Cause::PullFailed { .. }
             | Cause::VolumeBusy { .. }
+            | Cause::VolumeMissing { .. }
             | Cause::DiskFull { .. }
             | Cause::Unreadable { .. }
             | Cause::ModuleMissing { .. }
@@ -555,6 +565,7 @@ impl Cause {
             | Cause::TooLong(_)
             | Cause::PortTaken { .. }
             | Cause::VolumeBusy { .. }
+            | Cause::VolumeMissing { .. }
             | Cause::DiskFull { .. }
             | Cause::Refused { .. }
             | Cause::Unreadable { .. }

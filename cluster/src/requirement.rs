@@ -84,6 +84,7 @@ fn step(value: &Step) -> Requirement {
         Step::Begin { service: _, baseline } => self::baseline(baseline),
         Step::StartMove { service: _, replica: _ } | Step::EndMove { service: _, replica: _, failure: _ } => REBALANCE,
         Step::Cut { replica: _, connections: _ } => Requirement::new(ClusterVersion::V2, "counting cut connections"),
+        Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
         Step::Try { service: _, trial } => self::trial(trial),
         Step::GiveUp { service: _, failure, receipt } => {
             self::failure(failure).max(Requirement::all(receipt.as_deref().map(self::receipt)))

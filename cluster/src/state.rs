@@ -80,6 +80,9 @@ pub struct State {
     pub kept_volumes: BTreeSet<Label>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<VolumeName, VolumeRecord>,
+    /// The last [`VolumeId`](crate::volume::VolumeId) given out.
+    #[serde(default, skip_serializing_if = "crate::traffic::is_zero")]
+    pub volumes_created: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_move: Option<VolumeMove>,
     #[serde(default, skip_serializing_if = "Backups::is_empty")]

@@ -6,6 +6,7 @@ pub mod backup;
 pub mod certificate;
 pub mod moves;
 pub mod verdict;
+pub mod volume;
 pub mod volume_list;
 
 use std::collections::BTreeMap;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use self::backup::VolumeBackup;
+use self::volume::PinnedBy;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::port_traffic::PortsTraffic;
 use crate::replica::{Cause, Exit, Facts, Phase, Pulled, Pulling, Purpose, Trouble, Usage};
@@ -110,6 +112,9 @@ pub struct ServiceStatus {
     /// Of the volumes that it writes to, where the cluster makes backups.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<VolumeBackup>,
+    /// Image volumes and host directories whose data keeps it on one node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pinned_by: Vec<PinnedBy>,
     /// Absent if it runs as deployed.
     pub why: Option<Diagnosis>,
     /// The last minute.
@@ -275,7 +280,8 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         job: spec.job.is_some(),
         revision: deployed.target,
         digest: deployed.target_record().digest.clone(),
-        strategy: spec.deploy.strategy,
+        strategy: if view.state.has_exclusive_data(name) { Strategy::Recreate } else { spec.deploy.strategy },
+        pinned_by: volume::pinned_by(view.state, name, deployed),
         wanted: deployed.wanted(),
         ready,
         routes: spec.routes.iter().map(ToString::to_string).collect(),
@@ -384,7 +390,9 @@ fn state(
     let ready_timeout = deployed.target_record().spec.deploy.ready_timeout;
     let troubled =
         serving.clone().any(|r| r.trouble.is_some() && r.phase != Phase::Ready && !is_starting(r, ready_timeout));
-    let stuck = waiting.iter().any(|w| matches!(w, Waiting::ForRoom { .. } | Waiting::ForNode { .. }))
+    let stuck = waiting
+        .iter()
+        .any(|w| matches!(w, Waiting::ForRoom { .. } | Waiting::ForNode { .. } | Waiting::ForVolume { .. }))
         || deployed.is_unreleased();
     match (looping, troubled || stuck || silent, ready) {
         (true, _, _) => ServiceState::CrashLooping,

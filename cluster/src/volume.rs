@@ -4,6 +4,9 @@
 //! Records exist from cluster version 2. Before that, the node of a service's volumes is known only from
 //! `Deployed::home`.
 
+pub mod scan;
+pub mod step;
+
 use std::fmt;
 use std::time::Duration;
 
@@ -12,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::backup::VolumeName;
 use crate::id::{LABEL_LENGTH_MAX, Label, NodeId, ServiceName};
 use crate::time::Timestamp;
+use scan::CopyGoal;
 
 /// How long the image volume of a replaced replica is kept.
 pub const REPLACED_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -104,7 +108,41 @@ pub enum RetainedReason {
     Incomplete,
 }
 
+impl VolumeRecord {
+    /// The current copy as its node's goal lists it.
+    pub fn copy_goal(&self) -> CopyGoal {
+        let delete = self.status == VolumeStatus::Deleting;
+        CopyGoal { id: self.id, generation: self.generation, location: self.location.clone(), delete }
+    }
+
+    /// Whether this is the current copy or a retained one.
+    pub fn has_copy(&self, node: NodeId, location: &Location) -> bool {
+        self.status != VolumeStatus::Absent && self.node == node && self.location == *location
+            || self.retained.iter().any(|copy| copy.node == node && copy.location == *location)
+    }
+}
+
+impl RetainedCopy {
+    /// The copy as its node's goal lists it.
+    pub fn goal(&self, id: VolumeId) -> CopyGoal {
+        CopyGoal { id, generation: self.generation, location: self.location.clone(), delete: self.deleting }
+    }
+}
+
 impl VolumeKind {
+    /// The keys with which an image or host volume no longer pins its service.
+    pub fn undo_hint(&self) -> Option<String> {
+        match self {
+            VolumeKind::Named => None,
+            VolumeKind::Image { path, .. } => {
+                Some(format!("if its content is disposable, set ephemeral_paths = [{path:?}]"))
+            }
+            VolumeKind::Host { path, .. } => Some(format!(
+                "if replicas may write to it at the same time and on any node, set shared_paths = [{path:?}]"
+            )),
+        }
+    }
+
     /// The service that an image or host volume belongs to.
     pub fn service(&self) -> Option<&Label> {
         match self {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::replica::Trouble;
 use crate::resource::{Cpu, Memory};
@@ -27,6 +28,10 @@ pub enum Waiting {
     ForNode {
         node: NodeId,
         last_heard: Option<Timestamp>,
+    },
+    /// A volume is missing, lost or being deleted.
+    ForVolume {
+        volume: VolumeName,
     },
     ForDependency {
         service: Label,

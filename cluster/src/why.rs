@@ -11,6 +11,7 @@ mod probe;
 mod replica;
 #[cfg(test)]
 mod tests;
+mod volume;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,6 +30,7 @@ use crate::traffic::{Fault, Faults};
 use crate::view::View;
 use crate::waiting::{NoRoom, Waiting};
 pub use replica::replica;
+pub use volume::volume_failure;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnosis {
@@ -72,6 +74,7 @@ pub enum Code {
     TooLong,
     PortTaken,
     VolumeBusy,
+    VolumeMissing,
     DiskFull,
     DiskHangs,
     Refused,
@@ -190,7 +193,19 @@ pub fn unready(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Optio
             return Some(hands_over);
         }
         let removing = || Diagnosis::new(Code::Removing, "it is being removed", "wait until its replicas have stopped");
-        return Some(stuck(view, name, deployed).unwrap_or_else(removing));
+        let undeletable = || {
+            let mut volumes = waiting.iter().filter_map(|reason| {
+                let Waiting::ForVolume { volume } = reason else { return None };
+                Some(volume)
+            });
+            volumes.find_map(|volume| volume::undeletable(view, volume))
+        };
+        return Some(stuck(view, name, deployed).or_else(undeletable).unwrap_or_else(removing));
+    }
+    if !view.state.backups.stopped.contains(name)
+        && let Some(unavailable) = volume::unavailable(view, name, deployed)
+    {
+        return Some(unavailable);
     }
     if deployed.stopped {
         let stopped = || match view.state.backups.stopped.contains(name) {
@@ -784,6 +799,7 @@ fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Wait
         Waiting::ForReady { .. }
         | Waiting::ForDrain { .. }
         | Waiting::ForStop { .. }
+        | Waiting::ForVolume { .. }
         | Waiting::ForTaker { .. }
         | Waiting::ForPromotion { .. }
         | Waiting::ForMeasurement { .. } => None,

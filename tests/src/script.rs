@@ -251,13 +251,54 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             });
         }
         "volumes" => {
-            let kept = world
-                .nodes
-                .values()
-                .flat_map(|node| node.runtime.volumes.iter().map(|volume| format!("{volume} on {}", node.name)));
+            let kept = world.nodes.values().flat_map(|node| {
+                node.runtime.storage.volume_names().map(|volume| format!("{volume} on {}", node.name))
+            });
             let kept: Vec<String> = kept.collect();
             return Some(if kept.is_empty() { "none".to_owned() } else { kept.join(", ") });
         }
+        "records" => {
+            let records = world.state.volumes.iter().map(|(name, record)| {
+                let retained = record.retained.iter().map(|copy| format!(", {:?} copy", copy.reason));
+                let node = world.state.node_name(record.node);
+                format!("{name} {:?} on {node}{}", record.status, retained.collect::<String>())
+            });
+            let records: Vec<String> = records.collect();
+            return Some(if records.is_empty() { "none".to_owned() } else { records.join("; ") });
+        }
+        // Each running container of the service writes a row to its data directory.
+        "write" => {
+            crate::sim::invariant::data::write(world, &service(rest, world));
+            return None;
+        }
+        // The rows that each running container of the service sees.
+        "rows" => {
+            let name = service(rest, world);
+            let rows = world.nodes.values().flat_map(|node| {
+                let running =
+                    node.runtime.containers.iter().filter(|(_, it)| it.service == name && it.running.is_some());
+                running.map(|(id, _)| format!("{id}: {}", node.runtime.storage.rows(*id).len()))
+            });
+            let rows: Vec<String> = rows.collect();
+            return Some(if rows.is_empty() { "nothing runs".to_owned() } else { rows.join(", ") });
+        }
+        // `docker system prune --volumes`.
+        "prune-volumes" => {
+            let id = node(world, rest);
+            world.nodes.get_mut(&id).expect("it was found by its name").runtime.storage.prune();
+            return None;
+        }
+        // The nodes delete anonymous volumes with their containers, as releases of cluster version 1 do.
+        "delete-anonymous-volumes" => {
+            world.nodes.values_mut().for_each(|node| node.runtime.storage.deletes_anonymous = true);
+            return None;
+        }
+        // Checks the invariants about data also in a cluster without volume records.
+        "check-data" => {
+            world.invariants.data.is_enforced = true;
+            return None;
+        }
+        "down" => Command::Remove { service: service(rest, world), volumes: false },
         // What happened, of one kind.
         "events" => {
             let texts = world
@@ -415,6 +456,7 @@ fn spec(words: &str) -> String {
                 Ok(())
             }
             "routes" => writeln!(top, "{key} = {:?}", value.split(',').collect::<Vec<_>>()),
+            "shared_paths" | "ephemeral_paths" => writeln!(top, "{key} = [\"{value}\"]"),
             "replicas" | "response_timeout_secs" => writeln!(top, "{key} = {value}"),
             // `db`, or `db:started`.
             "needs" => match value.split_once(':') {

@@ -6,6 +6,7 @@
 
 pub mod invariant;
 pub mod runtime;
+pub mod storage;
 pub mod workload;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::Traffic;
 use orca_cluster::version::ClusterVersion;
 use orca_cluster::view::View;
+use orca_cluster::volume::scan::VolumeReport;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -179,6 +181,11 @@ enum Happening {
         life: u64,
         seen: Seen,
     },
+    Scanned {
+        node: NodeId,
+        life: u64,
+        report: Option<Box<VolumeReport>>,
+    },
     Looks {
         node: NodeId,
         life: u64,
@@ -213,6 +220,8 @@ pub struct Setup {
 const START: Timestamp = Timestamp(1_700_000_000_000);
 /// A goal that could not be written down is taken up again after so many milliseconds.
 const GOAL_RETRY: u64 = 500;
+/// The duration of a scan of a node's volumes.
+const SCAN_MILLIS: u64 = 4;
 
 impl World {
     pub fn new(setup: Setup) -> World {
@@ -338,6 +347,7 @@ impl World {
     pub fn command(&mut self, command: Command) -> Applied {
         self.tell(format!("person: {command:?}").chars().take(300).collect());
         let actor = Actor::Token { id: "t".to_owned(), name: "ops".to_owned() };
+        invariant::data::note_command(self, &command);
         let applied = self.commit(command, actor);
         self.told_state();
         applied
@@ -462,6 +472,12 @@ impl World {
             Happening::Seen { node, life, seen } => {
                 self.with_brain(node, life, |brain, now| {
                     brain.handle_seen(seen, now);
+                    false
+                });
+            }
+            Happening::Scanned { node, life, report } => {
+                self.with_brain(node, life, |brain, now| {
+                    brain.handle_scan(report.map(|report| *report), now);
                     false
                 });
             }
@@ -652,6 +668,7 @@ impl World {
         let rearmed = wake != node.wakes;
         node.wakes = wake;
         let changed = brain.take_changed();
+        let scan = brain.poll_scan(now);
         invariant::busy::check(self, id, actions.len());
         for action in actions {
             invariant::drained::check(self, id, &action.task);
@@ -661,11 +678,17 @@ impl World {
                 node.applying = Arc::clone(tables);
             }
             let done = node.runtime.carry_out(&action.task, now, &mut self.rng);
+            invariant::data::check_task(self, id, &action.task);
             for (millis, event) in done.events {
                 self.at(millis, Happening::Runtime { node: id, event });
             }
             let finished = done.finished;
             self.at(done.millis, Happening::Finished { node: id, life, id: action.id, finished });
+        }
+        if let Some((goal, node)) = scan.zip(self.nodes.get_mut(&id)) {
+            let report = (!node.runtime.engine_down).then(|| Box::new(node.runtime.storage.scan(&goal)));
+            self.at(SCAN_MILLIS, Happening::Scanned { node: id, life, report });
+            invariant::data::check_deletions(self, id);
         }
         if rearmed && let Some(at) = wake {
             self.at(at.since(now).as_millis() as u64, Happening::AgentWakes { node: id, life });
@@ -683,6 +706,8 @@ impl World {
         let Some(brain) = &node.brain else { return };
         let interval = brain.report_interval().as_millis() as u64;
         self.send_report(id);
+        // A scan may be due.
+        self.run_brain(id);
         self.at(interval, Happening::AgentReports { node: id, life });
     }
 
@@ -721,7 +746,7 @@ impl World {
         if fresh && let Some(leader) = &mut self.leader {
             leader.handle_connected(id);
         }
-        let mut observed = Observed { at: now, replicas, acknowledged, traffic, facts };
+        let mut observed = Observed { at: now, replicas, acknowledged, traffic, facts, volumes: brain.volumes() };
         if let Some(before) = &node.said {
             observed.share(before);
         }

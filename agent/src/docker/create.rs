@@ -15,6 +15,7 @@ use orca_cluster::replica::Cause;
 use orca_cluster::spec::VolumeSource;
 use orca_cluster::spec::container::Ulimit;
 use orca_cluster::spec::init::is_init;
+use orca_cluster::volume::{Location, scan};
 
 use super::secrets::{Environment, Open};
 use super::{
@@ -50,24 +51,7 @@ impl Docker {
     ) -> Result<Finished, Cause> {
         let container = container(goal)?;
         self.check_mounts(container)?;
-        let mut mounts = Vec::new();
-        for volume in &container.volumes {
-            let (typ, source) = match &volume.source {
-                VolumeSource::Named(name) => (MountType::VOLUME, self.ensure_volume(goal, name).await?),
-                VolumeSource::Host(path) => (MountType::BIND, path.clone()),
-            };
-            // Docker would fill a new volume with what the image has there; that is what people expect of it.
-            let volume_options =
-                (typ == MountType::VOLUME).then(|| MountVolumeOptions { no_copy: Some(false), ..Default::default() });
-            mounts.push(Mount {
-                target: Some(volume.path.clone()),
-                source: Some(source),
-                typ: Some(typ),
-                read_only: Some(volume.read_only),
-                volume_options,
-                ..Default::default()
-            });
-        }
+        let mut mounts = self.volume_mounts(goal, container).await?;
         let init = match container.init {
             Some(init) => init,
             None => !self.brings_init(container, image).await?,
@@ -186,9 +170,54 @@ impl Docker {
         container.options.labels.clone().into_iter().chain(own).collect()
     }
 
+    /// The volumes of the service's file, and the image volumes that have records.
+    async fn volume_mounts(&self, goal: &ReplicaGoal, container: &Container) -> Result<Vec<Mount>, Cause> {
+        let mount = |typ, source, path: &String, read_only| Mount {
+            target: Some(path.clone()),
+            source: Some(source),
+            // Docker fills an empty volume with the image's files at that path, which users expect.
+            volume_options: (typ == MountType::VOLUME)
+                .then(|| MountVolumeOptions { no_copy: Some(false), ..Default::default() }),
+            typ: Some(typ),
+            read_only: Some(read_only),
+            ..Default::default()
+        };
+        let mut mounts = Vec::new();
+        for volume in &container.volumes {
+            let (typ, source) = match (&volume.source, container.mounts.get(&volume.path)) {
+                (VolumeSource::Named(_), Some(recorded)) => {
+                    (MountType::VOLUME, self.recorded_volume(goal, recorded).await?)
+                }
+                (VolumeSource::Named(name), None) => {
+                    (MountType::VOLUME, self.ensure_volume(goal, volume_name(goal, name)).await?)
+                }
+                (VolumeSource::Host(path), _) => (MountType::BIND, path.clone()),
+            };
+            mounts.push(mount(typ, source, &volume.path, volume.read_only));
+        }
+        for (path, recorded) in &container.mounts {
+            if container.volumes.iter().all(|volume| volume.path != *path) {
+                mounts.push(mount(MountType::VOLUME, self.recorded_volume(goal, recorded).await?, path, false));
+            }
+        }
+        Ok(mounts)
+    }
+
+    /// The name of the Docker volume that a record names. The engine would create a missing one, empty.
+    async fn recorded_volume(&self, goal: &ReplicaGoal, recorded: &scan::Mount) -> Result<String, Cause> {
+        let missing = || Cause::VolumeMissing { location: recorded.location.clone() };
+        match &recorded.location {
+            Location::Docker(name) if recorded.create => self.ensure_volume(goal, name.clone()).await,
+            Location::Docker(name) => {
+                let found = self.inspect_volume(name).await?.filter(|volume| self.owns(volume));
+                found.map(|volume| volume.name).ok_or_else(missing)
+            }
+            Location::Host(_) => Err(missing()),
+        }
+    }
+
     /// Makes sure a named volume is there, and that it is ours.
-    async fn ensure_volume(&self, goal: &ReplicaGoal, volume: &Label) -> Result<String, Cause> {
-        let name = volume_name(goal, volume);
+    async fn ensure_volume(&self, goal: &ReplicaGoal, name: String) -> Result<String, Cause> {
         let request = VolumeCreateRequest {
             name: Some(name.clone()),
             labels: Some(HashMap::from([

@@ -8,20 +8,20 @@ use bollard::query_parameters::{
     ContainerArchiveInfoOptionsBuilder, KillContainerOptionsBuilder, ListContainersOptionsBuilder,
     RemoveContainerOptionsBuilder, RemoveVolumeOptions, StartContainerOptions, StopContainerOptionsBuilder,
 };
-use orca_cluster::goal::{Duty, ReplicaGoal, network_name};
+use orca_cluster::goal::{Container, Duty, ReplicaGoal, network_name};
 use orca_cluster::id::{ReplicaId, ServiceName};
 use orca_cluster::node::{Condition, Finished, Found};
 use orca_cluster::replica::Cause;
 use orca_cluster::spec::template::argument_secrets;
 use orca_cluster::spec::{SecretsAs, Transport, VolumeSource};
+use orca_cluster::volume::Location;
 use zeroize::Zeroizing;
 
 use super::create::{container, volume_name};
 use super::listening::holder;
 use super::secrets::{Environment, Open, concealed};
 use super::{
-    ANSWER_MAX, Docker, Error, LABEL_CLUSTER, LABEL_REPLICA, address, check, error, ip, is_on, is_on_host_network,
-    is_running,
+    ANSWER_MAX, Docker, Error, LABEL_REPLICA, address, check, error, ip, is_on, is_on_host_network, is_running,
 };
 
 /// An address is there when the start returns; these tries are for an engine under load.
@@ -70,6 +70,11 @@ impl Docker {
                 return Ok(Finished::Ended(exited));
             }
             if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
+                if goal.duty != Duty::Once && !has_mounts(&inspected, container(goal)?) {
+                    // The data of its predecessor was adopted after it was prepared.
+                    self.take_away(replica, &goal.network(), true).await?;
+                    return Err(Cause::Vanished);
+                }
                 self.check_command(&id, &inspected).await?;
             }
             // Somebody has taken it off, and it would run where nothing reaches it.
@@ -189,11 +194,13 @@ impl Docker {
 
     /// As [`remove`](Docker::remove), for one that was found here and belongs to no goal: its volumes stay.
     pub async fn remove_found(&self, replica: ReplicaId, service: &ServiceName) -> Finished {
-        self.take_away(replica, &network_name(service)).await.map_or_else(Finished::Failed, |()| Finished::Removed)
+        self.take_away(replica, &network_name(service), false)
+            .await
+            .map_or_else(Finished::Failed, |()| Finished::Removed)
     }
 
     async fn try_remove(&self, replica: ReplicaId, goal: &ReplicaGoal, erase: bool) -> Result<(), Cause> {
-        self.take_away(replica, &goal.network()).await?;
+        self.take_away(replica, &goal.network(), erase).await?;
         if erase {
             for volume in &container(goal)?.volumes {
                 if let VolumeSource::Named(name) = &volume.source {
@@ -204,10 +211,10 @@ impl Docker {
         Ok(())
     }
 
-    async fn take_away(&self, replica: ReplicaId, network: &str) -> Result<(), Cause> {
+    async fn take_away(&self, replica: ReplicaId, network: &str, erase: bool) -> Result<(), Cause> {
         if let Some(id) = self.find(replica).await? {
-            // `v` is for volumes without a name, which nobody could find again; named ones stay.
-            let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
+            // `v` deletes the container's anonymous volumes.
+            let options = RemoveContainerOptionsBuilder::default().force(true).v(erase).build();
             match self.client()?.remove_container(&id, Some(options)).await {
                 Ok(()) => {}
                 Err(error) if error::status(&error) == Some(404) => {}
@@ -230,10 +237,10 @@ impl Docker {
         Err(Cause::Refused { reason: error::message(error) })
     }
 
-    async fn erase_volume(&self, name: &str) -> Result<(), Cause> {
+    pub(super) async fn erase_volume(&self, name: &str) -> Result<(), Cause> {
         let client = self.client()?;
         match client.inspect_volume(name).await {
-            Ok(volume) if volume.labels.get(LABEL_CLUSTER) == Some(&self.config().cluster) => {}
+            Ok(volume) if self.owns(&volume) => {}
             // Not ours: then it is not ours to erase.
             Ok(_) => return Ok(()),
             Err(error) if error::status(&error) == Some(404) => return Ok(()),
@@ -272,6 +279,15 @@ impl Docker {
         let pid = inspected.state.as_ref().and_then(|state| u32::try_from(state.pid?).ok()).filter(|pid| *pid > 0);
         Ok(pid.map(|pid| (pid, is_on_host_network(&inspected))))
     }
+}
+
+/// Whether a container mounts the Docker volumes that its goal names.
+fn has_mounts(inspected: &ContainerInspectResponse, container: &Container) -> bool {
+    container.mounts.iter().all(|(path, wanted)| match &wanted.location {
+        Location::Docker(name) => (inspected.mounts.iter().flatten())
+            .any(|mount| mount.destination.as_ref() == Some(path) && mount.name.as_ref() == Some(name)),
+        Location::Host(_) => true,
+    })
 }
 
 /// The secrets that the command of a container has in it.

@@ -63,6 +63,7 @@ impl Bed {
                 command: vec![],
                 secrets_as: SecretsAs::Env,
                 volumes: vec![],
+                mounts: BTreeMap::new(),
                 host: HostAccess::default(),
                 init: None,
                 options: Default::default(),

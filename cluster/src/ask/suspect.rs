@@ -385,6 +385,7 @@ fn weigh(known: &Known, found: &Diagnosis) -> Option<(u32, bool)> {
         | Code::RouteHeld
         | Code::CertificateMissing
         | Code::PortClosed
+        | Code::VolumeMissing
         | Code::VolumeBusy => cause(84),
         Code::TooLong
         | Code::GoalNotTaken

@@ -46,6 +46,7 @@ impl Change<'_> {
             Step::Prepare { service, node } => self.place(&service, node, PlacementState::Prepare),
             Step::Start { replica } => self.start(replica),
             Step::Erase { service, node } => self.erase(&service, node),
+            Step::Volume { volume, step } => self.take_volume_step(&volume, step),
             Step::Drain { replica } => self.drain(replica),
             Step::Stop { replica, erase } => self.stop(replica, erase),
             Step::Cut { replica, connections } => self.cut(replica, connections),
@@ -90,6 +91,7 @@ impl Change<'_> {
         if deployed.spec().keeps_data() {
             deployed.home = Some(node);
         }
+        self.assign_volumes(service, revision, node);
         let replica = self.new_replica(service, revision, node, state);
         let name = self.state.node_name(node);
         self.say(Kind::RolloutStep, Some(service), format!("{replica} ({revision}) placed on {name}"));
@@ -132,6 +134,7 @@ impl Change<'_> {
     }
 
     fn drain(&mut self, replica: ReplicaId) -> Option<()> {
+        let has_exclusive_data = self.state.has_exclusive_data(&self.state.placements.get(&replica)?.service);
         let placement = self.state.placements.get_mut(&replica)?;
         let deployed = self.state.services.get_mut(&placement.service)?;
         // The generation this command leads to: tables made from it no longer name the replica.
@@ -139,7 +142,7 @@ impl Change<'_> {
         placement.state = PlacementState::Drain { since, at: self.at };
         let (service, revision) = (placement.service.clone(), placement.revision);
         let template = deployed.template();
-        let is_swapped = deployed.spec().is_swapped();
+        let is_swapped = deployed.spec().is_swapped() || has_exclusive_data;
         if let Some(rollout) = deployed.rollout.as_mut().filter(|_| is_swapped && revision != template) {
             rollout.left = rollout.left.or(Some(self.at));
         }
@@ -392,7 +395,9 @@ impl Change<'_> {
 
     fn delete(&mut self, service: &ServiceName) -> Option<()> {
         // Erased volumes have no home any more.
-        if self.state.services.get(service)?.home.is_some() {
+        let deployed = self.state.services.get(service)?;
+        let is_erased = self.state.has_volume_records() && deployed.removal.is_some_and(|removal| removal.volumes);
+        if deployed.home.is_some() && !is_erased {
             self.state.kept_volumes.insert(service.project.clone());
         }
         self.state.services.remove(service).then_some(())?;

@@ -33,6 +33,7 @@ impl State {
         self.moves.clear();
         self.unpin_local_images();
         self.lose_volumes(now);
+        self.lose_volume_records(|_| true);
         // All of it is in the repository that is set now, which this node has to find there.
         let written = self.backups.written.pop_first();
         self.backups.written = written.map(|(_, repository)| (id, repository)).into_iter().collect();
@@ -164,6 +165,7 @@ impl Change<'_> {
             self.state.placements.remove(&replica);
         }
         self.state.nodes.remove(&id);
+        self.state.lose_volume_records(|node| node == id);
         self.say(Kind::NodeRemoved, None, format!("node {name} removed"));
         Ok(Some(Detail::None))
     }

@@ -10,8 +10,8 @@ use crate::version::ClusterVersion;
 /// once, on every server, and only when no node needs the old form. Like every command, it never changes once released.
 type Migration = (ClusterVersion, fn(&mut State));
 
-/// In ascending order. Version 2 only adds fields, so it has none.
-const MIGRATIONS: &[Migration] = &[];
+/// In ascending order.
+const MIGRATIONS: &[Migration] = &[(ClusterVersion::V2, super::record::adopt_homes)];
 
 impl Change<'_> {
     pub(super) fn raise_version(&mut self, parent: Generation, to: ClusterVersion) -> Result<Option<Detail>, Refusal> {

@@ -16,6 +16,7 @@ use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, ServiceName};
 use crate::route::{Certificates, Exposed, RouteKey, Tables, Upstream};
 use crate::secret::{Sealed, SecretName};
 use crate::spec::ExposedPort;
+use crate::volume::scan::VolumeGoal;
 use crate::xdp::XdpMode;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -52,6 +53,8 @@ pub struct GoalChanges {
     pub exposed: Difference<ExposedPort, Exposed>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarding: Option<Forwarding>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<VolumeGoal>,
 }
 
 /// What has become of a map.
@@ -70,7 +73,7 @@ pub struct Difference<K, V> {
 
 impl GoalChanges {
     pub fn between(before: &Goal, after: &Goal) -> GoalChanges {
-        let Goal { number, generation, replicas, tables, secrets, keys, forwarding } = after;
+        let Goal { number, generation, replicas, tables, secrets, keys, forwarding, volumes } = after;
         let Tables {
             number: tables_number,
             generation: tables_generation,
@@ -99,6 +102,7 @@ impl GoalChanges {
             xdp: (before.tables.xdp != *xdp).then_some(*xdp),
             exposed: Difference::between(&before.tables.exposed, exposed),
             forwarding: (before.forwarding != *forwarding).then(|| forwarding.clone()),
+            volumes: (before.volumes != *volumes).then(|| volumes.clone()),
         }
     }
 
@@ -121,6 +125,7 @@ impl GoalChanges {
             xdp,
             exposed,
             forwarding,
+            volumes,
         } = self;
         if goal.number != from {
             return false;
@@ -142,6 +147,9 @@ impl GoalChanges {
         }
         if let Some(forwarding) = forwarding {
             goal.forwarding = forwarding;
+        }
+        if let Some(volumes) = volumes {
+            goal.volumes = volumes;
         }
         if let Some(xdp) = xdp {
             goal.tables.xdp = xdp;
@@ -226,6 +234,10 @@ mod tests {
             move |((count, generation, tables), replicas, routes, services, secrets)| Goal {
                 number: GoalNumber { term: 1, count },
                 generation: Generation(generation),
+                volumes: VolumeGoal {
+                    rescan: [(ReplicaId(tables), crate::id::Revision(1))].into(),
+                    copies: Vec::new(),
+                },
                 replicas: replicas.into_iter().map(|(id, at)| (ReplicaId(id.into()), part(at.into()))).collect(),
                 tables: Tables {
                     number: GoalNumber { term: 1, count: tables },

@@ -13,6 +13,7 @@ use crate::id::{ReplicaId, Revision, ServiceName};
 use crate::replica::{Cause, Ending, Exit, Phase, Pulled, Pulling, ReplicaReport, Saw, Trouble, Usage};
 use crate::spec::{Check, Probe, VolumeSource};
 use crate::time::Timestamp;
+use crate::volume::Location;
 
 /// How the exit of a process that was killed or told to end is written.
 const SIGKILLED: i64 = 128 + 9;
@@ -213,6 +214,23 @@ impl Replica {
     pub fn contends_for(&self, other: &Replica) -> Option<String> {
         let theirs = if self.service == other.service { other.volumes() } else { Vec::new() };
         self.volumes().into_iter().find(|volume| theirs.contains(volume))
+    }
+
+    /// The same for image volumes and host directories. These become exclusive while replicas run, so two may hold one until
+    /// the leader has stopped one of them.
+    pub fn contends_for_mount(&self, other: &Replica) -> Option<String> {
+        let is_contended = |own: &&Location| other.exclusive_mounts().any(|theirs| theirs == *own);
+        let contended = self.exclusive_mounts().find(is_contended).filter(|_| self.service == other.service);
+        contended.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
+    }
+
+    fn exclusive_mounts(&self) -> impl Iterator<Item = &Location> {
+        let container = self.goal.as_ref().and_then(|goal| match &goal.workload {
+            Workload::Container(container) => Some(container),
+            Workload::Module(_) => None,
+        });
+        let mounts = container.into_iter().flat_map(|container| container.mounts.values());
+        mounts.filter(|mount| mount.exclusive).map(|mount| &mount.location)
     }
 
     /// What it needs done now, if anything.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::Step;
 use super::rollout::{Next, ready_from};
 use super::schedule::Room;
+use super::volume::is_unscanned;
 use crate::attempts::next_try;
 use crate::goal::RUN_WITHIN;
 use crate::id::{Label, ReplicaId, ServiceName};
@@ -68,6 +69,9 @@ impl<'a> Pass<'a> {
             let reason = "no node had room for it in time, or what it depends on was not ready".to_owned();
             return self.end(attempt, AttemptResult::NotBegun { reason });
         }
+        if let Some((volume, _)) = self.view.state.unavailable_volume(self.name, &record.spec) {
+            return self.next.waiting.push(Waiting::ForVolume { volume: volume.clone() });
+        }
         match room.place(self.name, &record.spec) {
             Ok(node) => self.next.steps.push(Step::PlaceAttempt { service, number, node }),
             Err(refused) => self.next.waiting.push(Waiting::ForRoom { refused }),
@@ -83,6 +87,10 @@ impl<'a> Pass<'a> {
         // What it said last of an end holds for ever.
         let report = inventory.replica(placement.node, replica);
         if let Some(result) = report.and_then(|report| self.result(attempt, report)) {
+            // The data that it has written is recorded before the next container is planned.
+            if !is_dead && is_unscanned(self.view, placement.node, replica) {
+                return self.next.waiting.push(Waiting::ForAttempt { number: attempt.number });
+            }
             return self.end(attempt, result);
         }
         self.next.waiting.push(Waiting::ForAttempt { number: attempt.number });

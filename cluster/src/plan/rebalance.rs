@@ -158,6 +158,9 @@ fn obstacle(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<O
             VolumeSource::Host(path) => Obstacle::HostPath(path.clone()),
         });
     }
+    if let Some((volume, _)) = view.state.detected_volumes(name, spec).next() {
+        return Some(Obstacle::Volume(volume.volume.clone()));
+    }
     let serving: Vec<_> = view.state.placements_of(name).filter(|(_, placement)| is_serving(placement)).collect();
     let is_ready = |(id, placement): &(ReplicaId, &Placement)| {
         placement.revision == deployed.template()

@@ -17,9 +17,10 @@
 //! place elsewhere first. A service whose volumes are there stays; no other node has what is in them.
 
 mod moves;
+mod volumes;
 
 use super::schedule::Room;
-use super::{Step, job, route};
+use super::{Step, job, route, volume};
 use crate::attempts;
 use crate::id::{Label, ReplicaId, Revision, ServiceName};
 use crate::replica::{Phase, ReplicaReport};
@@ -120,6 +121,10 @@ struct Pass<'a> {
     leaving: Vec<Standing<'a>>,
     /// What runs once of it; `plan/job.rs` sees to that.
     attempts: Vec<Standing<'a>>,
+    /// Its data is on one node.
+    is_pinned: bool,
+    /// Two of its containers may not run at the same time.
+    is_exclusive: bool,
     next: Next,
 }
 
@@ -140,12 +145,19 @@ pub fn next<'a>(
         stale: Vec::new(),
         leaving: Vec::new(),
         attempts: Vec::new(),
+        is_pinned: view.state.is_pinned(name),
+        is_exclusive: deployed.spec().is_exclusive()
+            || view.state.has_exclusive_data(name)
+            || volume::may_share_host_directory(view, name, deployed),
         next: Next::default(),
     };
     pass.sort();
     pass.pin();
     pass.see_off(tables);
     pass.complete_receipts();
+    if pass.waits_for_scan() {
+        return pass.next;
+    }
     pass.advance_moves(room);
     if let Some(removal) = deployed.removal {
         match route::awaited(view, tables, name) {
@@ -154,8 +166,14 @@ pub fn next<'a>(
         }
         return pass.next;
     }
+    if deployed.rollout.as_ref().is_some_and(|rollout| pass.counts_anew(rollout)) {
+        pass.begin();
+        return pass.next;
+    }
+    if pass.waits_for_volume() {
+        return pass.next;
+    }
     match &deployed.rollout {
-        Some(rollout) if pass.counts_anew(rollout) => pass.begin(),
         Some(rollout) => {
             if rollout.direction == Direction::Forward
                 && let Some(failure) = pass.failure(rollout)
@@ -178,10 +196,12 @@ impl<'a> Pass<'a> {
             let lost = self.view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
             let silent = self.view.inventory.is_silent(placement.node, self.view.now);
             let duty = self.view.state.nodes.get(&placement.node).map_or(NodeDuty::Serve, |node| node.duty);
-            let drained = duty != NodeDuty::Serve && !self.spec.keeps_data();
+            let drained = duty != NodeDuty::Serve && !self.is_pinned;
+            let lacks_data = self.is_pinned && volume::lacks_data(self.view, id, placement, self.spec);
+            let is_current = placement.revision == template && !lacks_data;
             let standing = Standing { id, placement, report, lost, silent, drained };
             match placement.state {
-                PlacementState::Serve if lost && !self.spec.keeps_data() => {
+                PlacementState::Serve if lost && (!self.is_pinned || lacks_data) => {
                     self.step(Step::Forget { replica: id });
                 }
                 PlacementState::Serve if lost => {
@@ -190,12 +210,10 @@ impl<'a> Pass<'a> {
                     self.wait(Waiting::ForNode { node: placement.node, last_heard });
                     self.fresh.push(standing);
                 }
-                PlacementState::Serve if placement.revision == template => self.fresh.push(standing),
+                PlacementState::Serve if is_current => self.fresh.push(standing),
                 PlacementState::Serve => self.stale.push(standing),
                 PlacementState::Prepare if lost => self.step(Step::Forget { replica: id }),
-                PlacementState::Prepare
-                    if placement.revision == template && self.deployed.removal.is_none() && !drained =>
-                {
+                PlacementState::Prepare if is_current && self.deployed.removal.is_none() && !drained => {
                     self.fresh.push(standing);
                 }
                 PlacementState::Prepare => self.leaving.push(standing),
@@ -248,7 +266,13 @@ impl<'a> Pass<'a> {
                         self.wait(Waiting::ForDrain { replica, in_flight, until });
                     }
                 }
-                PlacementState::Stop { .. } if standing.is_gone() => self.step(Step::Forget { replica }),
+                // The volumes that it has left behind are recorded before a successor is planned.
+                PlacementState::Stop { .. }
+                    if standing.lost
+                        || standing.is_gone() && !volume::is_unscanned(self.view, standing.placement.node, replica) =>
+                {
+                    self.step(Step::Forget { replica });
+                }
                 PlacementState::Stop { .. } => self.wait(Waiting::ForStop { replica }),
             }
         }
@@ -271,6 +295,12 @@ impl<'a> Pass<'a> {
         }
         let there = [&self.fresh, &self.stale, &self.leaving, &self.attempts];
         if there.into_iter().any(|standing| !standing.is_empty()) {
+            return;
+        }
+        if self.view.state.has_volume_records() {
+            if !(volumes && self.erases_volumes()) {
+                self.step(Step::Delete { service: self.name.clone() });
+            }
             return;
         }
         let home = self.deployed.home.filter(|home| self.view.state.nodes.get(home).is_some_and(|node| !node.dead));
@@ -423,7 +453,7 @@ impl<'a> Pass<'a> {
     /// the old replica ends first, and the new one, which was prepared meanwhile, starts after it.
     fn releases(&mut self, rollout: &Rollout) -> bool {
         let is_due = self.deployed.is_unreleased() && self.deployed.wanted() > 0;
-        if !is_due || rollout.direction != Direction::Forward || self.spec.is_exclusive() && self.must_wait() {
+        if !is_due || rollout.direction != Direction::Forward || self.is_exclusive && self.must_wait() {
             return false;
         }
         // Also one of a revision that was overtaken, until it has stopped.
@@ -844,7 +874,7 @@ impl<'a> Pass<'a> {
     }
 
     fn strategy(&self) -> Strategy {
-        if self.spec.is_exclusive() { Strategy::Recreate } else { self.spec.deploy.strategy }
+        if self.is_exclusive { Strategy::Recreate } else { self.spec.deploy.strategy }
     }
 
     /// Whether an old and a new replica may not be there together.
@@ -885,6 +915,7 @@ impl Step {
             | Step::Down { .. }
             | Step::Up { .. }
             | Step::Erase { .. }
+            | Step::Volume { .. }
             | Step::Schedule { .. }
             | Step::Reset { .. }
             | Step::Clock { .. }

@@ -9,12 +9,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ServiceName};
 use crate::replica::{Engine, Observed};
 use crate::resource::{Cpu, Memory};
-use crate::spec::{Service, Source};
+use crate::spec::{Service, Source, VolumeSource};
 use crate::state::{NodeDuty, Placement, PlacementState};
 use crate::view::View;
+use crate::volume::Location;
 use crate::waiting::NoRoom;
 
 /// The label that each node has without being given it: what its processor is, as images call it.
@@ -202,16 +204,34 @@ impl<'a> Room<'a> {
         except: Option<NodeId>,
     ) -> Result<(Rank, NodeId), BTreeMap<NodeId, NoRoom>> {
         let mut refused = BTreeMap::new();
-        let mut best: Option<(Rank, NodeId)> = None;
+        let mut best: Option<(bool, Rank, NodeId)> = None;
+        let preferred = self.nodes_of_host_paths(name, spec);
         let beside = self.spread(name, spec);
         let homes = self.homes(name, spec);
         for (node, used) in self.nodes.iter().filter(|(node, _)| Some(**node) != except) {
             match self.refusal(*node, used, (name, spec), &homes) {
-                Ok(seen) => best = best.into_iter().chain([(used.rank(seen, (name, spec), &beside), *node)]).min(),
+                Ok(seen) => {
+                    let rank = used.rank(seen, (name, spec), &beside);
+                    best = best.into_iter().chain([(!preferred.contains(node), rank, *node)]).min();
+                }
                 Err(reason) => _ = refused.insert(*node, reason),
             }
         }
-        best.ok_or(refused)
+        best.map(|(_, rank, node)| (rank, node)).ok_or(refused)
+    }
+
+    /// The nodes on which services of the project, present or removed, have written to a host directory that this one
+    /// mounts. They are only preferred: the same path may be a separate directory on each node.
+    fn nodes_of_host_paths(&self, name: &ServiceName, spec: &Service) -> BTreeSet<NodeId> {
+        let is_mounted = |location: &Location| {
+            spec.volumes.iter().any(
+                |volume| matches!((&volume.source, location), (VolumeSource::Host(own), Location::Host(path)) if own == path),
+            )
+        };
+        let records = self.view.state.volumes.iter().filter(|(volume, record)| {
+            spec.replicas <= 1 && is_mounted(&record.location) && volume.project == name.project
+        });
+        records.map(|(_, record)| record.node).collect()
     }
 
     /// As if a replica of this service were there.
@@ -241,6 +261,14 @@ impl<'a> Room<'a> {
     /// nowhere else.
     fn homes(&self, name: &ServiceName, spec: &Service) -> BTreeSet<NodeId> {
         let state = self.view.state;
+        if state.has_volume_records() {
+            let is_new = |volume: &&Label| state.current_volume(&VolumeName::of(name, volume)).is_none();
+            let new = spec.named_volumes().filter(is_new).filter_map(|volume| {
+                let planned = self.volumes.get(&(name.project.clone(), volume.clone())).copied();
+                planned.or_else(|| state.reader_of_volume(name, volume))
+            });
+            return state.mounted_volumes(name, spec).map(|(_, record)| record.node).chain(new).collect();
+        }
         let own = state.services.get(name).and_then(|deployed| deployed.home).filter(|_| spec.keeps_data());
         let placed = spec.named_volumes().filter_map(|volume| {
             let new = self.volumes.get(&(name.project.clone(), volume.clone())).copied();

@@ -12,6 +12,7 @@ use super::{Facts, Observed, ReplicaReport};
 use crate::id::{Generation, GoalNumber, ReplicaId, ServiceName};
 use crate::time::Timestamp;
 use crate::traffic::Traffic;
+use crate::volume::scan::VolumeReport;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Changes {
@@ -29,11 +30,14 @@ pub struct Changes {
     /// Absent if they are the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub facts: Option<Facts>,
+    /// Absent if they are the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<VolumeReport>,
 }
 
 impl Changes {
     pub fn between(before: &Observed, after: &Observed) -> Changes {
-        let Observed { at, replicas, acknowledged, traffic, facts } = after;
+        let Observed { at, replicas, acknowledged, traffic, facts, volumes } = after;
         let Traffic { at: counted_at, started, gaps, services, in_flight, faults, refused } = traffic;
         Changes {
             at: *at,
@@ -52,12 +56,13 @@ impl Changes {
             },
             services_gone: gone(&before.traffic.services, services),
             facts: (*facts != before.facts).then(|| facts.clone()),
+            volumes: (*volumes != before.volumes).then(|| volumes.clone()),
         }
     }
 
     /// Makes the report that came before into the one after.
     pub fn apply_to(self, report: &mut Observed) {
-        let Changes { at, replicas, replicas_gone, acknowledged, traffic, services_gone, facts } = self;
+        let Changes { at, replicas, replicas_gone, acknowledged, traffic, services_gone, facts, volumes } = self;
         report.at = at;
         report.acknowledged = acknowledged;
         report.replicas.extend(replicas);
@@ -74,6 +79,9 @@ impl Changes {
         };
         report.traffic.services.extend(services);
         report.traffic.services.retain(|name, _| !services_gone.contains(name));
+        if let Some(volumes) = volumes {
+            report.volumes = volumes;
+        }
         if let Some(facts) = facts {
             report.facts = facts;
         }
@@ -120,6 +128,7 @@ mod tests {
                 let flight = |requests| InFlight { requests, ..InFlight::default() };
                 Observed {
                     at: Timestamp(at),
+                    volumes: VolumeReport { unscanned: [ReplicaId(facts)].into(), ..VolumeReport::default() },
                     replicas: replicas
                         .into_iter()
                         .map(|(id, restarts)| (ReplicaId(id), Arc::new(report(restarts))))

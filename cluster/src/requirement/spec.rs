@@ -127,6 +127,10 @@ pub(super) fn event_kind(value: &Kind) -> Requirement {
     match value {
         Kind::BackupWarning => Requirement::new(ClusterVersion::V2, "the event `backup-warning`"),
         Kind::Rebalanced => Requirement::new(ClusterVersion::V2, "the event `rebalanced`"),
+        Kind::VolumePinned => Requirement::new(ClusterVersion::V2, "the event `volume_pinned`"),
+        Kind::VolumeAdopted => Requirement::new(ClusterVersion::V2, "the event `volume_adopted`"),
+        Kind::VolumeMissing => Requirement::new(ClusterVersion::V2, "the event `volume_missing`"),
+        Kind::VolumeRetained => Requirement::new(ClusterVersion::V2, "the event `volume_retained`"),
         Kind::VolumeMoved => Requirement::new(ClusterVersion::V2, "the event `volume_moved`"),
         Kind::VolumeMoveFailed => Requirement::new(ClusterVersion::V2, "the event `volume_move_failed`"),
         Kind::VolumeRemoved => Requirement::new(ClusterVersion::V2, "the event `volume_removed`"),

@@ -116,6 +116,13 @@ impl Service {
             && self.volumes.iter().all(|volume| volume.path != path)
     }
 
+    pub fn written_host_paths(&self) -> impl Iterator<Item = &String> {
+        self.volumes.iter().filter(|volume| !volume.read_only).filter_map(|volume| match &volume.source {
+            VolumeSource::Host(host) => Some(host),
+            VolumeSource::Named(_) => None,
+        })
+    }
+
     /// The host paths that count as the data of its one replica if they are directories.
     pub fn exclusive_host_paths(&self) -> impl Iterator<Item = &String> {
         let options = &self.container;

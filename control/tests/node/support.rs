@@ -293,6 +293,7 @@ fn observed(goal: &Goal, last: &Observed) -> Observed {
         replicas: replicas.collect(),
         acknowledged: (goal.tables.number, goal.tables.generation),
         traffic: Default::default(),
+        volumes: Default::default(),
         facts: Facts { host_name: "one".to_owned(), version: "test".to_owned(), ..Facts::default() },
     }
 }

@@ -20,6 +20,7 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | Kind::RunFailed
         | Kind::BackupFailed
         | Kind::VolumeMoveFailed
+        | Kind::VolumeMissing
         | Kind::NodeCloned
         | Kind::Refused => Ink::Red,
         Kind::RolledBack | Kind::ServiceRemoved | Kind::ScheduleSkipped => Ink::Yellow,
@@ -32,6 +33,9 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | Kind::NodeRemoved
         | Kind::Rebalanced
         | Kind::VolumeMoved
+        | Kind::VolumePinned
+        | Kind::VolumeAdopted
+        | Kind::VolumeRetained
         | Kind::VolumeRemoved
         | Kind::SettingsChanged
         | Kind::Deployed

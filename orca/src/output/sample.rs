@@ -83,6 +83,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         ports: BTreeMap::new(),
         rollout: None,
         waiting: Vec::new(),
+        pinned_by: Vec::new(),
         why: None,
         recent: Window::default(),
         last_receipt: None,

@@ -344,6 +344,10 @@ pub fn service(
     for (cron, record) in &service.schedules {
         field("schedule", schedule(screen, cron, record));
     }
+    for pin in &service.pinned_by {
+        let text = Text::plain(format!("to {} by the data in {} (volume {})", pin.node, pin.path, pin.volume));
+        field("pinned", text.and(Ink::Dim, format!("; {}", pin.hint)));
+    }
     for backup in &service.backups {
         field("backup", backup::of_service(screen, backup));
     }
@@ -579,6 +583,7 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], waiting: &Waiting) -> String {
             let left = until.since(screen.now).as_secs();
             format!("for {replica} to finish {}, at most {left}s more", count(*in_flight, "connection"))
         }
+        Waiting::ForVolume { volume } => format!("for volume {volume}"),
         Waiting::ForStop { replica } => format!("for {replica} to stop"),
         Waiting::ForProxies => "for the proxies to apply the new routes".to_owned(),
         Waiting::ForTaker { route, service } => format!("for {service} to become ready and take over {}", route.0),
@@ -612,6 +617,7 @@ pub fn cause(cause: &Cause) -> String {
         Cause::TooLong(too_long) => too_long.to_string(),
         Cause::PortTaken { port, by } => format!("port {port} is taken by {by}"),
         Cause::VolumeBusy { volume, by } => format!("volume {volume} is in use by {by}"),
+        Cause::VolumeMissing { location } => format!("{location} is missing"),
         Cause::DiskFull { .. } => "the disk is full".to_owned(),
         Cause::Refused { .. } => "the engine refuses to start it".to_owned(),
         Cause::Unreadable { .. } => "the engine cannot inspect its container".to_owned(),

@@ -17,10 +17,12 @@
 //! | 15 a node that is drained is emptied, and costs no service a replica | [`emptied`] |
 //! | 16 what runs once is begun once, and no two attempts of one job, or release, run at the same time | [`once`] |
 //! | 17 a rebalance drains a replica only when its successor is ready, and the next plan is empty | [`rebalanced`] |
+//! | 18 to 20 a service never starts without its data, never has two writers, and data is never deleted unannounced | [`data`] |
 //! | nobody is woken for what is past or repeats at once what fails | [`busy`] |
 
 pub mod availability;
 pub mod busy;
+pub mod data;
 pub mod drained;
 pub mod emptied;
 pub mod exclusive_volume;
@@ -61,4 +63,5 @@ pub struct Ledger {
     pub runs: BTreeMap<(ServiceName, String, Timestamp), ReplicaId>,
     /// The last term in which there were orders.
     pub judged: u64,
+    pub data: data::Ledger,
 }

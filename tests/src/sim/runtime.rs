@@ -2,7 +2,7 @@
 //! the node's own. Every node has a bridge with the same addresses, as with Docker: the first free one is the next
 //! container's.
 //!
-//! How a container behaves is in its image's name: `ok`, `errs`, `slow`, `fades`, `crash`, `deaf`, `missing`. How its pull
+//! How a container behaves is in its image's name: `ok`, `errs`, `slow`, `fades`, `crash`, `deaf`, `missing`. Its volumes are in [`storage`](super::storage). How its pull
 //! goes is in the tag: `1-large` takes long, `1-stalls` never comes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use orca_cluster::goal::{Duty, ReplicaGoal, Workload};
 use orca_cluster::id::{ReplicaId, Revision, ServiceName};
 use orca_cluster::node::{Condition, Exited, Finished, Found, Seen, Task};
 use orca_cluster::replica::{Cause, Pulled, RunState, Saw};
-use orca_cluster::spec::{Check, Volume, VolumeSource};
+use orca_cluster::spec::{Check, VolumeSource};
 use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::{InFlight, ServiceTraffic};
 use rand::Rng;
@@ -19,6 +19,8 @@ use rand::rngs::StdRng;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use super::storage::Storage;
 
 /// How long a large image takes to come, and how long a node waits for one of which nothing comes. Both are longer than
 /// replicas may take to get ready, and shorter than what counts as quiet.
@@ -33,8 +35,7 @@ pub struct Runtime {
     /// Idle TCP connections from this node to each replica. Only the replica closes them, when it exits.
     pub connections: BTreeMap<ReplicaId, u32>,
     counted: BTreeMap<ServiceName, Arc<ServiceTraffic>>,
-    /// Named volumes: they stay when their container goes, unless it is told to take them along.
-    pub volumes: BTreeSet<String>,
+    pub storage: Storage,
     /// Nothing that runs is harmed, and nothing can be asked of it.
     pub engine_down: bool,
     /// Containers that run once and were made here, which is noted before they are made.
@@ -136,13 +137,11 @@ impl Runtime {
                 (5, Finished::Ended(Exited { code: self.containers[replica].exit, ..Exited::default() }))
             }
             Task::Create { replica, goal, image, .. } => {
-                let volumes = match &goal.workload {
-                    Workload::Container(container) => {
-                        container.volumes.iter().map(|volume| volume_name(goal, volume)).collect()
-                    }
-                    Workload::Module(_) => Vec::new(),
-                };
-                self.volumes.extend(volumes.iter().cloned());
+                if let Err(cause) = self.storage.attach(*replica, goal) {
+                    self.made.remove(replica);
+                    return Done { millis: 5, finished: Finished::Failed(cause), events };
+                }
+                let volumes = named_volumes(goal);
                 let container = Container {
                     service: goal.service.clone(),
                     revision: goal.revision,
@@ -158,6 +157,11 @@ impl Runtime {
                 };
                 self.containers.insert(*replica, container);
                 (rng.random_range(5..100), Finished::Created)
+            }
+            Task::Start { replica, goal, .. } if self.is_outdated(*replica, goal) => {
+                self.containers.remove(replica);
+                self.storage.discard(*replica);
+                (5, Finished::Failed(Cause::Vanished))
             }
             Task::Start { replica, .. } => match self.containers.get(replica).map(|_| self.free_host()) {
                 Some(host) => {
@@ -190,16 +194,10 @@ impl Runtime {
                 self.requests.retain(|_, request| request.replica != *replica);
                 (rng.random_range(5..500), Finished::Stopped)
             }
-            Task::Remove { replica, goal, erase, .. } => {
+            Task::Remove { replica, service, goal, erase } => {
                 self.containers.remove(replica);
                 self.made.remove(replica);
-                if let (true, Some(goal)) = (erase, goal)
-                    && let Workload::Container(container) = &goal.workload
-                {
-                    for volume in &container.volumes {
-                        self.volumes.remove(&volume_name(goal, volume));
-                    }
-                }
+                self.storage.detach(*replica, service, goal.as_deref(), *erase);
                 (rng.random_range(5..100), Finished::Removed)
             }
             Task::Apply { tables, generation, .. } => {
@@ -213,6 +211,12 @@ impl Runtime {
             }
         };
         Done { millis, finished, events }
+    }
+
+    /// Whether a container that has never run lacks a volume of its goal.
+    fn is_outdated(&self, replica: ReplicaId, goal: &ReplicaGoal) -> bool {
+        let is_new = self.containers.get(&replica).is_some_and(|container| container.start == 0);
+        is_new && goal.duty != Duty::Once && !self.storage.has_mounts(replica, goal)
     }
 
     fn has_ended(&self, replica: ReplicaId) -> bool {
@@ -348,11 +352,13 @@ fn touches(task: &Task) -> Option<(ReplicaId, Option<&ReplicaGoal>)> {
     }
 }
 
-fn volume_name(goal: &ReplicaGoal, volume: &Volume) -> String {
-    match &volume.source {
-        VolumeSource::Named(name) => format!("{}/{name}", goal.service.project),
-        VolumeSource::Host(path) => path.clone(),
-    }
+fn named_volumes(goal: &ReplicaGoal) -> Vec<String> {
+    let Workload::Container(container) = &goal.workload else { return Vec::new() };
+    let named = container.volumes.iter().filter_map(|volume| match &volume.source {
+        VolumeSource::Named(name) => Some(format!("{}/{name}", goal.service.project)),
+        VolumeSource::Host(_) => None,
+    });
+    named.collect()
 }
 
 impl Container {

@@ -28,6 +28,9 @@ pub fn act(world: &mut World) -> Option<u64> {
     if let Some(service) = any.as_ref().filter(|_| world.rng.random_bool(0.5)) {
         world.connect(service);
     }
+    for service in services.iter().filter(|_| world.log.len().is_multiple_of(2)).collect::<Vec<_>>() {
+        super::invariant::data::write(world, service);
+    }
     let command = match (world.rng.random_range(0..15), any) {
         (13, Some(service)) => {
             let command = ["fail", "ok"][world.rng.random_range(0..2)].to_owned();
@@ -90,6 +93,13 @@ fn deploy(world: &mut World) -> Command {
             _ => "",
         };
         let exclusive = name == "db";
+        // Without drawing a number, so that seeds keep their other choices.
+        let has_image_volume = name == "api" && !world.seed.is_multiple_of(3);
+        let has_host_directory = name == "web" && world.seed % 4 == 1;
+        let pull = if has_image_volume { format!("{pull}-volume") } else { pull.to_owned() };
+        if has_host_directory {
+            probes.push_str("[[service.volume]]\nhost = \"/srv/web\"\npath = \"/data\"\n");
+        }
         let replicas = if exclusive { 1 } else { world.rng.random_range(0..4) };
         // A canary needs requests to share.
         let routes = routes(world, name, &mut taken);

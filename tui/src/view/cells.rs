@@ -291,6 +291,7 @@ fn kind(kind: Kind) -> Style {
         | Kind::BackupFailed
         | Kind::PushFailed
         | Kind::VolumeMoveFailed
+        | Kind::VolumeMissing
         | Kind::NodeCloned
         | Kind::Refused => RED,
         Kind::RolledBack

@@ -76,6 +76,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         schedules: BTreeMap::new(),
         rollout: None,
         waiting: Vec::new(),
+        pinned_by: Vec::new(),
         backups: Vec::new(),
         why: None,
         recent: Window::default(),

@@ -868,6 +868,7 @@ mod tests {
             backups: Vec::new(),
             rollout: None,
             waiting: Vec::new(),
+            pinned_by: Vec::new(),
             why: None,
             recent: Window::default(),
             last_receipt: None,

@@ -34,6 +34,9 @@ impl<'a> Pass<'a> {
         if self.deployed.rollout.is_some() {
             return Err("a rollout of the service has started");
         }
+        if self.is_pinned {
+            return Err("the service has data on its node");
+        }
         match self.fresh.iter().find(|standing| standing.id == one.replica) {
             None => Err("the replica no longer exists"),
             Some(old) if old.drained => Err("its node is being drained"),

@@ -25,6 +25,8 @@ pub fn check(world: &World, command: &Command) {
         let Some(deployed) = after.services.get(name) else { continue };
         let spec = deployed.spec();
         let promised = !spec.is_exclusive()
+            && !after.has_exclusive_data(name)
+            && spec.exclusive_host_paths().next().is_none()
             && deployed.removal.is_none()
             && !deployed.stopped
             && spec.deploy.strategy != Strategy::Recreate

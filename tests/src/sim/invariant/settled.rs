@@ -26,7 +26,7 @@ pub fn check(world: &World) {
         };
         let can_run = !deployed.is_unreleased()
             && !["crash", "deaf", "missing", "fades"].iter().any(|bad| image.starts_with(bad))
-            && !image.ends_with("-stalls")
+            && !image.contains("-stalls")
             && !is_broken(deployed.spec())
             && deployed.spec().depends_on.iter().all(|needs| is_there(world, &name.project, needs));
         if deployed.rollout.is_some() && !deployed.stopped {

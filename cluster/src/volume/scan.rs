@@ -1,0 +1,117 @@
+//! The messages about volumes between the leader and a node. The goal lists the copies that the node should have or delete.
+//! The node scans its storage and reports those copies, the paths that its containers write to, and data without a record.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Location, VolumeId};
+use crate::backup::VolumeName;
+use crate::id::{ReplicaId, Revision, ServiceName};
+
+/// The storage behind one path of a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mount {
+    pub location: Location,
+    /// The node may create it. Otherwise the container does not start without it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub create: bool,
+    /// Only one container of the service may run with it at a time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exclusive: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeGoal {
+    pub copies: Vec<CopyGoal>,
+    /// Replicas that are about to be replaced, with the target revision. The report repeats the entries, which proves that
+    /// its scan began after the replacement was requested.
+    pub rescan: BTreeMap<ReplicaId, Revision>,
+}
+
+/// A current or retained copy on the node. The report repeats it, so that a result never applies to a later copy at the
+/// same location.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyGoal {
+    pub id: VolumeId,
+    pub generation: u32,
+    pub location: Location,
+    pub delete: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeReport {
+    pub copies: Vec<(CopyGoal, Presence)>,
+    /// By the path in the container. Replicas without such paths are omitted.
+    pub paths: BTreeMap<ReplicaId, BTreeMap<String, DataPath>>,
+    pub rescan: BTreeMap<ReplicaId, Revision>,
+    /// Replicas whose entries in `paths` and `leftovers` may be out of date.
+    pub unscanned: BTreeSet<ReplicaId>,
+    pub leftovers: Vec<Leftover>,
+    /// Named volumes that are not empty and that the goal does not list, such as those of a service that was removed before
+    /// the cluster had records.
+    pub unrecorded: BTreeSet<VolumeName>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Presence {
+    Present,
+    Absent,
+    /// The deletion failed for this reason. It is retried.
+    Undeletable(String),
+}
+
+/// A writable host mount of a container, or a volume that its service's file does not declare.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataPath {
+    pub location: Location,
+    pub content: Content,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Content {
+    /// A host directory, or an image volume that has an entry or cannot be read.
+    Data,
+    /// An image volume without entries.
+    Empty,
+    /// A socket, a device or a single file.
+    NotDirectory,
+}
+
+/// A non-empty anonymous volume whose container was removed. The node reports it until a record names it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leftover {
+    pub replica: ReplicaId,
+    pub service: ServiceName,
+    pub path: String,
+    pub location: Location,
+}
+
+impl VolumeGoal {
+    pub fn is_empty(&self) -> bool {
+        *self == VolumeGoal::default()
+    }
+}
+
+impl VolumeReport {
+    pub fn is_empty(&self) -> bool {
+        *self == VolumeReport::default()
+    }
+
+    pub fn presence(&self, copy: &CopyGoal) -> Option<&Presence> {
+        self.copies.iter().find(|(scanned, _)| scanned == copy).map(|(_, presence)| presence)
+    }
+
+    pub fn paths_of(&self, replica: ReplicaId) -> impl Iterator<Item = (&String, &DataPath)> {
+        self.paths.get(&replica).into_iter().flatten()
+    }
+
+    /// The paths of a replica at which it has image volumes.
+    pub fn image_paths_of(&self, replica: ReplicaId) -> impl Iterator<Item = (&String, &DataPath)> {
+        self.paths_of(replica).filter(|(_, found)| matches!(found.location, Location::Docker(_)))
+    }
+}

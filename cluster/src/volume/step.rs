@@ -1,0 +1,29 @@
+//! The changes to volume records that the leader decides.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Location, RetainedReason, VolumeKind};
+use crate::id::NodeId;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeStep {
+    /// Existing data becomes the current copy.
+    Adopt { kind: VolumeKind, node: NodeId, location: Location },
+    /// Existing data becomes a retained copy.
+    Retain { kind: VolumeKind, node: NodeId, location: Location, reason: RetainedReason },
+    /// Its node reports that the current copy exists.
+    Found,
+    /// Its node reports that the current copy does not exist.
+    Missing,
+    /// No replica uses the current copy of an image volume any more: it is retained until it expires.
+    Release,
+    /// The record no longer has a current copy.
+    Forget,
+    /// Its service is removed with its volumes: all copies are deleted.
+    Delete,
+    /// The expiry of a retained copy has passed.
+    Expire { node: NodeId, location: Location },
+    /// A retained copy no longer exists.
+    ForgetCopy { node: NodeId, location: Location },
+}

@@ -1,0 +1,73 @@
+//! Why a service waits for a volume, and the commands that end the wait.
+
+use super::{Code, Diagnosis};
+use crate::backup::VolumeName;
+use crate::human::age;
+use crate::id::ServiceName;
+use crate::state::{Deployed, Failure, NodeDuty};
+use crate::view::View;
+use crate::volume::scan::Presence;
+use crate::volume::{Location, VolumeRecord, VolumeStatus};
+
+/// The failure of a rollout that cannot start a replica without this volume.
+pub fn volume_failure(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &VolumeRecord) -> Failure {
+    let Diagnosis { cause, evidence, fix, .. } = diagnose(view, name, volume, record);
+    Failure { cause, evidence, fix, asked: false }
+}
+
+pub(super) fn unavailable(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    let (volume, record) = view.state.unavailable_volume(name, deployed.spec())?;
+    Some(diagnose(view, name, volume, record))
+}
+
+/// Why the deletion of a copy of this volume fails, if it does.
+pub(super) fn undeletable(view: View<'_>, volume: &VolumeName) -> Option<Diagnosis> {
+    let record = view.state.volumes.get(volume)?;
+    let retained = record.retained.iter().map(|copy| (copy.node, copy.goal(record.id)));
+    [(record.node, record.copy_goal())].into_iter().chain(retained).find_map(|(node, copy)| {
+        let Presence::Undeletable(reason) = view.inventory.observed(node)?.volumes.presence(&copy)? else {
+            return None;
+        };
+        let cause = format!("volume {volume} cannot be deleted on {}: {reason}", view.state.node_name(node));
+        let fix = "if the volume's data may be deleted, remove the container that uses it; Orca keeps trying";
+        Some(Diagnosis::new(Code::VolumeBusy, cause, fix))
+    })
+}
+
+fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &VolumeRecord) -> Diagnosis {
+    let state = view.state;
+    if record.status == VolumeStatus::Deleting {
+        let fix = "wait until the deletion has finished; the service then starts with an empty volume";
+        let deleting = || Diagnosis::new(Code::VolumeMissing, format!("its volume {volume} is being deleted"), fix);
+        return undeletable(view, volume).unwrap_or_else(deleting);
+    }
+    let (cause, node) = match state.nodes.get(&record.node).filter(|_| record.status != VolumeStatus::Lost) {
+        Some(node) => {
+            (format!("its volume {volume} is missing: {} has no {}", node.name, record.location), node.name.as_str())
+        }
+        None => {
+            let usable = state.nodes.values().filter(|node| !node.dead && node.duty == NodeDuty::Serve);
+            let pinned = state.services.get(name).and_then(|deployed| deployed.spec().placement.node.as_ref());
+            let target = usable.min_by_key(|node| Some(&node.name) != pinned).map_or("NODE", |node| node.name.as_str());
+            (format!("its volume {volume} was on a node that is no longer in the cluster"), target)
+        }
+    };
+    let restore = format!("orca backup restore {name} --node {node}");
+    let empty = format!("to start with an empty volume: orca volume rm {volume}");
+    let (backup, fix) = match (state.backups.volumes.get(volume).and_then(|it| it.last.as_ref()), &record.location) {
+        (Some(last), _) => {
+            let age = age(view.wall().since(last.at));
+            let backup = format!("its newest backup is {}, from {} ({age} ago)", last.short_id(), last.at.to_minute());
+            (backup, format!("{restore}; or, {empty}"))
+        }
+        (None, Location::Host(path)) if record.status == VolumeStatus::Missing => {
+            ("no backup of it is recorded".to_owned(), format!("mount or restore {path} on {node}"))
+        }
+        (None, _) if state.settings.backup.is_some() => (
+            "no backup of it is recorded, but the repository may have one".to_owned(),
+            format!("orca backup list {name}, then {restore}; or, {empty}"),
+        ),
+        (None, _) => ("it has no backup".to_owned(), empty),
+    };
+    Diagnosis::new(Code::VolumeMissing, cause, fix).seen([backup])
+}

@@ -1,0 +1,148 @@
+//! The invariants about users' data, judged by the rows that containers have written:
+//!
+//! - (18) A service that had data never starts without it, unless a user asked for that.
+//! - (19) Two replicas never write to one directory, unless the path is declared or the service has several replicas.
+//! - (20) Rows are deleted only by a command that names them, or after an announced expiry.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_cluster::command::Command;
+use orca_cluster::event::Kind;
+use orca_cluster::id::{NodeId, ServiceName};
+use orca_cluster::node::Task;
+use orca_cluster::spec::Service;
+use orca_cluster::state::PlacementState;
+use orca_cluster::time::Timestamp;
+use orca_cluster::volume::Location;
+
+use crate::sim::World;
+use crate::sim::storage::is_anonymous;
+
+#[derive(Debug, Default)]
+pub struct Ledger {
+    /// Also in a cluster without volume records, which does not keep these invariants.
+    pub is_enforced: bool,
+    rows_written: u64,
+    writers: BTreeMap<u64, ServiceName>,
+    /// The rows that the next replica of each service must see.
+    promised: BTreeMap<ServiceName, BTreeSet<u64>>,
+    /// Rows that a user has allowed to be deleted.
+    disposable: BTreeSet<u64>,
+    /// The announced expiry of each retained copy.
+    expiries: BTreeMap<(NodeId, Location), Timestamp>,
+}
+
+/// Each running container of the service writes a row.
+pub fn write(world: &mut World, service: &ServiceName) {
+    let Some(deployed) = world.state.services.get(service) else { return };
+    let spec = deployed.spec();
+    let is_alone = world.state.placements_of(service).count() == 1 && deployed.rollout.is_none();
+    let ledger = &mut world.invariants.data;
+    for (id, node) in &mut world.nodes {
+        let running = node.runtime.containers.iter().filter(|(_, it)| it.service == *service && it.running.is_some());
+        for (replica, container) in running {
+            ledger.rows_written += 1;
+            let row = ledger.rows_written;
+            if !node.runtime.storage.write(*replica, row) {
+                continue;
+            }
+            ledger.writers.insert(row, service.clone());
+            if !spec.container.ephemeral_paths.is_empty() || deployed.removal.is_some_and(|removal| removal.volumes) {
+                ledger.disposable.insert(row);
+            }
+            // Until its node has reported data, a service may be given up with that node or be replaced start-first.
+            // Such rows are retained, which (20) checks.
+            let is_known = world.state.is_pinned(service)
+                || world.faults == crate::sim::Faults::default()
+                    && world.state.nodes.get(id).is_some_and(|it| !it.dead);
+            let is_placed = world.state.placements.get(replica).is_some_and(|it| it.state == PlacementState::Serve);
+            if is_alone && is_known && is_placed && container.once.is_none() && is_single_writer(spec) {
+                ledger.promised.entry(service.clone()).or_default().insert(row);
+            }
+        }
+    }
+}
+
+fn is_single_writer(spec: &Service) -> bool {
+    spec.replicas <= 1 && spec.container.shared_paths.is_empty() && spec.container.ephemeral_paths.is_empty()
+}
+
+/// Notes the permissions that a user's command gives.
+pub fn note_command(world: &mut World, command: &Command) {
+    let is_erased = |service: &ServiceName| match command {
+        Command::Remove { service: removed, volumes } => *volumes && removed == service,
+        _ => false,
+    };
+    let gives_up = |service: &ServiceName| match command {
+        Command::Scale { service: scaled, replicas } => scaled == service && *replicas > 1,
+        Command::PutServices(put) => put.services.get(&service.service).is_some_and(|spec| !is_single_writer(spec)),
+        Command::Rollback { service: own, .. } => {
+            let revisions = world.state.services.get(own).into_iter().flat_map(|deployed| deployed.revisions.values());
+            own == service && revisions.into_iter().any(|record| !is_single_writer(&record.spec))
+        }
+        _ => false,
+    };
+    let ledger = &mut world.invariants.data;
+    ledger.promised.retain(|service, _| !is_erased(service) && !gives_up(service));
+    ledger.disposable.extend(ledger.writers.iter().filter(|(_, service)| is_erased(service)).map(|(row, _)| *row));
+}
+
+fn is_enforced(world: &World) -> bool {
+    world.invariants.data.is_enforced || world.state.has_volume_records()
+}
+
+/// After a node has carried out a task.
+pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
+    check_deletions(world, node);
+    let Task::Start { replica, .. } = task else { return };
+    let runtime = &world.nodes[&node].runtime;
+    let Some(container) = runtime.containers.get(replica).filter(|it| it.running.is_some() && it.once.is_none()) else {
+        return;
+    };
+    let service = &container.service;
+    let is_placed = world.state.placements.get(replica).is_some_and(|it| it.state == PlacementState::Serve);
+    if !is_enforced(world) || !is_placed {
+        return;
+    }
+    let rows = runtime.storage.rows(*replica);
+    if let Some(lost) = world.invariants.data.promised.get(service).and_then(|it| it.difference(&rows).next()) {
+        world.broken(&format!("{replica} of {service} starts without row {lost}"));
+    }
+    let deployed = &world.state.services[service];
+    let directory = runtime.storage.directory(*replica);
+    // A node may act on a goal from before the service was scaled down.
+    let was_single = deployed.revisions.range(container.revision..).all(|(_, record)| is_single_writer(&record.spec));
+    let other = runtime.containers.iter().find(|(id, other)| {
+        *id != replica
+            && other.service == *service
+            && other.running.is_some()
+            && runtime.storage.directory(**id) == directory
+    });
+    if let (Some((other, _)), Some(directory), true) = (other, directory, was_single) {
+        world.broken(&format!("{replica} and {other} both write to the {directory}"));
+    }
+}
+
+pub fn check_deletions(world: &mut World, node: NodeId) {
+    for copy in world.state.volumes.values().flat_map(|record| &record.retained) {
+        let key = (copy.node, copy.location.clone());
+        if let Some(expires) = copy.expires.filter(|_| !world.invariants.data.expiries.contains_key(&key)) {
+            let names_it =
+                |text: &str| text.contains(&expires.to_minute()) && text.contains(&copy.location.to_string());
+            if world.state.events.iter().any(|event| event.kind == Kind::VolumeRetained && names_it(&event.text)) {
+                world.invariants.data.expiries.insert(key, expires);
+            }
+        }
+    }
+    let Some(deleted) = world.nodes.get_mut(&node).map(|it| std::mem::take(&mut it.runtime.storage.deleted)) else {
+        return;
+    };
+    for (location, rows) in deleted.into_iter().filter(|_| is_enforced(world)) {
+        let ledger = &world.invariants.data;
+        let has_expired = is_anonymous(&location)
+            && ledger.expiries.get(&(node, location.clone())).is_some_and(|expires| world.wall() >= *expires);
+        if let Some(row) = rows.difference(&ledger.disposable).next().filter(|_| !has_expired) {
+            world.broken(&format!("row {row} is deleted with the {location}, which nobody asked for"));
+        }
+    }
+}

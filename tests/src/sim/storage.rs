@@ -1,0 +1,184 @@
+//! A node's Docker volumes and host directories, with the rows that containers have written to them.
+//!
+//! An image whose tag ends in `-volume` declares `VOLUME /data`. A host path that ends in `.sock` is a socket.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_cluster::backup::VolumeName;
+use orca_cluster::goal::{ReplicaGoal, Workload};
+use orca_cluster::id::{ReplicaId, ServiceName};
+use orca_cluster::replica::Cause;
+use orca_cluster::spec::VolumeSource;
+use orca_cluster::volume::Location;
+use orca_cluster::volume::scan::{Content, DataPath, Leftover, Presence, VolumeGoal, VolumeReport};
+
+/// The one path at which simulated containers have data.
+pub const DATA: &str = "/data";
+const ANONYMOUS: &str = "anonymous-";
+
+#[derive(Debug, Default)]
+pub struct Storage {
+    /// The rows in each volume and host directory.
+    directories: BTreeMap<Location, BTreeSet<u64>>,
+    /// The storage at [`DATA`] of each container that has any.
+    pub mounts: BTreeMap<ReplicaId, Location>,
+    leftovers: Vec<Leftover>,
+    anonymous_created: u64,
+    /// The volumes with rows that Orca has deleted since the invariant last looked.
+    pub deleted: Vec<(Location, BTreeSet<u64>)>,
+    /// Anonymous volumes are deleted with their containers.
+    pub deletes_anonymous: bool,
+}
+
+impl Storage {
+    /// A container is created.
+    pub fn attach(&mut self, replica: ReplicaId, goal: &ReplicaGoal) -> Result<(), Cause> {
+        let Workload::Container(container) = &goal.workload else { return Ok(()) };
+        let declared = container.volumes.first().map(|volume| &volume.source);
+        let location = match (container.mounts.get(DATA), declared) {
+            _ if self.mounts.contains_key(&replica) => return Ok(()),
+            (Some(mount), _) if mount.create || self.directories.contains_key(&mount.location) => {
+                mount.location.clone()
+            }
+            (Some(mount), _) => return Err(Cause::VolumeMissing { location: mount.location.clone() }),
+            (None, Some(VolumeSource::Named(name))) => Location::named(&VolumeName::of(&goal.service, name)),
+            (None, Some(VolumeSource::Host(path))) => Location::Host(path.clone()),
+            (None, None) if container.image.ends_with("-volume") => {
+                self.anonymous_created += 1;
+                Location::Docker(format!("{ANONYMOUS}{replica}-{}", self.anonymous_created))
+            }
+            (None, None) => return Ok(()),
+        };
+        self.directories.entry(location.clone()).or_default();
+        self.mounts.insert(replica, location);
+        Ok(())
+    }
+
+    pub fn has_mounts(&self, replica: ReplicaId, goal: &ReplicaGoal) -> bool {
+        let Workload::Container(container) = &goal.workload else { return true };
+        container.mounts.get(DATA).is_none_or(|mount| self.mounts.get(&replica) == Some(&mount.location))
+    }
+
+    /// A container that has never run is removed with its own anonymous volume.
+    pub fn discard(&mut self, replica: ReplicaId) {
+        if let Some(location) = self.mounts.remove(&replica).filter(|location| was_created_for(location, replica)) {
+            self.delete(&location);
+        }
+    }
+
+    /// A container is removed.
+    pub fn detach(&mut self, replica: ReplicaId, service: &ServiceName, goal: Option<&ReplicaGoal>, erase: bool) {
+        let container = goal.and_then(|goal| match &goal.workload {
+            Workload::Container(container) => Some(container),
+            Workload::Module(_) => None,
+        });
+        if let Some(location) = self.mounts.remove(&replica).filter(is_anonymous) {
+            let is_recorded = container.is_some_and(|it| it.mounts.values().any(|mount| mount.location == location));
+            let is_ephemeral = container.is_some_and(|it| it.options.ephemeral_paths.contains(DATA));
+            if erase || self.deletes_anonymous {
+                if was_created_for(&location, replica) {
+                    self.delete(&location);
+                }
+            } else if !is_recorded && (is_ephemeral || self.is_empty(&location)) {
+                self.delete(&location);
+            } else if !is_recorded {
+                self.leftovers.push(Leftover { replica, service: service.clone(), path: DATA.to_owned(), location });
+            }
+        }
+        for volume in container.iter().filter(|_| erase).flat_map(|container| &container.volumes) {
+            if let VolumeSource::Named(name) = &volume.source {
+                self.delete(&Location::named(&VolumeName::of(service, name)));
+            }
+        }
+    }
+
+    pub fn scan(&mut self, goal: &VolumeGoal) -> VolumeReport {
+        let mut report = VolumeReport { rescan: goal.rescan.clone(), ..VolumeReport::default() };
+        for copy in &goal.copies {
+            let is_deleted = copy.delete && matches!(copy.location, Location::Docker(_));
+            if is_deleted {
+                self.delete(&copy.location);
+            }
+            let presence = match self.directories.contains_key(&copy.location) {
+                true if is_deleted => Presence::Undeletable("it is in use".to_owned()),
+                true => Presence::Present,
+                false => Presence::Absent,
+            };
+            report.copies.push((copy.clone(), presence));
+        }
+        for (replica, location) in &self.mounts {
+            let content = match location {
+                Location::Host(path) if is_socket(path) => Content::NotDirectory,
+                Location::Docker(_) if !is_anonymous(location) => continue,
+                Location::Docker(_) if self.is_empty(location) => Content::Empty,
+                Location::Docker(_) | Location::Host(_) => Content::Data,
+            };
+            report.paths.insert(*replica, [(DATA.to_owned(), DataPath { location: location.clone(), content })].into());
+        }
+        let is_recorded = |location: &Location| goal.copies.iter().any(|copy| copy.location == *location);
+        self.leftovers.retain(|it| !is_recorded(&it.location) && self.directories.contains_key(&it.location));
+        report.leftovers.clone_from(&self.leftovers);
+        let unrecorded = self.directories.iter().filter(|(location, rows)| !rows.is_empty() && !is_recorded(location));
+        report.unrecorded = unrecorded.filter_map(|(location, _)| plain_name(location)).collect();
+        report
+    }
+
+    /// The engine refuses to delete a volume that a container has.
+    fn delete(&mut self, location: &Location) {
+        if self.mounts.values().all(|mounted| mounted != location) {
+            let rows = self.directories.remove(location).filter(|rows| !rows.is_empty());
+            self.deleted.extend(rows.map(|rows| (location.clone(), rows)));
+        }
+    }
+
+    /// A user deletes all volumes that no container has.
+    pub fn prune(&mut self) {
+        let mounts = &self.mounts;
+        self.directories
+            .retain(|it, _| matches!(it, Location::Host(_)) || mounts.values().any(|mounted| mounted == it));
+    }
+
+    /// The directory that a container writes to, if it has one.
+    pub fn directory(&self, replica: ReplicaId) -> Option<&Location> {
+        self.mounts.get(&replica).filter(|location| !matches!(location, Location::Host(path) if is_socket(path)))
+    }
+
+    /// Returns whether the container has a directory to write to.
+    pub fn write(&mut self, replica: ReplicaId, row: u64) -> bool {
+        let location = self.directory(replica).cloned();
+        location.and_then(|location| self.directories.get_mut(&location)).is_some_and(|rows| rows.insert(row))
+    }
+
+    pub fn rows(&self, replica: ReplicaId) -> BTreeSet<u64> {
+        self.mounts.get(&replica).and_then(|location| self.directories.get(location)).cloned().unwrap_or_default()
+    }
+
+    /// The Docker volumes, named ones as `project/volume`.
+    pub fn volume_names(&self) -> impl Iterator<Item = String> {
+        self.directories.keys().filter_map(|location| match location {
+            Location::Docker(name) => Some(plain_name(location).map_or_else(|| name.clone(), |name| name.to_string())),
+            Location::Host(_) => None,
+        })
+    }
+
+    fn is_empty(&self, location: &Location) -> bool {
+        self.directories.get(location).is_none_or(BTreeSet::is_empty)
+    }
+}
+
+pub fn is_anonymous(location: &Location) -> bool {
+    matches!(location, Location::Docker(name) if name.starts_with(ANONYMOUS))
+}
+
+fn was_created_for(location: &Location, replica: ReplicaId) -> bool {
+    matches!(location, Location::Docker(name) if name.starts_with(&format!("{ANONYMOUS}{replica}-")))
+}
+
+fn is_socket(path: &str) -> bool {
+    path.rsplit('.').next() == Some("sock")
+}
+
+fn plain_name(location: &Location) -> Option<VolumeName> {
+    let Location::Docker(name) = location else { return None };
+    name.strip_prefix("orca-")?.replacen('.', "/", 1).parse().ok()
+}
