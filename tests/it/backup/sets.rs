@@ -1,0 +1,91 @@
+//! Services with several volumes: exclusions, warnings, check commands and restores.
+
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+use super::{VOLUME, World};
+use crate::support::{PATIENCE, container, docker, requires_docker, wait_until};
+
+const WAL: &str = "[[service.volume]]\nname = \"wal\"\npath = \"/wal\"\n";
+const CACHE: &str = "[[service.volume]]\nname = \"cache\"\npath = \"/cache\"\nbackup = false\n";
+
+fn directory(docker_volume: &str) -> PathBuf {
+    docker(&["volume", "inspect", "--format", "{{.Mountpoint}}", docker_volume]).trim().into()
+}
+
+/// The snapshots that `orca backup create` reports.
+fn create(world: &World, more: &[&str]) -> Vec<Value> {
+    let ran = world.node.orca(&[&["backup", "create", &world.node.name("web"), "--json"], more].concat()).succeeded();
+    let steps = ran.stdout.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    steps.filter_map(|step| step.get("made").cloned()).collect()
+}
+
+#[test]
+fn all_volumes_are_restored_from_one_instant_and_the_replaced_data_is_kept() {
+    requires_docker!();
+    let world = World::start("pause_secs = 60\n");
+    let (node, web) = (&world.node, world.node.name("web"));
+    let before = "[service.backup]\nbefore = [\"/orca-test-app\", \"write\", \"/data/dump\"]\n";
+    node.deploy(&container("web", "1", &format!("{VOLUME}{WAL}{CACHE}{before}"))).succeeded();
+    let rows = [world.volume(), directory(&format!("orca-{}.wal", node.project()))].map(|volume| volume.join("row"));
+    let write = |text: &str| rows.iter().for_each(|row| fs::write(row, text).unwrap());
+    write("first");
+    let set = create(&world, &[]);
+    assert_eq!((set.len(), &set[0]["at"]), (2, &set[1]["at"]), "{set:?}");
+    assert!(set.iter().all(|snapshot| snapshot["copied"] == "frozen"), "{set:?}");
+    node.orca(&["status", &web]).succeeded().prints(&["cache: not backed up"]);
+
+    write("second");
+    assert_eq!(create(&world, &["--exclude", "wal"]).len(), 1);
+    node.orca(&["backup", "create", &web, "--exclude", "wall"]).exited(2).says(&["no volume `wall`"]);
+
+    let restored =
+        node.orca(&["backup", "restore", &web, "-y", "--snapshot", set[1]["id"].as_str().unwrap()]).succeeded();
+    assert_eq!(node.status("web")["ready"], 1);
+    assert_eq!(rows.each_ref().map(|row| fs::read_to_string(row).unwrap()), ["first", "first"]);
+    let kept = restored.stderr.split("is kept in the Docker volume ").skip(1);
+    let kept =
+        kept.map(|rest| fs::read_to_string(directory(rest.split_whitespace().next().unwrap()).join("row")).unwrap());
+    assert_eq!(Vec::from_iter(kept), ["second", "second"], "{restored}");
+}
+
+#[test]
+fn a_missing_volume_is_not_backed_up_and_can_be_restored() {
+    requires_docker!();
+    let world = World::start("keep = { last = 1 }\n");
+    let (node, web) = (&world.node, world.node.name("web"));
+    node.deploy(&container("web", "1", VOLUME)).succeeded();
+    fs::write(world.volume().join("row"), "precious").unwrap();
+    create(&world, &[]);
+    node.orca(&["stop", &web]).succeeded();
+    docker(&["volume", "rm", &format!("orca-{}.data", node.project())]);
+    let _starting = node.start_orca(&["start", &web]);
+    wait_until("a missing volume", PATIENCE, || node.orca(&["volume", "ls"]).succeeded().stdout.contains("missing"));
+    node.orca(&["backup", "create", &web]).exited(1).prints(&["it is missing on its node"]);
+    node.orca(&["backup", "restore", &web, "-y"]).succeeded();
+    assert_eq!(node.text("web", "/file?/data/row"), "precious");
+}
+
+#[test]
+fn a_drill_runs_the_check_on_a_copy_and_a_copy_without_a_pause_is_a_warning() {
+    requires_docker!();
+    let world = World::start("");
+    let (node, web) = (&world.node, world.node.name("web"));
+    let deploy = |check: &str| {
+        let backup = format!("[service.backup]\npause_secs = 0\ncheck = [\"/orca-test-app\", {check}]\n");
+        node.deploy(&container("web", "1", &format!("{VOLUME}{backup}"))).succeeded();
+    };
+    deploy("\"write\", \"/data/checked\"");
+    node.orca(&["backup", "create", &web]).succeeded().prints(&["warning: not a point-in-time copy"]);
+    node.orca(&["status", &web]).succeeded().prints(&["warning: not a point-in-time copy"]);
+    node.orca(&["events", &web]).succeeded().prints(&["not a point-in-time copy"]);
+
+    node.orca(&["backup", "drill", &web]).succeeded().prints(&["restorable as of"]);
+    assert!(!world.volume().join("checked").exists());
+    deploy("\"exit\", \"3\"");
+    node.orca(&["backup", "drill", &web]).exited(1).prints(&["the check command exited with 3"]);
+    let filter = format!("name=orca-{}.", node.project());
+    assert_eq!(docker(&["volume", "ls", "--quiet", "--filter", &filter]).lines().count(), 1);
+}
