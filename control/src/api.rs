@@ -425,8 +425,8 @@ async fn answer(core: &Arc<Core>, caller: &Caller, request: Request, stream: Str
         Request::CreateBackup { service, exclude } => {
             return follow(stream, backup::create(core, caller, service, exclude)).await;
         }
-        Request::RestoreBackup { service, snapshot } => {
-            return follow(stream, backup::restore(core, caller, service, snapshot)).await;
+        Request::RestoreBackup { service, snapshot, target } => {
+            return follow(stream, backup::restore(core, caller, service, snapshot, target)).await;
         }
         Request::DrillBackups { service } => return follow(stream, backup::drill(core, caller, service)).await,
         Request::BackupKey { set } => backup::key(core, caller, set).await,

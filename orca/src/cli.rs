@@ -1152,6 +1152,12 @@ pub struct BackupRestoreArgs {
     /// Write the cluster's own state to this file instead, and change nothing
     #[arg(long, value_name = "FILE", conflicts_with = "service")]
     pub state: Option<PathBuf>,
+    /// Restore on this node, and run the service there [default: the node of its volumes]
+    #[arg(long, conflicts_with = "state")]
+    pub node: Option<String>,
+    /// With --node: also if the old node was not removed; its copy is kept as superseded
+    #[arg(long, requires = "node")]
+    pub force: bool,
     /// The beginning of its ID, as `orca backup list --all` shows it [default: the newest]
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,
@@ -1477,6 +1483,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "backup restore",
         &[
             "orca backup restore db",
+            "orca backup restore db --node n2",
             "orca backup restore db --snapshot 1a2b3c4d",
             "orca backup restore --state cluster.orca",
         ],

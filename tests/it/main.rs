@@ -34,5 +34,6 @@ mod simulation;
 mod spread;
 mod support;
 mod tui;
+mod volume_move;
 mod webhooks;
 mod why;

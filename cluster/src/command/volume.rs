@@ -5,6 +5,8 @@
 
 mod deletion;
 mod moving;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 

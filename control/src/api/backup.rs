@@ -13,6 +13,7 @@ use orca_cluster::secret::Opaque;
 use orca_cluster::status;
 use orca_wire::message::backup::{BackupList, BackupStep};
 use orca_wire::message::client::{Refused, Response};
+use orca_wire::message::volume::RestoreTarget;
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
@@ -77,6 +78,7 @@ pub fn restore(
     caller: &Caller,
     service: ServiceName,
     snapshot: Option<String>,
+    target: Option<RestoreTarget>,
 ) -> Result<Items<BackupStep>, Refused> {
     core.authorise(caller, Verb::Remove, Object::Project(&service.project))?;
     let ((tell, items), core, caller) = (mpsc::channel(STREAM_QUEUE), core.clone(), caller.clone());
@@ -85,7 +87,11 @@ pub fn restore(
         if let Err(refused) = check_ownership(&core, &caller, &service, snapshot.as_deref()).await {
             return end(&tell, Err(refused)).await;
         }
-        end(&tell, keeper::restore::restore(&core, &caller, &service, snapshot, None, &tell).await).await;
+        let node = match super::volume::restore_node(&core, &service, target).await {
+            Ok(node) => node,
+            Err(refused) => return end(&tell, Err(refused)).await,
+        };
+        end(&tell, keeper::restore::restore(&core, &caller, &service, snapshot, node, &tell).await).await;
     });
     Ok(items)
 }

@@ -9,13 +9,14 @@ use std::sync::Arc;
 use orca_cluster::backup::VolumeName;
 use orca_cluster::command::Command;
 use orca_cluster::command::volume::{Deletion, Update};
+use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::volume_move::{self, MovePlan, Obstacle, Unsuitable};
 use orca_cluster::requirement::VOLUME_COMMANDS;
 use orca_cluster::status::volume_list;
 use orca_cluster::volume::VolumeStatus;
 use orca_cluster::waiting::NoRoom;
 use orca_wire::message::client::{Refused, Response};
-use orca_wire::message::volume::MoveStep;
+use orca_wire::message::volume::{MoveStep, RestoreTarget};
 use tokio::sync::mpsc;
 
 pub use self::mover::recover;
@@ -60,6 +61,35 @@ pub fn start_move(
     Ok(items)
 }
 
+/// The node that the user chose for a restore, if it can run the service and the old node cannot keep running it.
+pub async fn restore_node(
+    core: &Core,
+    service: &ServiceName,
+    target: Option<RestoreTarget>,
+) -> Result<Option<NodeId>, Refused> {
+    let Some(RestoreTarget { node, force }) = target else { return Ok(None) };
+    let state = core.read().await?;
+    VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
+    let to = node::named(&state, &node)?;
+    let group = state.volume_group(&state.volumes_of(service));
+    let homes = group.volumes.iter().map(|volume| state.volumes[volume].node);
+    let others: Vec<NodeId> = homes.filter(|home| *home != to).collect();
+    if let Some(member) = others.iter().find(|home| state.nodes.contains_key(home) && !force) {
+        let old = state.node_name(*member);
+        let message = format!("the volumes of {service} are on {old}, which is still a member and may have newer data");
+        let hint = format!(
+            "if {old} is lost, remove it first (orca node rm {old} --force) or pass --force; otherwise: orca volume \
+             move {service} --to {node}"
+        );
+        return Err(conflict(message, &hint));
+    }
+    if !others.is_empty() {
+        let overview = core.overview().await?;
+        volume_move::check_target(overview.view(steady()), &group, to).map_err(|reason| unsuitable(&reason))?;
+    }
+    Ok(Some(to))
+}
+
 async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<MovePlan, Refused> {
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
@@ -72,7 +102,7 @@ fn obstacle(obstacle: Obstacle) -> Refused {
     let hint = match &obstacle {
         Obstacle::NoVolume(_) => return not_found(obstacle.to_string(), Some("`orca volume ls` lists all volumes")),
         Obstacle::Target(reason) => return unsuitable(reason),
-        Obstacle::HostDirectory { .. } => "see \"Moving a host directory\" in docs/volumes.md",
+        Obstacle::HostDirectory { .. } => "see \"Moving a host directory\" in docs/moving-volumes.md",
         Obstacle::NoData { status: VolumeStatus::Missing | VolumeStatus::Lost, .. }
         | Obstacle::SourceUnreachable(_) => {
             "if the data is lost, restore it on another node: orca backup restore SERVICE --node NODE"

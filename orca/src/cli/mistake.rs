@@ -511,7 +511,7 @@ mod tests {
             "help",
             "rollout",
             "images",
-            "volume",
+            "volumes",
             "network",
             "cp",
             "shell",

@@ -8,6 +8,7 @@ use orca_cluster::id::ServiceName;
 use orca_cluster::secret::Opaque;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{Request, Response};
+use orca_wire::message::volume::RestoreTarget;
 use serde::Serialize;
 
 use super::snapshot::from_backup;
@@ -202,15 +203,17 @@ async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Resu
 }
 
 async fn restore(session: &Session, args: BackupRestoreArgs, output: &Output) -> Result<ExitCode, Failure> {
-    let BackupRestoreArgs { service, state, snapshot } = args;
+    let BackupRestoreArgs { service, state, snapshot, node, force } = args;
     let service = match (service, state) {
         (_, Some(file)) => return from_backup(&file, snapshot, session, output).await,
         (Some(service), None) => session.resolve(&service).await?.0,
         (None, None) => return Err(Failure::input("name a service, or a file with --state")),
     };
     let which = snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
-    output.confirm(&format!("Replace the volumes of {service} by {which}?"))?;
-    follow(session, output, &Request::RestoreBackup { service, snapshot }).await?.end()
+    let on = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
+    output.confirm(&format!("Replace the volumes of {service} by {which}{on}?"))?;
+    let target = node.map(|node| RestoreTarget { node, force });
+    follow(session, output, &Request::RestoreBackup { service, snapshot, target }).await?.end()
 }
 
 async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result<ExitCode, Failure> {

@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use super::agent::Size;
 use super::backup::BackupList;
-use super::volume::VolumeRequest;
+use super::volume::{RestoreTarget, VolumeRequest};
 use crate::identity::Issued;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -227,6 +227,8 @@ pub enum Request {
     RestoreBackup {
         service: ServiceName,
         snapshot: Option<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        target: Option<RestoreTarget>,
     },
     /// Restore the newest backups on trial.
     DrillBackups {

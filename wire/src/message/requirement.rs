@@ -15,7 +15,7 @@ impl Request {
             Request::Plan(deploy) | Request::Deploy(deploy) => deploy.requirement(),
             Request::PlanSettings(settings) | Request::SetSettings(settings) => spec::settings(settings),
             Request::PlanRebalance | Request::Rebalance { targets: _ } | Request::Moves => REBALANCE,
-            Request::Volume(_) => VOLUME_COMMANDS,
+            Request::Volume(_) | Request::RestoreBackup { service: _, snapshot: _, target: Some(_) } => VOLUME_COMMANDS,
             Request::SetSecrets { secrets } => {
                 Requirement::all(secrets.iter().map(|secret| spec::secret_scope(&secret.name.scope())))
             }
@@ -74,7 +74,7 @@ impl Request {
             | Request::Ask(_)
             | Request::Generate(_)
             | Request::Backups
-            | Request::RestoreBackup { service: _, snapshot: _ }
+            | Request::RestoreBackup { service: _, snapshot: _, target: None }
             | Request::DrillBackups { service: _ }
             | Request::BackupKey { set: _ } => Requirement::NONE,
         }

@@ -27,6 +27,14 @@ pub enum VolumeRequest {
     },
 }
 
+/// The node on which a backup is restored, if it is not left to the server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RestoreTarget {
+    pub node: String,
+    /// Also if the volumes are on another node that is still a member.
+    pub force: bool,
+}
+
 /// The progress of a move, for the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

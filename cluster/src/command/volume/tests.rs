@@ -1,0 +1,142 @@
+use super::*;
+use crate::command::service::tests::deploy;
+use crate::command::{Applied, Command, Entry, NewNode};
+use crate::event::Actor;
+use crate::plan::Step;
+use crate::secret::{Opaque, SealingPublicKey};
+use crate::state::State;
+use crate::version::ClusterVersion;
+use crate::volume::{VolumeKind, VolumeRecord};
+
+const FILE: &str = r#"
+[[service]]
+name = "db"
+image = "db:1"
+volume = [{ name = "data", path = "/data" }]
+[[service]]
+name = "report"
+image = "report:1"
+volume = [{ name = "data", path = "/data", read_only = true }]
+"#;
+
+struct Moving {
+    state: State,
+    from: NodeId,
+    to: NodeId,
+}
+
+fn data() -> VolumeName {
+    "shop/data".parse().unwrap()
+}
+
+fn db() -> ServiceName {
+    "shop/db".parse().unwrap()
+}
+
+fn apply(state: &mut State, command: Command) -> Result<(), String> {
+    let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command };
+    match state.apply(state.generation.0 + 1, entry) {
+        Applied::Refused(refusal) => Err(refusal.to_string()),
+        Applied::Done { .. } | Applied::Unchanged { .. } => Ok(()),
+    }
+}
+
+impl Moving {
+    /// A move whose services are stopped for the final copy.
+    fn new() -> Moving {
+        let mut state = State { version: ClusterVersion::V2, ..State::default() };
+        for name in ["a", "b"] {
+            apply(&mut state, Command::Admit(NewNode::server(name, "", SealingPublicKey(Opaque(vec![]))))).unwrap();
+        }
+        deploy(&mut state, "shop", FILE);
+        let (from, to, location) = (NodeId(1), NodeId(2), Location::named(&data()));
+        let record = VolumeRecord {
+            id: VolumeId(1),
+            kind: VolumeKind::Named,
+            node: from,
+            location: location.clone(),
+            generation: 1,
+            status: VolumeStatus::Ready,
+            created: Timestamp(0),
+            retained: Vec::new(),
+        };
+        state.volumes.insert(data(), record);
+        let mut moving = Moving { state, from, to };
+        let destinations = [(data(), Destination { generation: 1, location })].into();
+        moving.update(Update::BeginMove { id: 7, to, destinations }).unwrap();
+        moving.update(Update::StopForMove { id: 7 }).unwrap();
+        assert_eq!(moving.stopped(), [true, true]);
+        moving
+    }
+
+    fn update(&mut self, update: Update) -> Result<(), String> {
+        apply(&mut self.state, Command::Volume(update))
+    }
+
+    fn step(&mut self, step: Step) {
+        let adopt = Command::Adopt { parent: self.state.generation, steps: vec![step], announcements: Vec::new() };
+        apply(&mut self.state, adopt).unwrap();
+    }
+
+    fn stopped(&self) -> Vec<bool> {
+        self.state.services.values().map(|deployed| deployed.stopped).collect()
+    }
+
+    /// The node and generation of the current copy, and the one retained copy.
+    fn copies(&self) -> (NodeId, u32, (NodeId, RetainedReason, bool)) {
+        let record = &self.state.volumes[&data()];
+        let [copy] = &record.retained[..] else { panic!("{record:?}") };
+        (record.node, record.generation, (copy.node, copy.reason, copy.deleting))
+    }
+}
+
+#[test]
+fn a_start_during_the_final_copy_is_refused_and_a_stop_outlasts_the_move() {
+    let mut moving = Moving::new();
+    assert!(apply(&mut moving.state, Command::Start { service: db() }).unwrap_err().contains("starts automatically"));
+    apply(&mut moving.state, Command::Stop { service: "shop/report".parse().unwrap() }).unwrap();
+    moving.update(Update::FinishMove { id: 7 }).unwrap();
+    assert_eq!(moving.stopped(), [false, true]);
+    // The leader may not have learned that the switch was committed.
+    moving.update(Update::AbortMove { id: 7, why: "timeout".to_owned() }).unwrap();
+    assert_eq!(moving.copies(), (moving.to, 2, (moving.from, RetainedReason::Superseded, false)));
+}
+
+#[test]
+fn a_container_that_came_and_went_during_the_final_copy_prevents_the_switch() {
+    let mut moving = Moving::new();
+    moving.step(Step::Place { service: db(), node: moving.from });
+    moving.step(Step::Forget { replica: crate::id::ReplicaId(moving.state.replicas_made) });
+    assert!(moving.update(Update::FinishMove { id: 7 }).unwrap_err().contains("during the final copy"));
+}
+
+#[test]
+fn an_aborted_move_starts_the_services_on_the_old_copy_and_cannot_be_finished_later() {
+    let mut moving = Moving::new();
+    moving.update(Update::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
+    assert_eq!(moving.update(Update::FinishMove { id: 7 }), Err("the move was cancelled".to_owned()));
+    assert_eq!(moving.stopped(), [false, false]);
+    assert_eq!(moving.copies(), (moving.from, 1, (moving.to, RetainedReason::Incomplete, true)));
+}
+
+#[test]
+fn a_volume_in_use_is_removed_only_if_it_has_no_data_and_is_as_the_user_saw_it() {
+    let mut moving = Moving::new();
+    let delete = |generation, status| {
+        Update::Delete(Deletion {
+            volume: data(),
+            id: VolumeId(1),
+            generation,
+            current: Some(status),
+            copies: Vec::new(),
+        })
+    };
+    moving.update(Update::FinishMove { id: 7 }).unwrap();
+    assert!(moving.update(delete(2, VolumeStatus::Ready)).unwrap_err().contains("in use by shop/db"));
+    assert!(moving.update(delete(2, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
+    moving.state.volumes.get_mut(&data()).unwrap().status = VolumeStatus::Missing;
+    assert!(moving.update(delete(1, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
+    moving.update(delete(2, VolumeStatus::Missing)).unwrap();
+    assert_eq!(moving.state.volumes[&data()].status, VolumeStatus::Deleting);
+    assert_eq!(moving.copies().2, (moving.from, RetainedReason::Superseded, false), "it may be the only data left");
+}
