@@ -1,5 +1,6 @@
 //! Backups of real volumes: what is written, Debian's `restic` reads, and what is damaged takes no volume's place.
 
+mod recovery;
 mod sets;
 mod state;
 

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Change, Detail, NewNode, Refusal};
-use crate::backup::VolumeName;
 use crate::event::Kind;
 use crate::id::NodeId;
 use crate::secret::TokenId;
 use crate::spec::Source;
 use crate::state::{JoinToken, Node, NodeDuty, NodeRole, State};
 use crate::time::Timestamp;
+use crate::volume::VolumeStatus;
 
 /// Servers that are made if nobody says what a machine is to become: with three, one may be lost.
 const SERVERS_WANTED: usize = 3;
@@ -32,8 +32,9 @@ impl State {
         self.join_tokens = BTreeMap::new();
         self.moves.clear();
         self.unpin_local_images();
+        // A version 1 state has no volume records, without which services would start empty.
+        super::version::raise_to_newest(self);
         self.lose_volumes(now);
-        self.lose_volume_records(|_| true);
         // All of it is in the repository that is set now, which this node has to find there.
         let written = self.backups.written.pop_first();
         self.backups.written = written.map(|(_, repository)| (id, repository)).into_iter().collect();
@@ -63,24 +64,14 @@ impl State {
         }
     }
 
-    /// The volumes were on nodes that are gone. Services begin with empty ones, of which nothing is backed up unasked: the
-    /// newest backup is the one that has the data.
+    /// The volumes were on nodes that are gone, so their services wait for a restore.
     fn lose_volumes(&mut self, now: Timestamp) {
-        let placed: Vec<_> = self
-            .services
-            .iter()
-            .filter(|(_, deployed)| deployed.home.is_some())
-            .map(|(name, _)| name.clone())
-            .collect();
-        for name in placed {
-            let Some(deployed) = self.services.get_mut(&name) else { continue };
-            deployed.home = None;
-            for volume in deployed.spec().written_volumes() {
-                let volume = VolumeName { project: name.project.clone(), volume: volume.clone() };
-                // The repository may have newer backups than this state knows of.
-                if self.settings.backup.is_some() || self.backups.volumes.contains_key(&volume) {
-                    self.backups.volumes.entry(volume).or_default().lost = true;
-                }
+        self.lose_volume_records(|_| true);
+        let lost = self.volumes.iter().filter(|(_, record)| record.status == VolumeStatus::Lost);
+        for (volume, _) in lost {
+            // The repository may have newer backups than this state knows of.
+            if self.settings.backup.is_some() || self.backups.volumes.contains_key(volume) {
+                self.backups.volumes.entry(volume.clone()).or_default().lost = true;
             }
         }
         // What was due while there was no cluster is not made up for.
@@ -194,7 +185,7 @@ mod tests {
         "[[service]]\nname = \"db\"\nimage = \"db:1\"\n[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
 
     #[test]
-    fn a_restored_cluster_places_volumes_anew_and_knows_whose_data_is_only_in_backups() {
+    fn a_restored_cluster_marks_its_volumes_lost_until_they_are_restored() {
         let mut state = State::default();
         deploy(&mut state, "shop", DB);
         let db: ServiceName = "shop/db".parse().unwrap();
@@ -215,7 +206,8 @@ mod tests {
 
         let node = NewNode::server("n1", "", SealingPublicKey(Opaque(vec![])));
         state.refound(NodeId(9), node, Timestamp(2));
-        assert_eq!(state.services[&db].home, None, "the node is gone");
+        let (_, record) = state.unavailable_volume(&db, state.services[&db].spec()).expect("the service waits");
+        assert_eq!(record.status, VolumeStatus::Lost, "also from a version 1 state");
         assert_eq!(without_data(&state), std::slice::from_ref(&db));
         let restored = Update::Restored { service: db, snapshots: vec![made] };
         apply(&mut state, Command::Backup(Box::new(restored)));

@@ -30,6 +30,11 @@ impl Change<'_> {
     }
 }
 
+/// For a state that only nodes of this build will use.
+pub(super) fn raise_to_newest(state: &mut State) {
+    raise(state, ClusterVersion::NEWEST, MIGRATIONS);
+}
+
 fn raise(state: &mut State, to: ClusterVersion, migrations: &[Migration]) {
     let from = std::mem::replace(&mut state.version, to);
     for (_, migrate) in migrations.iter().filter(|(version, _)| from < *version && *version <= to) {

@@ -36,6 +36,11 @@ impl State {
     pub fn is_own_backup(&self, snapshot: &Snapshot) -> bool {
         let Some(start) = self.history_start(&snapshot.volume.project) else { return true };
         // Another cluster can write to the same repository.
+        let origins = snapshot.origin.as_ref().zip(self.cluster.as_ref());
+        if origins.is_some_and(|(origin, cluster)| origin.cluster != cluster.name.as_str()) {
+            return false;
+        }
+        // An older node does not report the origin.
         let last = self.backups.volumes.get(&snapshot.volume).and_then(|record| record.last.as_ref());
         last.is_some_and(|last| (start..=last.at).contains(&snapshot.at))
     }

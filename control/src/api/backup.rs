@@ -84,43 +84,35 @@ pub fn restore(
     let ((tell, items), core, caller) = (mpsc::channel(STREAM_QUEUE), core.clone(), caller.clone());
     // By itself: a person who goes away leaves no service stopped.
     tokio::spawn(async move {
-        if let Err(refused) = check_ownership(&core, &caller, &service, snapshot.as_deref()).await {
-            return end(&tell, Err(refused)).await;
-        }
-        let node = match super::volume::restore_node(&core, &service, target).await {
-            Ok(node) => node,
-            Err(refused) => return end(&tell, Err(refused)).await,
+        let restored = async {
+            if snapshot.is_none() {
+                check_newest(&core, &service).await?;
+            }
+            let node = match target {
+                Some(_) => super::volume::restore_node(&core, &service, target).await?,
+                None => keeper::state::recovery_node(&core, &service, snapshot.as_deref()).await?,
+            };
+            keeper::restore::restore(&core, &caller, &service, snapshot, node, &tell).await
         };
-        end(&tell, keeper::restore::restore(&core, &caller, &service, snapshot, node, &tell).await).await;
+        end(&tell, restored.await).await;
     });
     Ok(items)
 }
 
-/// Refuses to restore the backup of another project that had the same name. A caller without a project limit can still
-/// select one by its ID.
-async fn check_ownership(core: &Core, caller: &Caller, service: &ServiceName, id: Option<&str>) -> Result<(), Refused> {
+/// In a version 1 cluster, the node selects the newest backup. Refuses if that is one of an earlier project of this name.
+async fn check_newest(core: &Core, service: &ServiceName) -> Result<(), Refused> {
     let state = core.read().await?;
-    if state.history_start(&service.project).is_none() || (id.is_some() && caller.project.is_none()) {
+    if state.has_volume_records() || state.history_start(&service.project).is_none() {
         return Ok(());
     }
     let snapshots = keeper::list(core).await?.snapshots;
-    let is_own = match id {
-        Some(id) => {
-            let mut selected = snapshots.iter().filter(|one| one.id.starts_with(id)).peekable();
-            selected.peek().is_some() && selected.all(|one| state.is_own_backup(one))
-        }
-        None => {
-            let volumes = state.volumes_of(service);
-            let newest =
-                |volume: VolumeName| snapshots.iter().filter(|one| one.volume == volume).max_by_key(|one| one.at);
-            let mut newest = volumes.into_iter().filter_map(newest).peekable();
-            newest.peek().is_some() && newest.all(|one| state.is_own_backup(one))
-        }
-    };
-    let message =
-        format!("{service} has no such backup of its own; those of an earlier project of this name are not used");
-    let hint = "a token without a project limit can select any backup with `--snapshot ID`";
-    if is_own { Ok(()) } else { Err(super::not_found(message, Some(hint))) }
+    let newest = |volume: VolumeName| snapshots.iter().filter(|one| one.volume == volume).max_by_key(|one| one.at);
+    let is_own = |volume: VolumeName| newest(volume).is_some_and(|one| state.is_own_backup(one));
+    if state.volumes_of(service).into_iter().all(is_own) {
+        return Ok(());
+    }
+    let message = format!("{service} has no backup of its own; those of an earlier project of this name are not used");
+    Err(super::not_found(message, Some("a token without a project limit can select any backup with `--snapshot ID`")))
 }
 
 /// After the last step: why there is no more, if that is no good end. They may have gone.

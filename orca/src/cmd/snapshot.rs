@@ -168,8 +168,7 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
     let images = restored.local_images.iter();
     lines.extend(images.map(|image| format!("Image {image} is in no registry: load or build it on every machine.")));
     if !restored.without_data.is_empty() {
-        lines
-            .push("The volumes of these services are empty until you restore their backups. When they run:".to_owned());
+        lines.push("These services wait for their volumes. When the other machines have joined:".to_owned());
         lines.extend(restored.without_data.iter().map(|service| format!("  orca backup restore {service}")));
     }
     if !restored.nodes.is_empty() {

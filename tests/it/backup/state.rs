@@ -1,4 +1,4 @@
-//! The cluster's own state among its backups: docs/backups.md, "When all servers are gone", as it is written there.
+//! The cluster's own state among its backups: a single server, restored in place.
 
 use std::fs;
 
@@ -54,12 +54,14 @@ fn a_new_server_goes_on_from_the_backups_when_all_others_are_gone() {
     world.node.boot();
 
     let node = &world.node;
+    wait_until("the server to report", PATIENCE, || node.orca(&["why", &web]).stdout.contains(&next));
+    assert!(crate::support::container_ids(node, "web").is_empty(), "the service waits for its data");
+    node.orca(&["backup", "create"]).exited(1).prints(&[&next]);
+    node.orca(&["backup", "restore", &web, "-y"]).succeeded();
     let answers = || node.get("web", "/version").is_ok_and(|answer| answer.status == 200);
     wait_until("the service to run again", PATIENCE, answers);
     assert_eq!(node.text("web", "/env?WORD"), "as it was");
-    // The empty volume must not become the newest backup, from which the next restore would be.
-    node.orca(&["backup", "create"]).exited(1).prints(&["is not restored yet", &next]);
-    node.orca(&["backup", "restore", &web, "-y"]).succeeded();
-    assert_eq!(fs::read_to_string(world.volume().join("file")).unwrap(), "precious");
+    // A lost volume is restored into a Docker volume with a new name.
+    assert_eq!(node.text("web", "/file?/data/file"), "precious");
     node.orca(&["backup", "create"]).succeeded();
 }

@@ -5,19 +5,21 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use orca_cluster::backup::state::{StateBackup, choose};
-use orca_cluster::backup::{Drill, Update};
-use orca_cluster::id::NodeId;
+use orca_cluster::backup::{Drill, Snapshot, Update, VolumeName};
+use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::state::{NodeRole, State};
 use orca_cluster::time::Timestamp;
+use orca_cluster::volume::VolumeStatus;
 use orca_wire::cause::chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
+use orca_wire::message::volume::RestoreTarget;
 use orca_wire::stream::Item;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{Asked, SILENCE_MAX, Tell, access, ask, host, list, note, remember, say};
-use crate::api::{Core, failed, not_found, snapshot};
+use super::{Asked, SILENCE_MAX, Tell, access, ask, host, list, note, remember, say, snapshots_on};
+use crate::api::{Core, conflict, failed, not_found, snapshot, volume};
 use crate::archive::{self, Archive, Exported};
 use crate::clock::now;
 
@@ -213,6 +215,49 @@ pub async fn fetch(core: &Core, id: Option<&str>) -> Result<(Vec<u8>, Timestamp)
     let file = read(core, &access, node, &backup).await;
     let file = file.map_err(|why| failed(format!("backup {} cannot be restored: {why}", backup.short_id())))?;
     Ok((file, backup.at))
+}
+
+/// The node for a service whose volumes were lost with all servers: a suitable one whose repository has the newest backup, or
+/// the one with this ID. `None` for any other service, and for one that was never backed up.
+pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>) -> Result<Option<NodeId>, Refused> {
+    let state = core.read().await?;
+    let volumes = state.backed_up_volumes(service);
+    let record = |volume: &VolumeName| state.backups.volumes.get(volume);
+    let is_lost = |volume: &VolumeName| {
+        record(volume).is_some_and(|record| record.lost)
+            && state.volumes.get(volume).is_some_and(|record| record.status == VolumeStatus::Lost)
+    };
+    if volumes.is_empty() || !volumes.iter().all(is_lost) {
+        return Ok(None);
+    }
+    let access = access(core, &state)?;
+    let (mut found, mut reasons) = (Vec::new(), Vec::new());
+    // A node that had the volumes earlier has older backups of them.
+    let known = volumes.iter().filter_map(|volume| record(volume)?.last.as_ref()).map(|last| last.at).max();
+    let is_wanted = |one: &&Snapshot| {
+        volumes.contains(&one.volume) && id.map_or(Some(one.at) >= known, |id| one.id.starts_with(id))
+    };
+    for node in core.sessions.connected() {
+        match snapshots_on(core, node, &access).await {
+            Ok(all) => found.extend(all.iter().filter(is_wanted).map(|one| one.at).max().map(|at| (at, node))),
+            Err(why) => reasons.push(format!("{}: {why}", state.node_name(node))),
+        }
+    }
+    if found.is_empty() && reasons.is_empty() && known.is_none() {
+        return Ok(None);
+    }
+    let newest = found.iter().map(|(at, _)| *at).max();
+    found.retain(|(at, _)| Some(*at) == newest);
+    found.sort_by_key(|(_, node)| state.kept_on(*node).count());
+    for (_, node) in found {
+        let target = RestoreTarget { node: state.node_name(node), force: false };
+        match volume::restore_node(core, service, Some(target)).await {
+            Ok(node) => return Ok(node),
+            Err(refused) => reasons.push(refused.message),
+        }
+    }
+    reasons.insert(0, format!("no connected node both has this backup of {service} and can run the service"));
+    Err(conflict(reasons.join("; "), "join the machine that has its repository, or select a node with `--node`"))
 }
 
 /// What it takes to restore the cluster from these backups, besides the repository.

@@ -1,0 +1,80 @@
+//! Runs the commands of docs/disaster-recovery.md on three machines with systemd.
+
+use orca_test_bed::Init;
+
+use crate::support::{Cluster, PATIENCE, Ran, Running, container, module, request, requires_machines, wait_until};
+
+const RUNBOOK: &str = include_str!("../../../docs/disaster-recovery.md");
+
+/// Leaves a machine with its images and its backup disk.
+const WIPE: &str = "systemctl disable --now orca; rm -f /etc/systemd/system/orca*.service; systemctl daemon-reload
+docker ps -aq | xargs -r docker rm -f; docker volume ls -q | xargs -r docker volume rm
+find /var/lib/orca -mindepth 1 -delete; rm -rf /etc/orca /root/.config/orca";
+
+fn get(machines: &Cluster, service: &str, path: &str) -> Option<String> {
+    let target = machines.target(1, service);
+    let response = request(target.address, "GET", path, &[("host", &target.host)], b"").ok()?;
+    (response.status == 200).then_some(response.body)
+}
+
+#[test]
+fn the_runbook_restores_three_lost_servers() {
+    requires_machines!();
+    let machines = Cluster::machines(3, Init::Systemd);
+    let sh = |machine: u8, script: &str| machines.run(machine, &["sh", "-ec", script]).succeeded();
+    let all_alive = || {
+        let alive = || machines.orca(1, &["nodes", "--json"]).stdout.matches("\"condition\":\"alive\"").count();
+        wait_until("three nodes", PATIENCE, || alive() == 3);
+    };
+    machines.machine(1).found().unwrap();
+    for other in [2, 3] {
+        machines.machine(other).join(&machines.machine(1), "--server").unwrap();
+    }
+    all_alive();
+
+    // The database has no placement rule. Only n2 has its image, and so its volume and its backup.
+    sh(2, "docker tag orca-test/app:1 orca-test/app:local");
+    machines.write(1, "/root/shop/probe.wasm", include_bytes!("../../fixtures/probe.wasm"));
+    machines.write(1, "/root/shop/cluster.toml", "[backup]\nrepository = \"/mnt/backups\"\n");
+    let db = container("db", "local", "volume = { name = \"data\", path = \"/data\" }");
+    let api = module("api", "probe.wasm".as_ref(), "env = { VERSION = \"${secrets.WORD}\" }");
+    machines.write(1, "/root/shop/service.toml", db + &api);
+    sh(1, "printf kept | orca secrets set WORD --project shop; orca deploy -y -f /root/shop");
+    sh(2, "printf precious > $(docker volume inspect -f '{{.Mountpoint}}' orca-shop.data)/row");
+    sh(1, "orca backup create; cp /etc/orca/unseal.key /root/unseal.key; rm -r /root/shop");
+    let key = sh(1, "orca backup key").stdout;
+    for machine in 1..=3 {
+        sh(machine, WIPE);
+    }
+
+    let run = |machine: u8, script: &str, token: &str| -> Ran {
+        let mut command = machines.machine(machine).command("env").unwrap();
+        command.args(["RESTIC_REPOSITORY=/mnt/backups", "UNSEAL_KEY_FILE=/root/unseal.key"]);
+        command.arg(format!("RESTIC_PASSWORD={}", key.trim())).arg(format!("JOIN_TOKEN={token}"));
+        command.arg(format!("FIRST_SERVER={}", machines.machine(1).control())).args(["sh", "-ec", script]);
+        Running::start(command, b"").end().succeeded()
+    };
+    let blocks: Vec<&str> = RUNBOOK.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
+    let [extract, create, start, token, join, restore, finish] = blocks[..] else { panic!("{blocks:?}") };
+    run(1, extract, "");
+    run(1, create, "");
+    // As after a kill before the last step, and then after it.
+    sh(1, "mv /var/lib/orca/raft /var/lib/orca/raft.restoring");
+    run(1, create, "");
+    run(1, create, "").says(&["orca backup restore shop/db", "orca-test/app:local"]);
+    run(1, start, "");
+    for other in [2, 3] {
+        let line = run(1, token, "").stdout;
+        run(other, join, line.split_whitespace().last().unwrap());
+    }
+    all_alive();
+    wait_until("the module", PATIENCE, || get(&machines, "api", "/version").is_some_and(|text| text.trim() == "kept"));
+    for machine in 1..=3 {
+        assert_eq!(sh(machine, "docker volume ls -q").stdout, "", "the database waits for its data");
+    }
+    run(1, restore, "");
+    wait_until("the database", PATIENCE, || get(&machines, "db", "/file?/data/row").as_deref() == Some("precious"));
+    run(1, finish, "");
+    let tokens = sh(2, "orca token list").stdout;
+    assert!(tokens.contains("restorer") && tokens.lines().count() == 1, "{tokens}");
+}
