@@ -19,6 +19,7 @@ mod token;
 pub mod unplaced;
 mod version;
 pub mod volume;
+pub mod warning;
 mod webhook;
 
 use std::collections::BTreeMap;

@@ -141,6 +141,9 @@ pub struct PutOutcome {
     /// be otherwise.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unplaced: BTreeMap<ServiceName, Failure>,
+    /// Only in a plan; see [`warning`](super::warning).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::id::ReplicaId;
 use crate::time::Timestamp;
+use crate::volume::Location;
 use crate::volume::scan::{Presence, VolumeGoal, VolumeReport};
 
 /// Bounds the time until the first file in an image volume, or the loss of a volume, is noticed. A rollout requests a scan
@@ -42,7 +43,7 @@ impl Scans {
 
     /// The same, if the replica may have an image volume that no record names.
     pub(super) fn invalidate_unrecorded(&mut self, replica: ReplicaId) {
-        let is_recorded = |location| self.goal.copies.iter().any(|copy| copy.location == *location);
+        let is_recorded = |location: &Location| self.goal.copies.iter().any(|copy| copy.location == *location);
         let has_one = self.report.image_paths_of(replica).any(|(_, found)| !is_recorded(&found.location));
         if has_one || self.running.as_ref().is_some_and(|covered| covered.contains(&replica)) {
             self.invalidate(replica);

@@ -8,7 +8,7 @@ use orca_cluster::command::put::{
     PutOutcome, PutServices, Reach, ServiceOutcome, forbidden, misfits, preview, preview_within,
 };
 use orca_cluster::command::unplaced::unplaced;
-use orca_cluster::command::{Command, Detail, Refusal};
+use orca_cluster::command::{Command, Detail, Refusal, warning};
 use orca_cluster::id::{Label, NodeId, ServiceName};
 use orca_cluster::limit::Limits;
 use orca_cluster::spec::image::LocalImage;
@@ -47,6 +47,8 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
     let previewed = preview_within(&state, &put, reach(caller), &Limits::OURS);
     let mut outcome = allowed(core, caller, &state, &put, previewed)?.0;
     certificate::check_services(core, &state, &put.project, &put.services)?;
+    outcome.warnings = warning::of_services(&state, &put, reach(caller), !is_picked);
+    outcome.warnings.extend(put.settings.iter().flat_map(|new| warning::of_settings(&state.settings, new)));
     let overview = core.overview().await?;
     let view = overview.view(steady());
     if view.is_informed() {
@@ -129,7 +131,8 @@ fn unchanged(mut outcome: PutOutcome) -> PutOutcome {
         };
         Some((name, outcome))
     });
-    let PutOutcome { services: _, settings: _, unlisted, taken_away: _, untrusted: _, unplaced: _ } = outcome;
+    let PutOutcome { services: _, settings: _, unlisted, taken_away: _, untrusted: _, unplaced: _, warnings: _ } =
+        outcome;
     PutOutcome { services: services.collect(), unlisted, ..PutOutcome::default() }
 }
 

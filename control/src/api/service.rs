@@ -2,6 +2,7 @@
 
 use orca_cluster::command::put::{PutOutcome, taken_away, untrusted};
 use orca_cluster::command::service::{check_rollback, check_scale};
+use orca_cluster::command::warning;
 use orca_cluster::command::{Command, host};
 use orca_cluster::id::{Revision, ServiceName};
 use orca_cluster::requirement;
@@ -21,6 +22,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
         settings: change::settings(&state.settings, &settings),
         taken_away: taken_away(&state, &settings, None),
         untrusted: untrusted(&state, Some(&settings), None),
+        warnings: warning::of_settings(&state.settings, &settings),
         ..PutOutcome::default()
     });
     let outcome = outcome.unwrap_or_default();

@@ -160,6 +160,8 @@ const SHAPES: &[(&str, Shape)] = &[
             ("untrusted?", "{Untrusted}"),
             // Services for which there are too few nodes, in a plan.
             ("unplaced?", "{Failure}"),
+            // Changes that put data at risk, in a plan.
+            ("warnings?", "[string]"),
         ]),
     ),
     ("Previews", Object(&[("previews", "[Preview]")])),

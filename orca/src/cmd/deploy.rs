@@ -65,6 +65,9 @@ struct Planned<'a> {
     /// Services for which there are too few nodes as things are.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     unplaced: &'a BTreeMap<ServiceName, orca_cluster::state::Failure>,
+    /// Changes that put data at risk.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    warnings: &'a [String],
 }
 
 pub async fn run(args: DeployArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
@@ -98,6 +101,7 @@ async fn look(session: &Session, output: &Output, written: &Written, options: &O
     screen::unlisted(&outcome.unlisted).iter().for_each(|line| output.notice(line));
     screen::untrusted(&outcome.untrusted).iter().for_each(|line| output.notice(line));
     screen::unplaced(&outcome.unplaced).iter().for_each(|line| output.notice(line));
+    outcome.warnings.iter().for_each(|warning| output.warn(warning));
     if let Some(text) = screen::taken_away(&outcome.taken_away) {
         output.notice(&Text::of(Ink::Yellow, text));
     }
@@ -118,6 +122,7 @@ pub async fn deploy(session: &Session, output: &Output, written: Written, option
     screen::unlisted(&outcome.unlisted).iter().for_each(|line| output.notice(line));
     screen::untrusted(&outcome.untrusted).iter().for_each(|line| output.notice(line));
     screen::unplaced(&outcome.unplaced).iter().for_each(|line| output.notice(line));
+    outcome.warnings.iter().for_each(|warning| output.warn(warning));
     if let Some(text) = screen::taken_away(&outcome.taken_away) {
         output.confirm(&format!("{text}. Continue?"))?;
     }
@@ -303,6 +308,9 @@ impl Asked {
                     all.taken_away.extend(outcome.taken_away);
                     all.untrusted.extend(outcome.untrusted);
                     all.unplaced.extend(outcome.unplaced);
+                    // Each project's plan repeats those about the settings.
+                    all.warnings.retain(|warning| !outcome.warnings.contains(warning));
+                    all.warnings.extend(outcome.warnings);
                 }
                 Ok(Response::Unchanged { generation }) => index = index.max(generation),
                 Ok(other) => return Err(unexpected(&other)),
@@ -368,9 +376,10 @@ async fn upload(session: &Session, output: &Output, written: &Written) -> Result
 
 fn show(output: &Output, index: Generation, outcome: &PutOutcome, projects: &[Project]) {
     if output.json {
-        let PutOutcome { services, settings, unlisted, taken_away, untrusted, unplaced } = outcome;
+        let PutOutcome { services, settings, unlisted, taken_away, untrusted, unplaced, warnings } = outcome;
         let changes = outcome.changes_anything();
-        let planned = Planned { index, changes, services, settings, unlisted, taken_away, untrusted, unplaced };
+        let planned =
+            Planned { index, changes, services, settings, unlisted, taken_away, untrusted, unplaced, warnings };
         output.object("plan", &planned);
     } else {
         output.lines(&lines(index, outcome, projects));
