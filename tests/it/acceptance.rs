@@ -4,7 +4,7 @@
 //! (`tests/acceptance/orders.py`), a Wasm service and a rate-limited exposed port. Clients write over HTTPS and read over
 //! HTTP through every node during all operations. No acknowledged row may be lost and no request may fail.
 
-mod clients;
+pub mod clients;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpStream};
@@ -111,7 +111,7 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
             let before = shop.main_process(node);
             shop.machines.run(node, &["systemctl", operation, "orca"]).succeeded();
             assert_ne!(shop.main_process(node), before, "{operation} starts a new process");
-            shop.wait_for_all_nodes(node);
+            shop.machines.wait_for_voters(node, NODES.len());
             check(&format!("a {operation} of n{node}"));
         }
     }
@@ -151,19 +151,10 @@ impl Shop {
             machines.write(node, "/etc/pebble.pem", std::fs::read(pebble.root()).unwrap());
             let environment = "[Service]\nEnvironment=ORCA_ACME_ROOT=/etc/pebble.pem\n";
             machines.write(node, "/etc/systemd/system/orca.service.d/pebble.conf", environment);
-
-            let mut install = vec!["install-service".to_owned(), "--open-firewall".to_owned()];
-            if node != 1 {
-                let command = machines.orca(1, &["token", "create", "--join"]).succeeded().stdout;
-                let token = command.split_whitespace().skip_while(|word| *word != "--token").nth(1).unwrap();
-                install.extend(["--leader", &machines.machine(1).control(), "--token", token].map(str::to_owned));
-            }
-            machines.orca(node, &install.iter().map(String::as_str).collect::<Vec<_>>()).succeeded();
-            machines.run(node, &["systemctl", "start", "orca"]).succeeded();
-            machines.machine(node).wait_until_healthy().unwrap();
+            machines.install(node, &["--open-firewall"]);
         }
         let shop = Shop { trust: trusting(&pebble.issuing_root()), pebble, machines, begun };
-        shop.wait_for_all_nodes(3);
+        shop.machines.wait_for_voters(3, NODES.len());
         shop.log("installed");
         shop
     }
@@ -210,15 +201,6 @@ impl Shop {
             }
             let port = &self.status("feed")["ports"][format!("{FEED_PORT}/tcp")];
             port["connections"].as_u64() > Some(0) && port["drops"]["over_connection_limit"].as_u64() > Some(0)
-        });
-    }
-
-    /// Waits until this node reports three live voters.
-    fn wait_for_all_nodes(&self, node: u8) {
-        wait_until("three live voters", PATIENCE, || {
-            let listed = self.machines.orca(node, &["nodes", "--json"]);
-            let is_well = |node: &&Value| node["condition"] == "alive" && node["votes"] == true;
-            listed.code == 0 && listed.json()["nodes"].as_array().unwrap().iter().filter(is_well).count() == 3
         });
     }
 

@@ -11,6 +11,7 @@ mod cluster;
 mod compat;
 mod compose;
 mod crash;
+mod data;
 mod deploy;
 mod engine;
 mod env;

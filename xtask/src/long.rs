@@ -1,5 +1,5 @@
-//! Tests that take too long for the normal suite. Each is a test target with `test = false`, so the suite neither builds
-//! nor lists it.
+//! Tests that take too long for the normal suite. Each is a test target with `test = false`, which the suite neither builds
+//! nor lists, or a longer form of a test in the suite.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use clap::Subcommand;
 
 use crate::cargo::{cargo, run};
 use crate::test::{ORCA, target};
+use crate::{docker, image};
 
 /// The commit of the release from which the upgrade is tested.
 const RELEASE: &str = "2177392";
@@ -20,12 +21,30 @@ const RELEASED_ORCA: &str = "ORCA_TEST_RELEASED_BINARY";
 pub enum Task {
     /// Upgrade a cluster of the last release node by node. Builds that release, unless ORCA_TEST_RELEASED_BINARY names it
     Upgrade,
+    /// Apply random operations to PostgreSQL and SQLite under writes, then check every row and every backup
+    Data {
+        #[arg(long, default_value_t = 1)]
+        seed: u32,
+        #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(9..))]
+        operations: u32,
+    },
 }
 
 pub fn run_task(root: &Path, task: Task) -> Result<()> {
     match task {
         Task::Upgrade => upgrade(root),
+        Task::Data { seed, operations } => data(root, seed, operations),
     }
+}
+
+fn data(root: &Path, seed: u32, operations: u32) -> Result<()> {
+    image::build(root)?;
+    docker::ensure_bed_programs()?;
+    run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
+    let mut test =
+        cargo(root, &["test", "--workspace", "--test", "it", "data::random_operations", "--", "--nocapture"]);
+    test.env("ORCA_TEST_SEED", seed.to_string()).env("ORCA_TEST_OPERATIONS", operations.to_string());
+    run(test.env(ORCA, target(root).join("debug/orca")))
 }
 
 fn upgrade(root: &Path) -> Result<()> {

@@ -71,6 +71,9 @@ for place in docker containerd orca; do
     mkdir -p "$root/var/lib/$place"
     mount --bind "$directory/$place" "$root/var/lib/$place"
 done
+# The same directory on all machines, like a network file system.
+mkdir -p "$directory/../shared" "$root/srv/shared"
+mount --bind "$directory/../shared" "$root/srv/shared"
 for pair in "$@"; do
     touch "$root${pair#*:}"
     mount --bind "${pair%%:*}" "$root${pair#*:}"

@@ -17,7 +17,7 @@ use crate::support::{PATIENCE, wait_until};
 /// Between two requests of one client.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Requests of one client, far more than the test has time for.
-const REQUESTS_MAX: u64 = 20_000;
+const REQUESTS_MAX: u64 = 100_000;
 
 /// Sends a request through a node and returns the body of a 200 response.
 pub type Request = dyn Fn(Ipv4Addr, u64) -> io::Result<String> + Send + Sync;
@@ -60,10 +60,14 @@ impl Clients {
         Clients { results, threads }
     }
 
+    pub fn results(&self) -> Results {
+        self.results.lock().unwrap().clone()
+    }
+
     /// Waits for further responses through every node, and asserts that no request has failed so far.
     #[track_caller]
     pub fn check(&self, step: &str) -> Results {
-        let results = || self.results.lock().unwrap().clone();
+        let results = || self.results();
         let before = results().acknowledged;
         wait_until(&format!("responses through every node after {step}"), PATIENCE, || {
             let Results { acknowledged, failures, .. } = results();
@@ -75,15 +79,20 @@ impl Clients {
         results
     }
 
+    /// Stops the clients, and asserts that no request has failed.
     #[track_caller]
     pub fn stop(self) -> Results {
+        let results = self.finish();
+        assert!(results.failures.is_empty(), "requests failed: {:#?}", results.failures);
+        results
+    }
+
+    pub fn finish(self) -> Results {
         for (stop, thread) in self.threads {
             drop(stop);
             thread.join().unwrap();
         }
-        let results = self.results.lock().unwrap().clone();
-        assert!(results.failures.is_empty(), "requests failed: {:#?}", results.failures);
-        results
+        self.results.lock().unwrap().clone()
     }
 }
 

@@ -13,7 +13,7 @@ use super::docker::docker;
 use super::load::Target;
 use super::node::orca_binary;
 use super::ran::{Ran, Running};
-use super::wait::{PATIENCE, wait_for};
+use super::wait::{PATIENCE, wait_for, wait_until};
 
 const IMAGES: [&str; 2] = ["orca-test/app:1", "orca-test/app:2"];
 const LOG_LINES_SHOWN: usize = 60;
@@ -49,6 +49,32 @@ impl Cluster {
         let made = if forms { cluster.bed.form(&plan) } else { cluster.bed.equip(&plan).map(drop) };
         made.unwrap_or_else(|error| panic!("{error:#}"));
         cluster
+    }
+
+    /// Installs and starts the unit as the README says. The first machine founds the cluster, and the others join it.
+    #[track_caller]
+    pub fn install(&self, machine: u8, options: &[&str]) {
+        let mut install = [&["install-service"], options].concat();
+        let (leader, command);
+        if machine != 1 {
+            leader = self.machine(1).control();
+            command = self.orca(1, &["token", "create", "--join"]).succeeded().stdout;
+            let token = command.split_whitespace().skip_while(|word| *word != "--token").nth(1).unwrap();
+            install.extend(["--leader", &leader, "--token", token]);
+        }
+        self.orca(machine, &install).succeeded();
+        self.run(machine, &["systemctl", "start", "orca"]).succeeded();
+        self.machine(machine).wait_until_healthy().unwrap();
+    }
+
+    /// Waits until a machine reports this many live voters.
+    #[track_caller]
+    pub fn wait_for_voters(&self, machine: u8, count: usize) {
+        wait_until("all voters to be alive", PATIENCE, || {
+            let listed = self.orca(machine, &["nodes", "--json"]);
+            let is_well = |node: &&Value| node["condition"] == "alive" && node["votes"] == true;
+            listed.code == 0 && listed.json()["nodes"].as_array().unwrap().iter().filter(is_well).count() == count
+        });
     }
 
     /// Copies these images of the host's engine to every machine.

@@ -20,12 +20,13 @@ const POSTGRES_START: &str = "chown postgres $PGDATA && chmod 700 $PGDATA && exe
     fi; \
     exec postgres -h 0.0.0.0 -k /tmp -c jit=off'";
 
-/// Builds `orca-example/redis:7`, `orca-test/postgres:15` and `orca-test/orders:1`.
+/// Builds `orca-example/redis:7`, `orca-test/postgres:15`, `orca-test/orders:1` and `orca-test/ledger:1`.
 pub fn build(root: &Path) -> Result<()> {
     let built = root.join("target/images");
     redis(&built)?;
     postgres(&built)?;
-    orders(&built, &root.join("tests/acceptance/orders.py"))
+    web_application(root, &built, "orders", &[])?;
+    web_application(root, &built, "ledger", &["VOLUME /data"])
 }
 
 fn redis(built: &Path) -> Result<()> {
@@ -77,19 +78,19 @@ fn postgres(built: &Path) -> Result<()> {
     import(&image.files, TAG, 0, &changes)
 }
 
-/// The web application of the acceptance test, with Python, gunicorn and psycopg2.
-fn orders(built: &Path, source: &Path) -> Result<()> {
-    const TAG: &str = "orca-test/orders:1";
-    let server = ["python3", "-m", "gunicorn", "--bind=0.0.0.0:8000", "--threads=4", "orders:application"];
-    let changes =
-        [format!("CMD {}", serde_json::json!(server)), "ENV PATH=/usr/bin".to_owned(), "WORKDIR /srv".to_owned()];
-    let inputs = hash_of(source)?;
-    if is_current(TAG, inputs, &changes) {
+/// An application in `tests/acceptance`, with Python, gunicorn, psycopg2 and SQLite.
+fn web_application(root: &Path, built: &Path, name: &str, instructions: &[&str]) -> Result<()> {
+    let (tag, source) = (format!("orca-test/{name}:1"), root.join(format!("tests/acceptance/{name}.py")));
+    let server = ["python3", "-m", "gunicorn", "--bind=0.0.0.0:8000", "--threads=4", &format!("{name}:application")];
+    let mut changes = vec![format!("CMD {}", serde_json::json!(server))];
+    changes.extend(["ENV PATH=/usr/bin", "WORKDIR /srv"].iter().chain(instructions).map(ToString::to_string));
+    let inputs = hash_of(&source)?;
+    if is_current(&tag, inputs, &changes) {
         return Ok(());
     }
     let python = ["python3.11-minimal", "libpython3.11-minimal", "libpython3.11-stdlib"];
     let libraries = ["python3-gunicorn", "python3-pkg-resources", "python3-psycopg2"];
-    let image = Image::unpack(&built.join("orders"), &[python, libraries].concat())?;
+    let image = Image::unpack(&built.join(name), &[python, libraries].concat())?;
     image.add_program("usr/bin/python3.11")?;
     symlink("python3.11", image.files.join("usr/bin/python3"))?;
     for directory in ["usr/lib/python3.11", "usr/lib/python3/dist-packages"] {
@@ -103,8 +104,8 @@ fn orders(built: &Path, source: &Path) -> Result<()> {
             }
         }
     }
-    copy(source, &image.files.join("srv/orders.py"))?;
-    import(&image.files, TAG, inputs, &changes)
+    copy(&source, &image.files.join(format!("srv/{name}.py")))?;
+    import(&image.files, &tag, inputs, &changes)
 }
 
 /// The root directory of an image, and the unpacked packages that it is filled from.
