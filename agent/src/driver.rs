@@ -241,6 +241,7 @@ mod tests {
             replicas: Arc::default(),
             mesh: Arc::default(),
             logs: Logs::open(directory.join("logs")),
+            leftovers: docker::Leftovers::in_directory(directory.join("leftovers")),
             dataplane: dataplane.clone(),
             session: Session::new(endpoint, None),
             names: Names::default(),

@@ -628,6 +628,7 @@ mod tests {
                 runtime_directory: PathBuf::new(),
                 state_directories: Vec::new(),
             }),
+            leftovers: docker::Leftovers::in_directory(at("leftovers")),
             wasm: wasm::Engine::new(
                 at("compiled"),
                 tokio::runtime::Handle::current(),

@@ -36,5 +36,6 @@ mod spread;
 mod support;
 mod tui;
 mod volume_move;
+mod volumes;
 mod webhooks;
 mod why;

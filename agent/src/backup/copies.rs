@@ -157,7 +157,7 @@ impl Backups<'_> {
         }
         let mut fault = match command {
             Some(command) if copies.len() == drills.len() => {
-                self.wait(Box::pin(self.docker.run_check(&command, &copies))).await.err()
+                self.wait(Box::pin(self.docker.check_restored(&command, &copies))).await.err()
             }
             Some(_) => Some("the check command did not run, because another volume cannot be restored".to_owned()),
             None => None,

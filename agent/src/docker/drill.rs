@@ -42,7 +42,7 @@ impl Docker {
 
     /// Runs the command with the restored copies in place of the volumes. The caller [removes](Docker::remove_checks) the
     /// container, which may still be running.
-    pub async fn run_check(&self, check: &Check, copies: &BTreeMap<VolumeName, Location>) -> Result<(), String> {
+    pub async fn check_restored(&self, check: &Check, copies: &BTreeMap<VolumeName, Location>) -> Result<(), String> {
         let not_run = |cause: Cause| format!("the check command did not run: {}", words(&cause));
         let id = self.start_check(check, copies).await.map_err(not_run)?;
         let client = self.client_within(check.timeout * 2).map_err(not_run)?;

@@ -1,0 +1,132 @@
+//! Users' data through restarts, removals and the loss of a volume: with a real engine, and in the simulator, whose
+//! invariants must notice the faults of a cluster without volume records.
+
+use std::fs;
+use std::panic::catch_unwind;
+
+use orca_tests::script;
+
+use crate::support::{Node, PATIENCE, container, container_ids, docker, requires_docker, wait_until};
+
+/// The story breaks this invariant in a version 1 cluster, and none in the newest.
+#[track_caller]
+fn assert_caught(nodes: u8, old_behaviour: &str, story: &str, broken: &str) {
+    let old = format!("nodes {nodes} version=1\ncheck-data\n{old_behaviour}{story}");
+    let panic = catch_unwind(|| script::run(&old)).expect_err("the fault is noticed");
+    let message = panic.downcast_ref::<String>().expect("a message");
+    assert!(message.lines().next().is_some_and(|line| line.contains(broken)), "{message}");
+    script::run(&format!("nodes {nodes}\n{story}"));
+}
+
+#[test]
+fn the_simulator_notices_a_start_without_data() {
+    let redeploy = "deploy db image=ok:1 volume=data\nsettle\nwrite db\ndown db\nsettle\n\
+                    deploy web image=ok:1 node=n1\nsettle\ndeploy db image=ok:1 volume=data\nsettle\n";
+    assert_caught(2, "", redeploy, "starts without row");
+    let prune =
+        "deploy db image=ok:1 volume=data\nsettle\nwrite db\nstop db\nsettle\nprune-volumes n1\nstart db\nadvance 20\n";
+    assert_caught(1, "", prune, "starts without row");
+    let restart = "deploy db image=ok:1 host_path=/srv/db\nsettle\nwrite db\ndeploy web image=ok:1 node=n1\nsettle\n\
+                   restart db\nsettle\n";
+    assert_caught(2, "", restart, "starts without row");
+}
+
+#[test]
+fn the_simulator_notices_two_writers() {
+    assert_caught(1, "", "deploy db image=ok:1 host_path=/srv/db\nsettle\nrestart db\nsettle\n", "both write to");
+}
+
+#[test]
+fn the_simulator_notices_an_unannounced_deletion() {
+    let story = "deploy web image=ok:1-volume replicas=2\nsettle\nwrite web\nrestart web\nsettle\n";
+    assert_caught(1, "delete-anonymous-volumes\n", story, "is deleted with");
+}
+
+fn write(node: &Node, service: &str, path: &str) {
+    node.orca(&["exec", &node.name(service), "--", "/orca-test-app", "write", path]).succeeded();
+}
+
+/// The name of the Docker volume that the one container of a service has.
+fn volume_of(node: &Node, service: &str) -> String {
+    docker(&["inspect", "--format", "{{range .Mounts}}{{.Name}}{{end}}", &container_ids(node, service)[0]])
+}
+
+fn exists(volume: &str) -> bool {
+    docker(&["volume", "ls", "--quiet"]).lines().any(|name| name == volume)
+}
+
+#[test]
+fn an_image_volume_is_kept_from_its_first_file_until_a_command_deletes_it() {
+    requires_docker!();
+    let node = Node::start();
+    let (base, tag) = (format!("orca-{}-base", node.project()), format!("volume-{}", node.project()));
+    docker(&["create", "--name", &base, "orca-test/app:1"]);
+    docker(&["commit", "--change", "VOLUME /store", &base, &format!("orca-test/app:{tag}")]);
+    let (name, file) = (node.name("db"), container("db", &tag, "pull_policy = \"never\"\nuser = \"0\""));
+    node.deploy(&file).succeeded();
+
+    let empty = volume_of(&node, "db");
+    node.orca(&["restart", &name]).succeeded();
+    assert!(node.last_receipt("db")["gap_ms"].is_null(), "an empty volume does not stop the old replica first");
+    assert!(!exists(&empty));
+
+    write(&node, "db", "/store/row");
+    node.orca(&["restart", &name]).succeeded();
+    assert_eq!(node.text("db", "/file?/store/row"), "a line\n");
+    node.orca(&["status", &name]).succeeded().prints(&["pinned", "ephemeral_paths = [\"/store\"]"]);
+    node.orca(&["plan", "--exit-code", "-f", node.write(&file).to_str().unwrap()]).succeeded();
+
+    node.orca(&["rm", "-y", &name]).succeeded();
+    node.deploy(&file).succeeded();
+    assert_eq!(node.text("db", "/file?/store/row"), "a line\n");
+    let kept = volume_of(&node, "db");
+    node.orca(&["rm", "-y", "--volumes", &name]).succeeded();
+    assert!(!exists(&kept));
+    docker(&["rmi", &format!("orca-test/app:{tag}")]);
+}
+
+#[test]
+fn a_host_directory_has_one_writer_and_is_never_deleted() {
+    requires_docker!();
+    let (node, host) = (Node::start(), tempfile::tempdir().unwrap());
+    let (path, settings) = (host.path().to_str().unwrap(), node.directory().join("cluster.toml"));
+    fs::write(&settings, format!("[policy]\nallow_host = [\"{path}\"]\n")).unwrap();
+    node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
+    let mount = format!("user = \"0\"\nvolume = {{ host = \"{path}\", path = \"/store\" }}");
+    node.deploy(&container("db", "1", &mount)).succeeded();
+    write(&node, "db", "/store/row");
+
+    let now = || docker(&["info", "--format", "{{.SystemTime}}"]);
+    let since = now();
+    node.deploy(&container("db", "2", &mount)).succeeded();
+    let label = format!("label=orca.service={}", node.name("db"));
+    let filters = ["--filter", &label, "--filter", "event=die", "--filter", "event=start"];
+    let events =
+        docker(&[&["events", "--since", &since, "--until", &now(), "--format", "{{.Action}}"][..], &filters].concat());
+    assert_eq!(events, "die\nstart");
+
+    node.orca(&["rm", "-y", "--volumes", &node.name("db")]).succeeded();
+    assert!(host.path().join("row").exists());
+}
+
+#[test]
+fn a_service_waits_for_a_missing_volume_until_it_is_removed() {
+    requires_docker!();
+    let node = Node::start();
+    let name = node.name("db");
+    node.deploy(&container("db", "1", "volume = { name = \"data\", path = \"/data\" }")).succeeded();
+    let volume = volume_of(&node, "db");
+    node.orca(&["stop", &name]).succeeded();
+    wait_until("the container to go", PATIENCE, || node.status("db")["replicas"].as_array().is_some_and(Vec::is_empty));
+    docker(&["volume", "rm", &volume]);
+
+    let started = node.orca(&["start", &name]).exited(1);
+    let remove = format!("orca volume rm {}/data", node.project());
+    wait_until("the diagnosis", PATIENCE, || {
+        node.status("db")["why"]["fix"].as_str().is_some_and(|fix| fix.contains(&remove))
+    });
+    assert!(!exists(&volume), "{started}");
+
+    node.orca(&["volume", "rm", "-y", &format!("{}/data", node.project())]).succeeded();
+    wait_until("the service to start", PATIENCE, || node.status("db")["ready"] == 1);
+}
