@@ -14,6 +14,7 @@ use orca_backup::{Outcome, Task};
 use orca_cluster::backup::{Drill, Snapshot, VolumeName};
 use orca_cluster::plan::backup::restore::Check;
 use orca_cluster::volume::Location;
+use orca_wire::cause::chain;
 use orca_wire::message::backup::{BackupStep, Staging};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::warn;
@@ -30,9 +31,9 @@ static STAGED_HOSTS: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new
 
 impl Backups<'_> {
     pub(super) async fn stage_copies(&self, copies: BTreeMap<VolumeName, Staging>) -> Result<(), String> {
-        for (volume, Staging { snapshot, location, in_place }) in copies {
+        for (volume, Staging { snapshot, location, in_place, is_elsewhere }) in copies {
             let staged = match &location {
-                Location::Docker(_) => self.stage_in_docker(&volume, snapshot).await,
+                Location::Docker(_) => self.stage_in_docker(&volume, snapshot, is_elsewhere).await,
                 Location::Host(path) => self.stage_on_host(&volume, snapshot, path, in_place).await,
             };
             let (location, snapshot) = staged.map_err(|why| format!("{volume}: {why}"))?;
@@ -42,8 +43,16 @@ impl Backups<'_> {
         Ok(())
     }
 
-    async fn stage_in_docker(&self, volume: &VolumeName, id: String) -> Result<(Location, Snapshot), String> {
-        let location = self.docker.create_spare(volume).await.map_err(|cause| words(&cause))?;
+    async fn stage_in_docker(
+        &self,
+        volume: &VolumeName,
+        id: String,
+        plain_name: bool,
+    ) -> Result<(Location, Snapshot), String> {
+        let location = match plain_name {
+            true => self.docker.create_volume(volume).await.map_err(|error| chain(&error))?,
+            false => self.docker.create_spare(volume).await.map_err(|cause| words(&cause))?,
+        };
         let directory = self.directory_of(&location).await?;
         fs::write(beside_of(&directory, MARKER), "").map_err(failure(&directory))?;
         let (restored, snapshot) = self.restore_into(volume, id, beside_of(&directory, STAGE)).await?;
@@ -144,7 +153,7 @@ impl Backups<'_> {
         let (mut drills, mut copies) = (Vec::new(), BTreeMap::new());
         for (volume, id) in snapshots {
             let (at, begun) = (now(), Instant::now());
-            let staged = self.stage_in_docker(&volume, id).await;
+            let staged = self.stage_in_docker(&volume, id, false).await;
             let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
             let drill = match staged {
                 Ok((location, snapshot)) => {

@@ -123,6 +123,8 @@ pub struct Staging {
     pub location: Location,
     /// Whether that location has the current data on this node.
     pub in_place: bool,
+    /// The record names another node, so the new copy can have the volume's plain name.
+    pub is_elsewhere: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -181,7 +181,8 @@ async fn choose(
     plan.volumes = snapshots.iter().map(|one| one.volume.clone()).collect();
     let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
         let (location, in_place) = (state.volume_location(&volume), !plan.required.contains(&volume));
-        (volume, Staging { snapshot: id, location, in_place })
+        let is_elsewhere = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
+        (volume, Staging { snapshot: id, location, in_place, is_elsewhere })
     });
     Ok((BackupTask::StageCopies { copies: copies.collect() }, warnings))
 }
