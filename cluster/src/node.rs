@@ -588,7 +588,9 @@ impl Reconciler {
             return;
         }
         let Some(replica) = self.replicas.get_mut(&id) else { return };
-        if finished == Finished::Created && replica.is_container() {
+        if matches!(finished, Finished::Created | Finished::Failed(Cause::VolumeMissing { .. }))
+            && replica.is_container()
+        {
             self.scans.invalidate(id);
         } else if matches!(finished, Finished::Started { .. } | Finished::Ended(_) | Finished::Removed) {
             self.scans.invalidate_unrecorded(id);

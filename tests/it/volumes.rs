@@ -120,12 +120,12 @@ fn a_service_waits_for_a_missing_volume_until_it_is_removed() {
     wait_until("the container to go", PATIENCE, || node.status("db")["replicas"].as_array().is_some_and(Vec::is_empty));
     docker(&["volume", "rm", &volume]);
 
-    let started = node.orca(&["start", &name]).exited(1);
     let remove = format!("orca volume rm {}/data", node.project());
-    wait_until("the diagnosis", PATIENCE, || {
-        node.status("db")["why"]["fix"].as_str().is_some_and(|fix| fix.contains(&remove))
+    node.orca(&["start", &name]).exited(8).says(&["is missing", &remove]);
+    wait_until("the waiting replica to go", PATIENCE, || {
+        node.status("db")["replicas"].as_array().is_some_and(Vec::is_empty)
     });
-    assert!(!exists(&volume), "{started}");
+    assert!(!exists(&volume));
 
     node.orca(&["volume", "rm", "-y", &format!("{}/data", node.project())]).succeeded();
     wait_until("the service to start", PATIENCE, || node.status("db")["ready"] == 1);

@@ -234,10 +234,7 @@ mod tests {
             move |((count, generation, tables), replicas, routes, services, secrets)| Goal {
                 number: GoalNumber { term: 1, count },
                 generation: Generation(generation),
-                volumes: VolumeGoal {
-                    rescan: [(ReplicaId(tables), crate::id::Revision(1))].into(),
-                    copies: Vec::new(),
-                },
+                volumes: VolumeGoal { rescan: [(ReplicaId(tables), Revision(1))].into(), copies: Vec::new() },
                 replicas: replicas.into_iter().map(|(id, at)| (ReplicaId(id.into()), part(at.into()))).collect(),
                 tables: Tables {
                     number: GoalNumber { term: 1, count: tables },

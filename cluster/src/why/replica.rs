@@ -156,11 +156,7 @@ pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &Repli
             format!("volume {volume} is in use by {}, and only one replica may use it at a time", holder(view, *by)),
             "it starts when the other replica has stopped; services that run at the same time need separate volumes",
         ),
-        Cause::VolumeMissing { location } => Diagnosis::new(
-            Code::VolumeMissing,
-            format!("its data is missing: its node has no {location}"),
-            format!("list its backups: orca backup list {name}"),
-        ),
+        Cause::VolumeMissing { location } => super::volume::not_found(view, name, spec, location),
         Cause::DiskFull { reason } => Diagnosis::new(
             Code::DiskFull,
             "the node's disk is full",

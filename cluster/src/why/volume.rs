@@ -4,6 +4,7 @@ use super::{Code, Diagnosis};
 use crate::backup::VolumeName;
 use crate::human::age;
 use crate::id::ServiceName;
+use crate::spec::Service;
 use crate::state::{Deployed, Failure, NodeDuty};
 use crate::view::View;
 use crate::volume::scan::Presence;
@@ -18,6 +19,14 @@ pub fn volume_failure(view: View<'_>, name: &ServiceName, volume: &VolumeName, r
 pub(super) fn unavailable(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     let (volume, record) = view.state.unavailable_volume(name, deployed.spec())?;
     Some(diagnose(view, name, volume, record))
+}
+
+/// A node could not create a container without this storage. The record may not say so yet.
+pub(super) fn not_found(view: View<'_>, name: &ServiceName, spec: &Service, location: &Location) -> Diagnosis {
+    match view.state.mounted_volumes(name, spec).find(|(_, record)| record.location == *location) {
+        Some((volume, record)) => diagnose(view, name, volume, record),
+        None => Diagnosis::new(Code::VolumeMissing, format!("its node has no {location}"), "orca volume ls"),
+    }
 }
 
 /// Why the deletion of a copy of this volume fails, if it does.
