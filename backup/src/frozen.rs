@@ -18,9 +18,8 @@ use rustic_core::{ErrorKind, ReadSource, ReadSourceEntry, ReadSourceOpen, Rustic
 use rustix::io::Errno;
 
 use crate::known::Known;
-use crate::repository::reserve;
 use crate::source::{Seen, Volume};
-use crate::store::brief;
+use crate::store::{brief, reserve};
 
 /// Copied between two looks at the clock.
 const CHUNK: u64 = 32 << 20;

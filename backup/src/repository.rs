@@ -24,15 +24,13 @@ use crate::frozen;
 use crate::lock::{Lock, LockError, Mode};
 use crate::progress::Bars;
 use crate::s3::{self, S3};
-use crate::store::{PARTS, Store, brief, millis};
+use crate::store::{PARTS, Store, brief, millis, reserve};
 
 /// By which a snapshot is known to be Orca's: others in the same repository are left alone.
 pub const TAG: &str = "orca";
 /// Packs of this size are held in memory, a few at a time. It is restic's own.
 const PACK_SIZE: &str = "16MiB";
 const TREE_PACK_SIZE: &str = "4MiB";
-/// A twentieth of the disk is left free, but no more than this: services go on writing meanwhile.
-const RESERVE_MAX: u64 = 1 << 30;
 /// Attempts to read all snapshots while other processes delete some.
 const LISTINGS_MAX: usize = 5;
 /// Limits the size of the message that names files with a wrong recorded size.
@@ -338,11 +336,6 @@ fn resized_files(
     }
     names.extend((unnamed > 0).then(|| format!("and {unnamed} more")));
     Ok(names)
-}
-
-/// Of a disk of this size, what is left free.
-pub fn reserve(size: u64) -> u64 {
-    (size / 20).min(RESERVE_MAX)
 }
 
 fn check_space(needed: u64, free: u64, size: u64) -> Result<()> {

@@ -128,6 +128,12 @@ pub fn millis(time: &rustic_core::jiff::Zoned) -> u64 {
     u64::try_from(time.timestamp().as_millisecond()).unwrap_or(0)
 }
 
+/// The space that restores and temporary copies leave free on a disk of this size.
+pub fn reserve(size: u64) -> u64 {
+    const RESERVE_MAX: u64 = 1 << 30;
+    (size / 20).min(RESERVE_MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,11 +14,10 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use self::state::{StateBackup, StateRecord};
-use crate::id::{Label, LabelError, NodeId, ServiceName};
+use crate::id::{Label, LabelError, NodeId, ServiceName, VolumeId};
 use crate::secret::SealedValue;
 use crate::spec::backup::Repository;
 use crate::time::Timestamp;
-use crate::volume::VolumeId;
 
 /// Most characters of what is kept of a failure.
 pub const WHY_LENGTH_MAX: usize = 1_000;

@@ -275,6 +275,11 @@ number!(
     /// Counts the changes to [`State`](crate::state::State).
     Generation, "");
 
+/// The identity of a volume, unique within a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct VolumeId(pub u64);
+
 /// The number of a [`Goal`](crate::goal::Goal): the leader's term, then a counter within it. Only grows, over
 /// changes of leader too; a node refuses a smaller one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]

@@ -13,6 +13,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
+pub use crate::id::VolumeId;
 use crate::id::{LABEL_LENGTH_MAX, Label, NodeId, ServiceName};
 use crate::time::Timestamp;
 use scan::CopyGoal;
@@ -34,11 +35,6 @@ pub struct VolumeRecord {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retained: Vec<RetainedCopy>,
 }
-
-/// Unique within a cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct VolumeId(pub u64);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

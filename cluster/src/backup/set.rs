@@ -160,7 +160,7 @@ pub fn protected(all: &[Snapshot]) -> BTreeSet<String> {
 mod tests {
     use super::*;
     use crate::backup::{Copied, Lineage, Origin};
-    use crate::volume::VolumeId;
+    use crate::id::VolumeId;
 
     /// A set of the cluster `prod` with one volume for each letter. An ID is the letter and the time.
     fn set(at: u64, letters: &str) -> Vec<Snapshot> {

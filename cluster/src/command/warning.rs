@@ -8,7 +8,9 @@ use crate::backup::VolumeName;
 use crate::id::{Label, ServiceName};
 use crate::spec::{Service, Settings, Volume, VolumeSource};
 use crate::state::State;
-use crate::volume::VolumeKind;
+use crate::view::View;
+use crate::volume::scan::{Content, DataPath};
+use crate::volume::{Location, VolumeKind};
 
 /// `is_complete` says that `put` has all services of the project's files, so that an absent service may have been renamed.
 pub fn of_services(state: &State, put: &PutServices, reach: Reach, is_complete: bool) -> Vec<String> {
@@ -27,6 +29,53 @@ pub fn of_services(state: &State, put: &PutServices, reach: Reach, is_complete: 
         warnings.extend(renamed_project(state, put));
     }
     warnings
+}
+
+/// Services with several replicas and data that Orca neither pins nor gives to the next replica.
+pub fn of_replicas(view: View<'_>, put: &PutServices) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (label, spec) in put.services.iter().filter(|(_, spec)| spec.replicas > 1) {
+        let name = ServiceName::new(put.project.clone(), label.clone());
+        let mut reported = Vec::new();
+        for (id, placement) in view.state.placements_of(&name) {
+            if let Some(seen) = view.inventory.observed(placement.node) {
+                reported.extend(seen.volumes.paths_of(id));
+            }
+        }
+        warnings.extend(unprotected_paths(&name, spec, &reported));
+    }
+    warnings
+}
+
+fn unprotected_paths(name: &ServiceName, spec: &Service, reported: &[(&String, &DataPath)]) -> Vec<String> {
+    let is_declared =
+        |path: &str| spec.container.shared_paths.contains(path) || spec.container.ephemeral_paths.contains(path);
+    let of_images = reported.iter().filter(|(path, found)| {
+        let is_mounted = spec.volumes.iter().any(|volume| volume.path == **path);
+        matches!(found.location, Location::Docker(_)) && found.content == Content::Data && !is_mounted
+    });
+    let of_images: BTreeSet<&String> = of_images.map(|(path, _)| *path).filter(|path| !is_declared(path)).collect();
+    let of_images = of_images.into_iter().map(|path| {
+        format!(
+            "{name} has several replicas, so each new one starts with an empty {path}, and the replaced data is deleted \
+             after 7 days; use one replica, or list the path in `ephemeral_paths`"
+        )
+    });
+    let of_hosts = writable(spec).filter(|volume| !is_declared(&volume.path)).filter_map(|volume| {
+        let VolumeSource::Host(host) = &volume.source else { return None };
+        // Before the first report, only the name can tell a socket or a device.
+        let is_special = host.ends_with(".sock")
+            || host.starts_with("/dev/")
+            || reported.iter().any(|(path, found)| **path == volume.path && found.content == Content::NotDirectory);
+        (!is_special).then(|| {
+            format!(
+                "{name} has several replicas, which write to {host} at the same time and see other files on other \
+                 nodes; use one replica, or list {} in `shared_paths`",
+                volume.path
+            )
+        })
+    });
+    of_images.chain(of_hosts).collect()
 }
 
 pub fn of_settings(old: &Settings, new: &Settings) -> Vec<String> {

@@ -51,6 +51,7 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
     outcome.warnings.extend(put.settings.iter().flat_map(|new| warning::of_settings(&state.settings, new)));
     let overview = core.overview().await?;
     let view = overview.view(steady());
+    outcome.warnings.extend(warning::of_replicas(view, &put));
     if view.is_informed() {
         outcome.unplaced = unplaced(view, &put, &outcome);
     }

@@ -107,3 +107,18 @@ fn settings_that_turn_off_backups_or_notifications_are_reported() {
         cluster.toml turns off notifications of backup-failed"#]]
     .assert_eq(&fewer.join("\n"));
 }
+
+#[test]
+fn several_replicas_with_undeclared_data_are_reported() {
+    let found = |content| DataPath { location: Location::Docker("0123".to_owned()), content };
+    let (path, name) = ("/cache".to_owned(), "shop/db".parse().unwrap());
+    let warned = |volume: &str, more: &str, content| {
+        let put = put("shop", &format!("{}replicas = 2\n{more}", service("db", volume)));
+        unprotected_paths(&name, put.services.values().next().unwrap(), &[(&path, &found(content))]).join("\n")
+    };
+    let host = "{ host = \"/opt/a\", path = \"/data\" }";
+    assert!(warned("", "", Content::Data).contains("an empty /cache"));
+    assert!(warned(host, "", Content::Empty).contains("list /data in `shared_paths`"));
+    assert_eq!(warned("{ host = \"/run/a.sock\", path = \"/a\" }", "", Content::Empty), "");
+    assert_eq!(warned(host, "shared_paths = [\"/data\"]\nephemeral_paths = [\"/cache\"]", Content::Data), "");
+}
