@@ -213,10 +213,10 @@ impl Shop {
         listed["volumes"][0]["snapshots"][0]["id"].as_str().unwrap_or_else(|| panic!("{listed}")).to_owned()
     }
 
-    /// The command returns when the volume is replaced, and PostgreSQL recovers after that.
+    /// The command returns when PostgreSQL has recovered.
     fn restore(&self, options: &[&str]) {
         self.orca(&[&["-y", "backup", "restore", "shop/db"], options].concat()).succeeded();
-        wait_until("the restored database", PATIENCE, || self.status("db")["ready"] == 1);
+        assert_eq!(self.status("db")["ready"], 1);
         self.log("a restore");
     }
 

@@ -85,7 +85,12 @@ impl Backups<'_> {
         let spare = if in_place { format!("{path}.orca-replaced-{}", now().0) } else { path.to_owned() };
         let restored = into.join(volume.volume.hyphenated());
         STAGED_HOSTS.lock().unwrap_or_else(PoisonError::into_inner).insert(spare.clone(), restored);
-        Ok((Location::Host(spare), self.restore_into(volume, id, into).await?.1))
+        let (_, snapshot) = self.restore_into(volume, id, into).await?;
+        if in_place {
+            // The copy is recorded before the commit, and a record of an absent directory would be dropped.
+            fs::create_dir(&spare).map_err(failure(Path::new(&spare)))?;
+        }
+        Ok((Location::Host(spare), snapshot))
     }
 
     /// Returns the restored directory, which is inside `into`.

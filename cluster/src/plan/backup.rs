@@ -36,7 +36,8 @@ impl State {
         let begun = *self.backups.begun.get(&Schedulable::Backup)?;
         let volumes = self.services.keys().flat_map(|name| self.backed_up_volumes(name));
         let volumes = volumes.filter(|volume| self.backup_hindrance(volume).is_none());
-        let failures = volumes.filter_map(|volume| self.backups.volumes.get(&volume)?.failure.as_ref());
+        let records = volumes.filter_map(|volume| self.backups.volumes.get(&volume));
+        let failures = records.filter(|record| !record.lost).filter_map(|record| record.failure.as_ref());
         let due = |failure: &Failure| failure.at + failure.at.since(begun).clamp(RETRY_MIN, RETRY_MAX);
         failures.chain(&self.backups.state.failure).filter(|failure| failure.at >= begun).map(due).min()
     }
@@ -192,7 +193,7 @@ pub fn leave_out(batches: &mut Vec<Batch>, is_left: impl Fn(&VolumeName) -> bool
 
 fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: BTreeSet<VolumeName>) -> Batch {
     let state = view.state;
-    let members = || names.iter().filter_map(|name| Some((*name, state.services.get(*name)?)));
+    let members = || names.iter().filter_map(|name| Some((*name, state.services.get(name)?)));
     let pause = members().filter_map(|(_, deployed)| deployed.spec().backup.as_ref()?.pause).min();
     let pause = pause.or(state.settings.backup.as_ref().and_then(|all| all.pause)).unwrap_or(BackupSettings::PAUSE);
     let service = names[0].clone();

@@ -242,10 +242,11 @@ async fn replace(
             let copy = NewCopy { generation, location: record.location.clone(), previous: Some(spare.clone()) };
             in_place.insert(volume.clone(), copy);
             copies.push((spare.clone(), Some(record.location.clone())));
-            kept.push(format!(
-                "the replaced data of {volume} is kept in the {spare} until {}; `orca volume ls` lists it",
-                expires.to_minute()
-            ));
+            let until = match spare {
+                Location::Docker(_) => format!("{}; `orca volume ls` lists it", expires.to_minute()),
+                Location::Host(_) => "you delete it".to_owned(),
+            };
+            kept.push(format!("the replaced data of {volume} is kept in the {spare} until {until}"));
         }
     }
     // The replaced data is recorded before it moves, and a new copy after it is permanent, so a crash loses neither.
