@@ -247,11 +247,7 @@ impl Gate {
         // Known when its line has ended, perhaps long after its odd bytes came.
         odd.targets.drain(..).for_each(|(request, target)| gate.aside.put_target(request, target));
         gate.pulse.uploading.store(gate.framing.is_in_body(), Ordering::Relaxed);
-        if !gate.framing.is_in_head() {
-            gate.pulse.head.store(0, Ordering::Relaxed);
-        } else if gate.pulse.head.load(Ordering::Relaxed) == 0 {
-            gate.pulse.head.store(now, Ordering::Relaxed);
-        }
+        gate.pulse.set_in_head(gate.framing.is_in_head());
         result
     }
 }

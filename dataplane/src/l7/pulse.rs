@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+const NO_HEAD: u64 = 0;
+/// The head began after the last tick.
+const NEW_HEAD: u64 = u64::MAX;
+
 /// When a connection last did something, for the worker's tick. All times are milliseconds of the worker's clock.
 /// Written and read by one thread; atomic because the library wants what it reads from to be [`Send`].
 #[derive(Debug)]
@@ -12,8 +16,8 @@ pub struct Pulse {
     clock: Arc<AtomicU64>,
     /// Bytes last went in or out.
     pub moved: AtomicU64,
-    /// An unfinished head began; 0 is none.
-    pub head: AtomicU64,
+    /// The first tick after an unfinished head began, or [`NO_HEAD`], or [`NEW_HEAD`].
+    head: AtomicU64,
     /// Some of a request's body is still to come.
     pub uploading: AtomicBool,
     /// The client does not take what we have for it.
@@ -65,7 +69,7 @@ impl Pulse {
             clock,
             moved: AtomicU64::new(now),
             // The first head is due from the start: a connection that says nothing is not worth the idle time.
-            head: AtomicU64::new(now),
+            head: AtomicU64::new(NEW_HEAD),
             uploading: AtomicBool::new(false),
             blocked: AtomicBool::new(false),
             busy: AtomicBool::new(false),
@@ -82,7 +86,7 @@ impl Pulse {
 
     /// Of a stream of HTTP/2: its head is here.
     pub fn of_stream(clock: Arc<AtomicU64>) -> Pulse {
-        Pulse { head: AtomicU64::new(0), busy: AtomicBool::new(true), ..Pulse::new(clock) }
+        Pulse { head: AtomicU64::new(NO_HEAD), busy: AtomicBool::new(true), ..Pulse::new(clock) }
     }
 
     pub fn now(&self) -> u64 {
@@ -160,6 +164,21 @@ impl Pulse {
         self.upgraded.store(true, Ordering::Relaxed);
     }
 
+    pub fn set_in_head(&self, is_in_head: bool) {
+        if !is_in_head {
+            self.head.store(NO_HEAD, Ordering::Relaxed);
+        } else if self.head.load(Ordering::Relaxed) == NO_HEAD {
+            self.head.store(NEW_HEAD, Ordering::Relaxed);
+        }
+    }
+
+    /// Starts the timeout of a new head. Between ticks the clock is behind, which would shorten the timeout.
+    pub fn tick(&self) {
+        if self.head.load(Ordering::Relaxed) == NEW_HEAD {
+            self.head.store(self.now() + 1, Ordering::Relaxed);
+        }
+    }
+
     pub fn overdue(&self, patience: Patience) -> Option<Overdue> {
         let now = self.now();
         let quiet = now.saturating_sub(self.moved.load(Ordering::Relaxed));
@@ -171,7 +190,7 @@ impl Pulse {
             return (stuck && quiet >= patience.body).then_some(Overdue::Body);
         }
         match self.head.load(Ordering::Relaxed) {
-            0 => (quiet >= patience.idle).then_some(Overdue::Idle),
+            NO_HEAD => (quiet >= patience.idle).then_some(Overdue::Idle),
             since => (now.saturating_sub(since) >= patience.head).then_some(Overdue::Head),
         }
     }

@@ -329,6 +329,7 @@ impl Worker {
         self.clock.store(now, Ordering::Relaxed);
         let patience = self.patience();
         for watched in self.watched.borrow().values() {
+            watched.pulse.tick();
             if self.is_closing() || watched.pulse.is_due(patience) {
                 watched.waker.wake_by_ref();
             }

@@ -30,7 +30,7 @@ async fn a_client_that_never_ends_its_head_is_cut_off_however_slowly_it_goes_on(
         _ = answer => {}
         () = tokio::time::sleep(DEADLINE) => panic!("it is let go on"),
     }
-    assert!(began.elapsed() >= Duration::from_millis(290), "too soon: {:?}", began.elapsed());
+    assert!(began.elapsed() >= Duration::from_millis(300), "too soon: {:?}", began.elapsed());
     let mut silent = Client::connect(&plane).await;
     assert!(silent.rest().await.is_empty(), "one that says nothing is closed, too");
 }

@@ -343,7 +343,7 @@ impl Outlet {
             self.read += bytes;
             if self.read >= PREFACE_BYTES {
                 // From here on it may be idle.
-                self.pulse.head.store(0, Ordering::Relaxed);
+                self.pulse.set_in_head(false);
                 self.pulse.moved.store(self.pulse.now(), Ordering::Relaxed);
             }
         }
