@@ -92,5 +92,5 @@ fn the_cause_of_every_fault_is_named() {
     if only.is_empty() {
         assert!(faults.len() >= FAULTS_MIN, "the table has {} faults", faults.len());
     }
-    assert!(wrong.len() <= faults.len() / WRONG_ONE_IN, "wrongly named: {}\n{table}", wrong.join(", "));
+    assert!(wrong.len() <= faults.len() / WRONG_ONE_IN, "wrongly named: {}", wrong.join(", "));
 }

@@ -8,8 +8,8 @@ use serde_json::Value;
 use super::World;
 use crate::support::{Node, Ran, docker};
 
-/// How long after a fault its cause may still be unknown: three exits with their back-off, on a machine under load.
-const KNOWN_WITHIN: Duration = Duration::from_secs(30);
+/// A crash loop is reported after three exits, and on a busy disk Docker takes ten seconds or more for each.
+const KNOWN_WITHIN: Duration = Duration::from_secs(120);
 /// How often a deploy is planned again because another fault came between.
 const PLANS_MAX: u32 = 10;
 /// How often in a row the same must be said.
