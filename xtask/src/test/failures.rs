@@ -11,6 +11,8 @@ use anyhow::{Context as _, Result, ensure};
 
 /// Lines of one assertion that are repeated.
 const LINES_MAX: usize = 25;
+/// Lines of each assertion in the summary, which keeps a long assertion from hiding the others.
+const SUMMARY_LINES: usize = 4;
 /// A process that a test left behind can keep the pipe open after the runner has exited.
 const LAST_OUTPUT_MAX: Duration = Duration::from_secs(2);
 
@@ -40,8 +42,13 @@ impl Failures {
     }
 
     fn text(&self) -> String {
-        let messages: Vec<String> = self.messages.iter().map(|lines| lines.join("\n").trim_end().to_owned()).collect();
-        messages.join("\n\n")
+        let text = |lines: &[String]| lines.join("\n").trim_end().to_owned();
+        let mut parts: Vec<String> = self.messages.iter().map(|lines| text(lines)).collect();
+        if self.messages.len() > 1 {
+            let heads = self.messages.iter().map(|lines| text(&lines[..lines.len().min(SUMMARY_LINES)]));
+            parts.push(format!("Summary:\n{}", heads.collect::<Vec<_>>().join("\n")));
+        }
+        parts.join("\n\n")
     }
 }
 
@@ -79,6 +86,15 @@ mod tests {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
         command
+    }
+
+    #[test]
+    fn several_failures_end_with_a_summary() {
+        let mut failures = Failures::default();
+        let output = "thread 'a' panicked at a.rs\n1\nthread 'b' panicked at b.rs\n1\n2\n3\n4";
+        output.lines().for_each(|line| failures.read(line));
+        let summary = "4\n\nSummary:\nthread 'a' panicked at a.rs\n1\nthread 'b' panicked at b.rs\n1\n2\n3";
+        assert!(failures.text().ends_with(summary), "{}", failures.text());
     }
 
     #[test]
