@@ -135,7 +135,7 @@ impl Archiver {
         let (index, encoder) = &mut *self.writer.borrow_mut();
         let mut pass = Pass::new(repository, store, index, encoder, summary);
         let mut chunker = Chunker::new(self.polynomial);
-        pass.push(implied_directory(OsStr::new("")), parent.map(|parent| parent.tree))?;
+        pass.push(implied_directory(OsStr::new("")), parent.map(|parent| parent.tree));
         let progress = pass.progress.clone();
         thread::scope(|scope| {
             scope.spawn(|| source.size().ok().flatten().map(|size| progress.set_length(size)));
@@ -213,23 +213,25 @@ impl<'a> Pass<'a> {
         while self.stack.len() > shared + 1 {
             self.leave()?;
         }
-        names().skip(shared).try_for_each(|name| self.descend(implied_directory(name)))
+        for name in names().skip(shared) {
+            self.descend(implied_directory(name));
+        }
+        Ok(())
     }
 
-    fn descend(&mut self, node: Node) -> Result<()> {
+    fn descend(&mut self, node: Node) {
         let previous_id = self.current().take_previous(&node).and_then(|previous| previous.subtree);
-        self.push(node, previous_id.map(|id| *id))
+        self.push(node, previous_id.map(|id| *id));
     }
 
-    fn push(&mut self, node: Node, previous_id: Option<TreeId>) -> Result<()> {
-        let json = previous_id.map(|id| self.index.read_tree(&id)).transpose()?.flatten();
+    fn push(&mut self, node: Node, previous_id: Option<TreeId>) {
+        let json = previous_id.and_then(|id| self.index.read_tree(&id));
         // Without the previous entries, all files are read.
         let tree = json.and_then(|json| serde_json::from_slice::<PreviousTree>(&json).ok());
         let mut previous = tree.and_then(|tree| tree.nodes).unwrap_or_default();
         previous.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         let name = node.name().into_owned();
         self.stack.push(Directory { name, node, json: TREE_START.to_vec(), previous_id, previous });
-        Ok(())
     }
 
     /// Stores the current directory's tree, and adds the directory to its parent if it has one.
@@ -238,7 +240,15 @@ impl<'a> Pass<'a> {
             self.stack.pop().expect("a directory is open");
         drop(previous);
         json.extend_from_slice(TREE_END);
-        let id = TreeId::from(self.store(BlobType::Tree, &json)?);
+        // A restore could choose a corrupt copy over a new one with the same ID, and its pack has to stay in the index for
+        // older snapshots. Trailing white space gives the tree another ID.
+        let mut id = hash(&json);
+        while self.index.is_unreadable_tree(&id) {
+            json.push(b'\n');
+            id = hash(&json);
+        }
+        self.store(BlobType::Tree, id, &json)?;
+        let id = TreeId::from(id);
         self.summary.total_dirs_processed += 1;
         self.summary.total_dirsize_processed += json.len() as u64;
         match previous_id {
@@ -256,7 +266,8 @@ impl<'a> Pass<'a> {
     fn add(&mut self, entry: ReadSourceEntry<impl ReadSourceOpen>, chunker: &mut Chunker) -> Result<()> {
         let ReadSourceEntry { path, mut node, open } = entry;
         if node.is_dir() {
-            return self.descend(node);
+            self.descend(node);
+            return Ok(());
         }
         let previous = self.current().take_previous(&node);
         let is_new = previous.is_none();
@@ -292,7 +303,9 @@ impl<'a> Pass<'a> {
         let unreadable = |source| Fault::File { path: path.to_owned(), source };
         chunker.reset();
         while let Some(blob) = chunker.next_blob(file).map_err(unreadable)? {
-            content.push(DataId::from(self.store(BlobType::Data, blob)?));
+            let id = hash(blob);
+            self.store(BlobType::Data, id, blob)?;
+            content.push(DataId::from(id));
             size += blob.len() as u64;
             self.progress.inc(blob.len() as u64);
         }
@@ -308,10 +321,10 @@ impl<'a> Pass<'a> {
             }
     }
 
-    fn store(&mut self, kind: BlobType, blob: &[u8]) -> Result<Id> {
-        let id = hash(blob);
+    /// `id` is the hash of `blob`.
+    fn store(&mut self, kind: BlobType, id: Id, blob: &[u8]) -> Result<()> {
         if self.contains(kind, &id) {
-            return Ok(id);
+            return Ok(());
         }
         let sum = &mut self.summary;
         let (packer, count, added, added_packed) = match kind {
@@ -333,7 +346,7 @@ impl<'a> Pass<'a> {
         {
             self.index.add(pack, self.encoder)?;
         }
-        Ok(id)
+        Ok(())
     }
 
     /// Stores the open directories, and waits for all uploads.

@@ -29,6 +29,8 @@ pub struct Index {
     /// Values are positions in `packs`.
     data: BTreeMap<Id, u32>,
     trees: BTreeMap<Id, (u32, Extent)>,
+    /// Whether a tree is readable, for the trees that this backup has read or written.
+    readable: HashMap<Id, bool>,
     /// Pairs of a blob and a missing or truncated pack that is listed for it.
     lost: BTreeSet<(Id, Id)>,
     /// Lost packs that are listed for a blob of this backup. A restore could choose them over the new copy.
@@ -87,6 +89,7 @@ impl Index {
             packs: Vec::new(),
             data: BTreeMap::new(),
             trees: BTreeMap::new(),
+            readable: HashMap::new(),
             lost: BTreeSet::new(),
             misleading: BTreeSet::new(),
             unsaved: NewFile::default(),
@@ -115,18 +118,28 @@ impl Index {
         pack.map(|pack| self.packs[pack as usize].is_referenced = true).is_some()
     }
 
-    /// The content of a tree, or `None` if it is absent. A corrupt tree is an error, because the backup may refer to it.
-    pub fn read_tree(&self, id: &Id) -> RusticResult<Option<Vec<u8>>> {
-        let Some(&(pack, extent)) = self.trees.get(id) else { return Ok(None) };
+    /// The content of a tree, or `None` if it is absent, corrupt or unreadable.
+    pub fn read_tree(&mut self, id: &Id) -> Option<Vec<u8>> {
+        let &(pack, extent) = self.trees.get(id)?;
         let pack = self.packs[pack as usize].id;
-        let message = self.store.read_partial(FileType::Pack, &pack, false, extent.offset, extent.length)?;
-        let tree = self.cipher.decode_blob(&message, extent.uncompressed_length);
-        tree.map(Some).map_err(|_| store::corrupt(FileType::Pack, &pack))
+        let message = self.store.read_partial(FileType::Pack, &pack, false, extent.offset, extent.length).ok();
+        let tree = message.and_then(|message| self.cipher.decode_blob(&message, extent.uncompressed_length).ok());
+        self.readable.insert(*id, tree.is_some());
+        tree
+    }
+
+    /// Whether the index lists a tree with this ID that a restore could not read.
+    pub fn is_unreadable_tree(&mut self, id: &Id) -> bool {
+        match self.readable.get(id).copied() {
+            Some(is_readable) => !is_readable,
+            None => self.trees.contains_key(id) && self.read_tree(id).is_none(),
+        }
     }
 
     /// Adds a pack that this backup has uploaded.
     pub fn add(&mut self, pack: Pack, encoder: &mut Encoder) -> RusticResult<()> {
         self.insert(&pack, true);
+        self.readable.extend(pack.blobs.iter().filter(|blob| blob.kind == BlobType::Tree).map(|blob| (blob.id, true)));
         self.unsaved.packs.push(pack);
         let blobs: usize = self.unsaved.packs.iter().map(|pack| pack.blobs.len()).sum();
         if blobs >= UNSAVED_BLOBS_MAX || self.saved_at.elapsed() >= UNSAVED_AGE_MAX {

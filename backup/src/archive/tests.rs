@@ -186,6 +186,25 @@ fn an_unchanged_file_is_stored_again_if_its_pack_is_missing() {
 }
 
 #[test]
+fn backups_after_a_corrupt_parent_tree_do_not_depend_on_it() {
+    let fixture = Fixture::new();
+    fixture.back_up(&fixture.list_volume());
+    let store = fixture.open().store;
+    // The pack with the trees is larger.
+    let (trees, size) =
+        store.list_with_size(FileType::Pack).unwrap().into_iter().max_by_key(|(_, size)| *size).unwrap();
+    store.write_bytes(FileType::Pack, &trees, false, vec![0_u8; size as usize].into()).unwrap();
+    assert_eq!(fixture.back_up(&fixture.list_volume()).summary.unwrap().files_new, 1);
+    assert_eq!(fixture.back_up(&fixture.list_volume()).summary.unwrap().files_unmodified, 1);
+    let id = fixture.restore().id;
+    let restored = fixture.restic(&["restore", &id, "--target", fixture.path("by-restic").to_str().unwrap()]);
+    assert!(restored.status.success(), "{restored:?}");
+    for path in ["restored/data/table", "by-restic/shop/data/table"] {
+        assert_eq!(fs::read_to_string(fixture.path(path)).unwrap(), "page 1, page 2");
+    }
+}
+
+#[test]
 fn no_snapshot_is_written_if_reused_data_disappears_during_the_backup() {
     for kind in [FileType::Pack, FileType::Index] {
         let fixture = Fixture::new();
