@@ -186,8 +186,8 @@ impl Iterator for Entries {
                             known.note(&path, &mut node);
                         }
                     }
-                    let open =
-                        open.map(|_| Opening { path: path.clone(), size: node.meta.size, seen: self.seen.clone() });
+                    let (size, inode) = (node.meta.size, node.meta.inode);
+                    let open = open.map(|_| Opening { path: path.clone(), size, inode, seen: self.seen.clone() });
                     return Some(Ok(ReadSourceEntry { path, node, open }));
                 }
                 // The error of the walk has no kind that could be asked for. 2 is ENOENT.
@@ -204,6 +204,7 @@ pub struct Opening {
     path: PathBuf,
     /// The size when it was listed. No more is read, so that a file that keeps growing cannot prolong the backup.
     size: u64,
+    inode: u64,
     seen: Arc<Seen>,
 }
 
@@ -214,7 +215,12 @@ impl ReadSourceOpen for Opening {
         // The service may have replaced the file by a link to a file of the host, or by a FIFO.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         match rustix::fs::open(&self.path, flags, Mode::empty()).map(File::from) {
-            Ok(file) => Ok(Reading { file: file.take(self.size), opening: self }),
+            Ok(file) => {
+                // Another file may have been renamed to this path. The listed size would truncate it.
+                let replacement = file.metadata().ok().filter(|found| found.ino() != self.inode);
+                let size = replacement.map_or(self.size, |found| found.len());
+                Ok(Reading { file: file.take(size), opening: self })
+            }
             Err(error) => {
                 let text = format!("{} cannot be opened: {error}", self.path.display());
                 if matches!(error, Errno::NOENT | Errno::LOOP | Errno::NOTDIR) {

@@ -139,6 +139,17 @@ fn a_file_that_shrinks_during_the_backup_is_stored_with_the_size_that_was_read()
 }
 
 #[test]
+fn a_file_that_is_replaced_by_a_larger_one_during_the_backup_is_not_truncated() {
+    let fixture = Fixture::new();
+    let listed = fixture.list_volume();
+    fs::write(fixture.path("next"), "page 1, page 2, page 3").unwrap();
+    fs::rename(fixture.path("next"), fixture.path("volume/table")).unwrap();
+    fixture.back_up(&listed);
+    assert!(fixture.restore().resized.is_empty());
+    assert_eq!(fs::read_to_string(fixture.path("restored/data/table")).unwrap(), "page 1, page 2, page 3");
+}
+
+#[test]
 fn a_backup_of_an_earlier_release_restores_with_wrong_sizes_named_and_shares_its_blobs() {
     let fixture = Fixture::new();
     fs::write(fixture.path("volume/large"), random_bytes(1, 4 << 20)).unwrap();
