@@ -5,6 +5,7 @@
 //! a lock, and only if every pack that it needs exists.
 
 use std::cell::RefCell;
+use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::io::Read;
 use std::path::Path;
@@ -51,6 +52,8 @@ struct Pass<'a> {
     progress: Progress,
     /// The directories from the snapshot's root to the current entry.
     stack: Vec<Directory>,
+    /// The content of files with several names, by device and inode.
+    linked: HashMap<(u64, u64), Option<Vec<DataId>>>,
 }
 
 /// A directory whose entries are being added.
@@ -199,7 +202,8 @@ impl<'a> Pass<'a> {
         summary.backup_start = Zoned::now();
         let [data, trees] =
             [BlobType::Data, BlobType::Tree].map(|kind| Packer::new(store.clone(), kind, repository.config()));
-        Pass { index, encoder, data, trees, summary, progress: repository.progress_bytes(""), stack: Vec::new() }
+        let progress = repository.progress_bytes("");
+        Pass { index, encoder, data, trees, summary, progress, stack: Vec::new(), linked: HashMap::new() }
     }
 
     fn current(&mut self) -> &mut Directory {
@@ -286,6 +290,7 @@ impl<'a> Pass<'a> {
                     is_unchanged = false;
                 }
             }
+            self.unlink_if_different(&mut node);
             self.summary.total_bytes_processed += node.meta.size;
         }
         match (is_new, is_unchanged) {
@@ -311,6 +316,17 @@ impl<'a> Pass<'a> {
         }
         (node.content, node.meta.size) = (Some(content), size);
         Ok(())
+    }
+
+    /// A restore gives all names of an inode the content of the first. If the file has changed since, or another file has
+    /// reused the inode, this name is recorded as a separate file.
+    fn unlink_if_different(&mut self, node: &mut Node) {
+        if node.meta.links > 1 {
+            let inode = (node.meta.device_id, node.meta.inode);
+            if *self.linked.entry(inode).or_insert_with(|| node.content.clone()) != node.content {
+                (node.meta.links, node.meta.device_id) = (1, 0);
+            }
+        }
     }
 
     fn contains(&mut self, kind: BlobType, id: &Id) -> bool {

@@ -182,6 +182,22 @@ fn a_backup_of_an_earlier_release_restores_with_wrong_sizes_named_and_shares_its
 }
 
 #[test]
+fn names_of_one_inode_are_restored_as_hard_links_only_if_they_had_the_same_content() {
+    use std::os::unix::fs::MetadataExt as _;
+    let fixture = Fixture::new();
+    for name in ["volume/twin", "volume/was-twin"] {
+        fs::hard_link(fixture.path("volume/table"), fixture.path(name)).unwrap();
+    }
+    let listed = fixture.list_volume();
+    fs::write(fixture.path("next"), "other").unwrap();
+    fs::rename(fixture.path("next"), fixture.path("volume/was-twin")).unwrap();
+    fixture.back_up(&listed);
+    fixture.restore();
+    assert_eq!(fs::read_to_string(fixture.path("restored/data/was-twin")).unwrap(), "other");
+    assert_eq!(fs::metadata(fixture.path("restored/data/twin")).unwrap().nlink(), 2);
+}
+
+#[test]
 fn an_unchanged_file_is_stored_again_if_its_pack_is_missing() {
     let fixture = Fixture::new();
     fixture.back_up(&fixture.list_volume());
