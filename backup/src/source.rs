@@ -159,15 +159,34 @@ impl ReadSource for Volume {
 
     fn entries(&self) -> Entries {
         let (seen, known) = (self.seen.clone(), self.known.clone());
-        Entries { first: Some(self.directory()), rest: self.files.entries(), seen, known }
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::DIRECTORY;
+        let opened = rustix::fs::open(&self.root, flags, Mode::empty()).ok().map(File::from);
+        let root = Some(Root { path: self.root.clone(), opened });
+        Entries { first: Some(self.directory()), rest: self.files.entries(), root, seen, known }
     }
 }
 
 pub struct Entries {
     first: Option<RusticResult<ReadSourceEntry<Opening>>>,
     rest: <LocalSource as ReadSource>::Iter,
+    /// `None` once it has been checked, after the last entry.
+    root: Option<Root>,
     seen: Arc<Seen>,
     known: Option<Arc<Known>>,
+}
+
+/// The volume's directory. It is kept open, so that a replacement cannot reuse its inode.
+struct Root {
+    path: PathBuf,
+    opened: Option<File>,
+}
+
+impl Root {
+    fn is_in_place(&self) -> bool {
+        let opened = self.opened.as_ref().and_then(|opened| opened.metadata().ok());
+        let both = opened.zip(fs::metadata(&self.path).ok());
+        both.is_some_and(|(opened, found)| (opened.dev(), opened.ino()) == (found.dev(), found.ino()))
+    }
 }
 
 impl Iterator for Entries {
@@ -178,7 +197,15 @@ impl Iterator for Entries {
             return Some(first);
         }
         loop {
-            match self.rest.next()? {
+            let Some(entry) = self.rest.next() else {
+                // The files of a volume that was removed look like files that the service has deleted.
+                if let Some(Root { path, .. }) = self.root.take().filter(|root| !root.is_in_place()) {
+                    let path = path.display();
+                    self.seen.fault(format!("{path} is not a directory, or was removed or replaced during the backup"));
+                }
+                return None;
+            };
+            match entry {
                 Ok(ReadSourceEntry { path, mut node, open }) => {
                     if !node.is_dir() {
                         self.seen.files.fetch_add(1, Ordering::Relaxed);
@@ -255,6 +282,21 @@ impl Read for Reading {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_volume_that_is_replaced_during_the_backup_fails_it() {
+        let parent = tempfile::tempdir().unwrap();
+        let root = parent.path().join("volume");
+        fs::create_dir(&root).unwrap();
+        fs::write(root.join("table"), "page 1").unwrap();
+        let volume = Volume::new(&root, "data", &[]).unwrap();
+        let entries = volume.entries();
+        fs::remove_dir_all(&root).unwrap();
+        fs::create_dir(&root).unwrap();
+        assert_eq!(entries.count(), 1);
+        let error = volume.seen().judge(0).unwrap_err();
+        assert!(error.contains("was removed or replaced during the backup"), "{error}");
+    }
 
     #[test]
     fn a_file_that_grows_during_the_backup_is_read_up_to_its_recorded_size() {
