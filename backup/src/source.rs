@@ -162,7 +162,8 @@ impl ReadSource for Volume {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::DIRECTORY;
         let opened = rustix::fs::open(&self.root, flags, Mode::empty()).ok().map(File::from);
         let root = Some(Root { path: self.root.clone(), opened });
-        Entries { first: Some(self.directory()), rest: self.files.entries(), root, seen, known }
+        let last = self.root.clone();
+        Entries { first: Some(self.directory()), rest: self.files.entries(), root, last, seen, known }
     }
 }
 
@@ -171,6 +172,8 @@ pub struct Entries {
     rest: <LocalSource as ReadSource>::Iter,
     /// `None` once it has been checked, after the last entry.
     root: Option<Root>,
+    /// The path of the previous entry. The walk is sorted by path.
+    last: PathBuf,
     seen: Arc<Seen>,
     known: Option<Arc<Known>>,
 }
@@ -206,7 +209,11 @@ impl Iterator for Entries {
                 return None;
             };
             match entry {
+                // A tree must not have a name twice. The walk repeats the root if that is a symbolic link, and a directory
+                // can list a name twice during a rename.
+                Ok(entry) if entry.path <= self.last => {}
                 Ok(ReadSourceEntry { path, mut node, open }) => {
+                    self.last.clone_from(&path);
                     if !node.is_dir() {
                         self.seen.files.fetch_add(1, Ordering::Relaxed);
                         if let Some(known) = &self.known {
@@ -296,6 +303,20 @@ mod tests {
         assert_eq!(entries.count(), 1);
         let error = volume.seen().judge(0).unwrap_err();
         assert!(error.contains("was removed or replaced during the backup"), "{error}");
+    }
+
+    #[test]
+    fn every_path_is_listed_once_also_if_the_root_is_a_symbolic_link() {
+        let parent = tempfile::tempdir().unwrap();
+        let (real, link) = (parent.path().join("real"), parent.path().join("link"));
+        fs::create_dir_all(real.join("a")).unwrap();
+        for name in ["a/z", "a-b", "a.b", "b"] {
+            fs::write(real.join(name), "").unwrap();
+        }
+        std::os::unix::fs::symlink(&real, &link).unwrap();
+        let names =
+            Vec::from_iter(Volume::new(&link, "data", &[]).unwrap().entries().map(|entry| entry.unwrap().node.name));
+        assert_eq!(names, ["data", "a", "z", "a-b", "a.b", "b"]);
     }
 
     #[test]
