@@ -5,7 +5,8 @@ use std::io::{self, Read};
 
 use rustic_cdc::{Polynom as _, Rabin64};
 
-const SIZE_MIN: usize = 512 << 10;
+/// Also the size of the blobs within a run of zeros, whose fingerprint is zero.
+pub const SIZE_MIN: usize = 512 << 10;
 const SIZE_MAX: usize = 8 << 20;
 /// A blob ends where these bits of the fingerprint are zero.
 const MASK: u64 = (1 << 20) - 1;

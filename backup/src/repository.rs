@@ -1,5 +1,6 @@
 //! What is done with a repository. All of it takes as long as it takes, on threads of the library's own.
 
+use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,13 +12,14 @@ use orca_cluster::time::Timestamp;
 use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{MasterKey, Node, SnapshotFile};
 use rustic_core::{
-    CheckOptions, ConfigOptions, Credentials, FileType, IndexedFullStatus, KeepOptions, KeyOptions, LocalDestination,
-    LsOptions, OpenStatus, PruneOptions, Repository, RepositoryBackends, RepositoryOptions, RestoreOptions,
-    RusticError, RusticResult,
+    CheckOptions, ConfigOptions, Credentials, DataId, FileType, IndexedFullStatus, KeepOptions, KeyOptions,
+    LocalDestination, LsOptions, OpenStatus, PruneOptions, Repository, RepositoryBackends, RepositoryOptions,
+    RestoreOptions, RusticError, RusticResult,
 };
 use tokio::runtime::Handle;
 
 use crate::Access;
+use crate::chunker::SIZE_MIN;
 use crate::codec::{self, Cipher};
 use crate::directory::Directory;
 use crate::frozen;
@@ -245,7 +247,11 @@ impl Opened {
         let plan = repository.prepare_restore(&options, files.clone(), &destination, false)?;
         let disk = rustix::fs::statvfs(into).map_err(|error| file(error.into()))?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        check_space(plan.restore_size, bytes(disk.f_bavail), bytes(disk.f_blocks))?;
+        let check = |needed: u64| check_space(needed, bytes(disk.f_bavail), bytes(disk.f_blocks));
+        // Counting the holes reads all trees again.
+        if check(plan.restore_size).is_err() {
+            check(plan.restore_size.saturating_sub(hole_bytes(files.clone())?))?;
+        }
         repository.restore(plan, &options, files.clone(), &destination)?;
         // Every byte is read back and compared with the hash that it is known by.
         let options = options.verify_existing(true);
@@ -336,6 +342,19 @@ fn resized_files(
     }
     names.extend((unnamed > 0).then(|| format!("and {unnamed} more")));
     Ok(names)
+}
+
+/// The bytes that a restore leaves as holes, which take no disk space. Hard links count once.
+pub fn hole_bytes(entries: impl Iterator<Item = RusticResult<(PathBuf, Node)>>) -> Result<u64> {
+    let zeros = DataId::from(codec::hash(&vec![0; SIZE_MIN]));
+    let (mut linked, mut blobs) = (HashSet::new(), 0);
+    for entry in entries {
+        let (_, node) = entry?;
+        if node.meta.links <= 1 || linked.insert((node.meta.device_id, node.meta.inode)) {
+            blobs += node.content.iter().flatten().filter(|id| **id == zeros).count() as u64;
+        }
+    }
+    Ok(blobs * SIZE_MIN as u64)
 }
 
 fn check_space(needed: u64, free: u64, size: u64) -> Result<()> {

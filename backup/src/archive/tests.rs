@@ -9,7 +9,7 @@ use orca_cluster::spec::backup::Keep;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use rustic_core::repofile::SnapshotFile;
-use rustic_core::{BackupOptions, FileType, ReadSource, ReadSourceEntry, RusticResult, SnapshotOptions};
+use rustic_core::{BackupOptions, FileType, LsOptions, ReadSource, ReadSourceEntry, RusticResult, SnapshotOptions};
 use rustix::fs::XattrFlags;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 use super::{Archiver, Draft};
 use crate::chunker::Chunker;
 use crate::progress::Bars;
-use crate::repository::{Found, Opened, path_of};
+use crate::repository::{Found, Opened, hole_bytes, path_of};
 use crate::source::{Opening, Volume};
 use crate::{Access, Secret};
 
@@ -265,6 +265,17 @@ fn a_running_backup_blocks_every_prune_and_fails_if_its_lock_is_removed() {
     assert_eq!(other.list().unwrap().len(), 2);
     other.forget(keep, HOST).unwrap();
     assert_eq!((other.list().unwrap().len(), other.store.list_locks().unwrap().len()), (1, 0));
+}
+
+#[test]
+fn holes_do_not_count_towards_the_space_that_a_restore_needs() {
+    let fixture = Fixture::new();
+    fs::File::create(fixture.path("volume/sparse")).unwrap().set_len(4 << 20).unwrap();
+    fs::hard_link(fixture.path("volume/sparse"), fixture.path("volume/twin")).unwrap();
+    let snapshot = fixture.back_up(&fixture.list_volume());
+    let repository = fixture.open().repository.to_indexed().unwrap();
+    let node = repository.node_from_snapshot_and_path(&snapshot, "/shop").unwrap();
+    assert_eq!(hole_bytes(repository.ls(&node, &LsOptions::default()).unwrap()).unwrap(), 4 << 20);
 }
 
 #[test]
