@@ -298,7 +298,7 @@ impl Opened {
             let judged = options.apply(snapshots, &Zoned::now())?;
             old.extend(judged.into_iter().filter(|judged| !judged.keep).map(|judged| judged.snapshot.id));
         }
-        let mut own = self.repository.get_all_snapshots()?;
+        let mut own = self.all_snapshots()?;
         own.retain(|snapshot| snapshot.hostname == host);
         let protected = orca_cluster::backup::set::protected(&Vec::from_iter(own.iter().filter_map(known)));
         old.retain(|id| !protected.contains(id.to_hex().as_str()));
