@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Deployed, State};
+use super::{Deployed, PlacementState, State};
 use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ServiceName};
 use crate::volume::{Location, VolumeKind, VolumeStatus};
@@ -92,6 +92,17 @@ impl State {
     /// The move that has not ended yet, if there is one.
     pub fn active_move(&self) -> Option<&VolumeMove> {
         self.volume_move.as_ref().filter(|current| current.phase != MovePhase::Ended)
+    }
+
+    /// The services that an ended move has started again, and that have no new replica yet. They may return to their data
+    /// on a drained node only while a move's record names them.
+    pub fn restarting_after_move(&self) -> BTreeSet<ServiceName> {
+        let is_restarting = |service: &ServiceName| {
+            self.services.get(service).is_some_and(|deployed| deployed.wanted() > 0)
+                && self.placements_of(service).all(|(_, placement)| placement.state != PlacementState::Serve)
+        };
+        let ended = self.volume_move.iter().filter(|current| current.phase == MovePhase::Ended);
+        ended.flat_map(|current| &current.stopped).filter(|service| is_restarting(service)).cloned().collect()
     }
 
     /// Whether a move has stopped this service, or has just started it again.

@@ -1,6 +1,6 @@
 //! The steps of a volume move. Each one checks, in its place in the log, that the copy can still be complete.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::{NewCopy, VolumeRefusal};
 use crate::backup::{VolumeName, WHY_LENGTH_MAX};
@@ -31,7 +31,7 @@ impl Change<'_> {
                 return Err(VolumeRefusal::Changed(volume.clone()).into());
             }
         }
-        let (phase, stopped, interrupted_by) = (MovePhase::Copying, BTreeSet::new(), None);
+        let (phase, stopped, interrupted_by) = (MovePhase::Copying, self.state.restarting_after_move(), None);
         self.state.volume_move = Some(VolumeMove { id, to, destinations, phase, stopped, interrupted_by });
         Ok(())
     }

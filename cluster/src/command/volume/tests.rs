@@ -140,3 +140,18 @@ fn a_volume_in_use_is_removed_only_if_it_has_no_data_and_is_as_the_user_saw_it()
     assert_eq!(moving.state.volumes[&data()].status, VolumeStatus::Deleting);
     assert_eq!(moving.copies().2, (moving.from, RetainedReason::Superseded, false), "it may be the only data left");
 }
+
+#[test]
+fn a_service_counts_as_restarting_until_it_has_a_new_replica_even_if_another_move_begins() {
+    let mut moving = Moving::new();
+    moving.step(Step::Place { service: db(), node: moving.from });
+    moving.step(Step::Drain { replica: crate::id::ReplicaId(moving.state.replicas_made) });
+    moving.update(Update::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
+    let report: ServiceName = "shop/report".parse().unwrap();
+    moving.step(Step::Place { service: report.clone(), node: moving.from });
+    assert_eq!(moving.state.restarting_after_move(), BTreeSet::from([db()]), "its old replica is still stopping");
+
+    let destinations = [(data(), Destination { generation: 1, location: Location::Docker("other".to_owned()) })].into();
+    moving.update(Update::BeginMove { id: 8, to: moving.to, destinations }).unwrap();
+    assert!(moving.state.is_stopped_for_move(&db()) && !moving.state.is_stopped_for_move(&report));
+}

@@ -305,12 +305,9 @@ async fn recover_in_term(core: &Core) {
         let is_replaced = |state: &Arc<State>| state.volume_move.as_ref().is_none_or(|current| current.id != ended.id);
         let replaced = async { states.wait_for(is_replaced).await.is_ok() };
         // While the record exists, a service may return to a node that is drained.
-        let is_placed = |service: &ServiceName| {
-            let state = core.raft.state();
-            state.services.get(service).is_none_or(|it| it.wanted() == 0)
-                || state.placements_of(service).next().is_some()
-        };
-        if timeout(hold.max(RETRY_PAUSE), replaced).await.is_err() && ended.stopped.iter().all(is_placed) {
+        if timeout(hold.max(RETRY_PAUSE), replaced).await.is_err()
+            && core.raft.state().restarting_after_move().is_empty()
+        {
             propose(core, Update::ForgetMove { id: ended.id }).await;
         }
     }
