@@ -26,7 +26,8 @@ use crate::session::{Broken, Session, unexpected};
 
 /// Between two progress lines where they cannot be redrawn.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-const WHERE_IS_IT: &str = "`orca volume ls` shows where the data is; its services start there automatically";
+const WHERE_IS_IT: &str = "`orca volume ls` shows where the data is, and its services start there automatically; if it \
+                           has not moved, repeat the command";
 
 pub async fn run(command: Volumes, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {

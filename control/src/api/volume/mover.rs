@@ -13,7 +13,7 @@ use orca_cluster::command::volume::Update;
 use orca_cluster::command::{Command, Entry};
 use orca_cluster::event::Actor;
 use orca_cluster::goal::ReplicaGoal;
-use orca_cluster::id::ServiceName;
+use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::volume_move::{self, MovePlan};
 use orca_cluster::secret::{Opaque, SecretName};
 use orca_cluster::state::State;
@@ -77,20 +77,37 @@ pub async fn run(core: &Core, caller: &Caller, volume: &VolumeName, to: &str, st
         () = core.given_up() => Err(failed("this server is no longer the leader".to_owned())),
     };
     let Err(refused) = moved else { return moved };
-    let message = format!("cannot move {volume} to {}: {}", mover.plan.to, refused.message);
     // If this fails too, `recover` repeats it on whichever server leads.
-    let hint = match mover.propose(Update::AbortMove { id: mover.id, why: refused.message.clone() }).await {
-        Ok(()) if core.raft.state().volumes.get(volume).is_some_and(|record| record.node == mover.plan.from_id) => {
-            refused
-                .hint
-                .clone()
-                .unwrap_or_else(|| format!("the data is unchanged on {}, where its services run", mover.plan.from))
-        }
-        Ok(()) | Err(_) => {
-            "`orca volume ls` shows where the data is; its services start there automatically".to_owned()
-        }
+    let has_ended = mover.propose(Update::AbortMove { id: mover.id, why: refused.message.clone() }).await.is_ok();
+    let node = core.raft.state().volumes.get(volume).map(|record| record.node);
+    Err(explain(refused, volume, &mover.plan, node.filter(|_| has_ended)))
+}
+
+/// Adds the location of the data and the next step to an error. `node` has the current copy, if that is certain.
+fn explain(refused: Refused, volume: &VolumeName, plan: &MovePlan, node: Option<NodeId>) -> Refused {
+    let (MovePlan { from, to, .. }, why) = (plan, &refused.message);
+    let retry = format!("orca volume move {volume} --to {to}");
+    let (message, hint) = if node == Some(plan.from_id) {
+        let next = refused.hint.clone().unwrap_or_else(|| format!("to try again: {retry}"));
+        (
+            format!("cannot move {volume} to {to}: {why}"),
+            format!("the data is unchanged on {from}, and its services stay there; {next}"),
+        )
+    } else if node == Some(plan.to_id) {
+        (
+            format!("{volume} was moved to {to}, but its services were not awaited: {why}"),
+            "they start there automatically; check with `orca status`".to_owned(),
+        )
+    } else {
+        (
+            format!("the move of {volume} to {to} was interrupted: {why}"),
+            format!(
+                "`orca volume ls` shows where the data is, and its services start there automatically; if it is still \
+                 on {from}, try again: {retry}"
+            ),
+        )
     };
-    Err(Refused { message, hint: Some(hint), ..refused })
+    Refused { message, hint: Some(hint), ..refused }
 }
 
 /// Excludes backups and restores, which pause containers and replace the content of volumes.
@@ -324,5 +341,33 @@ async fn propose(core: &Core, update: Update) {
     let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command: Command::Volume(update) };
     if let Err(error) = core.raft.propose(entry).await {
         warn!(error = chain(&error), "cannot record the end of a volume move; retrying");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_move_names_the_node_with_the_data_and_the_next_step() {
+        let volume: VolumeName = "shop/data".parse().unwrap();
+        let plan = MovePlan {
+            volumes: [volume.clone()].into(),
+            services: ["shop/db".parse().unwrap()].into(),
+            from: "a".to_owned(),
+            to: "b".to_owned(),
+            from_id: NodeId(1),
+            to_id: NodeId(2),
+        };
+        let text = |refused: Refused, node: Option<NodeId>| {
+            let explained = explain(refused, &volume, &plan, node);
+            format!("{}\n{}", explained.message, explained.hint.unwrap())
+        };
+        let full = text(conflict("the disk is full".to_owned(), "free some space"), Some(plan.from_id));
+        assert!(full.contains("unchanged on a") && full.ends_with("free some space"), "{full}");
+        let unknown = text(failed("the leader changed".to_owned()), None);
+        assert!(unknown.contains("orca volume ls") && unknown.ends_with("move shop/data --to b"), "{unknown}");
+        let committed = text(failed("timeout".to_owned()), Some(plan.to_id));
+        assert!(committed.starts_with("shop/data was moved to b"), "{committed}");
     }
 }
