@@ -166,6 +166,9 @@ pub enum ServiceOutcome {
         /// How long no replica was there when the old one last had to end before the new one started.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gap_ms: Option<u64>,
+        /// Data in an image volume or a host directory makes the old replica stop first, whatever the strategy is.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pinned: bool,
     },
     /// The same as what is wanted already.
     Unchanged {
@@ -647,6 +650,7 @@ fn preview_service(
             .collect(),
         stopped: deployed.stopped,
         gap_ms: deployed.receipts.iter().rev().find_map(|receipt| receipt.gap_ms),
+        pinned: state.detected_volumes(name, spec).any(|(_, record)| record.kind.is_exclusive(spec)),
     })
 }
 
@@ -1044,6 +1048,7 @@ pub(crate) mod tests {
             differences: vec!["image moved: sha256:111111111111 -> sha256:222222222222".to_owned()],
             stopped: false,
             gap_ms: None,
+            pinned: false,
         };
         assert_eq!(outcome(&state, &moved), told);
         apply(&mut state, moved);

@@ -199,6 +199,7 @@ const SHAPES: &[(&str, Shape)] = &[
             ("replaces", "boolean"),
             ("differences", "[string]"),
             ("stopped?", "boolean"),
+            ("pinned?", "boolean"),
         ]),
     ),
     ("Unchanged", Object(&[("unchanged", "UnchangedAt")])),

@@ -161,6 +161,10 @@ fn replaces(what: &ServiceOutcome) -> bool {
     matches!(what, ServiceOutcome::Changed { replaces: true, stopped: false, .. })
 }
 
+fn stops_first(what: &ServiceOutcome, spec: &Service) -> bool {
+    spec.is_swapped() || matches!(what, ServiceOutcome::Changed { pinned: true, .. })
+}
+
 fn one_by_one(spec: &Service) -> bool {
     matches!(spec.deploy.strategy, Strategy::Rolling) && spec.deploy.max_surge + spec.deploy.max_unavailable <= 1
 }
@@ -184,7 +188,7 @@ fn row(name: &ServiceName, what: &ServiceOutcome, spec: Option<&Service>) -> Opt
             let way = match (stopped, replaces, spec) {
                 (true, ..) => "stopped; `orca start` runs it".to_owned(),
                 (false, _, Some(spec)) if spec.job.is_some() => job(spec),
-                (false, true, Some(spec)) if spec.is_swapped() => swap(spec, *gap_ms) + &after_release(spec),
+                (false, true, Some(spec)) if stops_first(what, spec) => swap(spec, *gap_ms) + &after_release(spec),
                 (false, true, Some(spec)) => strategy(spec.deploy.strategy) + &after_release(spec),
                 (false, true, None) => "replaced".to_owned(),
                 (false, false, _) => "nothing restarted".to_owned(),
@@ -232,7 +236,7 @@ fn swap(spec: &Service, gap_ms: Option<u64>) -> String {
 fn waits_too_long(name: &ServiceName, what: &ServiceOutcome, spec: &Service) -> Option<String> {
     let ServiceOutcome::Changed { gap_ms, .. } = what else { return None };
     let (hold, grace) = (spec.deploy.hold, spec.deploy.stop_grace);
-    if !replaces(what) || !spec.is_swapped() || spec.routes.is_empty() || hold.is_zero() {
+    if !replaces(what) || !stops_first(what, spec) || spec.routes.is_empty() || hold.is_zero() {
         return None;
     }
     let hold = hold.as_secs();
@@ -318,6 +322,7 @@ mod tests {
             differences: vec!["image myorg/api:1.4.2 -> myorg/api:1.4.3".to_owned(), "env LEVEL changed".to_owned()],
             stopped: false,
             gap_ms: None,
+            pinned: false,
         };
         let same = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true };
         let created = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
@@ -341,6 +346,7 @@ mod tests {
             differences: vec!["replicas 1 -> 2".to_owned()],
             stopped: true,
             gap_ms: None,
+            pinned: false,
         };
         let changes: Changes<'_> = BTreeMap::from([(&api, (&stopped, spec("api")))]);
         expect![[r#"
@@ -372,7 +378,15 @@ mod tests {
             let project = project(&file, &Label::new("shop").unwrap()).unwrap();
             let differences = vec!["image db:1 -> db:2".to_owned()];
             let (from, revision) = (Revision(1), Revision(2));
-            let what = ServiceOutcome::Changed { from, revision, replaces: true, differences, stopped: false, gap_ms };
+            let what = ServiceOutcome::Changed {
+                from,
+                revision,
+                replaces: true,
+                differences,
+                stopped: false,
+                gap_ms,
+                pinned: false,
+            };
             let db = name("shop/db");
             let changes: Changes<'_> = BTreeMap::from([(&db, (&what, project.services.values().next()))]);
             show(&plan(Generation(4), &changes, &[]).split_off(1))
@@ -397,6 +411,26 @@ mod tests {
               ~ shop/db  db:1 -> 2  stop old, then start new; requests get 503 in the meantime
               ~ shop/db  db:1 -> 2  stop old, then start new
         "#]].assert_eq(&format!("plans\n{}", all.concat()));
+    }
+
+    #[test]
+    fn a_pinned_service_is_shown_as_stop_first_whatever_its_strategy() {
+        let text = "[[service]]\nname = \"db\"\nimage = \"db:2\"\n".to_owned();
+        let file = SourceFile { name: "service.toml".to_owned(), text };
+        let project = project(&file, &Label::new("shop").unwrap()).unwrap();
+        let what = ServiceOutcome::Changed {
+            from: Revision(1),
+            revision: Revision(2),
+            replaces: true,
+            differences: vec!["image db:1 -> db:2".to_owned()],
+            stopped: false,
+            gap_ms: None,
+            pinned: true,
+        };
+        let db = name("shop/db");
+        let changes: Changes<'_> = BTreeMap::from([(&db, (&what, project.services.values().next()))]);
+        let shown = show(&plan(Generation(4), &changes, &[]));
+        assert!(shown.contains("stop old, then start new"), "{shown}");
     }
 
     #[test]
