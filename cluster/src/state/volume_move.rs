@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Deployed, PlacementState, State};
 use crate::backup::VolumeName;
-use crate::id::{Label, NodeId, ServiceName};
+use crate::id::{NodeId, ServiceName};
+use crate::spec::Service;
 use crate::volume::{Location, VolumeKind, VolumeStatus};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,16 +57,38 @@ impl State {
     /// The services that mount a volume, also read-only, or that would mount it again if their rollout failed.
     pub fn services_using(&self, volume: &VolumeName) -> BTreeSet<ServiceName> {
         let in_project = self.services.iter().filter(|(name, _)| name.project == volume.project);
-        let users = in_project.filter(|(name, deployed)| match self.volumes.get(volume).map(|record| &record.kind) {
-            Some(VolumeKind::Image { service, .. } | VolumeKind::Host { service, .. }) => name.service == *service,
-            Some(VolumeKind::Named) | None => self.mounts_named(name, deployed, &volume.volume),
+        let record = self.volumes.get(volume);
+        let users = in_project.filter(|(name, deployed)| match record.map(|it| (&it.kind, &it.location)) {
+            // A directory that is declared shared or ephemeral, or no longer mounted, does not bind its service.
+            Some((VolumeKind::Host { service, .. }, Location::Host(host))) => {
+                name.service == *service
+                    && deployed.records_at_stake().any(|it| it.spec.exclusive_host_paths().any(|own| own == host))
+            }
+            Some((VolumeKind::Image { service, .. } | VolumeKind::Host { service, .. }, _)) => name.service == *service,
+            Some((VolumeKind::Named, _)) | None => {
+                self.any_spec(name, deployed, |spec| spec.named_volumes().any(|own| *own == volume.volume))
+            }
         });
         users.map(|(name, _)| name.clone()).collect()
     }
 
-    fn mounts_named(&self, name: &ServiceName, deployed: &Deployed, volume: &Label) -> bool {
+    /// The same without a service in which another mount hides this image volume. Such a volume still moves with its
+    /// service, but it can be deleted.
+    pub fn services_mounting(&self, volume: &VolumeName) -> BTreeSet<ServiceName> {
+        let mut services = self.services_using(volume);
+        if let Some(VolumeKind::Image { path, .. }) = self.volumes.get(volume).map(|record| &record.kind) {
+            let is_visible = |spec: &Service| {
+                spec.volumes.iter().all(|other| other.path != *path) && !spec.container.tmpfs.contains_key(path)
+            };
+            services.retain(|name| self.services.get(name).is_some_and(|it| self.any_spec(name, it, is_visible)));
+        }
+        services
+    }
+
+    /// Tests the specifications that a service runs, or may run when its rollout ends.
+    fn any_spec(&self, name: &ServiceName, deployed: &Deployed, test: impl Fn(&Service) -> bool) -> bool {
         let placed = self.placements_of(name).filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
-        deployed.records_at_stake().chain(placed).any(|record| record.spec.named_volumes().any(|own| own == volume))
+        deployed.records_at_stake().chain(placed).any(|record| test(&record.spec))
     }
 
     /// These volumes, the services that use them, the other volumes of those services, and so on.

@@ -79,7 +79,7 @@ pub fn list(state: &State) -> Vec<ListedVolume> {
         stored: stored(record.node, &record.location),
         status: record.status,
         generation: record.generation,
-        services: state.services_using(name),
+        services: state.services_mounting(name),
         created: record.created,
         retained: record.retained.iter().map(copy).chain(incomplete(name)).collect(),
     };

@@ -9,6 +9,7 @@ use orca_cluster::state::NodeDuty;
 use orca_cluster::status::volume_list::ListedVolume;
 use orca_cluster::status::{NodeCondition, NodeStatus, Status};
 use orca_cluster::version::ClusterVersion;
+use orca_cluster::volume::VolumeKind;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -74,10 +75,12 @@ pub async fn drain(args: DrainArgs, global: &Global, output: &Output) -> Result<
     let status = session.status(None).await?;
     let found = named(&status, &args.node)?;
     let node = found.name.clone();
-    let volumes = match args.move_volumes || found.cluster_version >= ClusterVersion::V2 {
+    let mut volumes = match args.move_volumes || found.cluster_version >= ClusterVersion::V2 {
         true => volumes_on(&session, &node).await?,
         false => Vec::new(),
     };
+    // An unused host directory cannot be moved, and keeps no service on the node.
+    volumes.retain(|one| !matches!(one.kind, VolumeKind::Host { .. }) || !one.services.is_empty());
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Drain }).await?;
     if args.move_volumes {
         move_volumes(&session, &node, volumes, global, output).await?;

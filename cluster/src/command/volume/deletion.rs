@@ -25,7 +25,7 @@ impl Change<'_> {
             copies.iter().map(|(node, location)| format!("{location} on {}", self.state.node_name(*node))).collect();
         if current.is_some() {
             let has_data = !matches!(record.status, VolumeStatus::Missing | VolumeStatus::Lost);
-            if let Some(service) = self.state.services_using(&volume).pop_first().filter(|_| has_data) {
+            if let Some(service) = self.state.services_mounting(&volume).pop_first().filter(|_| has_data) {
                 return Err(VolumeRefusal::Mounted { volume, service }.into());
             }
             deleted.insert(0, format!("{} on {}", record.location, self.state.node_name(record.node)));

@@ -155,3 +155,40 @@ fn a_service_counts_as_restarting_until_it_has_a_new_replica_even_if_another_mov
     moving.update(Update::BeginMove { id: 8, to: moving.to, destinations }).unwrap();
     assert!(moving.state.is_stopped_for_move(&db()) && !moving.state.is_stopped_for_move(&report));
 }
+
+#[test]
+fn a_hidden_image_volume_and_a_shared_host_directory_are_not_in_use() {
+    let mut moving = Moving::new();
+    let file = r#"
+[[service]]
+name = "web"
+image = "web:1"
+shared_paths = ["/shared"]
+volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path = "/own" }, { name = "new", path = "/hidden" }]
+"#;
+    deploy(&mut moving.state, "blog", file);
+    let web: ServiceName = "blog/web".parse().unwrap();
+    let template = moving.state.volumes[&data()].clone();
+    for (path, host, is_used) in [
+        ("/shared", Some("/srv/shared"), false),
+        ("/own", Some("/srv/own"), true),
+        ("/hidden", None, false),
+        ("/visible", None, true),
+    ] {
+        let (service, path) = (web.service.clone(), path.to_owned());
+        let (volume, location, kind) = match host {
+            Some(host) => {
+                (VolumeName::of_host(&web, host), Location::Host(host.to_owned()), VolumeKind::Host { service, path })
+            }
+            None => {
+                (VolumeName::of_image(&web, &path), Location::Docker(path.clone()), VolumeKind::Image { service, path })
+            }
+        };
+        moving.state.volumes.insert(volume.clone(), VolumeRecord { kind, location, ..template.clone() });
+        let moves_along = moving.state.volume_group([&volume]).services.contains(&web);
+        assert_eq!(moves_along, is_used || host.is_none(), "{volume}");
+        let current = Some(VolumeStatus::Ready);
+        let deletion = Deletion { volume: volume.clone(), id: template.id, generation: 1, current, copies: Vec::new() };
+        assert_eq!(moving.update(Update::Delete(deletion)).is_err(), is_used, "{volume}");
+    }
+}
