@@ -73,6 +73,7 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
     // The way back does not reuse the superseded copy.
     in_volume(&cluster, 2, "echo newer >later");
     cluster.orca(1, &["drain", "n2", "--detach"]).succeeded().says(&["it/data (it/db)", "--move-volumes"]);
+    cluster.orca(1, &["drain", "n2"]).exited(9).says(&["n2 still runs it/db"]);
     cluster.orca(1, &["drain", "n2", "--move-volumes"]).succeeded();
     assert_eq!(copies(&cluster), ["n1 ready 3", "n1 superseded 1", "n2 superseded 2"]);
     assert_eq!(in_volume(&cluster, 1, "cat later"), "newer\n");

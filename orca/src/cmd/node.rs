@@ -1,13 +1,15 @@
 //! `nodes`, `drain`, `undrain` and `node rm`: the machines of the cluster. The cluster moves what has to move; the
 //! command follows it, and can be left at any time.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use orca_cluster::human::count;
+use orca_cluster::id::ServiceName;
 use orca_cluster::state::NodeDuty;
 use orca_cluster::status::volume_list::ListedVolume;
-use orca_cluster::status::{NodeCondition, NodeStatus, Status};
+use orca_cluster::status::{NodeCondition, NodeStatus, ServiceStatus, Status};
 use orca_cluster::version::ClusterVersion;
 use orca_cluster::volume::VolumeKind;
 use orca_wire::message::client::{Request, Response};
@@ -82,6 +84,7 @@ pub async fn drain(args: DrainArgs, global: &Global, output: &Output) -> Result<
     // An unused host directory cannot be moved, and keeps no service on the node.
     volumes.retain(|one| !matches!(one.kind, VolumeKind::Host { .. }) || !one.services.is_empty());
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Drain }).await?;
+    let users = if args.move_volumes { BTreeSet::new() } else { named_volume_users(&volumes) };
     if args.move_volumes {
         move_volumes(&session, &node, volumes, global, output).await?;
     } else if !volumes.is_empty() {
@@ -94,13 +97,38 @@ pub async fn drain(args: DrainArgs, global: &Global, output: &Output) -> Result<
     if args.wait.detach {
         return changed(output, response, &format!("{node} is being drained"));
     }
-    follow(&session, output, global, &node, NodeDuty::Drain).await
+    follow(&session, output, global, &node, NodeDuty::Drain, &users).await
 }
 
 async fn volumes_on(session: &Session, node: &str) -> Result<Vec<ListedVolume>, Failure> {
     let mut volumes = volume::listed(session).await?;
     volumes.retain(|one| one.stored.node == node && !one.stored.node_removed && volume::is_current(one));
     Ok(volumes)
+}
+
+fn named_volume_users(volumes: &[ListedVolume]) -> BTreeSet<ServiceName> {
+    let named = volumes.iter().filter(|volume| volume.kind == VolumeKind::Named);
+    named.flat_map(|volume| volume.services.iter().cloned()).collect()
+}
+
+/// The services on a node, if their volumes keep all of them there. `users` mount one of its named volumes.
+fn blocking_services(services: &[ServiceStatus], node: &str, users: &BTreeSet<ServiceName>) -> Option<Vec<String>> {
+    let mut names = Vec::new();
+    for service in services {
+        let here: Vec<_> = service.replicas.iter().filter(|replica| replica.node_name == node).collect();
+        if here.is_empty() {
+            continue;
+        }
+        let is_pinned = users.contains(&service.name) || service.pinned_by.iter().any(|pin| pin.node == node);
+        let may_leave = service.wanted == 0
+            || service.rollout.is_some()
+            || here.iter().any(|replica| replica.leaving || replica.once);
+        if !is_pinned || may_leave {
+            return None;
+        }
+        names.push(service.name.to_string());
+    }
+    (!names.is_empty()).then_some(names)
 }
 
 fn described(volumes: &[ListedVolume]) -> String {
@@ -177,7 +205,7 @@ pub async fn remove(args: NodeRmArgs, global: &Global, output: &Output) -> Resul
     if detach {
         return changed(output, response, &format!("{node} leaves when its replicas are elsewhere"));
     }
-    follow(&session, output, global, &node, NodeDuty::Leave).await
+    follow(&session, output, global, &node, NodeDuty::Leave, &named_volume_users(&volumes)).await
 }
 
 /// What is left on a machine that is no node any more.
@@ -219,13 +247,14 @@ impl Progress {
     }
 }
 
-/// Shows how replicas leave a node, until none is left on it, or until it is gone itself.
+/// Shows how replicas leave a node, until it is empty or removed, or until volumes keep all remaining replicas on it.
 async fn follow(
     session: &Session,
     output: &Output,
     global: &Global,
     node: &str,
     duty: NodeDuty,
+    users: &BTreeSet<ServiceName>,
 ) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct Ended<'a> {
@@ -251,6 +280,13 @@ async fn follow(
                 };
                 if is_over {
                     break;
+                }
+                if let Some(names) = blocking_services(&status.services, node, users) {
+                    // The exit code of a drain that waits until its timeout, on which scripts may rely.
+                    return Err(Failure::new(Exit::TimedOut, format!("{node} still runs {}", names.join(", ")))
+                        .why(format!("their volumes are on {node}; all other replicas have moved"))
+                        .fix(format!("move the volumes: orca drain {node} --move-volumes"))
+                        .fix(format!("or cancel: orca undrain {node}")));
                 }
                 if last.as_ref() != Some(&progress) {
                     tell(output, node, &progress);
@@ -305,4 +341,26 @@ fn left(output: &Output, node: &str) -> ExitCode {
         "The cluster is still moving replicas off {node}. To cancel: orca undrain {node}"
     )));
     stopped(output)
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_cluster::replica::Phase;
+
+    use super::*;
+    use crate::output::sample::{name, replica, service};
+
+    #[test]
+    fn a_drain_stops_waiting_when_only_services_with_volumes_remain() {
+        let running =
+            |text: &str| ServiceStatus { replicas: vec![replica(1, 1, Phase::Ready)], ..service(text, "app:1", 1) };
+        let users = BTreeSet::from([name("shop/db")]);
+        let mut services = [running("shop/db"), running("shop/web")];
+        assert_eq!(blocking_services(&services, "n1", &users), None, "web has not moved yet");
+        services[1].replicas[0].node_name = "n2".to_owned();
+        assert_eq!(blocking_services(&services, "n1", &users), Some(vec!["shop/db".to_owned()]));
+        assert_eq!(blocking_services(&services, "n3", &users), None);
+        services[0].wanted = 0;
+        assert_eq!(blocking_services(&services, "n1", &users), None, "db is stopping");
+    }
 }
