@@ -1,13 +1,17 @@
 //! Who gets in, and what they may do, over both ways in. The whole table is beside `authorise`; here it is that
 //! everything asks it.
 
+use orca_cluster::backup::VolumeName;
+use orca_cluster::command::volume::Deletion;
 use orca_cluster::event::Kind;
 use orca_cluster::id::ServiceName;
 use orca_cluster::spec::Settings;
 use orca_cluster::state::Role;
+use orca_cluster::volume::VolumeId;
 use orca_wire::Access;
 use orca_wire::identity::Token;
 use orca_wire::message::client::{CreateToken, Deploy, Exec, Reason, Request, Response, SetSecret};
+use orca_wire::message::volume::VolumeRequest;
 
 use crate::support::{Asker, Node, http, web, written};
 
@@ -125,6 +129,36 @@ async fn only_an_admin_of_the_cluster_rebalances_and_only_by_the_present_plan() 
                 _ => None,
             };
             assert_eq!(refused, expected, "{role:?} {project:?} {request:?}");
+        }
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn only_a_deployer_of_its_project_moves_or_removes_a_volume() {
+    let node = Node::found().await;
+    let volume: VolumeName = "shop/data".parse().unwrap();
+    let deletion =
+        Deletion { volume: volume.clone(), id: VolumeId(1), generation: 1, current: None, copies: Vec::new() };
+    let requests = [
+        VolumeRequest::Remove(deletion),
+        VolumeRequest::PlanMove { volume: volume.clone(), to: None },
+        VolumeRequest::Move { volume, to: "one".to_owned() },
+    ];
+    for (role, project, expected) in [
+        (Role::Viewer, None, Reason::Unauthorised),
+        (Role::Viewer, Some("shop"), Reason::Unauthorised),
+        (Role::Admin, Some("blog"), Reason::Unauthorised),
+        (Role::Deployer, Some("shop"), Reason::NotFound),
+        (Role::Deployer, None, Reason::NotFound),
+    ] {
+        let (asker, _) = node.user(role, project).await;
+        let listed = asker.ask(Request::Volume(VolumeRequest::List)).await;
+        assert!(matches!(listed, Response::Volumes { .. }), "{role:?} {project:?}: {listed:?}");
+        for request in &requests {
+            let answer = asker.ask(Request::Volume(request.clone())).await;
+            let is_expected = matches!(&answer, Response::Refused(refused) if refused.reason == expected);
+            assert!(is_expected, "{role:?} {project:?} {request:?}: {answer:?}");
         }
     }
     node.stop().await;
