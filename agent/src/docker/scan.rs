@@ -23,7 +23,7 @@ use tracing::warn;
 
 use super::create::container;
 use super::volume::{LABEL_COPY, is_anonymous};
-use super::{Docker, LABEL_CLUSTER, LABEL_REPLICA, words};
+use super::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, words};
 
 /// The notes about anonymous volumes: one file for each, named after the volume.
 #[derive(Debug, Clone)]
@@ -83,7 +83,10 @@ impl Docker {
         let owned = listed.volumes.into_iter().flatten().filter(|volume| self.owns(volume));
         let volumes: HashMap<String, Volume> = owned.map(|volume| (volume.name.clone(), volume)).collect();
         let mounts = containers.into_iter().filter_map(|container| {
-            Some((container.labels?.get(LABEL_REPLICA)?.parse().ok()?, container.mounts.unwrap_or_default()))
+            let labels = container.labels?;
+            let replica: ReplicaId = labels.get(LABEL_REPLICA)?.parse().ok()?;
+            let service: ServiceName = labels.get(LABEL_SERVICE)?.parse().ok()?;
+            Some((replica, (service, container.mounts.unwrap_or_default())))
         });
         let scan = Scan { goal, undeletable, notes, mounts: mounts.collect(), volumes };
         let leftovers = leftovers.clone();
@@ -152,7 +155,7 @@ struct Scan {
     goal: VolumeGoal,
     undeletable: BTreeMap<String, String>,
     notes: BTreeMap<String, Leftover>,
-    mounts: BTreeMap<ReplicaId, Vec<MountPoint>>,
+    mounts: BTreeMap<ReplicaId, (ServiceName, Vec<MountPoint>)>,
     volumes: HashMap<String, Volume>,
 }
 
@@ -161,8 +164,8 @@ impl Scan {
         let recorded: BTreeSet<&Location> = self.goal.copies.iter().map(|copy| &copy.location).collect();
         let mut report = VolumeReport { rescan: self.goal.rescan.clone(), ..VolumeReport::default() };
         report.copies = self.goal.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
-        for (replica, mounts) in &self.mounts {
-            let paths: BTreeMap<_, _> = mounts.iter().filter_map(|mount| self.data_path(mount)).collect();
+        for (replica, (service, mounts)) in &self.mounts {
+            let paths: BTreeMap<_, _> = mounts.iter().filter_map(|mount| self.data_path(service, mount)).collect();
             if !paths.is_empty() {
                 report.paths.insert(*replica, paths);
             }
@@ -196,10 +199,15 @@ impl Scan {
         }
     }
 
-    fn data_path(&self, mount: &MountPoint) -> Option<(String, DataPath)> {
+    fn data_path(&self, service: &ServiceName, mount: &MountPoint) -> Option<(String, DataPath)> {
         let path = mount.destination.clone().filter(|_| mount.rw != Some(false))?;
+        // A move or a restore has given this image volume a name.
+        let is_image_copy = |name: &String| {
+            let label = self.volumes.get(name).and_then(|volume| volume.labels.get(LABEL_COPY));
+            label.and_then(|label| label.parse::<VolumeName>().ok()) == Some(VolumeName::of_image(service, &path))
+        };
         let found = match mount.name.as_ref().filter(|name| !name.is_empty()) {
-            Some(name) if is_anonymous(name) => {
+            Some(name) if is_anonymous(name) || is_image_copy(name) => {
                 let content = content(Path::new(&self.volumes.get(name)?.mountpoint));
                 DataPath { location: Location::Docker(name.clone()), content }
             }
@@ -233,4 +241,39 @@ fn plain_name(volume: &Volume) -> Option<VolumeName> {
     }
     let (project, name) = volume.name.strip_prefix("orca-")?.split_once('.')?;
     Some(VolumeName { project: project.parse().ok()?, volume: name.parse().ok()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moved_image_volume_is_reported_as_a_data_path_and_a_moved_named_volume_is_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let service: ServiceName = "shop/db".parse().unwrap();
+        let (mut volumes, mut mounts) = (HashMap::new(), Vec::new());
+        for (name, path, copy_of) in [
+            ("image", "/image", VolumeName::of_image(&service, "/image").to_string()),
+            ("named", "/named", "shop/data".to_owned()),
+        ] {
+            let labels = HashMap::from([(LABEL_COPY.to_owned(), copy_of)]);
+            let mountpoint = directory.path().display().to_string();
+            volumes.insert(name.to_owned(), Volume { name: name.to_owned(), mountpoint, labels, ..Volume::default() });
+            mounts.push(MountPoint {
+                name: Some(name.to_owned()),
+                destination: Some(path.to_owned()),
+                ..MountPoint::default()
+            });
+        }
+        let scan = Scan {
+            goal: VolumeGoal::default(),
+            undeletable: BTreeMap::new(),
+            notes: BTreeMap::new(),
+            mounts: BTreeMap::from([(ReplicaId(1), (service, mounts))]),
+            volumes,
+        };
+        let report = scan.report(&Leftovers::in_directory(directory.path().to_owned()));
+        let paths: Vec<&str> = report.paths_of(ReplicaId(1)).map(|(path, _)| path.as_str()).collect();
+        assert_eq!(paths, ["/image"]);
+    }
 }
