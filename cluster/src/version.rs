@@ -16,6 +16,8 @@
 //!    not rely on that check, because a refused plan is made again: it tests `state.version >= ClusterVersion::V2`.
 //! 4. An existing command applies as it always did. New behaviour depends on a new field or on `State::version`.
 //! 5. Existing data is converted by a migration in `command/version.rs`, which runs in the entry that raises.
+//! 6. An older CLI works at every version. A new enum variant in a response needs a replacement for it in
+//!    `wire/src/message/downgrade.rs`.
 //!
 //! The first such change after a release adds a version and moves [`ClusterVersion::NEWEST`].
 

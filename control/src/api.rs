@@ -42,9 +42,11 @@ use orca_cluster::limit::Limits;
 use orca_cluster::preview::Unable;
 use orca_cluster::secret::TokenId;
 use orca_cluster::state::State;
+use orca_cluster::version::ClusterVersion;
 use orca_wire::cause::chain;
 use orca_wire::identity::Fingerprint;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
+use orca_wire::message::downgrade::Downgrade;
 use orca_wire::message::volume::VolumeRequest;
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
@@ -294,14 +296,14 @@ pub fn shown(connection: &Connection) -> Option<&TokenId> {
 
 /// Serves one connection of the client plane to its end, or to the end of its token.
 pub async fn serve(core: Arc<Core>, token: TokenId, connection: Connection) {
-    let source = connection.remote_address();
+    let (source, client_version) = (connection.remote_address(), connection.agreed().cluster_version());
     let (asked, id, ours) = (core.clone(), token.clone(), connection.clone());
     let serving = connection.serve(move |request: Request, stream| {
         let (core, token) = (asked.clone(), id.clone());
         let admitted = version::admit(&core, &ours, &request);
         async move {
             let answered = match admitted {
-                Ok(()) => forward::answer(&core, &token, source, request, stream).await,
+                Ok(()) => forward::answer(&core, &token, source, client_version, request, stream).await,
                 Err(refused) => reply(stream, Err(refused)).await,
             };
             if let Err(error) = answered {
@@ -320,6 +322,7 @@ pub async fn answer_shown(
     core: &Arc<Core>,
     token: &TokenId,
     source: SocketAddr,
+    client_version: ClusterVersion,
     request: Request,
     stream: Stream,
 ) -> Result<(), StreamError> {
@@ -334,7 +337,7 @@ pub async fn answer_shown(
         return reply(stream, answer).await;
     }
     match auth::identify(&state, token, source, now()) {
-        Ok(caller) => Box::pin(answer(core, &caller, request, stream)).await,
+        Ok(caller) => Box::pin(answer(core, &caller, client_version, request, stream)).await,
         Err(nobody) => stream.answer(&Response::Refused(unauthenticated(nobody))).await,
     }
 }
@@ -348,7 +351,13 @@ async fn reply(stream: Stream, answer: Answer) -> Result<(), StreamError> {
 }
 
 /// Carries one request out.
-async fn answer(core: &Arc<Core>, caller: &Caller, request: Request, stream: Stream) -> Result<(), StreamError> {
+async fn answer(
+    core: &Arc<Core>,
+    caller: &Caller,
+    client_version: ClusterVersion,
+    request: Request,
+    stream: Stream,
+) -> Result<(), StreamError> {
     // What goes on for as long as somebody listens would be waited for in vain.
     let _under_way = (!request.is_lasting()).then(|| core.under_way.token());
     let answer = match request {
@@ -360,12 +369,16 @@ async fn answer(core: &Arc<Core>, caller: &Caller, request: Request, stream: Str
         Request::SetSettings(settings) => service::set_settings(core, caller, settings).await,
         Request::Status { service } => status::status(core, caller, service).await,
         Request::Watch { services, changes } => {
-            return follow(stream, status::watch(core, caller, services, changes).await).await;
+            let progress = status::watch(core, caller, services, changes).await;
+            return follow_mapped(stream, progress, move |progress| progress.for_client(client_version)).await;
         }
         Request::Why { service } => status::why(core, caller, service).await,
         Request::History { service } => status::history(core, caller, service).await,
         Request::Nodes => status::nodes(core, caller).await,
-        Request::Events(query) => return follow(stream, events::events(core, caller, query).await).await,
+        Request::Events(query) => {
+            let events = events::events(core, caller, query).await;
+            return follow_mapped(stream, events, move |event| event.for_client(client_version)).await;
+        }
         Request::Logs(query) => return follow(stream, logs::logs(core, caller, query).await).await,
         Request::Exec(exec) => return exec::exec(core, caller, exec, stream).await,
         Request::Connect(connect) => return exec::connect(core, caller, connect, stream).await,
@@ -431,11 +444,20 @@ async fn answer(core: &Arc<Core>, caller: &Caller, request: Request, stream: Str
         Request::DrillBackups { service } => return follow(stream, backup::drill(core, caller, service)).await,
         Request::BackupKey { set } => backup::key(core, caller, set).await,
     };
-    reply(stream, answer).await
+    reply(stream, answer.map(|response| response.for_client(client_version))).await
 }
 
 /// Sends what comes until it ends or the other side has enough.
-async fn follow<T: Serialize>(mut stream: Stream, opened: Result<Items<T>, Refused>) -> Result<(), StreamError> {
+async fn follow<T: Serialize>(stream: Stream, opened: Result<Items<T>, Refused>) -> Result<(), StreamError> {
+    follow_mapped(stream, opened, std::convert::identity).await
+}
+
+/// As [`follow`], and converts each item before it is sent.
+async fn follow_mapped<T: Serialize>(
+    mut stream: Stream,
+    opened: Result<Items<T>, Refused>,
+    convert: impl Fn(T) -> T,
+) -> Result<(), StreamError> {
     // As a person does with a pager.
     stream.may_rest();
     let mut items = match opened {
@@ -448,7 +470,7 @@ async fn follow<T: Serialize>(mut stream: Stream, opened: Result<Items<T>, Refus
         tokio::select! {
             () = &mut closed => return Ok(()),
             item = items.recv() => match item {
-                Some(Ok(item)) => stream.send(&item).await?,
+                Some(Ok(item)) => stream.send(&convert(item)).await?,
                 Some(Err(refused)) => return stream.answer(&Response::Refused(refused)).await,
                 None => return stream.finish().await,
             },

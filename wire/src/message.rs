@@ -4,6 +4,7 @@
 pub mod agent;
 pub mod backup;
 pub mod client;
+pub mod downgrade;
 pub mod mesh;
 pub mod peer;
 mod requirement;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::secret::TokenId;
+use orca_cluster::version::ClusterVersion;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
@@ -50,6 +51,7 @@ pub async fn answer(
     core: &Arc<Core>,
     token: &TokenId,
     source: SocketAddr,
+    client_version: ClusterVersion,
     request: Request,
     mut stream: Stream,
 ) -> Result<(), StreamError> {
@@ -57,12 +59,12 @@ pub async fn answer(
     loop {
         let leader = match (request.is_local(), core.leader().await) {
             (true, _) | (false, Ok(Leads::Here)) => {
-                return Box::pin(answer_shown(core, token, source, request, stream)).await;
+                return Box::pin(answer_shown(core, token, source, client_version, request, stream)).await;
             }
             (false, Ok(Leads::At(leader))) => leader,
             (false, Err(refused)) => return stream.answer(&Response::Refused(refused)).await,
         };
-        let forward = Forward { token: token.clone(), source, request: request.clone() };
+        let forward = Forward { token: token.clone(), source, request: request.clone(), client_version };
         let refused = match pass(core, &leader, forward, &mut stream).await {
             Passed::Answered => return Ok(()),
             Passed::Unwanted(error) => return Err(error),
@@ -181,11 +183,11 @@ async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Strea
 
 /// A request that another server passes on, if this one leads.
 pub async fn forwarded(core: &Arc<Core>, forward: Forward, mut stream: Stream) -> Result<(), StreamError> {
-    let Forward { token, source, request } = forward;
+    let Forward { token, source, request, client_version } = forward;
     if !matches!(core.leader().await, Ok(Leads::Here)) {
         return stream.answer(&Forwarded::NotLeader).await;
     }
     stream.send(&Forwarded::Taken).await?;
     let Go = stream.next_within(GO_MAX).await?;
-    Box::pin(answer_shown(core, &token, source, request, stream)).await
+    Box::pin(answer_shown(core, &token, source, client_version, request, stream)).await
 }

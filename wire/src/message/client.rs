@@ -844,13 +844,13 @@ pub struct PreviewInfo {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use orca_cluster::spec::Strategy;
     use orca_cluster::state::Window;
     use orca_cluster::status::ServiceState;
 
-    fn service(name: &str, ready: u32) -> ServiceStatus {
+    pub(in crate::message) fn service(name: &str, ready: u32) -> ServiceStatus {
         ServiceStatus {
             name: name.parse().unwrap(),
             state: ServiceState::Running,

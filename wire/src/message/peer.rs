@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use orca_cluster::secret::TokenId;
+use orca_cluster::version::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use super::client::Request;
@@ -29,6 +30,9 @@ pub struct Forward {
     pub token: TokenId,
     pub source: SocketAddr,
     pub request: Request,
+    /// The newest version that the client supports.
+    #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
+    pub client_version: ClusterVersion,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
