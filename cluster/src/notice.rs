@@ -19,6 +19,15 @@ use crate::time::Timestamp;
 /// Events in one request to a collector. Others get each event by itself.
 pub const BATCH_MAX: usize = 200;
 
+/// A receiver of the second kind also gets the first. [`Notify::EVENTS`] cannot have these kinds: the list is stored with each
+/// receiver, also by earlier releases and in clusters of version 1.
+const IMPLIED: [(Kind, Kind); 4] = [
+    (Kind::BackupWarning, Kind::BackupFailed),
+    (Kind::VolumeMissing, Kind::ServiceDown),
+    (Kind::VolumeMoveFailed, Kind::RolloutFailed),
+    (Kind::NodeCloned, Kind::NodeDead),
+];
+
 /// Somebody who gets events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target<'a> {
@@ -38,10 +47,9 @@ impl Target<'_> {
 
     fn wants(&self, event: &Event) -> bool {
         match self {
-            // The default list of events is stored with each receiver, so lists of earlier releases lack the warning.
             Target::Notify(notify) => {
-                notify.events.contains(&event.kind)
-                    || (event.kind == Kind::BackupWarning && notify.events.contains(&Kind::BackupFailed))
+                let is_implied = |(kind, by): &(Kind, Kind)| *kind == event.kind && notify.events.contains(by);
+                notify.events.contains(&event.kind) || IMPLIED.iter().any(is_implied)
             }
             Target::Collector(..) => true,
         }
@@ -258,6 +266,21 @@ mod tests {
         assert!(state.notified.is_empty());
         set(&mut state, 10, hook);
         assert!(next(&state, &mut Delivery::after(state.notified[key]), NOW).is_empty());
+    }
+
+    #[test]
+    fn the_default_events_include_threats_to_data() {
+        let delivered = |events: &str, kind| {
+            let mut state = State::default();
+            set(&mut state, 1, &format!("[[notify]]\nwebhook = \"https://a.test/x\"\n{events}"));
+            happen(&mut state, 2, kind);
+            let target = targets(&state.settings).next().unwrap();
+            Delivery::after(state.notified["https://a.test/x"]).poll(&state, target, NOW, NOW).len()
+        };
+        for kind in [Kind::BackupWarning, Kind::VolumeMissing, Kind::VolumeMoveFailed, Kind::NodeCloned] {
+            assert_eq!((delivered("", kind), delivered("events = [\"deployed\"]\n", kind)), (1, 0), "{kind}");
+        }
+        assert_eq!(delivered("", Kind::VolumeMoved), 0);
     }
 
     #[test]
