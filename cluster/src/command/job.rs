@@ -8,7 +8,6 @@ use crate::id::{NodeId, ServiceName};
 use crate::state::PlacementState;
 use crate::state::attempt::{Attempt, AttemptResult, Cancelled, Ended, Purpose};
 use crate::time::Timestamp;
-use crate::volume::VolumeKind;
 
 /// Attempts of one service that may wait or run at the same time: more are a mistake in somebody's loop.
 const GOING_MAX: usize = 20;
@@ -17,10 +16,6 @@ impl Change<'_> {
     /// A job, now; or this command, in a container of its own with the image and the settings of the service.
     pub(super) fn run_once(&mut self, name: &ServiceName, command: Vec<String>) -> Result<Option<Detail>, Refusal> {
         let at = self.at;
-        let own_directory = self.state.services.get(name).and_then(|deployed| {
-            let mut kinds = self.state.detected_volumes(name, deployed.spec()).map(|(_, record)| &record.kind);
-            kinds.find(|kind| matches!(kind, VolumeKind::Host { .. })).cloned()
-        });
         let deployed = self.present(name)?;
         let cannot = |reason: String| Err(Refusal::CannotRun { service: name.clone(), reason });
         let is_job = deployed.spec().job.is_some();
@@ -45,12 +40,6 @@ impl Change<'_> {
             let why =
                 "its replica has a volume, or a port of the host, that two containers cannot have at the same time";
             return cannot(format!("{why}; run the command in it: orca exec {name} -- CMD"));
-        }
-        if let Some(kind) = own_directory.filter(|_| !is_job && deployed.wanted() > 0) {
-            let (path, hint) = (kind.path().unwrap_or_default(), kind.undo_hint().unwrap_or_default());
-            return cannot(format!(
-                "its replica writes to the host directory at {path}; run the command in it: orca exec {name} -- CMD; or, {hint}"
-            ));
         }
         if deployed.attempts.going().count() >= GOING_MAX {
             return cannot(format!("{GOING_MAX} of its commands are not over"));

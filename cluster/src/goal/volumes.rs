@@ -10,7 +10,8 @@ use crate::volume::{VolumeKind, VolumeRecord, VolumeStatus};
 
 impl Container {
     /// Names the current copy of each volume that has a record. `target` decides which paths count as data, also for
-    /// replicas of older revisions. A one-off command gets image volumes of its own, because it runs beside the replica.
+    /// replicas of older revisions. A one-off command runs beside the replica, so it gets image volumes of its own and
+    /// shares the host directories.
     pub(crate) fn mount_volumes(&mut self, state: &State, service: &ServiceName, target: &Service, is_command: bool) {
         let mount = |record: &VolumeRecord, exclusive| Mount {
             location: record.location.clone(),
@@ -25,7 +26,9 @@ impl Container {
                 }
                 VolumeSource::Host(_) => None,
             };
-            self.mounts.extend(record.map(|record| (volume.path.clone(), mount(record, !volume.read_only))));
+            let is_shared = is_command && matches!(volume.source, VolumeSource::Host(_));
+            let exclusive = !volume.read_only && !is_shared;
+            self.mounts.extend(record.map(|record| (volume.path.clone(), mount(record, exclusive))));
         }
         for (_, record) in state.detected_volumes(service, target).filter(|_| !is_command) {
             if let VolumeKind::Image { path, .. } = &record.kind

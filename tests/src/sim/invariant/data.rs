@@ -12,6 +12,7 @@ use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::node::Task;
 use orca_cluster::spec::Service;
 use orca_cluster::state::PlacementState;
+use orca_cluster::state::attempt::Purpose;
 use orca_cluster::time::Timestamp;
 use orca_cluster::volume::Location;
 
@@ -113,7 +114,10 @@ pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
     // A node may act on a goal from before the service was scaled down.
     let was_single = deployed.revisions.range(container.revision..).all(|(_, record)| is_single_writer(&record.spec));
     let other = runtime.containers.iter().find(|(id, other)| {
+        // A one-off command is not a replica, and shares host directories.
+        let is_release = deployed.attempts.of(**id).is_some_and(|attempt| attempt.purpose == Purpose::Release);
         *id != replica
+            && (other.once.is_none() || is_release)
             && other.service == *service
             && other.running.is_some()
             && runtime.storage.directory(**id) == directory
