@@ -10,6 +10,7 @@
 //! previews, and nobody else may: [`State::owner`] says whose rights count.
 
 pub mod address;
+pub mod database;
 mod identity;
 
 use std::collections::{BTreeMap, BTreeSet};

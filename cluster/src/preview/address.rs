@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::database::{self, Connection, is_host_character};
 use crate::id::Label;
 use crate::network;
 use crate::spec::template::{Template, argument_secrets};
@@ -13,25 +14,6 @@ use crate::state::State;
 
 /// The search domain of containers.
 const INTERNAL: &str = ".orca.internal";
-
-/// URL schemes of databases and queues.
-const DATABASE_SCHEMES: &[&str] = &[
-    "amqp",
-    "amqps",
-    "clickhouse",
-    "cockroachdb",
-    "mariadb",
-    "mongodb",
-    "mssql",
-    "mysql",
-    "mysql2",
-    "postgis",
-    "postgres",
-    "postgresql",
-    "redis",
-    "rediss",
-    "sqlserver",
-];
 
 #[derive(Debug, Clone, Default)]
 pub struct Addresses {
@@ -49,7 +31,7 @@ impl Addresses {
     /// `name` is the preview's name, and `project` its project.
     pub fn new(state: &State, from: &Label, name: &Label, project: &Label) -> Addresses {
         let mut addresses = Addresses::default();
-        addresses.own.extend(["localhost", "127.0.0.1", ""].map(str::to_owned));
+        addresses.own.extend(["localhost", "127.0.0.1", "0.0.0.0", ""].map(str::to_owned));
         for (original, deployed) in state.services.iter().filter(|(original, _)| original.project == *from) {
             let service = &original.service;
             let copy = format!("{service}.{project}");
@@ -81,10 +63,9 @@ impl Addresses {
 
     /// The text with the preview's addresses in place of the original's.
     pub fn rewrite(&self, text: &str) -> String {
-        let is_host = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         let (mut rewritten, mut at) = (String::new(), 0);
-        while let Some(start) = text[at..].find(is_host).map(|offset| at + offset) {
-            let end = text[start..].find(|c| !is_host(c)).map_or(text.len(), |offset| start + offset);
+        while let Some(start) = text[at..].find(is_host_character).map(|offset| at + offset) {
+            let end = text[start..].find(|c| !is_host_character(c)).map_or(text.len(), |offset| start + offset);
             let (before, word, after) = (&text[..start], &text[start..end], &text[end..]);
             rewritten.push_str(&text[at..start]);
             let (replacement, consumed) = self.replace(before, word, after).unwrap_or((word, 0));
@@ -114,22 +95,32 @@ impl Addresses {
         (!is_mailbox).then_some((copy.as_str(), 0))
     }
 
-    /// Whether the text has the URL of a database that is not a service of the preview.
+    /// Whether the text names a database that is not a service of the preview.
     pub fn has_external_database(&self, text: &str) -> bool {
-        text.match_indices("://").any(|(at, separator)| {
-            let scheme = text[..at].rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '+').next().unwrap_or_default();
-            let scheme = scheme.split('+').next().unwrap_or_default().to_ascii_lowercase();
-            let url = text[at + separator.len()..].split(char::is_whitespace).next().unwrap_or_default();
-            // A password can contain any of the characters that end a host.
-            let host = url.rsplit('@').next().and_then(|rest| rest.split([':', '/', '?', ';', '"', '\'']).next());
-            let host = host.unwrap_or_default().to_ascii_lowercase();
-            DATABASE_SCHEMES.contains(&scheme.as_str()) && !self.own.contains(host.trim_end_matches(INTERNAL))
-        })
+        database::hosts(text).iter().any(|host| self.is_external(host))
+    }
+
+    /// Whether the host of an address is outside the preview.
+    pub fn is_external(&self, address: &str) -> bool {
+        !self.own.contains(database::host(address).trim_end_matches(INTERNAL))
     }
 
     /// Rewrites the variables, commands and files of a service. Returns the names of those that changed.
     pub fn rewrite_service(&self, spec: &mut Service) -> BTreeSet<String> {
         let mut changed = BTreeSet::new();
+        // An exposed port is recognized only together with its host.
+        for Connection { host_variable, port_variable, address, .. } in database::connections(spec) {
+            let rewritten = self.rewrite(&address.to_string());
+            let is_exposed = rewritten != address.to_string() && self.ports.values().any(|copy| *copy == rewritten);
+            if is_exposed
+                && spec.env.contains_key(&port_variable)
+                && let Some((host, port)) = rewritten.rsplit_once(':')
+                && let (Ok(host), Ok(port)) = (host.parse::<Template>(), port.parse::<Template>())
+            {
+                changed.extend([host_variable.clone(), port_variable.clone()]);
+                spec.env.extend([(host_variable, host), (port_variable, port)]);
+            }
+        }
         for (variable, value) in &mut spec.env {
             let rewritten = self.rewrite(&value.to_string()).parse::<Template>().ok();
             if let Some(rewritten) = rewritten.filter(|rewritten| rewritten != value) {
@@ -166,6 +157,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::command::put::tests::put;
     use crate::command::service::tests::deploy;
 
     fn addresses() -> Addresses {
@@ -204,7 +196,42 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_database_is_recognized_without_a_url() {
+        let addresses = addresses();
+        for text in [
+            "rds.example:5432",
+            "app:pw@tcp(10.0.0.9:3306)/app",
+            "host=rds.example dbname=app",
+            "Server=tcp:sql.example,1433;Database=app",
+            "export PGHOST='rds.example'",
+        ] {
+            assert!(addresses.has_external_database(text), "{text}");
+        }
+        for text in ["db:5432", "0.0.0.0:6379", "u:5432@db", "host=db dbname=x", "host=a.test", "SMTP_HOST=a.test"] {
+            assert!(!addresses.has_external_database(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn variables_with_a_common_prefix_are_one_connection() {
+        let text = "[[service]]\nname = \"api\"\nimage = \"a\"\n[service.env]\nPGHOST = \"shop.test\"\n\
+            PGPORT = \"5433\"\nPGPASSWORD = \"${secrets.PW}\"\nSMTP_HOST = \"${secrets.MAIL}\"\n";
+        let mut spec = put("shop", text).services.into_values().next().unwrap();
+        assert_eq!(Vec::from_iter(addresses().rewrite_service(&mut spec)), ["PGHOST", "PGPORT"]);
+        let connections = database::connections(&spec);
+        assert_eq!(connections.len(), 1);
+        assert_eq!(connections[0].address.to_string(), "db.shop-pr:5432");
+        assert_eq!(connections[0].secrets, BTreeSet::from(["PW".to_owned()]));
+    }
+
     proptest! {
+        #[test]
+        fn a_database_of_the_preview_is_never_external(user in "[a-zé=;/]{0,8}", port in any::<u16>()) {
+            let text = format!("postgres://x{user}:pw@db:{port}/app");
+            prop_assert!(!addresses().has_external_database(&text));
+        }
+
         #[test]
         fn a_rewritten_text_has_no_address_of_the_original(text in "(db\\.shop|shop\\.test|5433|[:/@. é]|redis://){0,12}") {
             let addresses = addresses();

@@ -46,6 +46,20 @@ async fn an_inherited_address_of_the_original_must_be_overridden_or_accepted() {
 }
 
 #[tokio::test]
+async fn an_inherited_password_for_an_external_database_host_is_reported() {
+    let node = Node::found().await;
+    let _agent = node.agent().await;
+    let token = node.token();
+    let put = async |path: &str, body: &str| expect(&http(&node, Some(&token), "PUT", path, body).await, 200, "");
+    put("/api/v1/projects/shop/secrets/PW", "hunter2").await;
+    let env = "env = { PGHOST = \"rds.example\", PGPASSWORD = \"${secrets.PW}\" }\n";
+    put("/api/v1/projects/shop", &(web("web:1") + env)).await;
+    let created = create(&node, &token, json!({ "name": "a" })).await;
+    expect(&created, 200, "a database outside the preview with the inherited secret shop/PW");
+    node.stop().await;
+}
+
+#[tokio::test]
 async fn a_name_gives_no_rights_to_another_project_that_has_or_had_it() {
     let node = Node::found().await;
     let _agent = node.agent().await;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use orca_cluster::id::Label;
 use orca_cluster::preview::address::{Addresses, texts_with_secrets};
+use orca_cluster::preview::database::connections;
 use orca_cluster::secret::{Scope, SealedValue, SecretName};
 use orca_cluster::spec::Service;
 use orca_cluster::state::{SecretRecord, State};
@@ -69,20 +70,26 @@ pub fn check(
     let value = |name: &str| state.secret(project, name).and_then(|(full, record)| open(core, state, &full, record));
     for spec in services.values() {
         inherited.names.extend(spec.secrets().into_iter().filter_map(inherit));
+        // Each text with the secrets that are used with it, and whether the whole text is the address of a database.
+        let mut texts = Vec::from_iter(connections(spec).into_iter().map(|it| (it.address, it.secrets, true)));
         for template in texts_with_secrets(spec) {
+            let secrets = template.secrets().map(str::to_owned).collect();
+            texts.push((template, secrets, false));
+        }
+        for (template, secrets, is_database) in texts {
             // A missing secret is refused with the other faults of the services.
             let Ok(text) = template.resolve(|name| Some(value(name)?.to_string())).map(Zeroizing::new) else {
                 continue;
             };
             let (finding, stops) = if *Zeroizing::new(addresses.rewrite(&text)) != *text {
                 ("an address of the original", true)
-            } else if addresses.has_external_database(&text) {
+            } else if addresses.has_external_database(&text) || (is_database && addresses.is_external(&text)) {
                 // These are the usual places of a migration.
                 ("a database outside the preview", spec.release.is_some() || spec.job.is_some())
             } else {
                 continue;
             };
-            for name in template.secrets().filter_map(inherit) {
+            for name in secrets.iter().map(String::as_str).filter_map(inherit) {
                 let text = format!("{} connects to {finding} with the inherited secret {name}", spec.name);
                 if stops && !accepted.contains(name.name()) {
                     refusals.insert(name.name().to_owned(), text);
