@@ -141,6 +141,10 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
     };
     state.can_preview(&project, from, PREVIEWS_MAX)?;
     state.check_name_unused(&project)?;
+    // An update would replace the services of that project, and let it expire again.
+    if state.is_permanent_preview(&project) {
+        return Err(Unable::Taken(project));
+    }
     let originals =
         state.services.iter().filter(|(name, deployed)| name.project == *from && deployed.removal.is_none());
     let originals: Vec<_> = originals.collect();
@@ -442,6 +446,8 @@ mod tests {
         let Wish { from, name, lifetime, .. } = wish();
         let preview = Preview { name, from, since: crate::time::Timestamp(1), lifetime, announced: false };
         state.previews.insert(label("shop-pr-1"), preview);
+        // The deploy above stands for the creation of the preview.
+        state.events.clear();
 
         state.services.get_mut(&"shop/db".parse().unwrap()).unwrap().stopped = true;
         let copied = copy(&state, &wish()).unwrap();

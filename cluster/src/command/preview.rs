@@ -246,6 +246,25 @@ mod tests {
     }
 
     #[test]
+    fn a_preview_into_which_an_earlier_release_deployed_a_project_becomes_permanent() {
+        let mut state = shop();
+        for name in ["pr-1", "pr-2"] {
+            apply(&mut state, preview(name, "shop", 5));
+        }
+        let ledger = |image: &str| format!("[[service]]\nname = \"ledger\"\nimage = \"{image}\"\n");
+        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger("a")), Applied::Done { .. }));
+        let permanent = |state: &State| ["shop-pr-1", "shop-pr-2"].map(|it| state.is_permanent_preview(&label(it)));
+        assert_eq!(permanent(&state), [true, false]);
+
+        let parent = state.generation;
+        apply(&mut state, Command::RaiseVersion { parent, to: ClusterVersion::V2 });
+        state.events.clear();
+        assert_eq!(permanent(&state), [true, false]);
+        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger("b")), Applied::Done { .. }));
+        assert!(refused(&deploy(&mut state, "shop-pr-2", &ledger("b"))).contains("is a preview of shop"));
+    }
+
+    #[test]
     fn the_same_again_only_renews_its_time() {
         let mut state = shop();
         apply(&mut state, preview("pr-1", "shop", 1));

@@ -11,7 +11,8 @@ use crate::version::ClusterVersion;
 type Migration = (ClusterVersion, fn(&mut State));
 
 /// In ascending order.
-const MIGRATIONS: &[Migration] = &[(ClusterVersion::V2, super::record::adopt_homes)];
+const MIGRATIONS: &[Migration] =
+    &[(ClusterVersion::V2, super::record::adopt_homes), (ClusterVersion::V2, State::keep_deployed_previews)];
 
 impl Change<'_> {
     pub(super) fn raise_version(&mut self, parent: Generation, to: ClusterVersion) -> Result<Option<Detail>, Refusal> {

@@ -17,10 +17,9 @@ fn step(view: View<'_>, project: &Label, preview: &Preview) -> Option<Step> {
     match remains(view, &project()) {
         Remains::Nothing => Some(Step::ForgetPreview { project: project() }),
         Remains::Leaving => None,
+        Remains::Services if view.now < preview.announced_from() || view.state.is_permanent_preview(&project()) => None,
         Remains::Services if view.now >= preview.ends() => Some(Step::EndPreview { project: project() }),
-        Remains::Services if !preview.announced && view.now >= preview.announced_from() => {
-            Some(Step::AnnouncePreview { project: project() })
-        }
+        Remains::Services if !preview.announced => Some(Step::AnnouncePreview { project: project() }),
         Remains::Services => None,
     }
 }
@@ -46,6 +45,7 @@ fn remains(view: View<'_>, project: &Label) -> Remains {
 pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
     let previews =
         view.state.previews.iter().filter(|(project, _)| matches!(remains(view, project), Remains::Services));
+    let previews = previews.filter(|(_, preview)| preview.lifetime != Preview::PERMANENT);
     let moments = previews.flat_map(|(_, preview)| {
         let announced = (!preview.announced).then(|| preview.announced_from());
         [announced, Some(preview.ends())].into_iter().flatten()

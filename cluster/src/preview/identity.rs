@@ -4,12 +4,13 @@
 //! A preview cannot take a name that anything else still refers to. The state does not know everything that a repository or a
 //! node has under a name, so anything older than [`State::history_start`] also counts as another project's.
 
-use super::Unable;
+use super::{Preview, Unable};
 use crate::backup::Snapshot;
 use crate::event::Kind;
 use crate::id::Label;
 use crate::state::State;
 use crate::time::Timestamp;
+use crate::version::ClusterVersion;
 use crate::volume::{VolumeRecord, VolumeStatus};
 
 impl State {
@@ -69,7 +70,7 @@ impl State {
     /// Refuses a normal deploy into a preview, which would be deleted with it. A caller that is limited to the project also
     /// cannot take over volumes that a preview left behind.
     pub fn check_not_preview(&self, project: &Label, is_limited: bool) -> Result<(), Unable> {
-        if let Some(preview) = self.previews.get(project) {
+        if let Some(preview) = self.previews.get(project).filter(|_| !self.is_permanent_preview(project)) {
             return Err(Unable::IsPreview { project: project.clone(), from: preview.from.clone() });
         }
         let is_new = || self.services.keys().all(|name| name.project != *project);
@@ -77,6 +78,34 @@ impl State {
         match is_limited && is_new() && self.stored_volumes(project).any(is_left) {
             true => Err(Unable::NameInUse { project: project.clone(), by: "volumes".to_owned() }),
             false => Ok(()),
+        }
+    }
+
+    /// Whether an earlier release accepted a normal deploy into this preview. It may hold a real project's data, so it does
+    /// not expire. Events are pruned, so the migration to version 2 stores the result.
+    pub fn is_permanent_preview(&self, project: &Label) -> bool {
+        let Some(preview) = self.previews.get(project) else { return false };
+        preview.lifetime == Preview::PERMANENT || (self.version < ClusterVersion::V2 && self.was_deployed_last(project))
+    }
+
+    /// Whether the last deploy into a project was a normal one, after which `orca env create` has not run. That command
+    /// records its event after those of its services.
+    fn was_deployed_last(&self, project: &Label) -> bool {
+        let created = format!("{project}, a preview of ");
+        let last = self.events.iter().rev().find(|event| {
+            let is_own = event.service.as_ref().is_some_and(|service| service.project == *project);
+            (event.kind == Kind::Deployed && is_own)
+                || (event.kind == Kind::PreviewCreated && event.text.starts_with(&created))
+        });
+        last.is_some_and(|event| event.kind == Kind::Deployed)
+    }
+
+    /// The migration to version 2 that stores which previews are [permanent](State::is_permanent_preview).
+    pub(crate) fn keep_deployed_previews(&mut self) {
+        let deployed: Vec<Label> =
+            self.previews.keys().filter(|project| self.was_deployed_last(project)).cloned().collect();
+        for (_, preview) in self.previews.iter_mut().filter(|(project, _)| deployed.contains(project)) {
+            preview.lifetime = Preview::PERMANENT;
         }
     }
 

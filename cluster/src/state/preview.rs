@@ -26,6 +26,9 @@ pub struct Preview {
 }
 
 impl Preview {
+    /// The lifetime of a preview that does not expire. No request can ask for it.
+    pub const PERMANENT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
     pub fn ends(&self) -> Timestamp {
         self.since + self.lifetime
     }
