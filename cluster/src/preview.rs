@@ -205,7 +205,7 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
             return Err(Unable::Invalid { service, fault: fault.to_string() });
         }
     }
-    for (name, deployed) in own().filter(|(_, own)| own.spec().keeps_data()) {
+    for (name, deployed) in own().filter(|(name, _)| state.is_pinned(name)) {
         if !services.contains_key(&name.service) {
             notes.push(format!("{name} stops, and its data stays until the preview ends"));
             services.insert(name.service.clone(), at_rest(deployed.spec()));
@@ -328,6 +328,7 @@ impl Names<'_> {
 mod tests {
     use super::*;
     use crate::command::service::tests::deploy;
+    use crate::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
 
     fn label(text: &str) -> Label {
         Label::new(text).unwrap()
@@ -460,6 +461,19 @@ mod tests {
         let db = &copied.project.services[&label("db")];
         assert_eq!((db.replicas, db.volumes.len()), (0, 1));
         assert!(copied.notes[0].contains("shop-pr-1/db"), "{:?}", copied.notes);
+
+        let record = VolumeRecord {
+            id: VolumeId(1),
+            kind: VolumeKind::Image { service: label("web"), path: "/data".to_owned() },
+            node: crate::id::NodeId(1),
+            location: Location::Docker("0123".to_owned()),
+            generation: 1,
+            status: VolumeStatus::Ready,
+            created: crate::time::Timestamp(1),
+            retained: Vec::new(),
+        };
+        state.volumes.insert("shop-pr-1/web-data".parse().unwrap(), record);
+        assert_eq!(copy(&state, &wish()).unwrap().project.services[&label("web")].replicas, 0);
     }
 
     #[test]
