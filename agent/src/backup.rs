@@ -32,6 +32,7 @@ use tracing::warn;
 
 use crate::clock::now;
 use crate::docker::{self, Docker, Paused};
+use crate::renames::{self, Rename};
 
 /// What this process is made from, whatever has been put in its place on disk since.
 const PROGRAM: &str = "/proc/self/exe";
@@ -361,19 +362,9 @@ impl Backups<'_> {
             if !staged.is_dir() {
                 return Err(format!("nothing of {volume} is ready to take its place"));
             }
-            places.push((directory, staged));
+            places.push(Rename { from: staged, to: directory, is_exchange: true });
         }
-        for (at, (directory, staged)) in places.iter().enumerate() {
-            let Err(error) = exchange(staged, directory) else { continue };
-            // All of them or none: what is beside the volumes is deleted after this.
-            for (directory, staged) in &places[..at] {
-                if let Err(error) = exchange(staged, directory) {
-                    warn!(%error, directory = %directory.display(), "this volume stays restored, and others are not");
-                }
-            }
-            return Err(format!("{} cannot take the place of {}: {error}", staged.display(), directory.display()));
-        }
-        Ok(())
+        renames::apply(self.docker.restore_journal(), places)
     }
 
     async fn drill(&self, volumes: &BTreeSet<VolumeName>, check: bool, host: &str) -> Result<(), String> {
@@ -437,6 +428,10 @@ fn beside_of(directory: &Path, name: &str) -> PathBuf {
 
 /// Deletes what restores and drills have left beside the volumes of this cluster.
 async fn tidy(docker: &Docker) {
+    // Until then, a staging directory may have the only copy of a volume's data.
+    if let Err(why) = renames::undo(docker.restore_journal()) {
+        return warn!(why, "the temporary data of restores is not deleted");
+    }
     let directories = match docker.volume_directories().await {
         Ok(directories) => directories,
         Err(error) => return warn!(error = chain(&error), "what restores have left cannot be looked for"),

@@ -196,7 +196,11 @@ impl Agent {
             cluster: cluster.to_string(),
             runtime_directory,
             state_directories,
+            restore_journal: directory.join("restore.json"),
         });
+        if let Err(why) = crate::renames::undo(docker.restore_journal()) {
+            error!(why, "containers with volumes cannot start");
+        }
         tokio::spawn(backup::resume_left(docker.clone()));
         let endpoint = Endpoint::client(Access::Certificate(present))?;
         let fence = Fence::new(&keys);

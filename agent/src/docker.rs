@@ -80,6 +80,8 @@ pub struct Config {
     pub runtime_directory: PathBuf,
     /// Directories no container may mount any part of: Orca's own state.
     pub state_directories: Vec<PathBuf>,
+    /// The file that lists the renames of a restore until all of them are done.
+    pub restore_journal: PathBuf,
 }
 
 /// `DOCKER_HOST` if it names a Unix socket, else Docker's default.
@@ -126,6 +128,10 @@ impl Docker {
             Err(Cause::NoEngine { reason }) => Engine::Unreachable { reason },
             Err(other) => Engine::Unreachable { reason: words(&other) },
         }
+    }
+
+    pub fn restore_journal(&self) -> &std::path::Path {
+        &self.config().restore_journal
     }
 
     fn config(&self) -> &Config {

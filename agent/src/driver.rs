@@ -220,6 +220,7 @@ mod tests {
             cluster: "c".to_owned(),
             runtime_directory: PathBuf::new(),
             state_directories: Vec::new(),
+            restore_journal: Default::default(),
         });
         let config = orca_dataplane::Config {
             http: vec!["127.0.0.1:0".parse().unwrap()],

@@ -333,6 +333,7 @@ mod tests {
             cluster: "c".to_owned(),
             runtime_directory: PathBuf::new(),
             state_directories: Vec::new(),
+            restore_journal: Default::default(),
         });
         let logs = Logs::open(directory.path().join("logs"));
         let (server, mut accepted, agent) = control_and_agent();

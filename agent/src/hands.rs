@@ -627,6 +627,7 @@ mod tests {
                 cluster: "c".to_owned(),
                 runtime_directory: PathBuf::new(),
                 state_directories: Vec::new(),
+                restore_journal: Default::default(),
             }),
             leftovers: docker::Leftovers::in_directory(at("leftovers")),
             wasm: wasm::Engine::new(

@@ -19,6 +19,7 @@ pub mod once;
 pub mod backup;
 pub mod errand;
 pub mod fence;
+mod renames;
 pub mod session;
 mod transfer;
 

@@ -477,6 +477,7 @@ mod tests {
             cluster: "c".to_owned(),
             runtime_directory: directory.path().to_owned(),
             state_directories: Vec::new(),
+            restore_journal: Default::default(),
         });
         let logs = Logs::open(directory.path().join("logs"));
         let errands = Errands { docker, logs, node: NodeId(2), exposed: Default::default() };

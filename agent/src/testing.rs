@@ -29,5 +29,6 @@ pub fn no_engine() -> Docker {
         cluster: "c".to_owned(),
         runtime_directory: "/run".into(),
         state_directories: Vec::new(),
+        restore_journal: Default::default(),
     })
 }

@@ -16,12 +16,12 @@ use orca_cluster::plan::backup::restore::Check;
 use orca_cluster::volume::Location;
 use orca_wire::cause::chain;
 use orca_wire::message::backup::{BackupStep, Staging};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::warn;
 
 use super::{Backups, STAGE, beside_of, exchange, remove, unexpected};
 use crate::clock::now;
 use crate::docker::{Docker, words};
+use crate::renames::{self, Rename, sync_parent};
 
 const MARKER: &str = ".orca-staged";
 
@@ -112,23 +112,21 @@ impl Backups<'_> {
     pub(super) async fn commit(&self, copies: &[(Location, Option<Location>)]) -> Result<(), String> {
         let current: Vec<Location> = copies.iter().filter_map(|(_, current)| current.clone()).collect();
         self.docker.check_no_writers(&current).await?;
-        let mut pairs = Vec::new();
+        let mut planned = Vec::new();
         for (spare, current) in copies {
-            let spare = self.keep(spare).await?;
-            if let Some(current) = current {
-                pairs.push((spare, self.directory_of(current).await?));
+            match (spare, current) {
+                (_, Some(current)) => {
+                    let to = self.directory_of(current).await?;
+                    planned.push(Rename { from: self.keep(spare).await?, to, is_exchange: true });
+                }
+                // A missing host directory counts as found as soon as it exists, and its service can then start.
+                (Location::Host(path), None) => {
+                    planned.push(Rename { from: staged_host(path)?, to: PathBuf::from(path), is_exchange: false });
+                }
+                (Location::Docker(_), None) => _ = self.keep(spare).await?,
             }
         }
-        // Nothing waits between the renames, so a crash is unlikely to separate them.
-        let swap = |(one, other): &(PathBuf, PathBuf)| renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE);
-        for (at, pair) in pairs.iter().enumerate() {
-            let Err(error) = swap(pair) else { continue };
-            for earlier in pairs[..at].iter().filter(|earlier| swap(earlier).is_err()) {
-                warn!(directory = %earlier.1.display(), "this volume stays restored, and others are not");
-            }
-            return Err(format!("{} cannot be replaced: {error}", pair.1.display()));
-        }
-        pairs.iter().flat_map(|(one, other)| [one, other]).try_for_each(|path| sync_parent(path))
+        renames::apply(self.docker.restore_journal(), planned)
     }
 
     /// Makes a staged copy permanent, and returns its directory.
@@ -140,9 +138,7 @@ impl Backups<'_> {
                 directory
             }
             Location::Host(path) => {
-                let staged = STAGED_HOSTS.lock().unwrap_or_else(PoisonError::into_inner).get(path).cloned();
-                let staged = staged.ok_or_else(|| format!("the restored data for {path} was discarded"))?;
-                fs::rename(&staged, path).map_err(failure(Path::new(path)))?;
+                fs::rename(staged_host(path)?, path).map_err(failure(Path::new(path)))?;
                 PathBuf::from(path)
             }
         };
@@ -205,8 +201,9 @@ pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
     }
 }
 
-fn sync_parent(path: &Path) -> Result<(), String> {
-    fs::File::open(path.parent().unwrap_or(path)).and_then(|parent| parent.sync_all()).map_err(failure(path))
+fn staged_host(path: &str) -> Result<PathBuf, String> {
+    let staged = STAGED_HOSTS.lock().unwrap_or_else(PoisonError::into_inner).get(path).cloned();
+    staged.ok_or_else(|| format!("the restored data for {path} was discarded"))
 }
 
 fn failure(path: &Path) -> impl Fn(io::Error) -> String {

@@ -87,6 +87,9 @@ impl Docker {
         if asked.host.network {
             check_port(goal).await?;
         }
+        if !asked.volumes.is_empty() || !asked.mounts.is_empty() {
+            crate::renames::undo(self.restore_journal()).map_err(|reason| Cause::Refused { reason })?;
+        }
         self.check_mounts(asked)?;
         if asked.secrets_as == SecretsAs::Files || !asked.options.files.is_empty() {
             self.write_files(replica, &Environment::of(goal, asked, open)?)?;

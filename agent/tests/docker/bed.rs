@@ -40,6 +40,7 @@ impl Bed {
             cluster,
             runtime_directory: "/run/orca-test".into(),
             state_directories: vec![],
+            restore_journal: Default::default(),
         };
         assert!(
             run("docker", &["version", "--format", "{{.Server.Version}}"]).is_ok(),
