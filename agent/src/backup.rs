@@ -195,6 +195,7 @@ impl Backups<'_> {
         let limit = if let Task::Create(creation) = &task { creation.pause } else { Duration::ZERO };
         let job = Job { access: self.access.clone(), task };
         let mut running = Running::start(Path::new(PROGRAM), &job).await.map_err(|error| chain(&error))?;
+        let mut guard = None;
         let mut paused: Option<Paused> = None;
         loop {
             let told = match &paused {
@@ -222,6 +223,10 @@ impl Backups<'_> {
                     continue;
                 }
                 (Told::Pause, _) => {
+                    if guard.is_none() {
+                        let started = self.docker.start_guard(Path::new(PROGRAM));
+                        guard = started.inspect_err(|error| warn!(%error, "cannot start the guard of a pause")).ok();
+                    }
                     let writers =
                         self.docker.pause_writers(locations, limit).await.map(|writers| paused = Some(writers));
                     running.answer(&answer(writers)).await;
@@ -400,13 +405,15 @@ fn answer(done: Result<(), String>) -> Answer {
 /// Lets containers go on that stand still because this program was killed while a backup had them do so.
 pub async fn resume_left(docker: Docker) {
     let mut is_said = false;
+    let noted = docker.noted_pauses();
     loop {
         // A new backup may pause others.
         let turn = BESIDE.lock().await;
         let Err(why) = docker.resume_left().await else {
             // The next backup tries again.
             let _ = docker.remove_checks().await;
-            return;
+            drop(turn);
+            return docker.resume_when_paused(noted, || true).await;
         };
         drop(turn);
         if !is_said {

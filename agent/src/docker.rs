@@ -49,7 +49,7 @@ pub use events::{Events, Notice};
 pub use exec::{Ended, Exec, ExecInput, ExecRequest, Output, Screen, Size, ending};
 pub use logs::{LogEntry, LogLine, LogRequest, Source};
 pub use network::{Naming, Resident};
-pub use pause::{Paused, Resuming};
+pub use pause::{GUARD_ARGUMENT, Paused, Resuming, guard};
 pub use scan::Leftovers;
 pub use secrets::{Open, Unopened, arguments, concealed, resolve};
 pub use stats::Measurements;

@@ -30,6 +30,9 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_backup::ARGUMENT) {
         return orca_backup::work();
     }
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_agent::docker::GUARD_ARGUMENT) {
+        return orca_agent::docker::guard();
+    }
     if std::env::args_os().nth(1).is_some_and(|argument| argument == cmd::server::reload::ARGUMENT) {
         return cmd::server::reload::run();
     }

@@ -11,7 +11,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::support::{
-    Load, Node, PATIENCE, Ran, Rates, Running, container, container_ids, docker, requires_docker, wait_until,
+    Load, Node, PATIENCE, Ran, Rates, Running, container, container_ids, docker, orca_binary, requires_docker,
+    wait_until,
 };
 
 const VOLUME: &str = "[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
@@ -193,4 +194,24 @@ fn a_killed_server_leaves_no_container_paused() {
     wait_until("a container that goes on", PATIENCE, || !is_paused(&ours));
     assert!(is_paused(&theirs), "{other} was not paused by Orca, as {web} was");
     docker(&["unpause", &theirs]);
+}
+
+#[test]
+fn the_guard_of_a_killed_server_resumes_the_paused_containers() {
+    requires_docker!();
+    let mut node = Node::start();
+    node.deploy(&container("web", "1", "")).succeeded();
+    let id = container_ids(&node, "web").pop().unwrap();
+    node.kill9();
+    let runtime = node.directory().join("runtime");
+    fs::create_dir_all(runtime.join("c")).unwrap();
+    fs::write(runtime.join("c/paused"), &id).unwrap();
+    docker(&["pause", &id]);
+    let host = std::env::var("DOCKER_HOST").unwrap_or_default();
+    let socket = host.strip_prefix("unix://").unwrap_or("/var/run/docker.sock");
+    let mut guard = Command::new(orca_binary());
+    guard.args(["--resume-containers", socket, "c"]).arg(&runtime);
+    // Its standard input is closed, as after the death of its server.
+    Running::start(guard, b"").end().succeeded();
+    assert_eq!(docker(&["inspect", "--format", "{{.State.Paused}}", &id]), "false");
 }

@@ -1,9 +1,11 @@
 //! Containers that stand still while a volume is copied. Whatever becomes of this process, none is left so: they go on when
-//! [`Paused`] is dropped, and which they are is on disk before the first is paused, for the next start. One that a person has
-//! paused stays so.
+//! [`Paused`] is dropped, and which they are is on disk before the first is paused, for the [`guard()`] process and the next
+//! start. One that a person has paused stays so.
 //!
 //! A container is never paused while a command, such as an exec probe, is starting in it. The runtime's process would be
 //! frozen while Docker holds the container's locks, and `docker unpause` would block forever.
+
+mod guard;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::error;
 
 use super::{Docker, LABEL_CLUSTER, error, is_running, words};
+pub use guard::{GUARD_ARGUMENT, guard};
 
 /// For commands that are starting in a container that is about to be paused.
 const EXEC_START_MAX: Duration = Duration::from_secs(5);
@@ -33,6 +36,9 @@ const RESUME_PAUSE: Duration = Duration::from_millis(100);
 /// Who drops [`Paused`] waits no longer than this for the engine. Later tries follow by themselves.
 const RESUME_MAX: Duration = Duration::from_secs(4);
 const RESUME_AGAIN: Duration = Duration::from_secs(5);
+/// The engine completes a pause request although its sender was killed. Under load that takes seconds.
+const LATE_PAUSE_MAX: Duration = Duration::from_secs(30);
+const LATE_PAUSE_POLL: Duration = Duration::from_millis(200);
 
 /// By their ids, with their names: the containers that stand still because this process wants it.
 #[derive(Debug, Default)]
@@ -197,14 +203,46 @@ impl Docker {
     pub async fn resume_left(&self) -> Result<(), String> {
         let note = self.note();
         let Ok(ids) = std::fs::read_to_string(&note) else { return Ok(()) };
+        // The list then belongs to a newer pause, which needs it after a crash.
+        let is_pausing = || !self.inner.standing.borrow().containers.is_empty();
+        if is_pausing() {
+            return Ok(());
+        }
         let moved = self.unpause(ids.lines()).await?;
-        if !moved.is_empty() && self.inner.standing.borrow().is_over {
+        if is_pausing() || (!moved.is_empty() && self.inner.standing.borrow().is_over) {
             // The engine may have yet to pause it: the next start looks again.
             return Ok(());
         }
         // What it names is not paused any more.
         let _ = std::fs::remove_file(note);
         Ok(())
+    }
+
+    /// The IDs of the containers that a backup may have paused.
+    pub fn noted_pauses(&self) -> Vec<String> {
+        std::fs::read_to_string(self.note()).unwrap_or_default().lines().map(str::to_owned).collect()
+    }
+
+    /// Resumes each of these containers as soon as it is paused, unless this process has paused it. Returns after
+    /// [`LATE_PAUSE_MAX`] at the latest.
+    pub(crate) async fn resume_when_paused(&self, mut ids: Vec<String>, is_needed: impl Fn() -> bool) {
+        let until = Instant::now() + LATE_PAUSE_MAX;
+        while !ids.is_empty() && Instant::now() < until && is_needed() {
+            for id in std::mem::take(&mut ids) {
+                let status = self.inspect(&id).await.map(|found| found.and_then(|found| found.state?.status));
+                let is_ours = self.inner.standing.borrow().containers.contains_key(&id);
+                let is_done = match status {
+                    _ if is_ours => true,
+                    Ok(Some(ContainerStateStatusEnum::PAUSED)) => self.unpause_one(&id).await.is_ok(),
+                    Ok(Some(ContainerStateStatusEnum::RUNNING)) | Err(_) => false,
+                    Ok(_) => true,
+                };
+                if !is_done {
+                    ids.push(id);
+                }
+            }
+            sleep(LATE_PAUSE_POLL).await;
+        }
     }
 
     /// Returns those that were not paused.
