@@ -208,6 +208,20 @@ mod tests {
     }
 
     #[test]
+    fn a_retry_tolerates_clock_drift_and_needs_a_schedule() {
+        let mut state = State::default();
+        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
+        let failed = START + 3 * HOUR;
+        let begin = Update::Begin { what: Schedulable::Backup, at: failed + Duration::from_secs(2) };
+        update(&mut state, failed, Update::StateFailed { why: "connection refused".to_owned() });
+        update(&mut state, failed, begin.clone());
+        assert_eq!(state.backup_retry(), Some(failed + Duration::from_secs(30)));
+        apply(&mut state, failed, Command::SetSettings(Box::default()));
+        update(&mut state, failed, begin);
+        assert_eq!(state.backup_retry(), None);
+    }
+
+    #[test]
     fn what_has_been_due_for_longest_comes_first() {
         let mut state = State::default();
         let mut both = settings("0 * * * *");

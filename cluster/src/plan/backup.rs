@@ -10,7 +10,7 @@ use crate::id::{NodeId, ReplicaId, ServiceName};
 use crate::replica::Phase;
 use crate::spec::{BackupSettings, VolumeSource};
 use crate::state::{PlacementState, State};
-use crate::time::{Timestamp, next_after};
+use crate::time::{SET_MIN, Timestamp, next_after};
 use crate::view::View;
 use crate::volume::{VolumeKind, VolumeStatus};
 
@@ -33,13 +33,16 @@ impl State {
 
     /// When to retry the backups that have failed since the last scheduled run began.
     pub fn backup_retry(&self) -> Option<Timestamp> {
-        let begun = *self.backups.begun.get(&Schedulable::Backup)?;
+        // A run records its beginning when it ends, also if the schedule was removed meanwhile.
+        let is_scheduled = self.settings.backup.as_ref().is_some_and(|settings| settings.schedule.is_some());
+        let begun = *self.backups.begun.get(&Schedulable::Backup).filter(|_| is_scheduled)?;
         let volumes = self.services.keys().flat_map(|name| self.backed_up_volumes(name));
         let volumes = volumes.filter(|volume| self.backup_hindrance(volume).is_none());
         let records = volumes.filter_map(|volume| self.backups.volumes.get(&volume));
         let failures = records.filter(|record| !record.lost).filter_map(|record| record.failure.as_ref());
         let due = |failure: &Failure| failure.at + failure.at.since(begun).clamp(RETRY_MIN, RETRY_MAX);
-        failures.chain(&self.backups.state.failure).filter(|failure| failure.at >= begun).map(due).min()
+        // `begun` is from the leader's wall clock. The state's clock, which dates a failure, can be behind by `SET_MIN`.
+        failures.chain(&self.backups.state.failure).filter(|failure| failure.at + SET_MIN >= begun).map(due).min()
     }
 
     /// The volumes of a service that its file does not exclude from backups.
