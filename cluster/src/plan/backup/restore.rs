@@ -6,7 +6,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Obstacle, declared_name, users};
-use crate::backup::VolumeName;
+use crate::backup::set::{self, Unavailable, Wanted};
+use crate::backup::{Snapshot, VolumeName};
 use crate::goal::{Container, Workload, workload};
 use crate::id::{NodeId, ServiceName};
 use crate::resource::Resources;
@@ -99,6 +100,21 @@ impl Restore {
     }
 }
 
+/// The IDs of the snapshots that a drill restores. Those of an earlier project of the same name are left out, because a check
+/// command could print their data.
+pub fn drill_snapshots(
+    state: &State,
+    mut all: Vec<Snapshot>,
+    volumes: &BTreeSet<VolumeName>,
+    cluster: &str,
+) -> Result<BTreeMap<VolumeName, String>, Unavailable> {
+    all.retain(|one| state.is_own_backup(one));
+    let required: BTreeSet<_> =
+        all.iter().map(|one| &one.volume).filter(|one| volumes.contains(*one)).cloned().collect();
+    let selection = set::select(&all, Wanted { volumes, required: &required, id: None, cluster })?;
+    Ok(selection.snapshots.into_iter().map(|one| (one.volume, one.id)).collect())
+}
+
 /// The check of a service that has a `check` command.
 pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
     let deployed = state.services.get(name)?;
@@ -117,4 +133,39 @@ pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
         resources: spec.resources,
         mounts: declared.chain(detected).collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::Copied;
+    use crate::time::Timestamp;
+
+    fn volume(name: &str) -> VolumeName {
+        format!("shop/{name}").parse().unwrap()
+    }
+
+    fn snapshot(name: &str, at: u64) -> Snapshot {
+        Snapshot {
+            id: format!("{name}{at}"),
+            volume: volume(name),
+            at: Timestamp(at),
+            bytes: 1,
+            added: 1,
+            resized: Vec::new(),
+            copied: Copied::Frozen,
+            why: None,
+            origin: None,
+        }
+    }
+
+    #[test]
+    fn a_drill_does_not_restore_the_backups_of_an_earlier_project_of_the_same_name() {
+        let volumes = BTreeSet::from([volume("data")]);
+        let drilled = |state: &State| drill_snapshots(state, vec![snapshot("data", 1)], &volumes, "prod");
+        let mut state = State::default();
+        assert_eq!(drilled(&state), Ok(BTreeMap::from([(volume("data"), "data1".to_owned())])));
+        state.ended_previews.insert(volume("data").project, Timestamp(2));
+        assert_eq!(drilled(&state), Err(Unavailable::NoBackup(volume("data"))));
+    }
 }

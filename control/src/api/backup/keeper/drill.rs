@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::backup::set::{self, Wanted};
 use orca_cluster::backup::{Drill, Update, VolumeName};
 use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::backup::{Batch, restore};
@@ -76,11 +75,7 @@ async fn tasks(
         return Ok(vec![BackupTask::Drill { volumes: volumes.clone(), check, host: cluster }]);
     }
     let all = snapshots_on(core, node, access).await?;
-    let required: BTreeSet<_> =
-        all.iter().map(|one| &one.volume).filter(|one| volumes.contains(*one)).cloned().collect();
-    let selection = set::select(&all, Wanted { volumes, required: &required, id: None, cluster: &cluster });
-    let selection = selection.map_err(|error| error.to_string())?;
-    let snapshots: BTreeMap<_, _> = selection.snapshots.into_iter().map(|one| (one.volume, one.id)).collect();
+    let snapshots = restore::drill_snapshots(state, all, volumes, &cluster).map_err(|error| error.to_string())?;
     let services: BTreeSet<_> = volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
     let mut commands: Vec<_> = services.iter().filter_map(|name| restore::check(state, name)).map(Some).collect();
     if commands.is_empty() {
