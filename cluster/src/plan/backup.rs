@@ -114,6 +114,8 @@ pub enum Obstacle {
     NoNode(ServiceName),
     #[error("{0} cannot be restored on another node, because it has no record yet or is excluded from backups")]
     Immovable(VolumeName),
+    #[error("{0} would stay on its node, and it belongs to a service that shares a volume with this one")]
+    Shared(VolumeName),
 }
 
 /// The name of a volume that a service's file declares.

@@ -66,6 +66,11 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
     if let Some(volume) = state.volumes_of(name).into_iter().find(stays) {
         return Err(Obstacle::Immovable(volume));
     }
+    // A service whose volumes are on two nodes can run on neither.
+    let shared = state.volume_group(&volumes).volumes.into_iter().find(stays);
+    if let Some(volume) = shared.filter(|_| volumes.iter().any(is_elsewhere)) {
+        return Err(Obstacle::Shared(volume));
+    }
     let is_gone = |volume: &VolumeName| {
         let status = state.volumes.get(volume).map(|record| record.status);
         is_elsewhere(volume) || matches!(status, Some(VolumeStatus::Missing | VolumeStatus::Lost))
@@ -139,7 +144,52 @@ pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
 mod tests {
     use super::*;
     use crate::backup::Copied;
+    use crate::command::service::tests::deploy;
+    use crate::command::{Command, Entry, NewNode};
+    use crate::event::Actor;
+    use crate::secret::{Opaque, SealingPublicKey};
     use crate::time::Timestamp;
+    use crate::version::ClusterVersion;
+    use crate::volume::{Location, VolumeId, VolumeKind, VolumeRecord};
+
+    const FILE: &str = r#"
+[[service]]
+name = "db"
+image = "db:1"
+volume = [{ name = "data", path = "/data" }]
+[[service]]
+name = "report"
+image = "report:1"
+volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", path = "/out" }]
+"#;
+
+    /// Two nodes, of which the first has all volumes.
+    fn two_nodes() -> State {
+        let mut state = State { version: ClusterVersion::V2, ..State::default() };
+        for (index, name) in [(1, "a"), (2, "b")] {
+            let command = Command::Admit(NewNode::server(name, "", SealingPublicKey(Opaque(vec![]))));
+            let _applied = state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+        }
+        deploy(&mut state, "shop", FILE);
+        for (id, name) in [(1, "data"), (2, "out")] {
+            let record = VolumeRecord {
+                id: VolumeId(id),
+                kind: VolumeKind::Named,
+                node: NodeId(1),
+                location: Location::named(&volume(name)),
+                generation: 1,
+                status: VolumeStatus::Ready,
+                created: Timestamp(0),
+                retained: Vec::new(),
+            };
+            state.volumes.insert(volume(name), record);
+        }
+        state
+    }
+
+    fn db() -> ServiceName {
+        "shop/db".parse().unwrap()
+    }
 
     fn volume(name: &str) -> VolumeName {
         format!("shop/{name}").parse().unwrap()
@@ -157,6 +207,16 @@ mod tests {
             why: None,
             origin: None,
         }
+    }
+
+    #[test]
+    fn a_forced_restore_does_not_separate_the_volumes_of_another_service() {
+        let mut state = two_nodes();
+        assert_eq!(plan(&state, &db(), None).unwrap().required, BTreeSet::new());
+        assert_eq!(plan(&state, &db(), Some(NodeId(2))), Err(Obstacle::Shared(volume("out"))));
+        state.volumes.get_mut(&volume("out")).unwrap().status = VolumeStatus::Lost;
+        let restore = plan(&state, &db(), Some(NodeId(2))).unwrap();
+        assert_eq!((restore.node, restore.required), (NodeId(2), BTreeSet::from([volume("data")])));
     }
 
     #[test]

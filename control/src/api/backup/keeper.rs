@@ -138,7 +138,11 @@ fn obstacle(obstacle: Obstacle) -> Refused {
         Obstacle::NoService(_) => not_found(obstacle.to_string(), Some("`orca status` lists all services")),
         Obstacle::NoVolume(_) => invalid(obstacle.to_string(), None),
         Obstacle::NoNode(_) => conflict(obstacle.to_string(), "name the node to restore on with `--node`"),
-        Obstacle::Immovable(_) => conflict(obstacle.to_string(), "`orca volume move` moves a volume with its data"),
+        Obstacle::Immovable(_) | Obstacle::Shared(_) => conflict(
+            obstacle.to_string(),
+            "`orca volume move` moves a volume with its data; if its node is lost, remove it first: orca node rm NODE \
+             --force",
+        ),
         Obstacle::NoHome(_) | Obstacle::Busy(_) => {
             conflict(obstacle.to_string(), "`orca status` shows what it is doing")
         }
