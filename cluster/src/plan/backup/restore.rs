@@ -96,6 +96,23 @@ impl Restore {
         Ok(stops)
     }
 
+    /// Warnings for a restore of the newest backups. `all` is the content of the node's repository, which lacks the backups of
+    /// other nodes if each has its own directory, and those from before a change of `repository`.
+    pub fn newer_elsewhere(&self, state: &State, all: &[Snapshot]) -> Vec<String> {
+        let recorded = self.volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
+        let absent = recorded.filter(|last| !all.iter().any(|one| one.volume == last.volume && one.at >= last.at));
+        let warnings = absent.map(|last| {
+            format!(
+                "the newest backup of {} is {}, of {}, but the repository of {} does not have it; an older one is used",
+                last.volume,
+                last.short_id(),
+                last.at.to_minute(),
+                state.node_name(self.node)
+            )
+        });
+        warnings.collect()
+    }
+
     /// Whether the volumes can be replaced. Replicas on another node that is dead are given up.
     pub fn is_free(&self, state: &State) -> bool {
         let is_given_up = |node: NodeId| node != self.node && state.nodes.get(&node).is_none_or(|node| node.dead);
@@ -207,6 +224,16 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
             why: None,
             origin: None,
         }
+    }
+
+    #[test]
+    fn a_restore_warns_if_the_repository_of_its_node_lacks_the_newest_backup() {
+        let mut state = two_nodes();
+        state.backups.volumes.entry(volume("data")).or_default().last = Some(snapshot("data", 5));
+        let restore = plan(&state, &db(), None).unwrap();
+        assert_eq!(restore.newer_elsewhere(&state, &[snapshot("data", 1), snapshot("data", 5)]), Vec::<String>::new());
+        let warnings = restore.newer_elsewhere(&state, &[snapshot("data", 1), snapshot("out", 5)]);
+        assert!(warnings.concat().starts_with("the newest backup of shop/data is data5"), "{warnings:?}");
     }
 
     #[test]

@@ -161,7 +161,7 @@ async fn choose(
     let mut all = snapshots_on(core, plan.node, access).await.map_err(unchanged)?;
     all.retain(|one| state.is_own_backup(one) || (id.is_some() && caller.project.is_none()));
     let wanted = Wanted { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
-    let Selection { snapshots, warnings } = set::select(&all, wanted).map_err(|error| {
+    let Selection { snapshots, mut warnings } = set::select(&all, wanted).map_err(|error| {
         let hint = Some("`orca backup list` shows all backups");
         match &error {
             Unavailable::UnknownId(_) => not_found(error.to_string(), hint),
@@ -179,6 +179,9 @@ async fn choose(
         return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: id, host: cluster }, Vec::new()));
     }
     plan.volumes = snapshots.iter().map(|one| one.volume.clone()).collect();
+    if id.is_none() {
+        warnings.extend(plan.newer_elsewhere(state, &all));
+    }
     let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
         let (location, in_place) = (state.volume_location(&volume), !plan.required.contains(&volume));
         let is_elsewhere = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
