@@ -140,6 +140,8 @@ fn by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &BTreeSet<VolumeName>) -> R
 
 /// The IDs that retention keeps regardless of `keep`: the newest snapshot and the newest good one of each volume, identity and
 /// generation, with the rest of their sets. The snapshots of a volume that have no identity count as one generation.
+///
+/// An empty snapshot is not good if another has data: a host directory whose disk is not mounted keeps its identity.
 pub fn protected(all: &[Snapshot]) -> BTreeSet<String> {
     let sets = Sets::of(all);
     let mut generations = BTreeMap::<_, Vec<&Snapshot>>::new();
@@ -150,7 +152,9 @@ pub fn protected(all: &[Snapshot]) -> BTreeSet<String> {
     let mut kept = BTreeSet::new();
     for snapshots in generations.values() {
         let newest = snapshots.iter().max_by_key(|one| one.at);
-        let good = snapshots.iter().max_by_key(|one| (sets.is_complete(one), one.copied.is_point_in_time(), one.at));
+        let good = snapshots
+            .iter()
+            .max_by_key(|one| (one.bytes > 0, sets.is_complete(one), one.copied.is_point_in_time(), one.at));
         kept.extend(newest.into_iter().chain(good).map(|snapshot| key(snapshot)));
     }
     all.iter().filter(|snapshot| kept.contains(&key(snapshot))).map(|snapshot| snapshot.id.clone()).collect()
@@ -245,6 +249,13 @@ mod tests {
         let warned = selected(&[set(1, "ab"), in_use(set(2, "ab"))], "", None);
         assert!(warned.starts_with("a2, b2, backup a2 of shop/a is not a point-in-time copy"), "{warned}");
         assert!(warned.contains("`--snapshot a1`"), "{warned}");
+    }
+
+    #[test]
+    fn retention_keeps_the_last_backup_with_data_of_a_volume_that_became_empty() {
+        let empty = |at| Vec::from_iter(set(at, "a").into_iter().map(|snapshot| Snapshot { bytes: 0, ..snapshot }));
+        assert_eq!(kept(&[set(1, "a"), set(2, "a"), empty(3), empty(4)]), "a2 a4");
+        assert_eq!(kept(&[empty(1), empty(2)]), "a2");
     }
 
     #[test]
