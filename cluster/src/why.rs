@@ -225,6 +225,7 @@ pub fn unready(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Optio
         .or_else(|| stuck(view, name, deployed))
         .or_else(|| going_back(deployed))
         .or_else(|| waiting.iter().find_map(|reason| waits(view, name, deployed, reason)))
+        .map(|diagnosis| volume::with_restore(view, name, deployed, diagnosis))
 }
 
 /// It has no replica, because it is to have none.

@@ -1552,3 +1552,44 @@ fn clients_over_a_limit_of_the_service_are_told_of_while_they_are() {
     world.observed.at = Timestamp(NOW.0 + 60_000);
     world.says(&expect!["nothing"]);
 }
+
+#[test]
+fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
+    use crate::backup::{Copied, Snapshot, VolumeName};
+    use crate::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
+
+    let mut world = World::new("volume = [{ name = \"data\", path = \"/data\" }]");
+    let volume: VolumeName = "shop/data".parse().unwrap();
+    let record = VolumeRecord {
+        id: VolumeId(1),
+        kind: VolumeKind::Named,
+        node: N1,
+        location: Location::named(&volume),
+        generation: 1,
+        status: VolumeStatus::Ready,
+        created: NOW,
+        retained: Vec::new(),
+    };
+    world.state.volumes.insert(volume.clone(), record);
+    let last = Snapshot {
+        id: "0123456789abcdef".to_owned(),
+        volume: volume.clone(),
+        at: Timestamp(0),
+        bytes: 1,
+        added: 1,
+        resized: Vec::new(),
+        copied: Copied::Frozen,
+        why: None,
+        origin: None,
+    };
+    world.state.backups.volumes.entry(volume).or_default().last = Some(last);
+    let other = Node { name: "n2".to_owned(), ..world.state.nodes[&N1].clone() };
+    world.state.nodes.insert(NodeId(2), other);
+    world.waiting = vec![Waiting::ForNode { node: N1, last_heard: None }];
+    assert!(!text(world.why()).contains("backup"), "the node may only be slow");
+
+    world.state.nodes.get_mut(&N1).unwrap().dead = true;
+    let shown = text(world.why());
+    assert!(shown.contains("its newest backup is 01234567"), "{shown}");
+    assert!(shown.contains("orca node rm n1 --force, then orca backup restore shop/api --node n2"), "{shown}");
+}

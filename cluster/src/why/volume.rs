@@ -1,7 +1,7 @@
 //! Why a service waits for a volume, and the commands that end the wait.
 
 use super::{Code, Diagnosis};
-use crate::backup::VolumeName;
+use crate::backup::{Snapshot, VolumeName};
 use crate::human::age;
 use crate::id::ServiceName;
 use crate::spec::Service;
@@ -27,6 +27,21 @@ pub(super) fn not_found(view: View<'_>, name: &ServiceName, spec: &Service, loca
         Some((volume, record)) => diagnose(view, name, volume, record),
         None => Diagnosis::new(Code::VolumeMissing, format!("its node has no {location}"), "orca volume ls"),
     }
+}
+
+/// Adds the newest backup and the commands that restore it, if the service waits for a dead node that has its volume.
+pub(super) fn with_restore(view: View<'_>, name: &ServiceName, deployed: &Deployed, found: Diagnosis) -> Diagnosis {
+    let state = view.state;
+    let backed_up = state.mounted_volumes(name, deployed.spec()).find_map(|(volume, record)| {
+        let node = state.nodes.get(&record.node).filter(|node| node.dead)?;
+        Some((node, state.backups.volumes.get(volume)?.last.as_ref()?))
+    });
+    let Some((node, last)) = backed_up.filter(|_| found.code == Code::NodeSilent) else { return found };
+    let (old, new) = (&node.name, restore_target(view, name));
+    let fix = format!(
+        "bring {old} back; only if it is lost: orca node rm {old} --force, then orca backup restore {name} --node {new}"
+    );
+    Diagnosis { fix: Some(fix), ..found }.seen([newest_backup(view, last)])
 }
 
 /// Why the deletion of a copy of this volume fails, if it does.
@@ -55,20 +70,13 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
             (format!("its volume {volume} is missing: {} has no {}", node.name, record.location), node.name.as_str())
         }
         None => {
-            let usable = state.nodes.values().filter(|node| !node.dead && node.duty == NodeDuty::Serve);
-            let pinned = state.services.get(name).and_then(|deployed| deployed.spec().placement.node.as_ref());
-            let target = usable.min_by_key(|node| Some(&node.name) != pinned).map_or("NODE", |node| node.name.as_str());
-            (format!("its volume {volume} was on a node that is no longer in the cluster"), target)
+            (format!("its volume {volume} was on a node that is no longer in the cluster"), restore_target(view, name))
         }
     };
     let restore = format!("orca backup restore {name} --node {node}");
     let empty = format!("to start with an empty volume: orca volume rm {volume}");
     let (backup, fix) = match (state.backups.volumes.get(volume).and_then(|it| it.last.as_ref()), &record.location) {
-        (Some(last), _) => {
-            let age = age(view.wall().since(last.at));
-            let backup = format!("its newest backup is {}, from {} ({age} ago)", last.short_id(), last.at.to_minute());
-            (backup, format!("{restore}; or, {empty}"))
-        }
+        (Some(last), _) => (newest_backup(view, last), format!("{restore}; or, {empty}")),
         (None, Location::Host(path)) if record.status == VolumeStatus::Missing => {
             ("no backup of it is recorded".to_owned(), format!("mount or restore {path} on {node}"))
         }
@@ -79,4 +87,17 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
         (None, _) => ("it has no backup".to_owned(), empty),
     };
     Diagnosis::new(Code::VolumeMissing, cause, fix).seen([backup])
+}
+
+/// The name of a node that can take the restored volumes, or a placeholder.
+fn restore_target<'a>(view: View<'a>, name: &ServiceName) -> &'a str {
+    let state = view.state;
+    let usable = state.nodes.values().filter(|node| !node.dead && node.duty == NodeDuty::Serve);
+    let pinned = state.services.get(name).and_then(|deployed| deployed.spec().placement.node.as_ref());
+    usable.min_by_key(|node| Some(&node.name) != pinned).map_or("NODE", |node| node.name.as_str())
+}
+
+fn newest_backup(view: View<'_>, last: &Snapshot) -> String {
+    let age = age(view.wall().since(last.at));
+    format!("its newest backup is {}, from {} ({age} ago)", last.short_id(), last.at.to_minute())
 }
