@@ -89,3 +89,40 @@ fn a_drill_runs_the_check_on_a_copy_and_a_copy_without_a_pause_is_a_warning() {
     let filter = format!("name=orca-{}.", node.project());
     assert_eq!(docker(&["volume", "ls", "--quiet", "--filter", &filter]).lines().count(), 1);
 }
+
+#[test]
+fn a_host_directory_and_an_image_volume_are_restored_together() {
+    requires_docker!();
+    let place = tempfile::tempdir().unwrap();
+    let host = place.path().join("db");
+    fs::create_dir(&host).unwrap();
+    let world = World::start(&format!("[policy]\nallow_host = [\"{}\"]\n", host.display()));
+    let (node, web) = (&world.node, world.node.name("web"));
+    let (base, tag) = (format!("orca-{}-base", node.project()), format!("volume-{}", node.project()));
+    docker(&["create", "--name", &base, "orca-test/app:1"]);
+    docker(&["commit", "--change", "VOLUME /store", &base, &format!("orca-test/app:{tag}")]);
+    docker(&["rm", &base]);
+    let mount = format!("volume = {{ host = \"{}\", path = \"/host\", backup = true }}", host.display());
+    node.deploy(&container("web", &tag, &format!("pull_policy = \"never\"\nuser = \"0\"\n{mount}"))).succeeded();
+    node.orca(&["exec", &web, "--", "/orca-test-app", "write", "/store/row"]).succeeded();
+    let listed = || node.json(&["volume", "ls"])["volumes"].as_array().unwrap().clone();
+    wait_until("the records of both volumes", PATIENCE, || listed().len() == 2);
+    let image = listed().iter().find_map(|volume| volume["location"]["docker"].as_str().map(directory)).unwrap();
+    let rows = [host.join("row"), image.join("row")];
+    let write = |text: &str| rows.iter().for_each(|row| fs::write(row, text).unwrap());
+    write("first");
+    assert_eq!(create(&world, &[]).len(), 2);
+
+    write("second");
+    node.orca(&["backup", "restore", &web, "-y"]).succeeded();
+    assert_eq!([node.text("web", "/file?/host/row"), node.text("web", "/file?/store/row")], ["first", "first"]);
+    for volume in listed() {
+        let copy = &volume["retained"][0];
+        let on_host = copy["location"]["host"].as_str().map(PathBuf::from);
+        assert_eq!(copy["expires"].is_null(), on_host.is_some(), "{volume}");
+        let kept = on_host.unwrap_or_else(|| directory(copy["location"]["docker"].as_str().unwrap()));
+        assert_eq!(fs::read_to_string(kept.join("row")).unwrap(), "second");
+    }
+    node.orca(&["rm", "-y", "--volumes", &web]).succeeded();
+    docker(&["rmi", &format!("orca-test/app:{tag}")]);
+}

@@ -234,7 +234,8 @@ async fn replace(
         return swapped.map(|()| Vec::new());
     }
     let expires = now() + RESTORED_KEPT;
-    let (mut in_place, mut fresh, mut copies, mut kept) = (BTreeMap::new(), BTreeMap::new(), Vec::new(), Vec::new());
+    let (mut in_place, mut on_host) = (BTreeMap::<VolumeName, NewCopy>::new(), BTreeMap::<VolumeName, NewCopy>::new());
+    let (mut fresh, mut copies, mut kept) = (BTreeMap::new(), Vec::new(), Vec::new());
     for (volume, spare) in &staged.spares {
         let record = state.volumes.get(volume).ok_or_else(|| format!("{volume} has no record"))?;
         let generation = record.generation;
@@ -243,17 +244,19 @@ async fn replace(
             copies.push((spare.clone(), None));
         } else {
             let copy = NewCopy { generation, location: record.location.clone(), previous: Some(spare.clone()) };
-            in_place.insert(volume.clone(), copy);
             copies.push((spare.clone(), Some(record.location.clone())));
-            let until = match spare {
-                Location::Docker(_) => format!("{}; `orca volume ls` lists it", expires.to_minute()),
-                Location::Host(_) => "you delete it".to_owned(),
+            // Orca never deletes a host directory, so it announces no expiry for one.
+            let (switched, until) = match spare {
+                Location::Docker(_) => (&mut in_place, format!("{}; `orca volume ls` lists it", expires.to_minute())),
+                Location::Host(_) => (&mut on_host, "you delete it".to_owned()),
             };
+            switched.insert(volume.clone(), copy);
             kept.push(format!("the replaced data of {volume} is kept in the {spare} until {until}"));
         }
     }
     // The replaced data is recorded before it moves, and a new copy after it is permanent, so a crash loses neither.
     switch(core, caller, node, in_place, RetainedReason::Restored, Some(expires)).await?;
+    switch(core, caller, node, on_host, RetainedReason::Restored, None).await?;
     ask(core, node, access, BackupTask::Commit { copies }).await.end().await?;
     switch(core, caller, node, fresh, RetainedReason::Superseded, None).await?;
     Ok(kept)
