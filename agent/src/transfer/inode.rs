@@ -87,7 +87,7 @@ impl Inode {
 
     fn xattrs(&self) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let path = self.path();
-        match rustix::fs::listxattr(&path, &mut [0u8; 0][..]) {
+        match rustix::fs::listxattr_query(&path) {
             Ok(0) | Err(Errno::NOTSUP) => return Ok(Vec::new()),
             Ok(_) => {}
             Err(error) => return Err(error.into()),
