@@ -232,6 +232,7 @@ fn every_command_speaks_json() {
         (&["ask", "is web well?"], "answer"),
         (&["generate", "redis"], "generated"),
         (&["backup", "list"], "backups"),
+        (&["volume", "ls"], "volumes"),
         (&["env", "list"], "previews"),
         (&["notify", "test"], "notify"),
         (&["webhooks", "list"], "webhooks"),
