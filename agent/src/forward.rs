@@ -96,7 +96,7 @@ struct Led {
     service: ServiceName,
     /// Of its replicas; the one by which they are known if that is not said.
     port: Option<u16>,
-    /// Whether the replica is told the caller's address first.
+    /// Whether the port had `proxy_protocol` when the caller arrived.
     is_announced: bool,
 }
 
@@ -175,7 +175,7 @@ impl Forward {
         // It is in flight at its replica now.
         drop(choosing);
         self.count.fetch_add(1, Ordering::Relaxed);
-        let header = match led.is_announced {
+        let header = match self.is_announced(&led, &way) {
             true => proxy_protocol::header(from, to),
             false => Vec::new(),
         };
@@ -227,6 +227,14 @@ impl Forward {
                 exposure.admits(from.ip()).then(led)
             }
         }
+    }
+
+    /// Whether the chosen replica expects a PROXY header. During a rollout, that depends on its revision.
+    fn is_announced(&self, led: &Led, way: &Way) -> bool {
+        let (Door::Port(port), Way::Connected(_, passage) | Way::There(_, passage)) = (&self.door, way) else {
+            return false;
+        };
+        self.tables.borrow().expects_proxy_header(*port, passage.revision()).unwrap_or(led.is_announced)
     }
 
     /// The way to the replica that should get this; nothing if none is ready within the hold time.

@@ -17,7 +17,8 @@ use crate::certificate::Challenge;
 use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, Revision, ServiceName};
 use crate::resource::Memory;
 use crate::secret::SecretName;
-use crate::spec::{Edge, ExposedPort, Exposure, Host, Protocol, Route};
+use crate::spec::edge::HeaderRules;
+use crate::spec::{Edge, ExposedPort, Exposure, Host, Protocol, Route, Service};
 use crate::xdp::XdpMode;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -57,6 +58,21 @@ impl Tables {
             && self.service_cidr == *service_cidr
             && self.xdp == *xdp
             && self.exposed == *exposed
+    }
+
+    /// Whether a replica of this revision expects a PROXY header on connections from an exposed port. `None` if the port
+    /// is not exposed.
+    pub fn expects_proxy_header(&self, port: ExposedPort, revision: Revision) -> Option<bool> {
+        let Exposed { service, exposure, .. } = self.exposed.get(&port)?;
+        let rewrite = self.services.get(service).and_then(|upstream| upstream.rewrites.get(&revision));
+        Some(rewrite.and_then(|rewrite| rewrite.proxy_protocol.get(&port).copied()).unwrap_or(exposure.proxy_protocol))
+    }
+
+    /// Whether any replica behind an exposed port expects a PROXY header, which the kernel cannot send.
+    pub fn needs_proxy_header(&self, port: ExposedPort) -> bool {
+        let Some(Exposed { service, exposure, .. }) = self.exposed.get(&port) else { return false };
+        let mut rewrites = self.services.get(service).into_iter().flat_map(|upstream| upstream.rewrites.values());
+        exposure.proxy_protocol || rewrites.any(|rewrite| rewrite.proxy_protocol.get(&port) == Some(&true))
     }
 }
 
@@ -132,11 +148,42 @@ pub struct Upstream {
     pub leaving: BTreeMap<ReplicaId, Duration>,
     #[serde(default, skip_serializing_if = "Edge::is_default")]
     pub edge: Edge,
+    /// The revisions among `backends` that expect requests in another form than the target revision.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rewrites: BTreeMap<Revision, Rewrite>,
     /// Which secret each name in `edge` means.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, SecretName>,
     #[serde(default, skip_serializing_if = "Endpoint::is_default")]
     pub endpoint: Endpoint,
+}
+
+/// The keys that change a request on its way to a replica, as one revision has them. They follow the replica's revision,
+/// because its code depends on them. Access rules and all other keys follow the target revision immediately.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rewrite {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub strip_prefix: Option<String>,
+    /// The rules for request headers.
+    pub headers: HeaderRules,
+    /// Only the exposed ports for which the target revision has the opposite setting.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub proxy_protocol: BTreeMap<ExposedPort, bool>,
+}
+
+impl Rewrite {
+    /// The keys of `spec`, if they differ from those of `target`.
+    pub fn between(spec: &Service, target: &Service) -> Option<Rewrite> {
+        let ports = spec.expose.iter().map(|(port, exposure)| (*port, exposure.proxy_protocol));
+        let proxy_protocol: BTreeMap<ExposedPort, bool> =
+            ports.filter(|(port, own)| target.expose.get(port).is_some_and(|it| it.proxy_protocol != *own)).collect();
+        let (strip_prefix, headers) = (&spec.edge.strip_prefix, &spec.edge.headers.request);
+        let is_same = *strip_prefix == target.edge.strip_prefix
+            && *headers == target.edge.headers.request
+            && proxy_protocol.is_empty();
+        (!is_same).then(|| Rewrite { strip_prefix: strip_prefix.clone(), headers: headers.clone(), proxy_protocol })
+    }
 }
 
 /// How containers and modules of the cluster reach a service by its name.
@@ -168,8 +215,7 @@ pub struct Backend {
     pub reach: Reach,
     /// Share of the requests relative to the other backends, 1 to 1000; equal for all but a canary.
     pub weight: u16,
-    /// What it speaks. That is its process's to say, unlike all else in [`Upstream::edge`]: during a rollout there may be
-    /// replicas of both kinds.
+    /// Follows the replica's revision, as the keys of [`Rewrite`] do: during a rollout there may be replicas of both kinds.
     #[serde(default, skip_serializing_if = "Protocol::is_default")]
     pub protocol: Protocol,
 }

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! `route`, `balance`, `framing` and `response` decide and do nothing else. What a service's file says about its requests
-//! is in `rules`, and each kind of it in a file of its own: `redirect`, `limit`, `login`, `fields`, `sticky`, `compress`.
+//! is in `rules`, and each kind of it in a file of its own: `redirect`, `limit`, `login`, `fields`, `rewrite`, `sticky`,
+//! `compress`.
 
 pub mod accept;
 pub mod access_log;
@@ -35,6 +36,7 @@ pub mod pool;
 pub mod pulse;
 pub mod redirect;
 pub mod response;
+pub mod rewrite;
 pub mod route;
 pub mod rules;
 pub mod serve;

@@ -41,6 +41,7 @@ pub struct Services(Arc<Shared>);
 pub struct Passage {
     replica: Arc<Replica>,
     target: Target,
+    revision: Revision,
     services: Arc<Shared>,
     _boarded: Boarded,
     _active: Active,
@@ -200,12 +201,12 @@ impl Services {
             Candidate { weight: *weight, load, available, revision: *revision, is_far: target.node().is_some() }
         };
         let chosen = choose(backends.len(), candidate, locality, rand::random())?;
-        let Backend { replica, target, .. } = backends[chosen];
+        let Backend { replica, target, revision, .. } = backends[chosen];
         // Still under the lock: once other tables are applied, whoever was chosen by these is seen in flight.
         let boarded = replica.flight.board(usage);
         let (replica, services) = (Arc::clone(replica), Arc::clone(&self.0));
         let active = self.activity().begin(Stage::Connection);
-        Some(Passage { replica, target: *target, services, _boarded: boarded, _active: active })
+        Some(Passage { replica, target: *target, revision: *revision, services, _boarded: boarded, _active: active })
     }
 
     /// Counts a TCP connection that the kernel carries to a replica, until the result is dropped.
@@ -286,6 +287,10 @@ impl Table {
 impl Passage {
     pub fn replica(&self) -> ReplicaId {
         self.replica.id
+    }
+
+    pub fn revision(&self) -> Revision {
+        self.revision
     }
 
     /// Its address, if it has one on this node.

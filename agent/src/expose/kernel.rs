@@ -121,7 +121,7 @@ impl InKernel {
             return;
         }
         // A client can be announced to its replica only where its bytes pass through our hands.
-        let direct = ports.iter().filter(|(_, exposed)| !exposed.exposure.proxy_protocol);
+        let direct = ports.iter().filter(|(port, _)| !tables.needs_proxy_header(**port));
         let served: BTreeSet<&ServiceName> = direct.map(|(_, exposed)| &exposed.service).collect();
         self.known.retain(|_, known| served.contains(&known.service));
         let mut ready = BTreeMap::new();
@@ -167,11 +167,11 @@ impl InKernel {
             connections_per_second: exposed.exposure.limits.connections_per_second,
             host_flows: true,
             // The other node would not know whether this client may come.
-            nodes: match may_send_on && !exposed.exposure.proxy_protocol && exposed.exposure.from.is_empty() {
+            nodes: match may_send_on && !tables.needs_proxy_header(**port) && exposed.exposure.from.is_empty() {
                 true => nodes(tables, exposed),
                 false => Vec::new(),
             },
-            backends: match exposed.exposure.proxy_protocol {
+            backends: match tables.needs_proxy_header(**port) {
                 true => Vec::new(),
                 false => backends(&exposed.service, exposed.exposure.to.get()),
             },

@@ -190,6 +190,7 @@ pub(super) mod tests {
             absence: Absence::Failing,
             response_timeout: Duration::from_secs(5),
             response_head_max: None,
+            rewrites: Default::default(),
             module: false,
             hold: None,
             leaving: BTreeMap::new(),

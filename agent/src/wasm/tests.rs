@@ -575,6 +575,7 @@ async fn proxy_before(store: Vec<Option<SocketAddr>>, modules: Arc<dyn Modules>)
         leaving: Default::default(),
         endpoint: Default::default(),
         response_head_max: None,
+        rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
     };
@@ -615,6 +616,7 @@ fn replacing(store: &[SocketAddr]) -> Arc<Tables> {
         leaving: Default::default(),
         endpoint: Default::default(),
         response_head_max: None,
+        rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
     };

@@ -10,7 +10,7 @@ use crate::goal::{Duty, Workload, replica_goal};
 use crate::id::{ReplicaId, Revision, ServiceName};
 use crate::plan::certificate::wanted;
 use crate::resource::Memory;
-use crate::route::{Absence, Backend, Endpoint, Exposed, Reach, RouteKey, Upstream};
+use crate::route::{Absence, Backend, Endpoint, Exposed, Reach, Rewrite, RouteKey, Upstream};
 use crate::secret::SecretName;
 use crate::spec::{Protocol, Route};
 use crate::state::{Deployed, PlacementState, RevisionRecord, State};
@@ -76,6 +76,12 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
     // Also those that it only answers until another service is ready to.
     let routes: BTreeSet<_> = kept.iter().flat_map(|record| &record.spec.routes).chain(held).collect();
     let routes = routes.into_iter().map(|route| json_bytes(&(RouteKey(route.clone()), name)));
+    // The target's keys are listed too when a failed rollout returns to the settled revision.
+    let rewrite = |template: &Revision| {
+        let spec = &deployed.record_for(*template)?.spec;
+        let all = kept.iter().filter_map(|record| Rewrite::between(spec, &record.spec));
+        Some((*template, all.max_by_key(json_bytes)?))
+    };
     let upstream = Upstream {
         backends: vec![],
         absence: Absence::ScaledToZero,
@@ -87,6 +93,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         endpoint: Endpoint { address: Some(Ipv4Addr::BROADCAST), port: Some(u16::MAX), internal: true },
         response_head_max: Some(Memory(u64::MAX)),
         edge: target.spec.edge.clone(),
+        rewrites: serving.keys().filter_map(rewrite).collect(),
         secrets: target
             .spec
             .edge

@@ -25,12 +25,13 @@ use std::time::Duration;
 
 use super::Step;
 use crate::certificate;
-use crate::id::{NodeId, ServiceName};
+use crate::id::{NodeId, Revision, ServiceName};
 use crate::network;
 use crate::replica::Phase;
-use crate::route::{Absence, Backend, Certificates, Endpoint, Exposed, Reach, RouteKey, Tables, Upstream};
+use crate::route::{Absence, Backend, Certificates, Endpoint, Exposed, Reach, Rewrite, RouteKey, Tables, Upstream};
 use crate::spec::{ExposedPort, Route, Strategy};
 use crate::state::{Deployed, Direction, Placement, PlacementState, State};
+use crate::version::ClusterVersion;
 use crate::view::View;
 
 /// What the weights of a service's backends add up to, about, when they are not equal.
@@ -372,6 +373,8 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Upstream
     });
     let leaving = leaving.collect();
     let edge = spec.edge.clone();
+    // An older node would ignore them, and nodes would disagree.
+    let rewrites = if view.state.version >= ClusterVersion::V2 { rewrites(deployed, &old) } else { BTreeMap::new() };
     let means = |secret: &str| Some((secret.to_owned(), view.state.secret(&name.project, secret)?.0));
     let secrets = edge.secrets().filter_map(means).collect();
     let endpoint = Endpoint {
@@ -388,9 +391,16 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Upstream
         hold,
         leaving,
         edge,
+        rewrites,
         secrets,
         endpoint,
     }
+}
+
+fn rewrites(deployed: &Deployed, backends: &[Backend]) -> BTreeMap<Revision, Rewrite> {
+    let rewrite = |revision| Some((revision, Rewrite::between(&deployed.record_for(revision)?.spec, deployed.spec())?));
+    let others = backends.iter().map(|backend| backend.revision).filter(|revision| *revision != deployed.template());
+    others.filter_map(rewrite).collect()
 }
 
 fn certificates(state: &State) -> Certificates {
@@ -423,7 +433,7 @@ mod tests {
     use crate::command::put::tests::put;
     use crate::command::{Applied, Command, Entry, NewNode};
     use crate::event::Actor;
-    use crate::id::{ReplicaId, Revision};
+    use crate::id::ReplicaId;
     use crate::inventory::Inventory;
     use crate::replica::{Observed, ReplicaReport};
     use crate::secret::{Opaque, SealingPublicKey};
@@ -535,6 +545,52 @@ mod tests {
         assert_eq!(speak(&world), [Protocol::Http1]);
         world.serve("shop/web");
         assert_eq!(speak(&world), [Protocol::Http1, Protocol::H2c]);
+    }
+
+    #[test]
+    fn keys_that_rewrite_requests_follow_the_revision_and_access_rules_apply_immediately() {
+        const NEW: &str = "routes = [\"/api/*\"]\nstrip_prefix = \"/api\"\ndeny = [\"10.0.0.0/8\"]";
+        let upstream = |world: &World| Arc::clone(&world.tables().services[&"shop/web".parse().unwrap()]);
+        for strategy in ["rolling", "recreate", "blue-green", "canary"] {
+            let mut world = World::new();
+            world.state.version = ClusterVersion::V2;
+            world.deploy("shop", "routes = [\"/api/*\"]");
+            world.serve("shop/web");
+            let old = upstream(&world).backends[0].revision;
+            world.deploy("shop", &format!("{NEW}\nenv = {{ V = \"2\" }}\ndeploy.strategy = \"{strategy}\""));
+            let during = upstream(&world);
+            assert_eq!(during.rewrites, BTreeMap::from([(old, Rewrite::default())]), "{strategy}");
+            assert_eq!((during.edge.strip_prefix.as_deref(), during.edge.deny.len()), (Some("/api"), 1));
+            world.state.version = ClusterVersion::V1;
+            assert!(upstream(&world).rewrites.is_empty());
+        }
+        // Without new replicas, the change is meant for those that run.
+        let mut world = World::new();
+        world.state.version = ClusterVersion::V2;
+        world.deploy("shop", "routes = [\"/api/*\"]");
+        world.serve("shop/web");
+        world.deploy("shop", NEW);
+        assert!(upstream(&world).rewrites.is_empty());
+    }
+
+    #[test]
+    fn the_proxy_header_follows_the_revision() {
+        const PLAIN: &str = "expose = [\"9001/tcp\"]";
+        const HEADER: &str = "expose = [{ port = \"9001/tcp\", proxy_protocol = \"v2\" }]";
+        for (old, new) in [(PLAIN, HEADER), (HEADER, PLAIN)] {
+            let mut world = World::new();
+            world.state.version = ClusterVersion::V2;
+            world.deploy("shop", old);
+            world.serve("shop/web");
+            world.deploy("shop", &format!("{new}\nenv = {{ V = \"2\" }}"));
+            world.serve("shop/web");
+            let tables = world.tables();
+            let port = *tables.exposed.keys().next().unwrap();
+            let backends = tables.services[&"shop/web".parse().unwrap()].backends.iter();
+            let expect: Vec<_> = backends.map(|backend| tables.expects_proxy_header(port, backend.revision)).collect();
+            assert_eq!(expect, [Some(old == HEADER), Some(new == HEADER)]);
+            assert!(tables.needs_proxy_header(port));
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! What the proxy does with a service's requests besides passing them on. All of it is optional, and none of it concerns
-//! the replicas: changing it changes the tables, and replaces nothing.
+//! the replicas: changing it changes the tables, and replaces nothing. If the same deploy replaces the replicas for another
+//! reason, the old ones keep their `protocol` and the keys of [`Rewrite`](crate::route::Rewrite).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -62,7 +62,7 @@ impl Ruled {
             self.left = self.left.checked_sub(data.len() as u64).ok_or(BodyError::TooLarge)?;
         } else if let Some(trailers) = frame.trailers_mut() {
             strip_trailers(trailers, self.is_trusted);
-            self.rules.request.apply_to_trailers(trailers);
+            self.rules.apply_to_trailers(trailers);
         }
         Ok(frame)
     }

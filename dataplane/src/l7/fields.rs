@@ -7,7 +7,7 @@ use orca_cluster::spec::edge::HeaderRules;
 use crate::header::{folded, is_of_hop, is_ours};
 
 /// Carried out in this order.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct FieldRules {
     remove: Vec<HeaderName>,
     set: Vec<(HeaderName, HeaderValue)>,
@@ -51,6 +51,11 @@ impl FieldRules {
         self.apply(headers);
     }
 
+    /// Whether [`apply_to_request`](FieldRules::apply_to_request) can change fields of this name.
+    pub fn affects(&self, name: &HeaderName) -> bool {
+        self.names().any(|ruled| ruled == name) || folded(name).is_some_and(|name| self.rules(&name))
+    }
+
     /// Takes out of a request's trailers what is ruled: many servers put them among the header's fields.
     pub fn apply_to_trailers(&self, trailers: &mut HeaderMap) {
         self.strip(trailers, |name| self.rules(folded(name).as_ref().unwrap_or(name)));
@@ -80,8 +85,11 @@ impl FieldRules {
 
     /// Whether there is a rule for a name that has no underscores.
     fn rules(&self, name: &HeaderName) -> bool {
-        let fields = self.set.iter().chain(&self.add).map(|(name, _)| name);
-        self.remove.iter().chain(fields).any(|ruled| ruled == name || folded(ruled).as_ref() == Some(name))
+        self.names().any(|ruled| ruled == name || folded(ruled).as_ref() == Some(name))
+    }
+
+    fn names(&self) -> impl Iterator<Item = &HeaderName> {
+        self.remove.iter().chain(self.set.iter().chain(&self.add).map(|(name, _)| name))
     }
 }
 

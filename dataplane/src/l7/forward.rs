@@ -34,6 +34,7 @@ use super::grpc::{self, Call};
 use super::https::{self, Arrival, Verdict, redirect};
 use super::pacing::Paced;
 use super::page::{Asked, Refusal, page};
+use super::rewrite::{Head, Rewrite};
 use super::route::host_name;
 use super::rules::Asker;
 use super::socket::End;
@@ -170,10 +171,7 @@ struct Way<'a> {
 /// The request as it goes to a replica, for as long as it is ours.
 struct Outgoing {
     method: Method,
-    uri: Uri,
-    /// The target as it goes over a wire, where it is none by the standard's letter.
-    raw: Option<Vec<u8>>,
-    headers: HeaderMap,
+    head: Head,
     /// Unless they are among the others.
     ours: Option<Ours>,
     body: Body,
@@ -338,10 +336,6 @@ impl Way<'_> {
                 headers.remove(name);
             }
         }
-        let path = match rules.as_ref().and_then(|rules| rules.strip_path(&path, &mut headers)) {
-            Some(stripped) => Cow::Owned(stripped),
-            None => path,
-        };
         let (uri, raw) = match (&raw, path) {
             (Some(raw), path) => {
                 let target = [&*path, split_query(raw).1].concat();
@@ -367,11 +361,8 @@ impl Way<'_> {
             id: self.id.clone(),
             host: authority.map(|authority| told.host.unwrap_or(authority)),
         };
-        let asker = rules.as_ref().map(|rules| {
-            let asker = rules.asker(address, parts.method == Method::HEAD, ours.proto == "https", &headers);
-            rules.request.apply_to_request(&mut headers);
-            asker
-        });
+        let is_head = parts.method == Method::HEAD;
+        let asker = rules.as_ref().map(|rules| rules.asker(address, is_head, ours.proto == "https", &headers));
         if hop.trailers {
             headers.insert(header::TE, HeaderValue::from_static("trailers"));
             headers.insert(header::CONNECTION, HeaderValue::from_static("te"));
@@ -387,9 +378,7 @@ impl Way<'_> {
         let mut outgoing = Outgoing {
             is_repeatable: is_empty && parts.method.is_idempotent(),
             method: parts.method,
-            uri,
-            raw,
-            headers,
+            head: Head::new(uri, raw, headers),
             ours: Some(ours),
             body: self.turn.follow(match &rules {
                 Some(rules) if !is_empty => Body::of_client_under(rules, body, is_trusted),
@@ -561,6 +550,7 @@ impl Way<'_> {
         outgoing: &mut Outgoing,
     ) -> Result<Passed, Failed> {
         self.exchange.attempted(backend);
+        outgoing.rewrite(backend.rewrite.as_ref());
         let target = backend.target;
         match target {
             Target::Module => return self.call(service, backend, outgoing, when_busy).await,
@@ -650,14 +640,14 @@ impl Way<'_> {
         })?;
         self.hold.goes_on();
         // Both sides of a call may be silent for long. Of others that is not accepted, whatever they say of themselves.
-        self.turn.converse(Call::of(&outgoing.headers).is_some());
+        self.turn.converse(Call::of(&outgoing.head.headers).is_some());
         let reused = place.is_reused();
         let gone = || Failed::Broken { reused, error: io::ErrorKind::BrokenPipe.into() };
         let body = outgoing.take_body().ok_or_else(gone)?;
         let ours = outgoing.ours.iter().flat_map(Ours::fields);
-        let mut headers = outgoing.headers.clone();
+        let mut headers = outgoing.head.headers.clone();
         headers.extend(ours.map(|(name, value)| (name.clone(), value.clone())));
-        let head = h2::head(outgoing.method.clone(), &outgoing.uri, headers);
+        let head = h2::head(outgoing.method.clone(), &outgoing.head.uri, headers);
         let aside = self.turn.aside().filter(|_| outgoing.takes_interim).map(|(aside, _)| aside);
         let exchanged = place.exchange(head, body, aside);
         match self.turn.in_time(service.response_timeout, exchanged).await.ok_or(Failed::Late)? {
@@ -775,6 +765,16 @@ fn pass_on(answer: Answer, upgrading: Option<&Turn>, replica: &Rc<Replica>) -> R
 }
 
 impl Outgoing {
+    /// Gives it the form that the next replica expects.
+    fn rewrite(&mut self, rewrite: Option<&Rc<Rewrite>>) {
+        if self.head.rewrite(rewrite)
+            && let Some(upload) = &mut self.upload
+        {
+            let ours = self.ours.iter().flat_map(Ours::fields);
+            upload.replace_head(&self.method, self.head.target(), &self.head.headers, ours);
+        }
+    }
+
     /// The request to send, from its beginning.
     fn upload(&mut self) -> &mut Option<Upload> {
         match &mut self.upload {
@@ -782,11 +782,8 @@ impl Outgoing {
             None => {
                 let body = std::mem::take(&mut self.body);
                 let ours = self.ours.iter().flat_map(Ours::fields);
-                let target = match &self.raw {
-                    Some(raw) => raw.as_slice(),
-                    None => self.uri.path_and_query().map_or("/", |path| path.as_str()).as_bytes(),
-                };
-                self.upload = Some(Upload::new(&self.method, target, &self.headers, ours, body, self.expects));
+                let (target, headers) = (self.head.target(), &self.head.headers);
+                self.upload = Some(Upload::new(&self.method, target, headers, ours, body, self.expects));
             }
         }
         &mut self.upload
@@ -797,12 +794,12 @@ impl Outgoing {
     fn request(&mut self) -> Option<Request<Body>> {
         let body = self.take_body()?;
         if let Some(ours) = self.ours.take() {
-            self.headers.extend(ours.fields().map(|(name, value)| (name.clone(), value.clone())));
+            self.head.headers.extend(ours.fields().map(|(name, value)| (name.clone(), value.clone())));
         }
         let (uri, headers) = if self.is_repeatable {
-            (self.uri.clone(), self.headers.clone())
+            (self.head.uri.clone(), self.head.headers.clone())
         } else {
-            (std::mem::take(&mut self.uri), std::mem::take(&mut self.headers))
+            (std::mem::take(&mut self.head.uri), std::mem::take(&mut self.head.headers))
         };
         let mut request = Request::new(body);
         *request.method_mut() = self.method.clone();
@@ -823,15 +820,15 @@ impl Outgoing {
     /// body is read before a replica takes it.
     fn bytes_here(&self) -> usize {
         let ours = self.ours.iter().flat_map(Ours::fields);
-        let fields = self.headers.iter().chain(ours).map(|(name, value)| name.as_str().len() + value.len());
-        let target = self.uri.path_and_query().map_or(0, |target| target.as_str().len());
+        let fields = self.head.headers.iter().chain(ours).map(|(name, value)| name.as_str().len() + value.len());
+        let target = self.head.uri.path_and_query().map_or(0, |target| target.as_str().len());
         target + fields.sum::<usize>() + if self.is_repeatable { 0 } else { BODY_HELD }
     }
 
     /// The request of before, to be sent elsewhere.
     fn take_back(&mut self, request: Request<Body>) {
         let (head, body) = request.into_parts();
-        (self.uri, self.headers, self.body) = (head.uri, head.headers, body);
+        (self.head.uri, self.head.headers, self.body) = (head.uri, head.headers, body);
     }
 }
 
@@ -953,12 +950,12 @@ fn in_origin_form(target: &[u8]) -> Vec<u8> {
 }
 
 /// A path, and its query with the `?`.
-fn split_query(target: &[u8]) -> (&[u8], &[u8]) {
+pub fn split_query(target: &[u8]) -> (&[u8], &[u8]) {
     target.split_at(target.iter().position(|byte| *byte == b'?').unwrap_or(target.len()))
 }
 
 /// The same target by the standard's letter, as a module gets it.
-fn escaped(target: &[u8]) -> Option<Uri> {
+pub fn escaped(target: &[u8]) -> Option<Uri> {
     let mut escaped = Vec::with_capacity(target.len() + 16);
     for byte in target {
         match byte {
@@ -981,7 +978,7 @@ fn expects_continue(version: Version, headers: &mut HeaderMap) -> bool {
 }
 
 /// The same in origin form with another path.
-fn with_path(uri: &Uri, mut path: Vec<u8>) -> Uri {
+pub fn with_path(uri: &Uri, mut path: Vec<u8>) -> Uri {
     if let Some(query) = uri.query() {
         path.push(b'?');
         path.extend_from_slice(query.as_bytes());

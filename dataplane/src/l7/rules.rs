@@ -4,17 +4,17 @@
 //! A request meets the rules in the order that people expect: redirects, addresses, rate limit, password, size, and then
 //! the replica.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use http::Response;
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderMap, HeaderValue};
 use ipnet::IpNet;
 use orca_cluster::certificate::KeyName;
-use orca_cluster::id::{ReplicaId, ServiceName};
-use orca_cluster::route::{Tables, Upstream};
+use orca_cluster::id::{ReplicaId, Revision, ServiceName};
+use orca_cluster::route::{self, Tables, Upstream};
 use orca_cluster::spec::edge::{self, Edge, RateLimit};
 
 use super::compress::{self, Coding, Encoder, Encoders};
@@ -22,11 +22,10 @@ use super::fields::FieldRules;
 use super::limit::{Limiter, Quota};
 use super::login::{Denied, Logins, Users};
 use super::page::Refusal;
-use super::redirect::{Elsewhere, Redirects, without_prefix};
+use super::redirect::{Elsewhere, Redirects};
+use super::rewrite::Rewrite;
 use super::sticky::{Sessions, Wish, is_for_everybody};
 use crate::{Body, Opened};
-
-static X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
 /// What the rules of all services have in common, for as long as the proxy runs.
 #[derive(Debug)]
@@ -47,8 +46,9 @@ pub struct Rules {
     login: Option<(Users, Arc<Logins>)>,
     /// Most bytes of a request's body.
     pub body_max: Option<u64>,
-    strip_prefix: Option<String>,
-    pub request: FieldRules,
+    /// For replicas of all revisions but those in `rewrites`.
+    rewrite: Option<Rewrite>,
+    rewrites: BTreeMap<Revision, Option<Rewrite>>,
     response: FieldRules,
     encoders: Option<Encoders>,
     sticky: Option<Sticky>,
@@ -91,7 +91,7 @@ impl Rulebook {
 
     /// The rules of all services that have any.
     pub fn read(&self, tables: &Tables, opened: &Opened) -> HashMap<ServiceName, Arc<Rules>> {
-        let with_rules = tables.services.iter().filter(|(_, upstream)| has_rules(&upstream.edge));
+        let with_rules = tables.services.iter().filter(|(_, upstream)| has_rules(upstream));
         with_rules.map(|(name, upstream)| (name.clone(), Arc::new(self.rules(name, upstream, opened)))).collect()
     }
 
@@ -127,6 +127,9 @@ impl Rulebook {
                 None
             }
         };
+        let of_revision = |(revision, keys): (&Revision, &route::Rewrite)| {
+            (*revision, Rewrite::new(keys.strip_prefix.as_deref(), &keys.headers))
+        };
         Rules {
             redirects: Redirects::new(redirects),
             deny: Networks::new(deny.iter().copied()),
@@ -134,8 +137,8 @@ impl Rulebook {
             limit: rate_limit.as_ref().map(limit),
             login: (!basic_auth.is_empty()).then(|| (users(name, upstream, opened), Arc::clone(&self.logins))),
             body_max: max_body.map(|size| size.0),
-            strip_prefix: strip_prefix.clone().filter(|prefix| prefix != "/"),
-            request: FieldRules::of_request(&headers.request),
+            rewrite: Rewrite::new(strip_prefix.as_deref(), &headers.request),
+            rewrites: upstream.rewrites.iter().map(of_revision).collect(),
             response: FieldRules::of_response(&headers.response),
             encoders: compress.then(|| self.encoders.clone()),
             sticky,
@@ -144,9 +147,9 @@ impl Rulebook {
 }
 
 /// Whether a file says something that concerns requests once they are here.
-fn has_rules(edge: &Edge) -> bool {
-    let Edge { protocol, tls, hsts, .. } = edge.clone();
-    *edge != Edge { protocol, tls, hsts, ..Edge::default() }
+fn has_rules(upstream: &Upstream) -> bool {
+    let Edge { protocol, tls, hsts, .. } = upstream.edge.clone();
+    !upstream.rewrites.is_empty() || upstream.edge != Edge { protocol, tls, hsts, ..Edge::default() }
 }
 
 /// Those who may log in. What cannot be read lets nobody in.
@@ -212,17 +215,16 @@ impl Rules {
         }
     }
 
-    /// The path that a replica sees, if that is another. The replica is told what is missing.
-    pub fn strip_path(&self, path: &[u8], headers: &mut HeaderMap) -> Option<Vec<u8>> {
-        let prefix = self.strip_prefix.as_deref()?;
-        let rest = without_prefix(prefix, path)?;
-        // A trusted proxy may have taken something off before.
-        let before = headers.get(&X_FORWARDED_PREFIX).map_or(&b""[..], HeaderValue::as_bytes);
-        let all = [before.strip_suffix(b"/").unwrap_or(before), prefix.as_bytes()].concat();
-        if let Ok(all) = HeaderValue::from_maybe_shared(all) {
-            headers.insert(&X_FORWARDED_PREFIX, all);
+    /// The changes to requests for replicas of this revision.
+    pub fn rewrite(&self, revision: Revision) -> Option<&Rewrite> {
+        self.rewrites.get(&revision).unwrap_or(&self.rewrite).as_ref()
+    }
+
+    /// Removes the fields from a request's trailers for which any revision has a rule.
+    pub fn apply_to_trailers(&self, trailers: &mut HeaderMap) {
+        for rewrite in self.rewrites.values().flatten().chain(&self.rewrite) {
+            rewrite.fields.apply_to_trailers(trailers);
         }
-        Some(if rest.is_empty() { b"/".to_vec() } else { rest.to_vec() })
     }
 
     /// Takes from a request what its response will depend on.

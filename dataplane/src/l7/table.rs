@@ -24,6 +24,7 @@ use super::certificate::Certificates;
 use super::count::{self, Book, Flight};
 use super::https::{Need, Rule};
 use super::pool::Pool;
+use super::rewrite::Rewrite;
 use super::route::Routes;
 use super::rules::Rules;
 use super::sticky::{Wish, lot};
@@ -82,6 +83,8 @@ pub struct Backend {
     pub target: Target,
     /// What it speaks, unless it is a module.
     pub protocol: Protocol,
+    /// How requests of clients are changed for it.
+    pub rewrite: Option<Rc<Rewrite>>,
     pub weight: u16,
     pub cell: Arc<count::Cell>,
 }
@@ -173,6 +176,7 @@ impl Table {
         let mut services = HashMap::with_capacity(tables.services.len());
         replicas.0.values().for_each(|replica| replica.target.set(None));
         for (name, upstream) in &tables.services {
+            let rules = rules.get(name);
             let mut backends = Vec::with_capacity(upstream.backends.len());
             for backend in &upstream.backends {
                 let target = Target::of(backend);
@@ -184,6 +188,7 @@ impl Table {
                     target,
                     // A module on another node is called there, by whoever reads the request.
                     protocol: if upstream.module { Protocol::Http1 } else { backend.protocol },
+                    rewrite: rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new),
                     weight: backend.weight,
                     cell: book.revision(name, backend.revision),
                 });
@@ -196,7 +201,7 @@ impl Table {
                 hold: upstream.hold,
                 response_head_max: usize::try_from(head_max(upstream).0).unwrap_or(usize::MAX),
                 unserved: book.unserved(name),
-                rules: rules.get(name).cloned(),
+                rules: rules.cloned(),
                 https: Rule::of(&upstream.edge),
                 host: None,
             };
@@ -246,7 +251,15 @@ fn api_service(replica: &Rc<Replica>) -> Service {
     let label = |text: &str| Label::new(text).expect("a word is a label");
     Service {
         name: ServiceName::new(label("orca"), label("api")),
-        backends: vec![Backend { replica: Rc::clone(replica), revision, target, protocol, weight, cell }],
+        backends: vec![Backend {
+            replica: Rc::clone(replica),
+            revision,
+            target,
+            protocol,
+            rewrite: None,
+            weight,
+            cell,
+        }],
         absence: Absence::Failing,
         response_timeout: API_TIME_MAX,
         hold: None,

@@ -25,6 +25,8 @@ const FIELD_BYTES_USUAL: usize = 64;
 pub struct Upload {
     /// Encoded, and from `written` on not yet written.
     head: Vec<u8>,
+    /// The length of the request line and the fields at the start of `head`, without the framing of the body.
+    fields_end: usize,
     written: usize,
     /// What comes behind `head`.
     piece: Bytes,
@@ -77,18 +79,8 @@ impl Upload {
         } else {
             Place::Chunked
         };
-        let mut head = Vec::with_capacity(HEAD_BYTES_USUAL.max(headers.len() * FIELD_BYTES_USUAL));
-        head.extend_from_slice(method.as_str().as_bytes());
-        head.push(b' ');
-        // `*` asks about the server as a whole.
-        if !target.starts_with(b"/") && target != b"*" {
-            head.push(b'/');
-        }
-        head.extend_from_slice(target);
-        head.extend_from_slice(b" HTTP/1.1\r\n");
-        for (name, value) in headers.iter().chain(more) {
-            write_field(&mut head, name.as_str(), value.as_bytes());
-        }
+        let mut head = encode(method, target, headers, more);
+        let fields_end = head.len();
         if place == Place::Chunked {
             head.extend_from_slice(b"transfer-encoding: chunked\r\n");
         }
@@ -97,6 +89,7 @@ impl Upload {
         let is_held = is_held && place != Place::Ended;
         Upload {
             head,
+            fields_end,
             written: 0,
             piece: Bytes::new(),
             tail: b"",
@@ -112,6 +105,21 @@ impl Upload {
     pub fn rewind(&mut self) {
         self.written = 0;
         self.has_begun = false;
+    }
+
+    /// Replaces the request line and the fields before another attempt. A piece of the body that was read is kept.
+    pub fn replace_head<'a>(
+        &mut self,
+        method: &Method,
+        target: &[u8],
+        headers: &'a HeaderMap,
+        more: impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)>,
+    ) {
+        let mut head = encode(method, target, headers, more);
+        let fields_end = std::mem::replace(&mut self.fields_end, head.len());
+        // `head` is cleared only once part of a body has been sent, and such a request is not sent again.
+        head.extend_from_slice(&self.head[fields_end..]);
+        self.head = head;
     }
 
     pub fn is_held(&self) -> bool {
@@ -247,6 +255,28 @@ impl Upload {
         self.head.extend_from_slice(b"\r\n");
         self.place = Place::Ended;
     }
+}
+
+/// The request line and the fields, without the empty line after them.
+fn encode<'a>(
+    method: &Method,
+    target: &[u8],
+    headers: &'a HeaderMap,
+    more: impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)>,
+) -> Vec<u8> {
+    let mut head = Vec::with_capacity(HEAD_BYTES_USUAL.max(headers.len() * FIELD_BYTES_USUAL));
+    head.extend_from_slice(method.as_str().as_bytes());
+    head.push(b' ');
+    // `*` asks about the server as a whole.
+    if !target.starts_with(b"/") && target != b"*" {
+        head.push(b'/');
+    }
+    head.extend_from_slice(target);
+    head.extend_from_slice(b" HTTP/1.1\r\n");
+    for (name, value) in headers.iter().chain(more) {
+        write_field(&mut head, name.as_str(), value.as_bytes());
+    }
+    head
 }
 
 /// Neither part can hold a line's end: their types see to that.

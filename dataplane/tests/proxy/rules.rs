@@ -9,8 +9,9 @@ use bytes::Bytes;
 use http::Response;
 use http_body_util::Full;
 use orca_cluster::certificate::KeyName;
+use orca_cluster::id::Revision;
 use orca_cluster::resource::Memory;
-use orca_cluster::route::{Tables, Upstream};
+use orca_cluster::route::{Rewrite, Tables, Upstream};
 use orca_cluster::secret::SecretName;
 use orca_cluster::spec::edge::{Edge, HeaderRules, Headers, RateLimit, Redirect, RedirectFrom, Sticky};
 use orca_dataplane::{Config, DataPlane, NoModules, Opened};
@@ -52,6 +53,58 @@ async fn mirror() -> SocketAddr {
 
 fn fields(all: &[(&str, &str)]) -> BTreeMap<String, String> {
     all.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}
+
+/// Revision 2 is the target; revision 1 has other rules.
+fn two_revisions(backends: &[(u64, SocketAddr)]) -> Arc<Tables> {
+    let request = HeaderRules { set: fields(&[("x-team", "new")]), ..HeaderRules::default() };
+    let headers = Headers { request, ..Headers::default() };
+    let edge = Edge { strip_prefix: Some("/api".to_owned()), headers, ..Edge::default() };
+    let old = HeaderRules { add: fields(&[("x-old", "1")]), ..HeaderRules::default() };
+    let rewrites = BTreeMap::from([(Revision(1), Rewrite { headers: old, ..Rewrite::default() })]);
+    Arc::new(tables_with(Upstream { edge, rewrites, ..upstream(backends) }))
+}
+
+/// The path and the ruled fields in a response of [`mirror`].
+fn form(reply: &Reply) -> BTreeSet<&str> {
+    let is_ruled = |line: &&str| ["/", "x-team", "x-old", "x-forwarded-prefix"].iter().any(|it| line.starts_with(it));
+    reply.text().lines().filter(is_ruled).collect()
+}
+
+const REQUEST: &str = "GET /api/v?x=1 HTTP/1.1\r\nHost: a\r\nX-Team: own\r\n\r\n";
+const OLD_FORM: [&str; 3] = ["/api/v?x=1", "x-old: 1", "x-team: own"];
+const NEW_FORM: [&str; 3] = ["/v?x=1", "x-forwarded-prefix: /api", "x-team: new"];
+
+#[tokio::test]
+async fn a_replica_gets_requests_in_the_form_of_its_revision() {
+    let plane = start(1, limits());
+    for (revision, expected) in [(1, OLD_FORM), (2, NEW_FORM)] {
+        plane.apply(two_revisions(&[(revision, mirror().await)])).await;
+        let mut client = Client::connect(&plane).await;
+        client.send(REQUEST).await;
+        assert_eq!(form(&client.reply().await.unwrap()), BTreeSet::from(expected));
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_is_sent_again_gets_the_form_of_the_second_replica() {
+    for (first, second, expected) in [(1, 2, NEW_FORM), (2, 1, OLD_FORM)] {
+        let (accepted, mut connections) = tokio::sync::mpsc::unbounded_channel();
+        let failing = raw(move |stream| {
+            accepted.send(stream).unwrap();
+            async {}
+        })
+        .await;
+        let plane = start(1, limits());
+        plane.apply(two_revisions(&[(first, failing)])).await;
+        let mut client = Client::connect(&plane).await;
+        client.send(REQUEST).await;
+        let mut connection = connections.recv().await.unwrap();
+        read_head(&mut connection).await.unwrap();
+        plane.apply(two_revisions(&[(second, mirror().await)])).await;
+        drop(connection);
+        assert_eq!(form(&client.reply().await.unwrap()), BTreeSet::from(expected));
+    }
 }
 
 #[tokio::test]
