@@ -62,6 +62,7 @@ fn tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
         absence: Absence::Starting,
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
+        measured: false,
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

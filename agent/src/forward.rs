@@ -4,6 +4,8 @@
 //!
 //! If no replica is ready, a connection is held for a limited time and then reset. While the only replica is being replaced,
 //! it is held until the successor is ready.
+//!
+//! While a canary with `auto_promote` runs, HTTP connections to the service's name are handed to the proxy instead.
 
 mod datagrams;
 mod module;
@@ -171,6 +173,10 @@ impl Forward {
             debug!(door = ?self.door, %from, "refused: it is not open to this caller");
             return reset(&caller);
         };
+        if matches!(self.door, Door::Name(_)) && self.services.measure(&led.service, &caller).await {
+            self.count.fetch_add(1, Ordering::Relaxed);
+            return;
+        }
         let Some(way) = self.reach(&led, Channel::Stream).await else { return reset(&caller) };
         // It is in flight at its replica now.
         drop(choosing);

@@ -206,6 +206,7 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
         absence: Absence::Starting,
         response_timeout: Duration::from_secs(30),
         response_head_max: None,
+        measured: false,
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

@@ -850,6 +850,7 @@ mod tests {
             response_timeout: Duration::from_secs(60),
             module: false,
             response_head_max: None,
+            measured: false,
             rewrites: Default::default(),
             edge: Default::default(),
             secrets: Default::default(),

@@ -156,6 +156,9 @@ pub struct Upstream {
     pub secrets: BTreeMap<String, SecretName>,
     #[serde(default, skip_serializing_if = "Endpoint::is_default")]
     pub endpoint: Endpoint,
+    /// A canary with `auto_promote` runs. HTTP calls by name go through the proxy, so that they count for its verdict.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub measured: bool,
 }
 
 /// The keys that change a request on its way to a replica, as one revision has them. They follow the replica's revision,

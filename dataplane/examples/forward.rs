@@ -38,6 +38,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         absence: Absence::Starting,
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
+        measured: false,
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

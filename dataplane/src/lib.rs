@@ -337,6 +337,7 @@ impl DataPlane {
             let orders = spawn(index, parts, entrance).map_err(StartError::Worker)?;
             workers.push(Worker { orders, book });
         }
+        let orders = workers.iter().map(|worker| worker.orders.downgrade()).collect();
         Ok(DataPlane(Arc::new(Shared {
             started: now(),
             workers,
@@ -347,6 +348,7 @@ impl DataPlane {
             services: Services::new(
                 Arc::downgrade(&modules),
                 Arc::downgrade(&neighbours),
+                orders,
                 services_book,
                 config.limits.hold_time_max,
             ),

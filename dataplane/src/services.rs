@@ -9,21 +9,26 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
+use http::StatusCode;
 use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_cluster::route::Tables;
+use orca_cluster::spec::Protocol;
 use orca_cluster::traffic::Traffic;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::sync::mpsc::WeakUnboundedSender;
 
 use crate::drain::{Active, Activity, Stage};
+use crate::l7::accept::Order;
 use crate::l7::balance::{Candidate, Health, Locality, choose};
-use crate::l7::count::{Boarded, Book, Flight, Usage};
+use crate::l7::count::{Boarded, Book, Cell, Ended, Flight, Usage};
 use crate::l7::forward::is_our_shortage;
 use crate::l7::table::Target;
 use crate::neighbours::{Channel, Duplex, Neighbours, NoNeighbours, RESTART_WAIT_MAX, RESTARTING};
 use crate::{Body, Modules, NoModules, Offered, WhenBusy};
 
+mod measure;
 mod module;
 
 /// How long a TCP connection waits for the successor of a replica that is being replaced. `hold_secs` would often be too
@@ -42,6 +47,8 @@ pub struct Passage {
     replica: Arc<Replica>,
     target: Target,
     revision: Revision,
+    /// Where the request counts and when it began, while a canary is measured.
+    measured: Option<(Arc<Cell>, Instant)>,
     services: Arc<Shared>,
     _boarded: Boarded,
     _active: Active,
@@ -59,6 +66,8 @@ struct Shared {
     modules: Weak<dyn Modules>,
     /// So do they.
     neighbours: Weak<dyn Neighbours>,
+    /// The proxy's workers. They stop when the last strong sender is dropped.
+    workers: Vec<WeakUnboundedSender<Order>>,
 }
 
 /// How a replica of this node is reached here.
@@ -94,6 +103,9 @@ struct Service {
     is_replaced: bool,
     /// Other projects may use it too.
     internal: bool,
+    /// Present while a canary is measured. Without it, the book would merge the counts of all revisions as soon as no
+    /// replica is ready.
+    measured: Option<Arc<Cell>>,
 }
 
 #[derive(Debug)]
@@ -102,6 +114,9 @@ struct Backend {
     target: Target,
     revision: Revision,
     weight: u16,
+    protocol: Protocol,
+    /// Present while a canary is measured.
+    cell: Option<Arc<Cell>>,
 }
 
 #[derive(Debug)]
@@ -120,7 +135,8 @@ impl fmt::Debug for Shared {
 /// No services.
 impl Default for Services {
     fn default() -> Services {
-        Services::new(Weak::<NoModules>::new(), Weak::<NoNeighbours>::new(), Book::default(), Duration::ZERO)
+        let (modules, neighbours) = (Weak::<NoModules>::new(), Weak::<NoNeighbours>::new());
+        Services::new(modules, neighbours, Vec::new(), Book::default(), Duration::ZERO)
     }
 }
 
@@ -128,12 +144,13 @@ impl Services {
     pub(crate) fn new(
         modules: Weak<dyn Modules>,
         neighbours: Weak<dyn Neighbours>,
+        workers: Vec<WeakUnboundedSender<Order>>,
         book: Book,
         hold_time_max: Duration,
     ) -> Services {
         let (table, changed) = Default::default();
         let began = Instant::now();
-        Services(Arc::new(Shared { table, changed, book, hold_time_max, began, modules, neighbours }))
+        Services(Arc::new(Shared { table, changed, book, hold_time_max, began, modules, neighbours, workers }))
     }
 
     /// Where a replica is on this node; nothing if it is not, or no longer, one that takes requests here.
@@ -144,6 +161,28 @@ impl Services {
     /// Serves the requests for a module that come over a connection from another node, by HTTP/1.1.
     pub async fn serve(&self, replica: ReplicaId, stream: impl Duplex + 'static) -> Result<(), hyper::Error> {
         module::serve(self.clone(), replica, stream).await
+    }
+
+    /// Hands a connection to a service's name to the proxy, if the service's canary is measured and the caller speaks the
+    /// same version of HTTP as a replica. Returns whether the proxy serves it now; if not, nothing has been read from it.
+    pub async fn measure(&self, service: &ServiceName, caller: &TcpStream) -> bool {
+        if !self.is_measured(service, None) {
+            return false;
+        }
+        let Some(protocol) = measure::protocol(caller).await else { return false };
+        let workers = &self.0.workers;
+        let worker = workers.get(usize::from(rand::random::<u16>()) % workers.len().max(1));
+        match worker.filter(|_| self.is_measured(service, Some(protocol))) {
+            Some(worker) => measure::hand_over(worker, caller, service).await.is_some(),
+            None => false,
+        }
+    }
+
+    /// Whether a service is measured and has a ready replica, of this protocol if one is given.
+    fn is_measured(&self, service: &ServiceName, protocol: Option<Protocol>) -> bool {
+        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let fits = |backend: &Backend| protocol.is_none_or(|protocol| backend.protocol == protocol);
+        table.services.get(service).is_some_and(|found| found.measured.is_some() && found.backends.iter().any(fits))
     }
 
     /// Where work that bypasses the proxy's workers is counted for a stop.
@@ -195,18 +234,27 @@ impl Services {
             Purpose::L4(Channel::Datagrams) => (Locality::Preferred, Usage::Flow),
         };
         let candidate = |index: usize| {
-            let Backend { replica, target, revision, weight } = backends[index];
+            let Backend { replica, target, revision, weight, .. } = backends[index];
             let available = replica.health().is_available(now) && !avoid.contains(&replica.id);
             let load = if usage == Usage::Request { replica.flight.load() } else { replica.flight.l4_load() };
             Candidate { weight: *weight, load, available, revision: *revision, is_far: target.node().is_some() }
         };
         let chosen = choose(backends.len(), candidate, locality, rand::random())?;
-        let Backend { replica, target, revision, .. } = backends[chosen];
+        let Backend { replica, target, revision, cell, .. } = backends[chosen];
+        let measured = cell.clone().map(|cell| (cell, Instant::now()));
         // Still under the lock: once other tables are applied, whoever was chosen by these is seen in flight.
         let boarded = replica.flight.board(usage);
         let (replica, services) = (Arc::clone(replica), Arc::clone(&self.0));
         let active = self.activity().begin(Stage::Connection);
-        Some(Passage { replica, target: *target, revision: *revision, services, _boarded: boarded, _active: active })
+        Some(Passage {
+            replica,
+            target: *target,
+            revision: *revision,
+            measured,
+            services,
+            _boarded: boarded,
+            _active: active,
+        })
     }
 
     /// Counts a TCP connection that the kernel carries to a replica, until the result is dropped.
@@ -273,12 +321,14 @@ impl Table {
                     target,
                     revision: backend.revision,
                     weight: backend.weight,
+                    protocol: if upstream.module { Protocol::Http1 } else { backend.protocol },
+                    cell: upstream.measured.then(|| book.revision(name, backend.revision)),
                 });
             }
             let hold = upstream.absence.may_end_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
             let is_replaced = upstream.hold.is_some_and(|hold| !hold.is_zero());
-            services
-                .insert(name.clone(), Service { backends, hold, is_replaced, internal: upstream.endpoint.internal });
+            let (internal, measured) = (upstream.endpoint.internal, upstream.measured.then(|| book.unserved(name)));
+            services.insert(name.clone(), Service { backends, hold, is_replaced, internal, measured });
         }
         Table { services, replicas, here }
     }
@@ -362,6 +412,14 @@ impl Passage {
         match (self.target, self.services.modules.upgrade()) {
             (Target::Module, Some(modules)) => modules.call(self.replica.id, request, when_busy),
             _ => Err(Box::new(request)),
+        }
+    }
+
+    /// Counts the request if its service's canary is measured. Without a response it counts as 502.
+    pub fn count(&self, status: Option<StatusCode>) {
+        if let Some((cell, began)) = &self.measured {
+            let status = Some(status.unwrap_or(StatusCode::BAD_GATEWAY));
+            cell.count(Ended { status, cut: false, moved: false, latency: began.elapsed() });
         }
     }
 

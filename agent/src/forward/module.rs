@@ -49,7 +49,9 @@ async fn answer(request: Request<Incoming>, service: &ServiceName, services: &Se
         let when_busy = if is_again { WhenBusy::Wait } else { WhenBusy::GiveBack };
         match passage.call(request, when_busy) {
             Ok(answer) => {
-                return match answer.await {
+                let answered = answer.await;
+                passage.count(answered.as_ref().ok().map(Response::status));
+                return match answered {
                     Ok(mut response) => {
                         passage.succeeded();
                         strip_hop_fields(response.headers_mut());

@@ -63,6 +63,11 @@ pub(super) fn reply(packet: &[u8], tables: &Tables, taken: &BTreeSet<Ipv4Addr>, 
                 return answer(own.as_slice());
             }
             match (answer(&near), own.filter(|_| upstream.endpoint.port.is_some()).map(|own| answer(&[own]))) {
+                // A call to a replica's own address would not be counted. The kernel is still asked to admit the caller,
+                // for the service's other ports.
+                (_, Some(Reply::Answer(service))) if upstream.measured => {
+                    Reply::Near { replicas: service.clone(), service }
+                }
                 (Reply::Answer(replicas), Some(Reply::Answer(service))) => Reply::Near { replicas, service },
                 (answer, _) => answer,
             }
@@ -190,6 +195,7 @@ pub(super) mod tests {
             absence: Absence::Failing,
             response_timeout: Duration::from_secs(5),
             response_head_max: None,
+            measured: false,
             rewrites: Default::default(),
             module: false,
             hold: None,
@@ -276,6 +282,17 @@ pub(super) mod tests {
         }
         assert_eq!(told(&shop, "cache.", RecordType::AAAA), "NoError");
         assert_eq!(told(&shop, ".", RecordType::NS), "outside");
+    }
+
+    #[test]
+    fn a_measured_service_resolves_to_its_virtual_address_for_every_caller() {
+        let mut tables = tables();
+        for upstream in tables.services.values_mut() {
+            Arc::make_mut(upstream).measured = true;
+        }
+        let answer = reply(&query("cache.", RecordType::A), &tables, &BTreeSet::new(), &container("shop"));
+        let Reply::Near { replicas, service } = answer else { panic!("a replica is in the caller's network") };
+        assert_eq!([words(&replicas), words(&service)], ["NoError 10.212.0.16 1s"; 2]);
     }
 
     #[test]

@@ -33,7 +33,8 @@ fn service(upstream: &Upstream, network: Ipv4Net) -> Option<Service> {
     let near: Vec<_> = replicas(upstream, network).map(|(backend, address)| (address, backend.weight)).collect();
     // On trial, a revision gets its exact share wherever its replicas are. Otherwise all weights are 1.
     let is_trial = upstream.backends.iter().any(|backend| backend.weight > 1);
-    let is_shared = is_trial && near.len() < upstream.backends.len();
+    // The forwarder also gets the connections whose requests have to be counted.
+    let is_shared = upstream.measured || (is_trial && near.len() < upstream.backends.len());
     (!near.is_empty()).then(|| Service { network: network.network(), address, is_shared, replicas: near })
 }
 
@@ -108,6 +109,14 @@ mod tests {
         let (near, second, far) = (here("172.18.0.5:80"), here("172.18.0.6:80"), Reach::Via(NodeId(2)));
         assert!(led(&[near, second], &[9, 1]).ends_with("172.18.0.5:80 x9, 172.18.0.6:80 x1"));
         assert!(led(&[near, far], &[9, 1]).ends_with("172.18.0.5:80 x9 and others"));
+    }
+
+    #[test]
+    fn connections_to_a_measured_service_are_left_to_the_forwarder() {
+        let endpoint = Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(80), internal: false };
+        let mut api = upstream(endpoint, &[here("172.18.0.5:80")]);
+        Arc::make_mut(&mut api).measured = true;
+        assert!(service(&api, "172.18.0.0/16".parse().unwrap()).unwrap().is_shared);
     }
 
     #[test]

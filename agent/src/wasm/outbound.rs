@@ -96,15 +96,18 @@ impl Policy {
             }
         };
         let (reached, passage) = timeout(connect_time, reaching).await.map_err(|_| Error::ConnectionTimeout)??;
-        let (response, drive) = match reached {
-            Reached::Connected(stream, request) => exchange(stream, *request, &options).await?,
-            Reached::Called(answer) => {
-                let response = self.answer(&target, answer, &options).await?;
+        let answered = match reached {
+            Reached::Connected(stream, request) => exchange(stream, *request, &options).await,
+            Reached::Called(answer) => self.answer(&target, answer, &options).await.map(|response| {
                 // As through a connection, where hyper sees to it.
                 let response = if is_head { response.map(|_| Body::empty()) } else { response };
                 (response, Box::new(async { Ok(()) }) as Drive)
-            }
+            }),
         };
+        if let Some(passage) = &passage {
+            passage.count(answered.as_ref().ok().map(|(response, _)| response.status()));
+        }
+        let (response, drive) = answered?;
         if let Some(passage) = &passage {
             passage.succeeded();
         }
@@ -172,6 +175,7 @@ impl Policy {
                     };
                     passage.refused(&error);
                     if is_again || refused.len() + 1 >= REPLICAS_TRIED_MAX {
+                        passage.count(None);
                         return Err(Error::Connect(error));
                     }
                     refused.push(passage.replica());

@@ -575,6 +575,7 @@ async fn proxy_before(store: Vec<Option<SocketAddr>>, modules: Arc<dyn Modules>)
         leaving: Default::default(),
         endpoint: Default::default(),
         response_head_max: None,
+        measured: false,
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
@@ -616,6 +617,7 @@ fn replacing(store: &[SocketAddr]) -> Arc<Tables> {
         leaving: Default::default(),
         endpoint: Default::default(),
         response_head_max: None,
+        measured: false,
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
@@ -634,6 +636,22 @@ async fn a_module_reaches_the_services_of_its_project_by_name() {
     let proxy = proxy(&[neighbour().await]).await;
     let module = bench.probe(|start| start.services = proxy.services()).await;
     assert_eq!(answer(&module, STOCK).await, (StatusCode::OK, "12 ropes\n".to_owned()));
+}
+
+#[tokio::test]
+async fn calls_of_a_module_count_for_a_canary_that_is_measured() {
+    let bench = Bench::new();
+    let proxy = proxy(&[]).await;
+    let mut tables = replacing(&[neighbour().await]);
+    for upstream in Arc::make_mut(&mut tables).services.values_mut() {
+        Arc::make_mut(upstream).measured = true;
+    }
+    proxy.apply(tables).await;
+    let module = bench.probe(|start| start.services = proxy.services()).await;
+    assert_eq!(answer(&module, STOCK).await.0, StatusCode::OK);
+    let traffic = proxy.traffic(Timestamp(0));
+    let store = traffic.services.values().next().expect("there is one service");
+    assert_eq!(store.revisions[&Revision(1)].statuses, [0, 1, 0, 0, 0]);
 }
 
 #[tokio::test]

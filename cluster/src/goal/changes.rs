@@ -218,6 +218,7 @@ mod tests {
             absence: Absence::Starting,
             response_timeout: Duration::from_secs(seconds),
             response_head_max: None,
+            measured: false,
             rewrites: Default::default(),
             edge: Default::default(),
             secrets: Default::default(),

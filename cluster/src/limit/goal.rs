@@ -92,6 +92,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         leaving: BTreeMap::from([(ReplicaId(u64::MAX), Duration::MAX)]),
         endpoint: Endpoint { address: Some(Ipv4Addr::BROADCAST), port: Some(u16::MAX), internal: true },
         response_head_max: Some(Memory(u64::MAX)),
+        measured: target.spec.deploy.auto_promote.is_some(),
         edge: target.spec.edge.clone(),
         rewrites: serving.keys().filter_map(rewrite).collect(),
         secrets: target

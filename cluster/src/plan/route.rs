@@ -297,6 +297,13 @@ fn canary_weight(deployed: &Deployed) -> Option<u8> {
     }
 }
 
+/// Whether a canary with `auto_promote` runs. This includes its start, so that connections opened meanwhile count later.
+fn is_measured(deployed: &Deployed) -> bool {
+    canary_weight(deployed).is_some()
+        && deployed.spec().deploy.auto_promote.is_some()
+        && deployed.settled_record().is_some_and(|settled| settled.template != deployed.template())
+}
+
 fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Upstream {
     let spec = deployed.spec();
     // A service may be on its way from one kind to the other.
@@ -373,8 +380,10 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Upstream
     });
     let leaving = leaving.collect();
     let edge = spec.edge.clone();
-    // An older node would ignore them, and nodes would disagree.
-    let rewrites = if view.state.version >= ClusterVersion::V2 { rewrites(deployed, &old) } else { BTreeMap::new() };
+    // An older node would ignore these two fields, and nodes would disagree.
+    let is_v2 = view.state.version >= ClusterVersion::V2;
+    let rewrites = if is_v2 { rewrites(deployed, &old) } else { BTreeMap::new() };
+    let measured = is_v2 && is_measured(deployed);
     let means = |secret: &str| Some((secret.to_owned(), view.state.secret(&name.project, secret)?.0));
     let secrets = edge.secrets().filter_map(means).collect();
     let endpoint = Endpoint {
@@ -394,6 +403,7 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Upstream
         rewrites,
         secrets,
         endpoint,
+        measured,
     }
 }
 
@@ -571,6 +581,28 @@ mod tests {
         world.serve("shop/web");
         world.deploy("shop", NEW);
         assert!(upstream(&world).rewrites.is_empty());
+    }
+
+    #[test]
+    fn calls_by_name_are_measured_only_during_a_canary_with_auto_promote() {
+        const AUTO: &str = "deploy = { strategy = \"canary\", auto_promote = {} }";
+        let is_measured = |world: &World| world.tables().services.values().all(|upstream| upstream.measured);
+        for (deploy, version, expected) in [
+            (AUTO, ClusterVersion::V2, true),
+            (AUTO, ClusterVersion::V1, false),
+            ("deploy.strategy = \"canary\"", ClusterVersion::V2, false),
+        ] {
+            let mut world = World::new();
+            world.state.version = version;
+            let deploy = format!("domain = \"shop.example.com\"\n{deploy}");
+            world.deploy("shop", &deploy);
+            assert!(!is_measured(&world), "a first deploy is no canary");
+            world.serve("shop/web");
+            world.deploy("shop", &format!("{deploy}\nenv = {{ V = \"2\" }}"));
+            assert_eq!(is_measured(&world), expected, "{deploy} at version {version}");
+            world.serve("shop/web");
+            assert!(!is_measured(&world));
+        }
     }
 
     #[test]

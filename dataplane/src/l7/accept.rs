@@ -38,6 +38,8 @@ pub enum Order {
         rules: Arc<HashMap<ServiceName, Arc<Rules>>>,
         done: oneshot::Sender<()>,
     },
+    /// Serve a connection that was made to a service's name. The sender is dropped without a message if it is declined.
+    Adopt { stream: std::net::TcpStream, callee: Box<ServiceName>, adopted: oneshot::Sender<()> },
     /// Keep no connection alive. The sender is dropped when the idle ones are closed.
     EndKeepAlive { done: oneshot::Sender<()> },
     /// Accept no more, finish what is there, and after the grace cut it. The sender is dropped when done.
@@ -71,6 +73,12 @@ pub async fn run(parts: Parts, entrance: Entrance, mut orders: mpsc::UnboundedRe
                     // The caller may have given up waiting.
                     let _ = done.send(());
                 }
+                Some(Order::Adopt { stream, callee, adopted }) => {
+                    if adopt(&worker, stream, callee).is_some() {
+                        // The caller may have given up waiting.
+                        let _ = adopted.send(());
+                    }
+                }
                 Some(Order::EndKeepAlive { done }) => {
                     worker.enter(Phase::LastRequests);
                     spawn_local(wait_for_idle(Rc::clone(&worker), done));
@@ -97,7 +105,7 @@ pub async fn run(parts: Parts, entrance: Entrance, mut orders: mpsc::UnboundedRe
             () = worker.closed_one() => {}
             Some(order) = orders.recv() => match order {
                 Order::Apply { tables, certificates, rules, .. } => worker.apply(&tables, certificates, &rules),
-                Order::EndKeepAlive { .. } => {}
+                Order::Adopt { .. } | Order::EndKeepAlive { .. } => {}
                 Order::Shutdown { grace, done } => {
                     let sooner = deadline.deadline().min(sleep(grace).deadline());
                     deadline.as_mut().reset(sooner);
@@ -170,8 +178,23 @@ fn admit(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Schem
         tracing::debug!(%peer, %error, "a connection closed before it was served");
         return;
     }
-    let (open, chooser) = (worker.open(), worker.book.chooser());
-    let connection = Connection::new(Rc::clone(worker), peer, permit);
+    spawn(Connection::new(Rc::clone(worker), peer, permit), stream, scheme);
+}
+
+/// `None` if the connection is declined. Nothing has been read from it then.
+fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, callee: Box<ServiceName>) -> Option<()> {
+    let peer = stream.peer_addr().ok().filter(|_| !worker.is_closing())?;
+    let permit = worker.admit_more(peer.ip().to_canonical(), 1)?;
+    stream.set_nodelay(true).ok()?;
+    let stream = TcpStream::from_std(stream).ok()?;
+    let mut connection = Connection::new(Rc::clone(worker), peer, permit);
+    connection.callee = Some(callee);
+    spawn(connection, stream, Scheme::Http);
+    Some(())
+}
+
+fn spawn(connection: Connection, stream: TcpStream, scheme: Scheme) {
+    let (open, chooser) = (connection.worker.open(), connection.worker.book.chooser());
     spawn_local(async move {
         serve::serve(connection, stream, scheme, chooser).await;
         drop(open);

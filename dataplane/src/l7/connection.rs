@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 
 use http::HeaderValue;
+use orca_cluster::id::ServiceName;
 
 use super::tls::Secured;
 use super::worker::{Permit, Worker};
@@ -28,6 +29,8 @@ pub struct Connection {
     /// It stands in front of clients, and is believed what it says of them.
     pub is_trusted: bool,
     pub security: Security,
+    /// The service that the client has called by name. Such requests bypass routes and rules.
+    pub callee: Option<Box<ServiceName>>,
     /// When it was accepted, by the worker's clock.
     accepted: u64,
     /// It was accepted while the worker was closing, and has not sent its first request.
@@ -48,6 +51,7 @@ impl Connection {
             forwarded_for: address_value(peer),
             is_trusted: worker.trusts(peer),
             security: Security::None,
+            callee: None,
             accepted: worker.now(),
             is_owed_a_request: Cell::new(worker.is_closing()),
             worker,

@@ -14,13 +14,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{self, HeaderName, HeaderValue};
+use http::request::Parts;
 use http::uri::{Authority, PathAndQuery};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::ext::ReasonPhrase;
 use hyper::upgrade::OnUpgrade;
-use orca_cluster::id::{NodeId, ReplicaId};
+use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::path::{PathProblem, resolve, with_separators};
 use orca_cluster::route::Absence;
 use orca_cluster::spec::Protocol;
@@ -46,7 +47,7 @@ use super::upload::Upload;
 use super::upstream::h2::{self, Unprocessed};
 use super::upstream::stream::{Destination, Stream};
 use super::upstream::{self, Answer, Ask, Link};
-use crate::header::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID, strip, strip_request};
+use crate::header::{Hop, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID, strip, strip_request};
 use crate::l7::body::{Body, BodyError};
 use crate::neighbours::{RESTART_WAIT_MAX, RESTARTING};
 use crate::{ModuleError, WhenBusy};
@@ -172,7 +173,7 @@ struct Way<'a> {
 struct Outgoing {
     method: Method,
     head: Head,
-    /// Unless they are among the others.
+    /// `None` for a call by name, and once they are among the others.
     ours: Option<Ours>,
     body: Body,
     /// The client waits with the body until it is asked for.
@@ -244,6 +245,10 @@ impl Way<'_> {
             self.turn.keep_upgrade(&mut request);
         }
         let (parts, body) = request.into_parts();
+        if let Some(callee) = &client.callee {
+            // In a box of its own: other requests need not have room for it.
+            return Box::pin(self.go_by_name(callee, parts, body)).await;
+        }
         let authority = authority(&parts.uri, parts.version, &parts.headers)?;
         let host = match &authority {
             None => None,
@@ -363,37 +368,69 @@ impl Way<'_> {
         };
         let is_head = parts.method == Method::HEAD;
         let asker = rules.as_ref().map(|rules| rules.asker(address, is_head, ours.proto == "https", &headers));
+        let body = match &rules {
+            Some(rules) if !body.is_end_stream() => Body::of_client_under(rules, body, is_trusted),
+            _ => Body::of_client(body, is_trusted),
+        };
+        let mut outgoing = self.outgoing(parts.method, parts.version, Head::new(uri, raw, headers), hop, body);
+        outgoing.ours = Some(ours);
+        let delivered = self.deliver(service, &mut outgoing, asker.as_ref()).await;
+        self.is_unasked = outgoing.is_unasked();
+        match asker {
+            Some(asker) => delivered.map(|passed| self.under_rules(passed, &asker)),
+            None => delivered,
+        }
+    }
+
+    /// A call by name goes through the proxy only to be counted. It keeps the target and the fields that it would have on a
+    /// direct connection, and no rule applies to it.
+    async fn go_by_name(&mut self, callee: &ServiceName, parts: Parts, body: Incoming) -> Result<Passed, Refusal> {
+        self.exchange.named(self.id.to_str().unwrap_or_default(), None);
+        let service = self.turn.worker().table().services.get(callee).cloned().ok_or(Refusal::NoRoute)?;
+        self.exchange.routed(&service);
+        let Parts { method, version, uri, mut headers, .. } = parts;
+        let hop = strip_request(&mut headers, true);
+        if !headers.contains_key(header::HOST) {
+            // HTTP/2 has it in the target, and HTTP/1.0 may have none.
+            let host = uri.authority().map_or(callee.service.as_str(), Authority::as_str);
+            headers.insert(header::HOST, HeaderValue::from_str(host).map_err(|_| Refusal::Host)?);
+        }
+        let raw = self.exchange.target().map(|target| in_origin_form(&target));
+        let uri = match &raw {
+            Some(raw) => escaped(raw).ok_or(Refusal::Target)?,
+            None => origin_form(uri),
+        };
+        let mut outgoing = self.outgoing(method, version, Head::new(uri, raw, headers), hop, Body::from(body));
+        let delivered = self.deliver(service, &mut outgoing, None).await;
+        self.is_unasked = outgoing.is_unasked();
+        delivered
+    }
+
+    /// Adds the fields for the hop to the replica.
+    fn outgoing(&self, method: Method, version: Version, mut head: Head, hop: Hop, body: Body) -> Outgoing {
+        let headers = &mut head.headers;
         if hop.trailers {
             headers.insert(header::TE, HeaderValue::from_static("trailers"));
             headers.insert(header::CONNECTION, HeaderValue::from_static("te"));
         }
         let is_empty = body.is_end_stream();
-        let expects = !is_empty && expects_continue(parts.version, &mut headers);
-        let upgrade = hop.upgrade.filter(|_| is_empty && parts.version != Version::HTTP_10);
+        let expects = !is_empty && expects_continue(version, headers);
+        let upgrade = hop.upgrade.filter(|_| is_empty && version != Version::HTTP_10);
         let may_upgrade = upgrade.is_some();
         if let Some(protocol) = upgrade {
             headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             headers.insert(header::UPGRADE, protocol);
         }
-        let mut outgoing = Outgoing {
-            is_repeatable: is_empty && parts.method.is_idempotent(),
-            method: parts.method,
-            head: Head::new(uri, raw, headers),
-            ours: Some(ours),
-            body: self.turn.follow(match &rules {
-                Some(rules) if !is_empty => Body::of_client_under(rules, body, is_trusted),
-                _ => Body::of_client(body, is_trusted),
-            }),
+        Outgoing {
+            is_repeatable: is_empty && method.is_idempotent(),
+            method,
+            head,
+            ours: None,
+            body: self.turn.follow(body),
             expects,
-            takes_interim: parts.version == Version::HTTP_11,
+            takes_interim: version == Version::HTTP_11,
             may_upgrade,
             upload: None,
-        };
-        let delivered = self.deliver(service, &mut outgoing, asker.as_ref()).await;
-        self.is_unasked = expects && outgoing.upload.is_none_or(|upload| upload.is_held());
-        match asker {
-            Some(asker) => delivered.map(|passed| self.under_rules(passed, &asker)),
-            None => delivered,
         }
     }
 
@@ -550,7 +587,7 @@ impl Way<'_> {
         outgoing: &mut Outgoing,
     ) -> Result<Passed, Failed> {
         self.exchange.attempted(backend);
-        outgoing.rewrite(backend.rewrite.as_ref());
+        outgoing.rewrite(backend.rewrite.as_ref().filter(|_| self.turn.connection().callee.is_none()));
         let target = backend.target;
         match target {
             Target::Module => return self.call(service, backend, outgoing, when_busy).await,
@@ -773,6 +810,11 @@ impl Outgoing {
             let ours = self.ours.iter().flat_map(Ours::fields);
             upload.replace_head(&self.method, self.head.target(), &self.head.headers, ours);
         }
+    }
+
+    /// See [`Way::is_unasked`].
+    fn is_unasked(&self) -> bool {
+        self.expects && self.upload.as_ref().is_none_or(Upload::is_held)
     }
 
     /// The request to send, from its beginning.

@@ -10,6 +10,7 @@ mod grpc;
 mod h2;
 mod limits;
 mod meaning;
+mod measure;
 mod module;
 mod responses;
 mod rules;

@@ -46,6 +46,7 @@ pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
         absence: Absence::Failing,
         response_timeout: Duration::from_secs(30),
         response_head_max: None,
+        measured: false,
         rewrites: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),

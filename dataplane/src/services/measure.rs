@@ -1,0 +1,109 @@
+//! Connections to a service's name while its canary is measured. Those that begin with an HTTP request are handed to a
+//! proxy worker, which balances and counts each request. The first bytes are only peeked at, so all other connections can
+//! still be forwarded unchanged.
+
+use std::time::Duration;
+
+use orca_cluster::id::ServiceName;
+use orca_cluster::spec::Protocol;
+use socket2::SockRef;
+use tokio::net::TcpStream;
+use tokio::sync::mpsc::WeakUnboundedSender;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::l7::accept::Order;
+
+/// How long a caller has for its first line. Protocols in which the server speaks first, such as MySQL's, are delayed by it.
+const FIRST_LINE_TIME_MAX: Duration = Duration::from_millis(200);
+/// The request line limit of common servers.
+const FIRST_LINE_BYTES_MAX: usize = 8 << 10;
+/// Between two looks at an incomplete line: bytes that were peeked at keep the socket readable.
+const PEEK_PAUSE: Duration = Duration::from_millis(5);
+
+/// What the first bytes of a connection are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Opening {
+    Incomplete,
+    Http(Protocol),
+    Other,
+}
+
+/// The version of HTTP that a caller speaks, if any.
+pub async fn protocol(caller: &TcpStream) -> Option<Protocol> {
+    let mut buffer = vec![0; FIRST_LINE_BYTES_MAX];
+    let peeking = async {
+        loop {
+            let length = caller.peek(&mut buffer).await.ok()?;
+            match opening(&buffer[..length]) {
+                Opening::Http(protocol) => return Some(protocol),
+                Opening::Incomplete if (1..FIRST_LINE_BYTES_MAX).contains(&length) => sleep(PEEK_PAUSE).await,
+                Opening::Incomplete | Opening::Other => return None,
+            }
+        }
+    };
+    timeout(FIRST_LINE_TIME_MAX, peeking).await.ok().flatten()
+}
+
+fn opening(bytes: &[u8]) -> Opening {
+    let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else {
+        let is_request = bytes.iter().take_while(|byte| **byte != b' ').all(u8::is_ascii_uppercase);
+        return if is_request { Opening::Incomplete } else { Opening::Other };
+    };
+    let words: Vec<&[u8]> = bytes[..end].split(|byte| *byte == b' ').collect();
+    match words.as_slice() {
+        [b"PRI", b"*", b"HTTP/2.0\r"] => Opening::Http(Protocol::H2c),
+        // Not the other forms of a target: they are for a service that is a forward proxy, and would be changed.
+        [method @ [_, ..], [b'/', ..], b"HTTP/1.0\r" | b"HTTP/1.1\r"] if method.iter().all(u8::is_ascii_uppercase) => {
+            Opening::Http(Protocol::Http1)
+        }
+        _ => Opening::Other,
+    }
+}
+
+/// Gives a worker a duplicate of the socket. `None` if it declines, as it does when it stops or has too many connections.
+pub async fn hand_over(worker: &WeakUnboundedSender<Order>, caller: &TcpStream, callee: &ServiceName) -> Option<()> {
+    let stream = SockRef::from(caller).try_clone().ok()?.into();
+    let (adopted, is_adopted) = oneshot::channel();
+    worker.upgrade()?.send(Order::Adopt { stream, callee: Box::new(callee.clone()), adopted }).ok()?;
+    is_adopted.await.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn other_protocols_are_not_taken_for_http() {
+        let others: [&[u8]; 8] = [
+            b"GET /key\r\n",
+            b"*1\r\n$4\r\nPING\r\n",
+            b"\x16\x03\x01\x02\x00",
+            b"\x00\x00\x00\x08\x04\xd2\x16\x2f",
+            b"DESCRIBE /a RTSP/1.0\r\n",
+            b"CONNECT a:443 HTTP/1.1\r\n",
+            b"GET http://a/ HTTP/1.1\r\n",
+            b"GET / HTTP/1.0\n",
+        ];
+        for bytes in others {
+            assert_eq!(opening(bytes), Opening::Other, "{}", bytes.escape_ascii());
+        }
+        assert_eq!(opening(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), Opening::Http(Protocol::H2c));
+    }
+
+    proptest! {
+        #[test]
+        fn a_request_is_recognized_at_the_end_of_its_first_line(
+            line in "[A-Z]{1,8} /[!-~]{0,20} HTTP/1\\.[01]\r\n",
+            rest in proptest::collection::vec(any::<u8>(), 0..20),
+        ) {
+            let bytes = [line.as_bytes(), rest.as_slice()].concat();
+            for length in 0..=bytes.len() {
+                let expected = if length < line.len() { Opening::Incomplete } else { Opening::Http(Protocol::Http1) };
+                prop_assert_eq!(opening(&bytes[..length]), expected);
+            }
+        }
+    }
+}

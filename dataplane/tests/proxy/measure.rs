@@ -1,0 +1,86 @@
+//! Calls by name while a canary is measured.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::Response;
+use http_body_util::Full;
+use orca_cluster::id::Revision;
+use orca_cluster::route::Upstream;
+use orca_cluster::spec::Edge;
+use orca_dataplane::DataPlane;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::world::*;
+
+/// A service with rules for clients, whose replica responds with 500 and the request's target and header names.
+async fn failing(measured: bool) -> DataPlane {
+    let replica = serve(|request| async move {
+        let names: BTreeSet<&str> = request.headers().keys().map(|name| name.as_str()).collect();
+        let text = format!("{} {names:?}", request.uri());
+        Response::builder().status(500).body(Full::new(Bytes::from(text))).unwrap()
+    })
+    .await;
+    let deny = BTreeSet::from(["0.0.0.0/0".parse().unwrap()]);
+    let edge = Edge { strip_prefix: Some("/api".to_owned()), deny, ..Edge::default() };
+    let plane = start(2, limits());
+    plane.apply(Arc::new(tables_with(Upstream { measured, edge, ..upstream(&[(1, replica)]) }))).await;
+    plane
+}
+
+/// A caller that has sent these bytes, and the forwarder's end of its connection.
+async fn calling(bytes: &str) -> (Client, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut caller = Client::to(listener.local_addr().unwrap()).await.unwrap();
+    caller.send(bytes).await;
+    let (accepted, _) = listener.accept().await.unwrap();
+    if !bytes.is_empty() {
+        accepted.readable().await.unwrap();
+    }
+    (caller, accepted)
+}
+
+fn failures(plane: &DataPlane) -> u64 {
+    traffic(plane).services[&service()].revisions[&Revision(1)].failures()
+}
+
+#[tokio::test]
+async fn each_call_by_name_counts_and_arrives_unchanged() {
+    let plane = failing(true).await;
+    let (mut caller, accepted) = calling("GET /api/../a HTTP/1.1\r\nHost: web\r\nX-Real-IP: a\r\n\r\n").await;
+    assert!(plane.services().measure(&service(), &accepted).await);
+    drop(accepted);
+    let reply = caller.reply().await.unwrap();
+    assert_eq!((reply.status, reply.text()), (500, r#"/api/../a {"host", "x-real-ip"}"#));
+    assert_eq!(caller.get("/api/b").await.text(), r#"/api/b {"host"}"#);
+    until("both are counted", || failures(&plane) == 2).await;
+}
+
+#[tokio::test]
+async fn a_call_without_a_host_counts_although_its_caller_has_stopped_sending() {
+    let plane = failing(true).await;
+    let (mut caller, accepted) = calling("GET /call HTTP/1.0\r\n\r\n").await;
+    caller.stream.shutdown().await.unwrap();
+    assert!(plane.services().measure(&service(), &accepted).await);
+    drop(accepted);
+    assert_eq!(caller.reply().await.unwrap().status, 500);
+    until("it is counted", || failures(&plane) == 1).await;
+}
+
+#[tokio::test]
+async fn a_connection_that_the_proxy_does_not_take_keeps_all_its_bytes() {
+    const HTTP: &str = "GET / HTTP/1.1\r\nHost: web\r\n\r\n";
+    let (measured, plain, stopped) = (failing(true).await, failing(false).await, failing(true).await);
+    stopped.clone().shutdown(DEADLINE).await;
+    let http2 = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    for (plane, bytes) in
+        [(&measured, "PING\r\n"), (&measured, ""), (&measured, http2), (&plain, HTTP), (&stopped, HTTP)]
+    {
+        let (caller, accepted) = calling(bytes).await;
+        assert!(!plane.services().measure(&service(), &accepted).await, "{bytes:?}");
+        drop(caller);
+        assert_eq!(Client::on(accepted).rest().await, bytes.as_bytes());
+    }
+}
