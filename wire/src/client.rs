@@ -41,7 +41,7 @@ pub struct Client {
     endpoint: Endpoint,
     plane: Plane,
     /// In the order in which to try them.
-    addresses: Vec<SocketAddr>,
+    addresses: Mutex<Vec<SocketAddr>>,
     /// The connection in use, and the address that it was dialled at.
     current: Mutex<Option<(SocketAddr, Connection)>>,
     /// Those that answered and could not help: they are left out while there are others.
@@ -53,7 +53,7 @@ pub struct Client {
 impl Client {
     pub fn new(endpoint: Endpoint, plane: Plane, addresses: Vec<SocketAddr>) -> Client {
         let (current, passed_over, searching) = Default::default();
-        Client { endpoint, plane, addresses, current, passed_over, searching }
+        Client { endpoint, plane, addresses: Mutex::new(addresses), current, passed_over, searching }
     }
 
     /// The connection in use, or a new one to whichever address answers first.
@@ -99,7 +99,22 @@ impl Client {
         if let Some((address, _)) = lock(&self.current).take() {
             passed_over.push(address);
         }
-        self.addresses.iter().any(|address| !passed_over.contains(address))
+        lock(&self.addresses).iter().any(|address| !passed_over.contains(address))
+    }
+
+    /// Prepares for a new leader: the next request tries every server except the one in use, and also `more`. Servers
+    /// that were passed over during the election may be the only ones left.
+    pub fn start_over(&self, more: &[SocketAddr]) {
+        {
+            let mut addresses = lock(&self.addresses);
+            for address in more {
+                if !addresses.contains(address) {
+                    addresses.push(*address);
+                }
+            }
+        }
+        lock(&self.passed_over).clear();
+        self.pass_over();
     }
 
     fn open_connection(&self) -> Option<Connection> {
@@ -137,7 +152,7 @@ impl Client {
     async fn round(&self) -> Result<(SocketAddr, Connection), ClientError> {
         let start = Instant::now();
         let mut dials = JoinSet::new();
-        let mut addresses = self.addresses.clone();
+        let mut addresses = lock(&self.addresses).clone();
         {
             let passed_over = lock(&self.passed_over);
             // On a busy machine, one that is merely tried later may still be the first to answer.

@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::relay::{self, Transfer};
-use crate::api::{Core, conflict, failed};
+use crate::api::{Core, conflict, failed, no_quorum};
 use crate::auth::Caller;
 use crate::clock::steady;
 use crate::vault::Place;
@@ -74,7 +74,7 @@ pub async fn run(core: &Core, caller: &Caller, volume: &VolumeName, to: &str, st
     let mover = Mover { core, caller, steps, id: rand::random(), plan };
     let moved = tokio::select! {
         moved = Box::pin(mover.carry_out()) => moved,
-        () = core.given_up() => Err(failed("this server is no longer the leader".to_owned())),
+        () = core.given_up() => Err(no_quorum("this server is no longer the leader".to_owned())),
     };
     let Err(refused) = moved else { return moved };
     // If this fails too, `recover` repeats it on whichever server leads.
