@@ -5,6 +5,7 @@ pub mod attempt;
 pub mod backup;
 pub mod certificate;
 pub mod moves;
+pub mod trace;
 pub mod verdict;
 pub mod volume;
 pub mod volume_list;

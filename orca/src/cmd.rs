@@ -35,6 +35,7 @@ pub mod up;
 pub mod update;
 pub mod version;
 pub mod volume;
+mod wait;
 pub mod webhooks;
 
 use std::process::ExitCode;

@@ -157,6 +157,11 @@ impl Failure {
         self
     }
 
+    /// Whether a change of leader can cause it, so that a waiting command reconnects.
+    pub fn is_transient(&self) -> bool {
+        matches!(self.exit, Exit::Unreachable | Exit::NoQuorum | Exit::TimedOut)
+    }
+
     /// The first of several, and the others behind it. They end as the worst of them does.
     pub fn of_all(failures: impl IntoIterator<Item = Failure>) -> Option<Failure> {
         let mut failures = failures.into_iter();

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::marker::PhantomData;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use orca_cluster::id::{Label, ReplicaId, ServiceName};
@@ -39,6 +39,8 @@ pub struct Session {
     addresses: Vec<SocketAddr>,
     origin: Origin,
     deadline: Duration,
+    /// All servers that the cluster named, including those that the context or `ORCA_ADDRESS` lacks.
+    servers: Arc<OnceLock<Vec<SocketAddr>>>,
     /// Ends with the session.
     learning: Mutex<JoinSet<()>>,
 }
@@ -121,24 +123,30 @@ impl Session {
         let endpoint = Endpoint::client(access).map_err(|error| Failure::from_error(Exit::General, &error))?;
         let client = Arc::new(Client::new(endpoint, Plane::Client, resolved.clone()));
         let deadline = answer.unwrap_or(ANSWER);
-        let session = Session { client, addresses: resolved, origin, deadline, learning: Mutex::default() };
+        let (servers, learning) = Default::default();
+        let session = Session { client, addresses: resolved, origin, deadline, servers, learning };
         session.connect().await?;
         Ok(session)
     }
 
-    /// Asks beside the command which servers there are, so that the next one finds the cluster when the servers of today
-    /// are gone. Nobody waits for it.
+    /// Requests the list of servers in the background, so that this command can reconnect to any of them and the next
+    /// one finds the cluster when today's servers are gone.
     pub fn learn_servers(&self, around: Surroundings) {
-        let Origin::Context(name) = self.origin.clone() else { return };
-        let client = Arc::clone(&self.client);
+        let (client, origin, known) = (Arc::clone(&self.client), self.origin.clone(), Arc::clone(&self.servers));
         let learn = async move {
             let told = client.request(&Request::Whoami, ANSWER).await;
             let Ok(Response::Whoami { servers, .. }) = told else { return };
-            if !servers.is_empty()
-                && let Err(failure) = around.file().and_then(|file| file.learn(&name, servers))
+            if let Origin::Context(name) = origin
+                && !servers.is_empty()
+                && let Err(failure) = around.file().and_then(|file| file.learn(&name, servers.clone()))
             {
                 tracing::debug!(%failure, "the servers of the cluster cannot be written down");
             }
+            let mut resolved = Vec::new();
+            for server in servers {
+                resolved.extend(tokio::net::lookup_host(server).await.into_iter().flatten());
+            }
+            known.get_or_init(|| resolved);
         };
         self.learning.lock().unwrap_or_else(PoisonError::into_inner).spawn(learn);
     }
@@ -217,6 +225,11 @@ impl Session {
     /// The server in use does not answer any more: the next request goes to one that does.
     pub fn leave_server(&self) {
         self.client.pass_over();
+    }
+
+    /// The server in use or the leader was lost: the next request tries all other servers of the cluster.
+    pub fn start_over(&self) {
+        self.client.start_over(self.servers.get().map(Vec::as_slice).unwrap_or_default());
     }
 
     /// A request that is answered by a stream.
@@ -410,6 +423,17 @@ impl Broken {
             Broken::Refused(failure) => failure,
             Broken::Lost(error) => session.broken(&error),
         }
+    }
+
+    /// For a command that reconnects. A server that forwards a stream cuts it off when it loses the leader.
+    pub fn into_wait_failure(self, session: &Session) -> Failure {
+        let is_cut_off =
+            matches!(self, Broken::Lost(StreamError::Cancelled | StreamError::Ended | StreamError::Stalled(_)));
+        let mut failure = self.into_failure(session);
+        if is_cut_off {
+            failure.exit = Exit::Unreachable;
+        }
+        failure
     }
 }
 

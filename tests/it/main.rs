@@ -37,5 +37,6 @@ mod support;
 mod tui;
 mod volume_move;
 mod volumes;
+mod waiting;
 mod webhooks;
 mod why;

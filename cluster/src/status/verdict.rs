@@ -17,8 +17,12 @@ pub enum Awaited {
     Revision(Revision),
     /// The same, of a canary that waits no longer.
     Promoted(Revision),
+    /// This many replicas run. The revision is the one that `scale` created.
+    Scaled(Revision, u32),
     /// No rollout runs, and the service runs as deployed.
     Settled,
+    /// The same, and it is not stopped.
+    Started,
     /// None of its replicas is left.
     Stopped,
     Removed,
@@ -54,8 +58,8 @@ impl Awaited {
     /// The revision whose receipt tells how it went.
     pub fn revision(self) -> Option<Revision> {
         match self {
-            Awaited::Revision(revision) | Awaited::Promoted(revision) => Some(revision),
-            Awaited::Settled | Awaited::Stopped | Awaited::Removed => None,
+            Awaited::Revision(revision) | Awaited::Promoted(revision) | Awaited::Scaled(revision, _) => Some(revision),
+            Awaited::Settled | Awaited::Started | Awaited::Stopped | Awaited::Removed => None,
         }
     }
 
@@ -64,15 +68,25 @@ impl Awaited {
         let Some(service) = service else {
             return if self == Awaited::Removed { Verdict::Done } else { Verdict::Overtaken };
         };
-        if service.state == ServiceState::Removing && self != Awaited::Removed {
+        // Another command has removed the service, or a deploy has cancelled its removal.
+        if (service.state == ServiceState::Removing) != (self == Awaited::Removed) {
             return Verdict::Overtaken;
         }
+        let is_stopped = service.state == ServiceState::Stopped;
+        let needs_promotion = service.waiting.iter().any(|waiting| matches!(waiting, Waiting::ForPromotion { .. }));
         match self {
             Awaited::Removed => Verdict::Going,
-            Awaited::Stopped if service.state == ServiceState::Stopped && service.replicas.is_empty() => Verdict::Done,
+            Awaited::Stopped if !is_stopped => Verdict::Overtaken,
+            Awaited::Stopped if service.replicas.is_empty() => Verdict::Done,
             Awaited::Stopped => Verdict::Going,
-            Awaited::Settled => settled(service),
-            Awaited::Revision(revision) => rolled_out(revision, service),
+            Awaited::Started if is_stopped => Verdict::Overtaken,
+            Awaited::Settled | Awaited::Started => settled(service),
+            Awaited::Scaled(revision, replicas) => scaled(revision, replicas, service),
+            Awaited::Revision(revision) => match rolled_out(revision, service) {
+                // `auto_promote` has not decided yet.
+                Verdict::Canary if !needs_promotion => Verdict::Going,
+                verdict => verdict,
+            },
             Awaited::Promoted(revision) => match rolled_out(revision, service) {
                 // The leader has not got to it yet.
                 Verdict::Canary => Verdict::Going,
@@ -94,7 +108,7 @@ pub fn verdicts<'a>(
     for (name, awaited) in awaited {
         let service = services.get(name).copied();
         verdicts.insert(name.clone(), awaited.verdict(service));
-        settling.extend(service.filter(|_| awaited == Awaited::Settled));
+        settling.extend(service.filter(|_| matches!(awaited, Awaited::Settled | Awaited::Started)));
     }
     // Each turn ends one of them.
     while let Some(service) = settling.iter().find(|service| waits_in_vain(service, &verdicts)) {
@@ -132,6 +146,15 @@ fn settled(service: &ServiceStatus) -> Verdict {
     }
 }
 
+/// The count is the change: a rollout that it joined can fail or be replaced without undoing it.
+fn scaled(revision: Revision, replicas: u32, service: &ServiceStatus) -> Verdict {
+    let verdict = match rolled_out(revision, service) {
+        Verdict::RolledBack | Verdict::Overtaken if service.wanted == replicas => settled(service),
+        verdict => verdict,
+    };
+    if verdict == Verdict::Canary && service.ready < replicas { Verdict::Going } else { verdict }
+}
+
 fn rolled_out(revision: Revision, service: &ServiceStatus) -> Verdict {
     let ended = service.receipt_of(revision).map(|receipt| receipt.outcome);
     let is_as_asked = matches!(service.state, ServiceState::Running | ServiceState::Stopped);
@@ -145,8 +168,10 @@ fn rolled_out(revision: Revision, service: &ServiceStatus) -> Verdict {
         }
         (_, Some(Outcome::Done)) => Verdict::Done,
         (None, Some(Outcome::RolledBack)) if is_as_asked => Verdict::RolledBack,
-        (None, Some(Outcome::RolledBack | Outcome::Failed)) => Verdict::Degraded,
-        (Some(_), Some(Outcome::RolledBack | Outcome::Failed) | None) => Verdict::Overtaken,
+        // A later rollout does not change how this one ended.
+        (Some(_), Some(Outcome::RolledBack)) => Verdict::RolledBack,
+        (None, Some(Outcome::RolledBack)) | (_, Some(Outcome::Failed)) => Verdict::Degraded,
+        (Some(_), None) => Verdict::Overtaken,
         (None, None) if service.revision == revision => {
             if is_as_asked {
                 Verdict::Done
@@ -160,7 +185,7 @@ fn rolled_out(revision: Revision, service: &ServiceStatus) -> Verdict {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::super::RolloutStatus;
     use super::*;
     use crate::spec::Strategy;
@@ -168,7 +193,7 @@ mod tests {
     use crate::time::Timestamp;
     use crate::traffic::Tally;
 
-    fn service(name: &str, revision: u64, state: ServiceState) -> ServiceStatus {
+    pub fn service(name: &str, revision: u64, state: ServiceState) -> ServiceStatus {
         ServiceStatus {
             name: name.parse().unwrap(),
             state,
@@ -195,7 +220,7 @@ mod tests {
         }
     }
 
-    fn rollout(to: u64, from: u64) -> RolloutStatus {
+    pub fn rollout(to: u64, from: u64) -> RolloutStatus {
         RolloutStatus {
             to: Revision(to),
             from: Some(Revision(from)),
@@ -206,7 +231,7 @@ mod tests {
         }
     }
 
-    fn receipt(revision: u64, outcome: Outcome) -> Receipt {
+    pub fn receipt(revision: u64, outcome: Outcome) -> Receipt {
         Receipt {
             revision: Revision(revision),
             from: None,
@@ -229,6 +254,9 @@ mod tests {
         let with = |revision: u64, state: ServiceState, rollout, ended: Option<(u64, Outcome)>| {
             let mut service = service("shop/api", revision, state);
             service.rollout = rollout;
+            if state == ServiceState::Canary {
+                service.waiting = vec![Waiting::ForPromotion { revision: Revision(revision), weight: 10 }];
+            }
             service.last_receipt = ended.map(|(revision, outcome)| receipt(revision, outcome));
             awaited.verdict(Some(&service))
         };
@@ -238,6 +266,7 @@ mod tests {
         assert_eq!(with(5, updating, Some(rollout(5, 4)), Some((4, Outcome::Done))), Verdict::Going);
         assert_eq!(with(4, ServiceState::RollingBack, Some(rollout(5, 4)), None), Verdict::Going);
         assert_eq!(with(5, ServiceState::Canary, Some(rollout(5, 4)), None), Verdict::Canary);
+        assert_eq!(with(6, updating, Some(rollout(6, 4)), Some((5, Outcome::RolledBack))), Verdict::RolledBack);
         assert_eq!(with(5, running, None, Some((5, Outcome::Done))), Verdict::Done);
         assert_eq!(with(6, updating, Some(rollout(6, 5)), Some((5, Outcome::Done))), Verdict::Done);
         assert_eq!(with(4, running, None, Some((5, Outcome::RolledBack))), Verdict::RolledBack);
@@ -265,9 +294,42 @@ mod tests {
     }
 
     #[test]
+    fn a_deploy_waits_for_the_verdict_of_auto_promote_and_a_scale_only_for_its_replicas() {
+        let (revision, until) = (Revision(5), Timestamp(1));
+        let mut canary = service("shop/api", 5, ServiceState::Canary);
+        canary.rollout = Some(rollout(5, 4));
+        canary.waiting = vec![Waiting::ForMeasurement { revision, weight: 10, until, requests: 0, requests_min: 20 }];
+        assert_eq!(Awaited::Revision(revision).verdict(Some(&canary)), Verdict::Going);
+        assert_eq!(Awaited::Scaled(revision, 3).verdict(Some(&canary)), Verdict::Going);
+        canary.ready = 3;
+        assert_eq!(Awaited::Scaled(revision, 3).verdict(Some(&canary)), Verdict::Canary);
+    }
+
+    #[test]
+    fn a_scale_succeeds_if_its_count_outlasts_the_rollout_that_it_joined() {
+        let mut api = service("shop/api", 4, ServiceState::Running);
+        api.last_receipt = Some(receipt(6, Outcome::RolledBack));
+        assert_eq!(Awaited::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::RolledBack);
+        api.wanted = 3;
+        assert_eq!(Awaited::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::Done);
+    }
+
+    #[test]
+    fn the_opposite_command_ends_the_wait_with_a_conflict() {
+        let verdict = |awaited: Awaited, state| awaited.verdict(Some(&service("shop/api", 1, state)));
+        assert_eq!(verdict(Awaited::Stopped, ServiceState::Starting), Verdict::Overtaken);
+        assert_eq!(verdict(Awaited::Stopped, ServiceState::Stopped), Verdict::Done);
+        assert_eq!(verdict(Awaited::Started, ServiceState::Stopped), Verdict::Overtaken);
+        assert_eq!(verdict(Awaited::Started, ServiceState::Running), Verdict::Done);
+        assert_eq!(verdict(Awaited::Removed, ServiceState::Updating), Verdict::Overtaken);
+        assert_eq!(verdict(Awaited::Removed, ServiceState::Removing), Verdict::Going);
+    }
+
+    #[test]
     fn a_canary_that_was_promoted_is_waited_for() {
         let mut canary = service("shop/api", 5, ServiceState::Canary);
         canary.rollout = Some(rollout(5, 4));
+        canary.waiting = vec![Waiting::ForPromotion { revision: Revision(5), weight: 10 }];
         assert_eq!(Awaited::Settled.verdict(Some(&canary)), Verdict::Canary);
         assert_eq!(Awaited::Revision(Revision(5)).verdict(Some(&canary)), Verdict::Canary);
         assert_eq!(Awaited::Promoted(Revision(5)).verdict(Some(&canary)), Verdict::Going);

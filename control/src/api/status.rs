@@ -84,6 +84,7 @@ pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> Answ
         replicas: record.spec.replicas,
         is_target: deployed.target == *revision,
         is_settled: deployed.settled == Some(*revision),
+        rescale_of: status::trace::rescale_of(deployed, *revision),
     });
     let revisions = revisions.collect();
     Ok(Response::History { service, revisions, receipts: deployed.receipts.iter().map(Receipt::told).collect() })
@@ -204,6 +205,8 @@ pub async fn watch(
         tokio::select! {
             () = report(&core, &watched, changes, &send) => {}
             () = send.closed() => {}
+            // Only a leader has reports. The end of the stream makes the client reconnect.
+            () = core.given_up() => {}
         }
     });
     Ok(progress)

@@ -437,6 +437,7 @@ const SHAPES: &[(&str, Shape)] = &[
             ("replicas", "integer"),
             ("is_target", "boolean"),
             ("is_settled", "boolean"),
+            ("rescale_of?", "integer"),
         ]),
     ),
     (

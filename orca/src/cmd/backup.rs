@@ -12,6 +12,7 @@ use orca_wire::message::volume::RestoreTarget;
 use serde::Serialize;
 
 use super::snapshot::from_backup;
+use super::wait::{Limit, STARTS_MAX, reconnect};
 use super::{done, opened, terminal};
 use crate::cli::{BackupKeyArgs, BackupListArgs, BackupRestoreArgs, Backups, Global, ServiceArg};
 use crate::exit::{Exit, Failure};
@@ -25,28 +26,16 @@ use crate::session::{Session, unexpected};
 const ANSWER_MAX: Duration = Duration::from_secs(10 * 60);
 /// Between two lines on how far a volume is.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+/// The outcome of an operation whose command stops waiting.
+const CONTINUES: &str = "a running operation continues in the cluster, and a queued one is cancelled";
 
 pub async fn run(command: Backups, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
-    let limit = match &command {
-        // One answer, which has its own deadline.
-        Backups::List(_) | Backups::Key(_) => None,
-        Backups::Create(_) | Backups::Restore(_) | Backups::Drill(_) => global.timeout,
-    };
-    let Some(limit) = limit else { return carry_out(command, global, output).await };
-    let ended = tokio::time::timeout(limit, Box::pin(carry_out(command, global, output))).await;
-    ended.unwrap_or_else(|_| {
-        Err(Failure::new(Exit::TimedOut, format!("not done after {} s", limit.as_secs()))
-            .why("what has begun goes on in the cluster; what still waits for its turn does not begin")
-            .fix("`orca backup list` shows what came of it"))
-    })
-}
-
-async fn carry_out(command: Backups, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let session = opened(global, global.timeout.or(Some(ANSWER_MAX))).await?;
     match command {
         Backups::Create(args) => {
             let service = resolved(&session, args.service.as_ref()).await?;
-            let made = follow(&session, output, &Request::CreateBackup { service, exclude: args.exclude }).await?;
+            let request = Request::CreateBackup { service, exclude: args.exclude };
+            let made = limited(global, Box::pin(repeat(&session, output, &request))).await?;
             if made.volumes == 0 {
                 output.notice(&Text::plain("No service has a volume to back up"));
             // With the state, the server says which keys it takes to restore it.
@@ -60,10 +49,11 @@ async fn carry_out(command: Backups, global: &Global, output: &Output) -> Result
             made.end()
         }
         Backups::List(args) => list(&session, &args, output).await,
-        Backups::Restore(args) => restore(&session, args, output).await,
+        Backups::Restore(args) => restore(&session, args, global, output).await,
         Backups::Drill(args) => {
             let service = resolved(&session, args.service.as_ref()).await?;
-            follow(&session, output, &Request::DrillBackups { service }).await?.end()
+            let request = Request::DrillBackups { service };
+            limited(global, Box::pin(repeat(&session, output, &request))).await?.end()
         }
         Backups::Key(args) => key(&session, &args, output).await,
     }
@@ -90,11 +80,32 @@ impl Followed {
     }
 }
 
+async fn limited<T>(global: &Global, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let ended = Limit::start(global.timeout).run(work).await;
+    ended.map_err(|gave_up| gave_up.failure(CONTINUES).fix("`orca backup list` and `orca events` show the result"))?
+}
+
+/// Follows a backup or a drill. Both end with their leader and are safe to repeat, so the next leader starts again.
+async fn repeat(session: &Session, output: &Output, request: &Request) -> Result<Followed, Failure> {
+    let unknown = |failure: Failure| match failure.is_transient() {
+        true => failure.why("the operation continues only if the leader has not changed").more("orca backup list"),
+        false => failure,
+    };
+    for _ in 1..STARTS_MAX {
+        match follow(session, output, request).await {
+            Ok(followed) => return Ok(followed),
+            Err(failure) => reconnect(session, output, failure).await.map_err(unknown)?,
+        }
+        output.notice(&Text::plain("Starting again"));
+    }
+    follow(session, output, request).await.map_err(unknown)
+}
+
 async fn follow(session: &Session, output: &Output, request: &Request) -> Result<Followed, Failure> {
     let mut following = session.follow(request).await?;
     let mut followed = Followed { volumes: 0, has_state: false, is_good: true };
     let mut told = Instant::now();
-    while let Some(step) = following.next::<BackupStep>().await.map_err(|broken| broken.into_failure(session))? {
+    while let Some(step) = following.next::<BackupStep>().await.map_err(|broken| broken.into_wait_failure(session))? {
         match &step {
             BackupStep::Progress { .. } if told.elapsed() < PROGRESS_EVERY => continue,
             BackupStep::Progress { .. } => told = Instant::now(),
@@ -202,10 +213,19 @@ async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Resu
     done()
 }
 
-async fn restore(session: &Session, args: BackupRestoreArgs, output: &Output) -> Result<ExitCode, Failure> {
+async fn restore(
+    session: &Session,
+    args: BackupRestoreArgs,
+    global: &Global,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
     let BackupRestoreArgs { service, state, snapshot, node, force } = args;
     let service = match (service, state) {
-        (_, Some(file)) => return from_backup(&file, snapshot, session, output).await,
+        (_, Some(file)) => {
+            let written =
+                Limit::start(global.timeout).run(Box::pin(from_backup(&file, snapshot, session, output))).await;
+            return written.map_err(|gave_up| gave_up.failure("the download is cancelled"))?;
+        }
         (Some(service), None) => session.resolve(&service).await?.0,
         (None, None) => return Err(Failure::input("name a service, or a file with --state")),
     };
@@ -213,7 +233,17 @@ async fn restore(session: &Session, args: BackupRestoreArgs, output: &Output) ->
     let on = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
     output.confirm(&format!("Replace the volumes of {service} by {which}{on}?"))?;
     let target = node.map(|node| RestoreTarget { node, force });
-    follow(session, output, &Request::RestoreBackup { service, snapshot, target }).await?.end()
+    let events = format!("orca events {service}");
+    let request = Request::RestoreBackup { service, snapshot, target };
+    // Never repeated: if the first restore finished, a second one would replace the data written since.
+    let unknown = |failure: Failure| match failure.is_transient() {
+        true => failure
+            .why("the restore continues only if the leader has not changed; a new leader starts the stopped services")
+            .fix(format!("repeat the command unless `{events}` shows that the backup was restored")),
+        false => failure,
+    };
+    let restoring = async { follow(session, output, &request).await.map_err(unknown) };
+    limited(global, Box::pin(restoring)).await?.end()
 }
 
 async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result<ExitCode, Failure> {

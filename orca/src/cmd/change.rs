@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use orca_cluster::human::count;
 use orca_cluster::id::{Generation, Label, Revision, ServiceName};
-use orca_cluster::status::verdict::Awaited;
+use orca_cluster::status::verdict::{Awaited, Verdict};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
@@ -40,9 +40,14 @@ impl Change<'_> {
         let (mut reached, mut waiting, mut failures) = (Generation::default(), Vec::new(), Vec::new());
         let several = names.len() > 1;
         for name in names {
-            let (index, revision) = match session.ask(&request(name.clone())).await {
+            let request = request(name.clone());
+            let (index, revision) = match session.ask(&request).await {
                 Ok(Response::Unchanged { generation }) => {
                     reached = reached.max(generation);
+                    // An earlier command, which may have timed out, made the same change.
+                    if !wait.detach && is_in_progress(session, &name, awaited).await? {
+                        waiting.push((name, awaited));
+                    }
                     continue;
                 }
                 Ok(Response::Done { generation }) => (generation, None),
@@ -59,10 +64,22 @@ impl Change<'_> {
             if output.json {
                 output.object("change", &Changed { service: &name, index, revision });
             }
-            waiting.push((name, revision.map_or(awaited, Awaited::Revision)));
+            let of_revision = |revision| match &request {
+                Request::Scale { replicas, .. } => Awaited::Scaled(revision, *replicas),
+                _ => Awaited::Revision(revision),
+            };
+            waiting.push((name, revision.map_or(awaited, of_revision)));
         }
         let ended = settle::follow(session, output, global, &wait, waiting, reached).await;
         ended.with_failures(failures).tell(output)
+    }
+}
+
+async fn is_in_progress(session: &Session, name: &ServiceName, awaited: Awaited) -> Result<bool, Failure> {
+    match session.status(Some(name.clone())).await {
+        Ok(status) => Ok(awaited.verdict(status.services.first()) == Verdict::Going),
+        Err(failure) if failure.exit == Exit::NotFound => Ok(false),
+        Err(failure) => Err(failure),
     }
 }
 
@@ -127,7 +144,7 @@ pub async fn restart(args: ChangeArgs, global: &Global, output: &Output) -> Resu
 }
 
 pub async fn start(args: ChangeArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
-    change(&args.service, args.wait, global, output, Awaited::Settled, |service| Request::Start { service }).await
+    change(&args.service, args.wait, global, output, Awaited::Started, |service| Request::Start { service }).await
 }
 
 pub async fn stop(args: ChangeArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use orca_cluster::human::count;
-use orca_cluster::id::ServiceName;
+use orca_cluster::id::{Generation, ServiceName};
 use orca_cluster::state::NodeDuty;
 use orca_cluster::status::volume_list::ListedVolume;
 use orca_cluster::status::{NodeCondition, NodeStatus, ServiceStatus, Status};
@@ -14,10 +14,11 @@ use orca_cluster::version::ClusterVersion;
 use orca_cluster::volume::VolumeKind;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::secrets::changed;
 use super::status::stopped;
+use super::wait::{GaveUp, Limit};
 use super::{done, patient_session, session, volume};
 use crate::cli::{DrainArgs, Global, NodeArgs, NodeRmArgs, Wait};
 use crate::exit::{Exit, Failure};
@@ -85,8 +86,11 @@ pub async fn drain(args: DrainArgs, global: &Global, output: &Output) -> Result<
     volumes.retain(|one| !matches!(one.kind, VolumeKind::Host { .. }) || !one.services.is_empty());
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Drain }).await?;
     let users = if args.move_volumes { BTreeSet::new() } else { named_volume_users(&volumes) };
+    let mut limit = Limit::start(global.timeout);
     if args.move_volumes {
-        move_volumes(&session, &node, volumes, global, output).await?;
+        let moved = move_volumes(&session, &node, volumes, &mut limit, output).await;
+        moved
+            .map_err(|failure| failure.why(format!("the drain of {node} continues, but no further volume is moved")))?;
     } else if !volumes.is_empty() {
         output.warn(&format!(
             "these volumes stay on {node}, and their services block the drain: {}; to move them: orca drain {node} \
@@ -97,7 +101,8 @@ pub async fn drain(args: DrainArgs, global: &Global, output: &Output) -> Result<
     if args.wait.detach {
         return changed(output, response, &format!("{node} is being drained"));
     }
-    follow(&session, output, global, &node, NodeDuty::Drain, &users).await
+    let leaving = Leaving { node: &node, duty: NodeDuty::Drain, since: stored_at(&response)?, users };
+    wait(&session, output, &mut limit, &leaving).await
 }
 
 async fn volumes_on(session: &Session, node: &str) -> Result<Vec<ListedVolume>, Failure> {
@@ -144,7 +149,7 @@ async fn move_volumes(
     session: &Session,
     node: &str,
     mut volumes: Vec<ListedVolume>,
-    global: &Global,
+    limit: &mut Limit,
     output: &Output,
 ) -> Result<(), Failure> {
     let mut failures = Vec::new();
@@ -155,15 +160,19 @@ async fn move_volumes(
             Ok(plan) if plan.from != node => continue,
             Ok(plan) => {
                 volumes.retain(|other| !plan.volumes.contains(&other.name));
-                Box::pin(volume::carry_out(session, &name, &plan, global, output)).await
+                Box::pin(volume::carry_out(session, &name, &plan, limit, output)).await
             }
             Err(failure) => Err(failure),
         };
-        match moved {
-            Ok(Some(ended)) if ended.has_failed() => failures.extend(ended.tell(output).err()),
-            Ok(_) => {}
-            Err(failure) if matches!(failure.exit, Exit::Interrupted | Exit::TimedOut) => return Err(failure),
-            Err(failure) => failures.push(failure),
+        let failure = match moved {
+            Ok(Some(ended)) if ended.has_failed() => ended.tell(output).err(),
+            Ok(_) => None,
+            Err(failure) => Some(failure),
+        };
+        let has_given_up = failure.as_ref().is_some_and(|it| matches!(it.exit, Exit::Interrupted | Exit::TimedOut));
+        failures.extend(failure);
+        if has_given_up {
+            break;
         }
     }
     Failure::of_all(failures).map_or(Ok(()), Err)
@@ -205,7 +214,9 @@ pub async fn remove(args: NodeRmArgs, global: &Global, output: &Output) -> Resul
     if detach {
         return changed(output, response, &format!("{node} leaves when its replicas are elsewhere"));
     }
-    follow(&session, output, global, &node, NodeDuty::Leave, &named_volume_users(&volumes)).await
+    let (since, users) = (stored_at(&response)?, named_volume_users(&volumes));
+    let leaving = Leaving { node: &node, duty: NodeDuty::Leave, since, users };
+    wait(&session, output, &mut Limit::start(global.timeout), &leaving).await
 }
 
 /// What is left on a machine that is no node any more.
@@ -247,41 +258,52 @@ impl Progress {
     }
 }
 
-/// Shows how replicas leave a node, until it is empty or removed, or until volumes keep all remaining replicas on it.
-async fn follow(
-    session: &Session,
-    output: &Output,
-    global: &Global,
-    node: &str,
+/// A drain or a removal that the cluster has accepted.
+struct Leaving<'a> {
+    node: &'a str,
     duty: NodeDuty,
-    users: &BTreeSet<ServiceName>,
-) -> Result<ExitCode, Failure> {
-    #[derive(Serialize)]
-    struct Ended<'a> {
-        node: &'a str,
-        duty: NodeDuty,
-        replicas: u32,
+    /// An older status does not show it yet.
+    since: Generation,
+    /// The services that mount one of the node's named volumes.
+    users: BTreeSet<ServiceName>,
+}
+
+impl Leaving<'_> {
+    /// Whether another command has cancelled it. A removal includes a drain.
+    fn is_cancelled(&self, status: &Status) -> bool {
+        let differs = |node: &NodeStatus| node.duty != self.duty && node.duty != NodeDuty::Leave;
+        status.generation >= self.since && status.nodes.iter().any(|node| node.name == self.node && differs(node))
     }
-    let deadline = global.timeout.map(|timeout| Instant::now() + timeout);
-    let interrupted = tokio::signal::ctrl_c();
-    tokio::pin!(interrupted);
+}
+
+fn stored_at(response: &Response) -> Result<Generation, Failure> {
+    match response {
+        Response::Done { generation } | Response::Unchanged { generation } => Ok(*generation),
+        other => Err(unexpected(other)),
+    }
+}
+
+/// Shows how replicas leave a node, until it is empty or removed, or until volumes keep all remaining replicas on it.
+async fn follow(session: &Session, output: &Output, leaving: &Leaving<'_>) -> Result<(), Failure> {
+    let Leaving { node, duty, .. } = *leaving;
     let (mut last, mut silent) = (None, false);
     loop {
-        let status = tokio::select! {
-            status = session.status(None) => status,
-            _ = &mut interrupted => return Ok(left(output, node)),
-        };
-        match status {
+        match session.status(None).await {
             Ok(status) => {
+                if leaving.is_cancelled(&status) {
+                    let what = if duty == NodeDuty::Leave { "removal" } else { "drain" };
+                    let message = format!("another command cancelled the {what} of {node}");
+                    return Err(Failure::new(Exit::Conflict, message).more("orca events"));
+                }
                 let progress = Progress::of(&status, node, output);
                 let is_over = match duty {
                     NodeDuty::Leave => progress.left.is_none(),
                     NodeDuty::Drain | NodeDuty::Serve => progress.left.unwrap_or(0) == 0,
                 };
                 if is_over {
-                    break;
+                    return Ok(());
                 }
-                if let Some(names) = blocking_services(&status.services, node, users) {
+                if let Some(names) = blocking_services(&status.services, node, &leaving.users) {
                     // The exit code of a drain that waits until its timeout, on which scripts may rely.
                     return Err(Failure::new(Exit::TimedOut, format!("{node} still runs {}", names.join(", ")))
                         .why(format!("their volumes are on {node}; all other replicas have moved"))
@@ -294,7 +316,8 @@ async fn follow(
                 (last, silent) = (Some(progress), false);
             }
             // The server that was asked may be the one that leaves: another takes over.
-            Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::NoQuorum | Exit::TimedOut) => {
+            Err(failure) if failure.is_transient() => {
+                session.start_over();
                 if !silent {
                     output.notice(&Text::of(Ink::Yellow, format!("{failure}; trying again")));
                 }
@@ -302,14 +325,32 @@ async fn follow(
             }
             Err(failure) => return Err(failure),
         }
-        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            let replicas = last.and_then(|progress| progress.left).unwrap_or(0);
-            let failure = Failure::new(Exit::TimedOut, format!("{node} still has {}", count(replicas, "replica")));
-            return Err(failure.why("the cluster goes on moving them").fix("follow it with `orca nodes`"));
-        }
-        tokio::select! {
-            () = sleep(AGAIN) => {}
-            _ = &mut interrupted => return Ok(left(output, node)),
+        sleep(AGAIN).await;
+    }
+}
+
+/// Follows it within the limit, and prints the result.
+async fn wait(
+    session: &Session,
+    output: &Output,
+    limit: &mut Limit,
+    leaving: &Leaving<'_>,
+) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct Ended<'a> {
+        node: &'a str,
+        duty: NodeDuty,
+        replicas: u32,
+    }
+    let Leaving { node, duty, .. } = *leaving;
+    match limit.run(Box::pin(follow(session, output, leaving))).await {
+        Ok(followed) => followed?,
+        Err(gave_up) => {
+            if gave_up == GaveUp::Interrupted {
+                stopped(output);
+            }
+            let failure = gave_up.failure(&format!("the cluster continues to move replicas off {node}"));
+            return Err(failure.fix("follow it with `orca nodes`").fix(format!("or cancel: orca undrain {node}")));
         }
     }
     if duty == NodeDuty::Leave {
@@ -336,19 +377,27 @@ fn tell(output: &Output, node: &str, progress: &Progress) {
     }
 }
 
-fn left(output: &Output, node: &str) -> ExitCode {
-    output.notice(&Text::plain(format!(
-        "The cluster is still moving replicas off {node}. To cancel: orca undrain {node}"
-    )));
-    stopped(output)
-}
-
 #[cfg(test)]
 mod tests {
     use orca_cluster::replica::Phase;
 
     use super::*;
     use crate::output::sample::{name, replica, service};
+
+    #[test]
+    fn a_drain_is_cancelled_by_undrain_but_not_by_a_removal() {
+        let cancelled = |duty, now, since| {
+            let mut status = crate::output::sample::status();
+            (status.nodes[0].duty, status.generation) = (now, Generation(10));
+            let node = status.nodes[0].name.clone();
+            Leaving { node: &node, duty, since: Generation(since), users: BTreeSet::new() }.is_cancelled(&status)
+        };
+        assert!(cancelled(NodeDuty::Drain, NodeDuty::Serve, 10));
+        assert!(!cancelled(NodeDuty::Drain, NodeDuty::Serve, 11), "the status is from before the drain");
+        assert!(!cancelled(NodeDuty::Drain, NodeDuty::Drain, 10));
+        assert!(!cancelled(NodeDuty::Drain, NodeDuty::Leave, 10));
+        assert!(cancelled(NodeDuty::Leave, NodeDuty::Drain, 10));
+    }
 
     #[test]
     fn a_drain_stops_waiting_when_only_services_with_volumes_remain() {

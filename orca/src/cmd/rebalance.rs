@@ -9,9 +9,10 @@ use orca_cluster::id::ReplicaId;
 use orca_cluster::status::moves::{MoveState, MoveStatus};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::status::stopped;
+use super::wait::{GaveUp, Limit};
 use super::{done, patient_session};
 use crate::cli::{Global, RebalanceArgs};
 use crate::exit::{Exit, Failure};
@@ -84,18 +85,15 @@ async fn wait(
     output: &Output,
     replicas: Vec<ReplicaId>,
 ) -> Result<ExitCode, Failure> {
-    let following = timeout(global.timeout.unwrap_or(Duration::MAX), follow(session, output, &replicas));
-    let ended = tokio::select! {
-        ended = following => ended,
-        _ = tokio::signal::ctrl_c() => {
-            output.notice(&Text::plain("The cluster continues the moves. To follow: orca rebalance"));
-            return Ok(stopped(output));
+    let moves = match Limit::start(global.timeout).run(Box::pin(follow(session, output, &replicas))).await {
+        Ok(moves) => moves?,
+        Err(gave_up) => {
+            if gave_up == GaveUp::Interrupted {
+                stopped(output);
+            }
+            return Err(gave_up.failure("the cluster continues the moves").fix("follow them with `orca rebalance`"));
         }
     };
-    let moves = ended.map_err(|_| {
-        let failure = Failure::new(Exit::TimedOut, "the rebalance has not finished");
-        failure.why("the cluster continues the moves").fix("follow them with `orca rebalance`")
-    })??;
     let failed: Vec<&MoveStatus> = moves.iter().filter(|one| one.state == MoveState::Failed).collect();
     let all = count(moves.len() as u64, "move");
     let Some(first) = failed.first() else {
@@ -130,7 +128,8 @@ async fn follow(session: &Session, output: &Output, replicas: &[ReplicaId]) -> R
                 (shown, is_unreachable) = (moves, false);
             }
             // The next leader continues the moves.
-            Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::NoQuorum | Exit::TimedOut) => {
+            Err(failure) if failure.is_transient() => {
+                session.start_over();
                 if !std::mem::replace(&mut is_unreachable, true) {
                     output.notice(&Text::of(Ink::Yellow, format!("{failure}; retrying")));
                 }

@@ -47,7 +47,8 @@ pub use introduce::introduce;
 use keeper::{Keeper, Standing, decided, not_started};
 pub use listeners::https_beside;
 use place::{default_data_dir, lock, unseal_source};
-use stop::{Signals, end_control};
+pub use stop::Signals;
+use stop::end_control;
 
 use super::handover::{self, Door, Inheritance, Process};
 use crate::cli::ServerArgs;

@@ -6,14 +6,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use orca_cluster::command::put::ServiceOutcome;
-use orca_cluster::human::age;
 use orca_cluster::id::{Generation, ServiceName};
+use orca_cluster::status::trace::Trace;
 use orca_cluster::status::verdict::{Awaited, Verdict};
+use orca_cluster::waiting::Waiting;
 use orca_wire::message::client::{Progress, Request};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at, sleep, sleep_until};
 
+use super::status::history_of;
+use super::wait::{GaveUp, Limit, RECONNECT_PAUSE};
 use crate::cli::{Global, Wait};
 use crate::exit::{Exit, Failure};
 use crate::moment;
@@ -21,22 +24,21 @@ use crate::output::Output;
 use crate::output::board::{Board, Place};
 use crate::output::progress::{Needs, Tracker};
 use crate::output::text::{Ink, Text};
-use crate::session::{Broken, Following, Session};
+use crate::session::{Broken, Session};
 
 /// Where services are to be found.
 pub type Urls = BTreeMap<ServiceName, Vec<String>>;
 
 /// Unless `--timeout` says otherwise. Rollouts end by themselves, with their own time-outs; this is for what waits
-/// for a person, such as a dependency that never gets ready.
+/// for a person, such as a dependency that never gets ready. The trial of a canary is added to it.
 const PATIENCE: Duration = Duration::from_secs(10 * 60);
 /// So that the reader of a log knows that it goes on.
 const HEARTBEAT: Duration = Duration::from_secs(10);
 /// Of a drawn block: the seconds in it move.
 const FRAME: Duration = Duration::from_millis(200);
-/// Between attempts to get back a connection that was lost.
-const PAUSE: Duration = Duration::from_millis(500);
 /// Reports that wait to be drawn; the next one says all that the one before did.
 const WAITING_MAX: usize = 16;
+const CONTINUES: &str = "the cluster continues in the background";
 
 /// How long the command waits.
 #[derive(Debug, Clone, Copy, Default)]
@@ -208,16 +210,29 @@ pub async fn settle(
     since: Generation,
     patience: Patience,
 ) -> Ended {
-    let services: Vec<ServiceName> = awaited.iter().map(|(name, _)| name.clone()).collect();
-    let mut tracker = Tracker::new(awaited, needs, moment::now());
+    let Patience { max, uninterrupted } = patience;
+    let mut limit = if uninterrupted { Limit::without_signals(max) } else { Limit::start(max) };
+    within(session, output, awaited, needs, since, &mut limit).await
+}
+
+/// As [`settle`], for a command that has waited before.
+pub(super) async fn within(
+    session: &Session,
+    output: &Output,
+    awaited: Vec<(ServiceName, Awaited)>,
+    needs: Needs,
+    since: Generation,
+    limit: &mut Limit,
+) -> Ended {
+    let mut tracker = Tracker::new(awaited.clone(), needs, moment::now());
     let mut watch = Watching { output, board: Board::new(Place::Err), since };
-    let (outcome, error) = match watch.run(session, &services, &mut tracker, patience).await {
+    let (outcome, error) = match Box::pin(watch.run(session, &awaited, &mut tracker, limit)).await {
         Ok(()) => (Outcome::Settled(tracker.verdict()), tracker.failure()),
         Err(failure) if failure.exit == Exit::TimedOut => {
             let failure = tracker.explain(failure, &output.side_screen(moment::now()));
             (Outcome::Settled(Verdict::Going), Some(failure))
         }
-        Err(failure) => (Outcome::Failed, Some(failure)),
+        Err(failure) => (Outcome::Failed, Some(failure.why(CONTINUES))),
     };
     let services = tracker.verdicts().map(|(service, verdict, receipt)| EndedService {
         service: service.clone(),
@@ -235,6 +250,12 @@ pub async fn settle(
     }
 }
 
+/// One report of the cluster, with the history of the services that have changed again since the awaited revision.
+struct Report {
+    progress: Progress,
+    traces: BTreeMap<ServiceName, Trace>,
+}
+
 struct Watching<'a> {
     output: &'a Output,
     board: Board,
@@ -245,24 +266,24 @@ impl Watching<'_> {
     async fn run(
         &mut self,
         session: &Session,
-        services: &[ServiceName],
+        awaited: &[(ServiceName, Awaited)],
         tracker: &mut Tracker,
-        patience: Patience,
+        limit: &mut Limit,
     ) -> Result<(), Failure> {
-        let Patience { max, uninterrupted } = patience;
-        let max = max.unwrap_or(PATIENCE);
-        let (reports, mut coming) = mpsc::channel(WAITING_MAX);
-        let feeding = feed(session, services, reports);
+        let (reports, mut coming) = mpsc::channel::<Report>(WAITING_MAX);
+        let feeding = feed(session, awaited, self.since, reports);
         tokio::pin!(feeding);
         let now = Instant::now();
         let mut heartbeat = interval_at(now + HEARTBEAT, HEARTBEAT);
         let mut frame = interval_at(now + FRAME, FRAME);
-        let interrupted = tokio::signal::ctrl_c();
-        tokio::pin!(interrupted);
+        let (has_timeout, mut patience) = (limit.has_timeout(), PATIENCE);
         let ended = loop {
             tokio::select! {
-                Some(progress) = coming.recv() => {
-                    if self.take(&progress, tracker) {
+                Some(report) = coming.recv() => {
+                    if let Some(trial) = trial_left(&report.progress) {
+                        patience = patience.max(now.elapsed() + trial + PATIENCE);
+                    }
+                    if self.take(report, tracker) {
                         heartbeat.reset();
                     }
                     if tracker.is_over() {
@@ -272,8 +293,10 @@ impl Watching<'_> {
                 failure = &mut feeding => break Err(failure),
                 _ = heartbeat.tick() => self.beat(tracker),
                 _ = frame.tick(), if self.output.live => self.draw(tracker),
-                _ = &mut interrupted, if !uninterrupted => break Err(left(services)),
-                () = sleep_until(now + max) => break Err(out_of_patience(services, max)),
+                reason = limit.reached() => break Err(gave_up(reason, awaited)),
+                () = sleep_until(now + patience), if !has_timeout => {
+                    break Err(gave_up(GaveUp::TimedOut(patience), awaited));
+                }
             }
         };
         if self.output.live {
@@ -284,14 +307,19 @@ impl Watching<'_> {
     }
 
     /// Whether something was said.
-    fn take(&mut self, progress: &Progress, tracker: &mut Tracker) -> bool {
-        if progress.generation < self.since {
-            return false;
-        }
-        let news = tracker.take(progress);
+    fn take(&mut self, report: Report, tracker: &mut Tracker) -> bool {
+        let Report { mut progress, traces } = report;
         if self.output.json {
-            self.output.object("progress", progress);
-        } else if self.output.live {
+            self.output.object("progress", &progress);
+        }
+        for service in &mut progress.services {
+            if let Some(trace) = traces.get(&service.name) {
+                tracker.redirect(&service.name, trace.awaited);
+                trace.apply(service);
+            }
+        }
+        let news = tracker.take(&progress);
+        if self.output.live {
             self.draw(tracker);
         } else {
             news.iter().for_each(|line| self.output.notice(line));
@@ -311,63 +339,121 @@ impl Watching<'_> {
     }
 }
 
-/// Passes on what the cluster reports, over as many connections as it takes. Ends only with what no new connection
-/// would change.
-async fn feed(session: &Session, services: &[ServiceName], reports: mpsc::Sender<Progress>) -> Failure {
-    let request = Request::Watch { services: services.to_vec(), changes: true };
+/// The time until the last canary is due for its verdict, if that is in the future.
+fn trial_left(progress: &Progress) -> Option<Duration> {
+    let left = progress.services.iter().flat_map(|service| &service.waiting).filter_map(|waiting| {
+        let Waiting::ForMeasurement { until, .. } = waiting else { return None };
+        Some(until.since(progress.at))
+    });
+    left.max().filter(|left| !left.is_zero())
+}
+
+/// Forwards the cluster's reports, over as many connections as it takes. Ends only with a failure that is not transient.
+async fn feed(
+    session: &Session,
+    awaited: &[(ServiceName, Awaited)],
+    since: Generation,
+    reports: mpsc::Sender<Report>,
+) -> Failure {
+    let request = Request::Watch { services: awaited.iter().map(|(name, _)| name.clone()).collect(), changes: true };
+    let mut awaited: BTreeMap<ServiceName, Awaited> = awaited.iter().cloned().collect();
     loop {
-        let lost = match session.follow(&request).await {
-            Ok(following) => match pass_on(following, &reports).await {
-                Broken::Refused(failure) => return failure,
-                Broken::Lost(error) => error.to_string(),
-            },
-            Err(failure) if failure.exit == Exit::Unreachable => failure.message.clone(),
-            Err(failure) => return failure,
-        };
-        tracing::info!(%lost, "connection lost; reconnecting");
-        sleep(PAUSE).await;
+        match forward(session, &request, &mut awaited, since, &reports).await {
+            Err(failure) if !failure.is_transient() => return failure,
+            Err(failure) => tracing::info!(%failure, "connection lost; reconnecting"),
+            Ok(()) => tracing::info!("the reports ended; reconnecting"),
+        }
+        session.start_over();
+        sleep(RECONNECT_PAUSE).await;
     }
 }
 
-async fn pass_on(mut following: Following, reports: &mpsc::Sender<Progress>) -> Broken {
+/// Forwards the reports of one stream until it ends.
+async fn forward(
+    session: &Session,
+    request: &Request,
+    awaited: &mut BTreeMap<ServiceName, Awaited>,
+    since: Generation,
+    reports: &mpsc::Sender<Report>,
+) -> Result<(), Failure> {
+    let mut following = session.follow(request).await?;
     let mut whole: Option<Progress> = None;
     loop {
-        match following.next::<Progress>().await {
-            Ok(Some(progress)) => {
-                let progress = progress.after(whole.take());
-                whole = Some(progress.clone());
-                // Nobody listens any more: whoever owns the other end has all it wanted, and drops this too.
-                drop(reports.send(progress).await);
-            }
-            Ok(None) => return Broken::Lost(orca_wire::stream::StreamError::Ended),
-            Err(broken) => return broken,
+        let progress = match following.next::<Progress>().await {
+            Ok(Some(progress)) => progress.after(whole.take()),
+            Ok(None) | Err(Broken::Lost(_)) => return Ok(()),
+            Err(Broken::Refused(failure)) => return Err(failure),
+        };
+        whole = Some(progress.clone());
+        if progress.generation < since {
+            continue;
         }
+        let mut traces = BTreeMap::new();
+        for service in &progress.services {
+            let Some(own) = awaited.get_mut(&service.name).filter(|own| own.needs_history(service)) else { continue };
+            let (revisions, receipts) = match history_of(session, &service.name).await {
+                // It was removed after this report, as the next one will show.
+                Err(failure) if failure.exit == Exit::NotFound => continue,
+                history => history?,
+            };
+            let rescales: Vec<_> = revisions.iter().filter_map(|one| Some((one.rescale_of?, one.revision))).collect();
+            let trace = own.trace(service, &rescales, &receipts);
+            *own = trace.awaited;
+            traces.insert(service.name.clone(), trace);
+        }
+        // The receiver is only dropped together with this future.
+        drop(reports.send(Report { progress, traces }).await);
     }
 }
 
-/// Exit code 9 and not 130: nothing was interrupted, the cluster goes on.
-fn left(services: &[ServiceName]) -> Failure {
-    Failure::new(Exit::TimedOut, "detached; the cluster continues in the background")
-        .fix("follow it: orca status -f, or the same command again")
-        .fix(format!("undo it: {}", undo(services)))
-}
-
-fn out_of_patience(services: &[ServiceName], patience: Duration) -> Failure {
-    Failure::new(
-        Exit::TimedOut,
-        format!("not finished after {}; the cluster continues in the background", age(patience)),
-    )
-    .fix("follow it: orca status -f, or wait longer with --timeout")
-    .fix(format!("undo it: {}", undo(services)))
-}
-
-fn undo(services: &[ServiceName]) -> String {
-    services.iter().map(|name| format!("orca rollback {name}")).collect::<Vec<_>>().join("; ")
+/// Exit code 9 also after a signal: only the wait was interrupted.
+fn gave_up(reason: GaveUp, awaited: &[(ServiceName, Awaited)]) -> Failure {
+    let failure = match reason {
+        GaveUp::Interrupted => {
+            Failure::new(Exit::TimedOut, format!("detached; {CONTINUES}")).fix("follow it: orca status -f")
+        }
+        GaveUp::TimedOut(_) => {
+            reason.failure(CONTINUES).fix("follow it: orca status -f, or wait longer with --timeout")
+        }
+    };
+    let undo = awaited.iter().filter_map(|(name, awaited)| match awaited {
+        Awaited::Revision(_) | Awaited::Promoted(_) => Some(format!("orca rollback {name}")),
+        Awaited::Stopped => Some(format!("orca start {name}")),
+        Awaited::Started => Some(format!("orca stop {name}")),
+        Awaited::Scaled(..) | Awaited::Settled | Awaited::Removed => None,
+    });
+    let undo: Vec<String> = undo.collect();
+    if undo.is_empty() { failure } else { failure.fix(format!("undo it: {}", undo.join("; "))) }
 }
 
 #[cfg(test)]
 mod tests {
+    use orca_cluster::id::Revision;
+
     use super::*;
+    use crate::output::sample;
+
+    #[test]
+    fn the_default_timeout_is_extended_only_while_a_trial_is_running() {
+        let left = |until| {
+            let mut progress = sample::update().remove(0);
+            progress.at = sample::at(900);
+            let revision = Revision(5);
+            progress.services[0].waiting =
+                vec![Waiting::ForMeasurement { revision, weight: 10, until, requests: 0, requests_min: 20 }];
+            trial_left(&progress)
+        };
+        assert_eq!(left(sample::at(0)), Some(Duration::from_secs(900)));
+        assert_eq!(left(sample::at(901)), None);
+    }
+
+    #[test]
+    fn the_undo_hint_reverses_the_command_that_gave_up() {
+        let undo = |awaited| gave_up(GaveUp::Interrupted, &[(sample::name("shop/api"), awaited)]).fix.get(1).cloned();
+        assert_eq!(undo(Awaited::Revision(Revision(5))).unwrap(), "undo it: orca rollback shop/api");
+        assert_eq!(undo(Awaited::Stopped).unwrap(), "undo it: orca start shop/api");
+        assert_eq!(undo(Awaited::Removed), None);
+    }
 
     #[test]
     fn programs_read_one_word_whether_it_was_waited_for_or_not() {

@@ -11,6 +11,7 @@ use orca_wire::message::client::{Request, Response, RevisionInfo};
 use serde::Serialize;
 use tokio::time::sleep;
 
+use super::server::Signals;
 use super::{done, session};
 use crate::cli::{Global, PsArgs, ServiceArg, ServiceArgs, StatusArgs, TopArgs, WhyArgs};
 use crate::exit::{Exit, Failure};
@@ -109,12 +110,11 @@ async fn follow(
 ) -> Result<ExitCode, Failure> {
     let mut board = Board::new(Place::Out);
     let mut last = Vec::new();
-    let interrupted = tokio::signal::ctrl_c();
-    tokio::pin!(interrupted);
+    let mut signals = Signals::new();
     loop {
         let look = tokio::select! {
             look = Look::at(session, view) => look,
-            _ = &mut interrupted => return Ok(stopped(output)),
+            () = signals.told() => return Ok(stopped(output)),
         };
         let look = match look {
             Ok(look) => look,
@@ -123,7 +123,7 @@ async fn follow(
                 output.notice(&Text::of(Ink::Yellow, format!("{failure}; trying again")));
                 tokio::select! {
                     () = sleep(AGAIN) => continue,
-                    _ = &mut interrupted => return Ok(stopped(output)),
+                    () = signals.told() => return Ok(stopped(output)),
                 }
             }
             Err(failure) => return Err(failure),
@@ -143,7 +143,7 @@ async fn follow(
         }
         tokio::select! {
             () = sleep(AGAIN) => {}
-            _ = &mut interrupted => return Ok(stopped(output)),
+            () = signals.told() => return Ok(stopped(output)),
         }
     }
 }
@@ -261,7 +261,10 @@ pub async fn history(args: ServiceArgs, global: &Global, output: &Output) -> Res
     done()
 }
 
-async fn history_of(session: &Session, service: &ServiceName) -> Result<(Vec<RevisionInfo>, Vec<Receipt>), Failure> {
+pub async fn history_of(
+    session: &Session,
+    service: &ServiceName,
+) -> Result<(Vec<RevisionInfo>, Vec<Receipt>), Failure> {
     match session.ask(&Request::History { service: service.clone() }).await? {
         Response::History { revisions, receipts, .. } => Ok((revisions, receipts)),
         other => Err(unexpected(&other)),

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use orca_cluster::backup::VolumeName;
 use orca_cluster::command::volume::Deletion;
+use orca_cluster::id::{Generation, ServiceName};
 use orca_cluster::plan::volume_move::MovePlan;
 use orca_cluster::status::verdict::Awaited;
 use orca_cluster::status::volume_list::{ListedCopy, ListedVolume, StoredAt};
@@ -15,11 +16,13 @@ use serde::Serialize;
 
 use super::secrets::changed;
 use super::settle::{self, Ended};
+use super::wait::{Limit, STARTS_MAX, reconnect};
 use super::{done, patient_session, session};
-use crate::cli::{Global, VolumeMoveArgs, VolumeRmArgs, Volumes, Wait};
+use crate::cli::{Global, VolumeMoveArgs, VolumeRmArgs, Volumes};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::output::board::{Board, Place};
+use crate::output::progress::Needs;
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, megabytes, volume as screen};
 use crate::session::{Broken, Session, unexpected};
@@ -161,7 +164,8 @@ async fn move_to(args: VolumeMoveArgs, global: &Global, output: &Output) -> Resu
         false => format!(" The final copy stops {}.", joined(&plan.services)),
     };
     output.confirm(&format!("Move {volumes} from {} to {}?{stops}", plan.from, plan.to))?;
-    carry_out(&session, &volume, &plan, global, output).await?.map_or_else(done, |ended| ended.tell(output))
+    let mut limit = Limit::start(global.timeout);
+    carry_out(&session, &volume, &plan, &mut limit, output).await?.map_or_else(done, |ended| ended.tell(output))
 }
 
 /// Moves a volume with its group, and waits for the services that start again, if there are any.
@@ -169,37 +173,67 @@ pub async fn carry_out(
     session: &Session,
     volume: &VolumeName,
     plan: &MovePlan,
-    global: &Global,
+    limit: &mut Limit,
     output: &Output,
 ) -> Result<Option<Ended>, Failure> {
     output.notice(&Text::plain(format!("Moving {} from {} to {}", joined(&plan.volumes), plan.from, plan.to)));
-    let request = Request::Volume(VolumeRequest::Move { volume: volume.clone(), to: plan.to.clone() });
-    let unfinished = |exit, message: &str| {
-        Failure::new(exit, message).why("the move is cancelled unless its final copy has begun").fix(WHERE_IS_IT)
-    };
-    let moved = tokio::select! {
-        moved = Box::pin(follow(session, &request, output)) => moved?,
-        () = tokio::time::sleep(global.timeout.unwrap_or(Duration::MAX)) => {
-            return Err(unfinished(Exit::TimedOut, "the move did not finish in time"));
-        }
-        _ = tokio::signal::ctrl_c() => return Err(unfinished(Exit::Interrupted, "interrupted")),
-    };
-    if output.json {
-        output.object("volume_move", &moved);
-    } else {
-        let (volumes, sent) = (joined(&moved.volumes), megabytes(moved.bytes));
-        let took = moment::took(Duration::from_millis(moved.stopped_ms));
-        output.print(&format!(
-            "Moved {volumes} to {}: {sent} sent and verified; stopping and the final copy took {took}.\n\
-             The old copy stays on {} until you delete it: orca volume rm {volume} --retained\n",
-            moved.to, moved.from
-        ));
-    }
-    if moved.restarted.is_empty() {
+    let moved = limit.run(Box::pin(move_group(session, volume, plan, output))).await;
+    let (restarted, index) = moved.map_err(|gave_up| {
+        gave_up.failure("the move is cancelled unless its final copy has begun").fix(WHERE_IS_IT)
+    })??;
+    if restarted.is_empty() {
         return Ok(None);
     }
-    let waiting = moved.restarted.into_iter().map(|service| (service, Awaited::Settled)).collect();
-    Ok(Some(settle::follow(session, output, global, &Wait::default(), waiting, moved.index).await))
+    let waiting = restarted.into_iter().map(|service| (service, Awaited::Settled)).collect();
+    Ok(Some(settle::within(session, output, waiting, Needs::new(), index, limit).await))
+}
+
+/// Returns the services to wait for, and an index at which the new copies are current. A new leader aborts an unfinished
+/// move, so the move is then started again.
+async fn move_group(
+    session: &Session,
+    volume: &VolumeName,
+    plan: &MovePlan,
+    output: &Output,
+) -> Result<(Vec<ServiceName>, Generation), Failure> {
+    let request = Request::Volume(VolumeRequest::Move { volume: volume.clone(), to: plan.to.clone() });
+    let mut starts = 1;
+    loop {
+        match follow(session, &request, output).await {
+            Ok(moved) => {
+                show_moved(output, volume, &moved);
+                return Ok((moved.restarted.into_iter().collect(), moved.index));
+            }
+            Err(failure) if starts == STARTS_MAX => return Err(failure),
+            Err(failure) => reconnect(session, output, failure).await?,
+        }
+        let volumes = listed(session).await.map_err(|failure| failure.fix(WHERE_IS_IT))?;
+        if volumes.iter().any(|one| one.name == *volume && one.stored.node_id == plan.to_id) {
+            // The move finished, and only its report was lost.
+            if output.json {
+                output.object("volume_move", plan);
+            } else {
+                output.print(&format!("Moved {} to {}.\n", joined(&plan.volumes), plan.to));
+            }
+            let index = session.status(None).await?.generation;
+            return Ok((plan.services.iter().cloned().collect(), index));
+        }
+        output.notice(&Text::plain(format!("The data is still on {}; starting the move again", plan.from)));
+        starts += 1;
+    }
+}
+
+fn show_moved(output: &Output, volume: &VolumeName, moved: &Moved) {
+    if output.json {
+        return output.object("volume_move", moved);
+    }
+    let (volumes, sent) = (joined(&moved.volumes), megabytes(moved.bytes));
+    let took = moment::took(Duration::from_millis(moved.stopped_ms));
+    output.print(&format!(
+        "Moved {volumes} to {}: {sent} sent and verified; stopping and the final copy took {took}.\n\
+         The old copy stays on {} until you delete it: orca volume rm {volume} --retained\n",
+        moved.to, moved.from
+    ));
 }
 
 async fn follow(session: &Session, request: &Request, output: &Output) -> Result<Moved, Failure> {
@@ -208,7 +242,7 @@ async fn follow(session: &Session, request: &Request, output: &Output) -> Result
     loop {
         let step = following.next::<MoveStep>().await.map_err(|broken| match broken {
             Broken::Refused(failure) => failure,
-            Broken::Lost(error) => session.broken(&error).fix(WHERE_IS_IT),
+            lost @ Broken::Lost(_) => lost.into_wait_failure(session).fix(WHERE_IS_IT),
         })?;
         match step.ok_or_else(|| Failure::general("the server did not report the result").fix(WHERE_IS_IT))? {
             MoveStep::Moved(moved) => return Ok(moved),

@@ -201,6 +201,7 @@ mod tests {
             replicas: 3,
             is_target,
             is_settled: is_target,
+            rescale_of: None,
         }
     }
 

@@ -9,7 +9,7 @@ use orca_cluster::human::{age, count};
 use orca_cluster::id::{ReplicaId, ServiceName};
 use orca_cluster::replica::{Cause, Phase};
 use orca_cluster::status::verdict::{Awaited, Verdict, verdicts};
-use orca_cluster::status::{ReplicaStatus, ServiceStatus};
+use orca_cluster::status::{ReplicaStatus, ServiceState, ServiceStatus};
 use orca_cluster::time::Timestamp;
 use orca_cluster::why::phase_word;
 use orca_wire::message::client::Progress;
@@ -32,6 +32,8 @@ struct Track {
     verdict: Verdict,
     /// Its failure was told, as it happened.
     told: bool,
+    /// The awaited revision was seen serving as a canary.
+    was_canary: bool,
 }
 
 #[derive(Debug)]
@@ -60,6 +62,7 @@ impl Tracker {
             latest: None,
             verdict: Verdict::Going,
             told: false,
+            was_canary: false,
         };
         let tracks = awaited.into_iter().map(|(name, awaited)| (name, track(awaited))).collect();
         Tracker { started, tracks, needs }
@@ -71,7 +74,7 @@ impl Tracker {
         let verdicts = verdicts(self.tracks.iter().map(|(name, track)| (name, track.awaited)), &progress.services);
         let services: BTreeMap<&ServiceName, &ServiceStatus> =
             progress.services.iter().map(|service| (&service.name, service)).collect();
-        for (name, track) in &mut self.tracks {
+        for (name, track) in self.tracks.iter_mut().filter(|(_, track)| !track.is_final()) {
             let service = services.get(name).copied();
             news.extend(track.take(name, service, progress.at));
             track.verdict = verdicts[name];
@@ -88,6 +91,13 @@ impl Tracker {
             }
         }
         news
+    }
+
+    /// Follows the revision that continues the rollout of a service.
+    pub fn redirect(&mut self, name: &ServiceName, awaited: Awaited) {
+        if let Some(track) = self.tracks.get_mut(name).filter(|track| !track.is_final()) {
+            track.awaited = awaited;
+        }
     }
 
     pub fn is_over(&self) -> bool {
@@ -112,6 +122,16 @@ impl Tracker {
 }
 
 impl Track {
+    /// Later changes of the service, made while the command waits for other services, do not alter a final verdict.
+    fn is_final(&self) -> bool {
+        match self.verdict {
+            Verdict::Going | Verdict::Canary => false,
+            Verdict::Done | Verdict::RolledBack | Verdict::Overtaken => true,
+            // Without a rollout it can still recover, for example when its dependency does.
+            Verdict::Degraded => self.awaited.revision().is_some(),
+        }
+    }
+
     /// Why it is not done yet.
     fn reasons(&self, screen: &Screen) -> String {
         let Some(service) = &self.latest else { return "for the first report".to_owned() };
@@ -197,6 +217,7 @@ impl Track {
         }
         // Of one that is removed, the last that was seen stays.
         if let Some(service) = service {
+            self.was_canary |= service.state == ServiceState::Canary;
             self.latest = Some(service.clone());
         }
         news

@@ -768,6 +768,9 @@ pub struct RevisionInfo {
     pub replicas: u32,
     pub is_target: bool,
     pub is_settled: bool,
+    /// The earlier revision from which it differs at most in the number of replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rescale_of: Option<Revision>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -211,6 +211,7 @@ mod tests {
             replicas: 3,
             is_target: number == 5,
             is_settled: number == 5,
+            rescale_of: None,
         };
         let history = (name("shop/api"), vec![revision(4), revision(5)], vec![receipt(5, Outcome::Done, None)]);
         let pages = Pages { history: Some(history), ..Pages::default() };

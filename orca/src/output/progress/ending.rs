@@ -44,13 +44,17 @@ impl Tracker {
         let mut lines = Vec::new();
         for (name, track) in &self.tracks {
             let front = if several { format!("{name}: ") } else { String::new() };
-            match (&track.verdict, track.receipt()) {
+            match (&track.verdict, track.receipt().filter(|receipt| receipt.outcome.is_done())) {
                 (Verdict::Done, Some(receipt)) => lines.extend(receipt_lines(name, &front, receipt)),
                 (Verdict::Done, None) => {
                     let word = match track.awaited {
                         Awaited::Removed => "Removed",
                         Awaited::Stopped => "Stopped",
-                        Awaited::Revision(_) | Awaited::Promoted(_) | Awaited::Settled => "Done",
+                        Awaited::Revision(_)
+                        | Awaited::Promoted(_)
+                        | Awaited::Scaled(..)
+                        | Awaited::Settled
+                        | Awaited::Started => "Done",
                     };
                     let spent = moment::took(screen.now.since(self.started));
                     lines.push(
@@ -125,6 +129,11 @@ impl Track {
             let failure = Failure::new(exit, format!("{name}: another change replaced this one"));
             let why = match service.map(|service| service.state) {
                 Some(ServiceState::Removing) | None => "the service was removed".to_owned(),
+                Some(_) if self.awaited == Awaited::Removed => "the service was deployed again".to_owned(),
+                Some(_) if self.awaited == Awaited::Stopped => "the service was started again".to_owned(),
+                Some(ServiceState::Stopped) if self.awaited == Awaited::Started => {
+                    "the service was stopped again".to_owned()
+                }
                 Some(_) => format!("the target is now {}", service.map_or(Revision(0), |s| s.revision)),
             };
             return Some(failure.why(why).more(format!("orca events {name}")));
@@ -152,6 +161,7 @@ impl Track {
 
     fn failure_message(&self, name: &ServiceName, exit: Exit, asked: bool) -> String {
         let what = match (self.awaited.revision(), asked) {
+            (Some(revision), false) if self.was_canary => format!("the canary {name} {revision} failed"),
             (Some(revision), false) => format!("{name} {revision} did not become ready"),
             (Some(revision), true) => format!("{name} {revision} was cancelled"),
             (None, _) => format!("{name} did not become ready"),
@@ -162,7 +172,7 @@ impl Track {
             return format!("{what}; {end}");
         };
         let serves = format!("{} ({})", short_source(&service.source), service.revision);
-        let switched = self.receipt().is_none_or(|receipt| receipt.replaced > 0);
+        let switched = self.was_canary || self.receipt().is_none_or(|receipt| receipt.replaced > 0);
         if switched {
             format!("{what} and was rolled back; {serves} serves again")
         } else {
@@ -269,6 +279,42 @@ mod tests {
               more  orca history shop/api     exit code 7
         "#]]
         .assert_eq(&show(&failed(&failure)));
+    }
+
+    fn report(services: Vec<orca_cluster::status::ServiceStatus>) -> Progress {
+        Progress { generation: Generation(1), at: at(0), services, events: Vec::new(), gone: None }
+    }
+
+    #[test]
+    fn a_canary_that_auto_promote_rejects_ends_the_deploy_with_a_rollback() {
+        let mut tracker = tracker(Awaited::Revision(Revision(5)));
+        let mut canary = sample::service("shop/api", "myorg/api:1.4.3", 5);
+        (canary.state, canary.rollout) = (ServiceState::Canary, Some(sample::rollout(5, 4)));
+        tracker.take(&report(vec![canary]));
+        assert!(!tracker.is_over());
+        let mut old = sample::service("shop/api", "myorg/api:1.4.2", 4);
+        old.last_receipt = Some(sample::receipt(5, Outcome::RolledBack, None));
+        tracker.take(&report(vec![old]));
+        let failure = tracker.failure().unwrap();
+        assert_eq!(failure.exit, Exit::RolledBack);
+        assert_eq!(
+            failure.message,
+            "the canary shop/api v5 failed and was rolled back; myorg/api:1.4.2 (v4) serves again"
+        );
+    }
+
+    #[test]
+    fn a_finished_service_stays_done_while_the_command_waits_for_another() {
+        let awaited = ["shop/api", "shop/db"].map(|text| (name(text), Awaited::Revision(Revision(5))));
+        let mut tracker = Tracker::new(awaited, Needs::new(), at(4));
+        let mut db = sample::service("shop/db", "myorg/db:1", 5);
+        db.rollout = Some(sample::rollout(5, 4));
+        tracker.take(&report(vec![sample::api(), db.clone()]));
+        assert!(!tracker.is_over());
+        // Another user has removed `api`.
+        db.rollout = None;
+        tracker.take(&report(vec![db]));
+        assert!(tracker.is_over() && tracker.failure().is_none());
     }
 
     /// A shop whose database fails, and the services that wait for it.

@@ -1,0 +1,69 @@
+//! The exit code of a waiting command, whatever happens while it waits.
+
+use serde_json::Value;
+
+use crate::support::{Load, Node, PATIENCE, Rates, Running, probe, signal, wait_for, wait_until};
+
+/// Without requests, its canary waits for a verdict indefinitely.
+fn web(version: u32, tables: &str) -> String {
+    let deploy = "strategy = \"canary\"\ncanary_weight = 50\nauto_promote = { after_secs = 1, success_rate = 99 }";
+    probe("web", &format!("[service.env]\nVERSION = \"{version}\"\n[service.deploy]\n{deploy}\n{tables}"))
+}
+
+/// Starts a deploy, and returns when it has received a report of the canary.
+fn start_canary(node: &Node, toml: &str) -> Running {
+    let deploy = node.start_deploy(toml, &["--json"]);
+    wait_until("the deploy to see the canary", PATIENCE, || deploy.stdout().contains("for_measurement"));
+    deploy
+}
+
+#[test]
+fn a_deploy_waits_for_the_verdict_on_its_canary_whatever_other_users_do() {
+    let node = Node::start();
+    let name = node.name("web");
+    node.deploy(&web(1, "")).succeeded();
+    node.deploy_with(&web(2, ""), &["--timeout", "1s"]).exited(9).says(&["continues in the background"]);
+    let terminated = start_canary(&node, &web(2, ""));
+    signal(terminated.id(), "TERM");
+    terminated.end().exited(9).says(&["continues in the background"]);
+
+    let accepted = start_canary(&node, &web(2, ""));
+    node.orca(&["scale", &name, "2"]).succeeded();
+    let load = Load::start(node.target("web").path("/version"), Rates::plain());
+    accepted.end().succeeded();
+    load.stop();
+    assert_eq!(node.text("web", "/version"), "2");
+
+    let mut rejected = start_canary(&node, &web(3, ""));
+    node.orca(&["scale", &name, "3"]).succeeded();
+    wait_until("the verdict", PATIENCE, || {
+        node.get("web", "/trap").unwrap();
+        !rejected.is_running()
+    });
+    rejected.end().exited(7).says(&["the canary", "rolled back"]);
+    assert_eq!(node.text("web", "/version"), "2");
+}
+
+#[test]
+fn a_deploy_outlasts_the_leader_that_accepted_it() {
+    let first = Node::start();
+    let (second, third) = (first.join("n2", &[]), first.join("n3", &[]));
+    let mut nodes = [first, second, third];
+    let members = |node: &Node| {
+        let listed: Value = serde_json::from_str(&node.orca(&["nodes", "--json"]).stdout).ok()?;
+        let all = listed["nodes"].as_array()?.clone();
+        Some((all.iter().position(|node| node["leads"] == true)?, all))
+    };
+    let ((leader, all), _) = wait_for("three voters", PATIENCE, || {
+        members(&nodes[0]).filter(|(_, all)| all.iter().all(|node| node["votes"] == true))
+    });
+    let other = (leader + 1) % 3;
+    let pinned = format!("[service.placement]\nnode = {}", all[other]["name"]);
+    nodes[leader].deploy(&web(1, &pinned)).succeeded();
+    let deploy = start_canary(&nodes[leader], &web(2, &pinned));
+
+    nodes[leader].kill9();
+    wait_until("a new leader", PATIENCE, || members(&nodes[other]).is_some_and(|(new, _)| new != leader));
+    nodes[other].orca(&["promote", &nodes[other].name("web")]).succeeded();
+    deploy.end().succeeded();
+}
