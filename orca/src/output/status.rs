@@ -590,13 +590,20 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], waiting: &Waiting) -> String {
         Waiting::ForPromotion { revision, weight } => {
             format!("for your decision: {revision} gets {weight}% of the requests; `orca promote` or `orca rollback`")
         }
-        Waiting::ForMeasurement { revision, weight, until, requests, requests_min } => {
-            let left = match until.since(screen.now).as_secs() {
-                0 => format!("after {requests_min} requests"),
-                left => format!("in {left}s"),
-            };
+        Waiting::ForMeasurement { revision, weight, until, requests, requests_min }
+            if *until <= screen.now && requests < requests_min =>
+        {
+            format!(
+                "for the verdict on {revision}: too few requests, {requests} of {requests_min}; it gets {weight}% of the \
+                 requests; send more, or run `orca promote` or `orca rollback`"
+            )
+        }
+        Waiting::ForMeasurement { revision, weight, until, requests, .. } => {
+            let left = until.since(screen.now).as_secs();
             let answered = count(*requests, "request");
-            format!("for the verdict on {revision}, due {left}; it gets {weight}% of the requests, {answered} so far")
+            format!(
+                "for the verdict on {revision}, due in {left}s; it gets {weight}% of the requests, {answered} so far"
+            )
         }
     }
 }
@@ -908,7 +915,7 @@ mod tests {
             for shop/cart to become ready and take over shop.example.com/cart/*
             for your decision: v5 gets 20% of the requests; `orca promote` or `orca rollback`
             for the verdict on v5, due in 250s; it gets 20% of the requests, 1,200 requests so far
-            for the verdict on v5, due after 20 requests; it gets 20% of the requests, 7 requests so far"#]]
+            for the verdict on v5: too few requests, 7 of 20; it gets 20% of the requests; send more, or run `orca promote` or `orca rollback`"#]]
         .assert_eq(&text.join("\n"));
     }
 }

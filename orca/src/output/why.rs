@@ -2,6 +2,7 @@
 
 use orca_cluster::state::Evidence;
 use orca_cluster::status::{ServiceState, ServiceStatus};
+use orca_cluster::waiting::Waiting;
 use orca_cluster::why::Diagnosis;
 
 use super::status::state;
@@ -21,6 +22,15 @@ pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
         }
         // On its way, and it has not met with anything that would keep it.
         None => lines.push(Text::plain(format!("  nothing is wrong so far: it is {}", under_way(service.state)))),
+    }
+    for waiting in &service.waiting {
+        if let Waiting::ForMeasurement { requests, requests_min, .. } = waiting
+            && requests < requests_min
+        {
+            let note =
+                format!("the canary has had {requests} of the {requests_min} HTTP requests that it needs to pass");
+            lines.push(Text::of(Ink::Cyan, "  note  ").and(Ink::Plain, note));
+        }
     }
     lines.extend(super::backup::remarks(service));
     lines
@@ -69,6 +79,18 @@ mod tests {
     use super::super::sample::{self, show};
     use super::*;
     use expect_test::expect;
+
+    #[test]
+    fn a_canary_with_too_few_requests_says_so() {
+        let note = |requests| {
+            let mut api = sample::api();
+            let (revision, until) = (api.revision, sample::NOW);
+            api.waiting = vec![Waiting::ForMeasurement { revision, weight: 20, until, requests, requests_min: 20 }];
+            show(&why(&api, None))
+        };
+        assert!(note(7).contains("  note  the canary has had 7 of the 20 HTTP requests that it needs to pass"));
+        assert!(!note(20).contains("canary"));
+    }
 
     #[test]
     fn the_cause_comes_first_and_the_fix_last() {
