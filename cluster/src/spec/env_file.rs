@@ -1,33 +1,63 @@
 //! Files of variables, as shells and Compose read them: `.env` beside a service file, those that `env_file` names, and what
 //! `orca secrets import` reads.
 
-/// Its `NAME=value` lines: comments, `export`, single and double quotes. An error is the number of the line.
+/// Its `NAME=value` lines: comments, `export`, single and double quotes. A quoted value can span lines, which end in LF
+/// in the result. An error is the number of the line.
 pub fn assignments(text: &str) -> Result<Vec<(&str, String)>, usize> {
-    let mut pairs = Vec::new();
-    for (at, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
-        let line = line.trim();
+    let lines: Vec<&str> = text.trim_start_matches('\u{feff}').lines().collect();
+    let (mut pairs, mut read) = (Vec::new(), 0);
+    while let Some(line) = lines.get(read) {
+        read += 1;
+        let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let line = line.strip_prefix("export ").unwrap_or(line);
-        let (name, value) = line.split_once('=').ok_or(at + 1)?;
-        let value = value.trim();
-        // Perhaps with a comment behind it.
-        let quoted = |quote: char| {
-            value.strip_prefix(quote).map(|rest| {
-                let (inner, after) = rest.rsplit_once(quote)?;
-                let after = after.trim_start();
-                (after.is_empty() || after.starts_with('#')).then_some(inner)
-            })
-        };
-        let value = match (quoted('"'), quoted('\'')) {
-            (Some(inner), _) => unescape(inner.ok_or(at + 1)?),
-            (None, Some(inner)) => inner.ok_or(at + 1)?.to_owned(),
-            (None, None) => value.split(" #").next().unwrap_or_default().trim_end().to_owned(),
+        let line = line.strip_prefix("export ").or_else(|| line.strip_prefix("export\t")).unwrap_or(line);
+        let (name, value) = line.split_once('=').ok_or(read)?;
+        let value = value.trim_start();
+        let value = match value.chars().next() {
+            Some(quote @ ('"' | '\'')) => {
+                let first = &value[1..];
+                let (inner, following) = to_closing_quote(first, &lines[read..], quote)
+                    .or_else(|| Some((to_last_quote(first, quote)?.to_owned(), 0)))
+                    .ok_or(read)?;
+                read += following;
+                if quote == '"' { unescape(&inner) } else { inner }
+            }
+            _ => value.split(" #").next().unwrap_or_default().trim_end().to_owned(),
         };
         pairs.push((name.trim(), value));
     }
     Ok(pairs)
+}
+
+/// The text up to the first unescaped quote, and how many of the following lines it includes. Only a comment may follow
+/// that quote: otherwise a missing quote would make the next assignments a part of this value.
+fn to_closing_quote(first: &str, following: &[&str], quote: char) -> Option<(String, usize)> {
+    let mut inner = String::new();
+    for (count, line) in std::iter::once(first).chain(following.iter().copied()).enumerate() {
+        let mut chars = line.char_indices();
+        while let Some((at, c)) = chars.next() {
+            if c == '\\' && quote == '"' {
+                chars.next();
+            } else if c == quote {
+                let after = &line[at + 1..];
+                let is_comment = after.starts_with(char::is_whitespace) && after.trim_start().starts_with('#');
+                inner.push_str(&line[..at]);
+                return (after.trim().is_empty() || is_comment).then_some((inner, count));
+            }
+        }
+        inner.push_str(line);
+        inner.push('\n');
+    }
+    None
+}
+
+/// A value on one line can contain unescaped quotes, as in `"{"a": 1}"`.
+fn to_last_quote(line: &str, quote: char) -> Option<&str> {
+    let (inner, after) = line.rsplit_once(quote)?;
+    let after = after.trim_start();
+    (after.is_empty() || after.starts_with('#')).then_some(inner)
 }
 
 fn unescape(text: &str) -> String {
@@ -107,6 +137,8 @@ fn has_password(value: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use proptest::test_runner::{Config, RngSeed, TestRunner};
+
     use super::*;
 
     #[test]
@@ -117,6 +149,46 @@ mod tests {
         assert_eq!(assignments(text).unwrap(), expect.map(|(name, value)| (name, value.to_owned())));
         assert_eq!(assignments("A=1\nnonsense\n").unwrap_err(), 2);
         assert_eq!(assignments("A=\"open\nB=1").unwrap_err(), 1);
+    }
+
+    #[test]
+    fn a_quoted_value_can_span_lines() {
+        let text = "\u{feff}export KEY=\"-----BEGIN-----\n  ab== \n\n# cd\n-----END-----\n\" # it's \"new\"\n\
+                    export\tJSON='{\n\"a\": \"\\n\"\n}'\nB=\"say \\\"x\\\"\ny\"\nC=1\n";
+        let expect = [
+            ("KEY", "-----BEGIN-----\n  ab== \n\n# cd\n-----END-----\n"),
+            ("JSON", "{\n\"a\": \"\\n\"\n}"),
+            ("B", "say \"x\"\ny"),
+            ("C", "1"),
+        ];
+        for text in [text.to_owned(), text.replace('\n', "\r\n")] {
+            assert_eq!(assignments(&text).unwrap(), expect.map(|(name, value)| (name, value.to_owned())));
+        }
+        assert_eq!(assignments("A='1\n2'\nnonsense\n").unwrap_err(), 3);
+    }
+
+    #[test]
+    fn a_missing_quote_does_not_swallow_the_next_assignments() {
+        for next in ["B=\"x\"", "B=\"\"", "B=\"#x\""] {
+            assert_eq!(assignments(&format!("Z=1\nA=\"open\n{next}\n")).unwrap_err(), 2, "{next}");
+        }
+        let pairs = assignments("A=\"dir\\\"\nB=\"{\"a\": 1}\"\nC='it's'\n").unwrap();
+        let expect = [("A", "dir\\"), ("B", "{\"a\": 1}"), ("C", "it's")];
+        assert_eq!(pairs, expect.map(|(name, value)| (name, value.to_owned())));
+    }
+
+    #[test]
+    fn every_quoted_value_is_read_back_and_no_text_panics() {
+        let config = Config { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..Config::default() };
+        let result = TestRunner::new(config).run(&"[a\u{e9}=#'\"\\\\ \n]{0,24}", |value| {
+            let escaped = value.replace('\\', "\\\\").replace('"', "\\\"");
+            let text = format!("A=\"{escaped}\"\nB=1\n");
+            assert_eq!(assignments(&text).unwrap(), [("A", value.clone()), ("B", "1".to_owned())]);
+            let raw = format!("A={value}");
+            assert!(assignments(&raw).err().is_none_or(|line| line <= raw.lines().count()));
+            Ok(())
+        });
+        result.unwrap();
     }
 
     #[test]

@@ -211,33 +211,61 @@ fn rows(screen: &Screen, secrets: &[SecretInfo]) -> Vec<Text> {
 }
 
 pub fn import(path: &Path, scope: &SecretScopeArgs) -> Result<Vec<(SecretName, Zeroizing<String>)>, Failure> {
-    let place = if path == Path::new("-") { "standard input".to_owned() } else { path.display().to_string() };
+    let place = place(path);
     // Nobody has such a file, and it may be a secret that was meant.
     if path.to_string_lossy().contains('=') && !path.exists() {
         return Err(value_in_arguments(&path.to_string_lossy()));
     }
-    let failed = |error: io::Error| Failure::input(format!("{place} cannot be read")).why(error.to_string());
-    let mut text = Zeroizing::new(String::new());
-    match path == Path::new("-") {
-        true => io::stdin().lock().take(FILE_BYTES_MAX + 1).read_to_string(&mut text),
-        false => fs::File::open(path).map_err(failed)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text),
-    }
-    .map_err(failed)?;
-    if text.len() as u64 > FILE_BYTES_MAX {
+    let bytes = read(path, &place)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
         // What was read may end in the middle of a value.
         return Err(Failure::input(format!("{place} is larger than {} KiB", FILE_BYTES_MAX >> 10))
             .why("nothing was set")
             .fix("split it into several files"));
     }
+    let text = decode(&bytes).ok_or_else(|| {
+        Failure::input(format!("{place} is not UTF-8 text"))
+            .why("nothing was set")
+            .fix("save it as UTF-8; to set a binary value: orca secrets set NAME --file FILE")
+    })?;
     let pairs = env_file::assignments(&text).map_err(|line| {
         // Never the line itself: it may hold the secret.
-        Failure::new(Exit::Input, format!("{place}:{line}: this is not NAME=value")).why("nothing was set")
+        Failure::new(Exit::Input, format!("{place}:{line}: this is not NAME=value"))
+            .why("nothing was set")
+            .fix("put a multi-line value in quotes, and close every quote")
     })?;
     if pairs.is_empty() {
         return Err(Failure::input(format!("{place} contains no NAME=value lines")));
     }
     let named = |(name, value): (&str, String)| Ok((secret_name(scope, name)?, Zeroizing::new(value)));
     pairs.into_iter().map(named).collect()
+}
+
+fn place(path: &Path) -> String {
+    if path == Path::new("-") { "standard input".to_owned() } else { path.display().to_string() }
+}
+
+/// A file, or standard input for `-`. Reads one byte more than the limit, so that the caller can detect an excess.
+fn read(path: &Path, place: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    let failed = |error: io::Error| Failure::input(format!("{place} cannot be read")).why(error.to_string());
+    let mut bytes = Zeroizing::new(Vec::new());
+    match path == Path::new("-") {
+        true => io::stdin().lock().take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes),
+        false => fs::File::open(path).map_err(failed)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes),
+    }
+    .map_err(failed)?;
+    Ok(bytes)
+}
+
+/// UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it.
+fn decode(bytes: &[u8]) -> Option<Zeroizing<String>> {
+    let Some(rest) = bytes.strip_prefix(b"\xff\xfe") else {
+        return str::from_utf8(bytes).ok().map(|text| Zeroizing::new(text.to_owned()));
+    };
+    let (pairs, odd) = rest.as_chunks::<2>();
+    let units = pairs.iter().map(|pair| u16::from_le_bytes(*pair));
+    let text = char::decode_utf16(units).collect::<Result<String, _>>().ok().map(Zeroizing::new);
+    text.filter(|_| odd.is_empty())
 }
 
 #[cfg(test)]
@@ -253,5 +281,19 @@ mod tests {
         fs::write(file.path(), longest + "x").unwrap();
         let failure = import(file.path(), &GLOBAL).unwrap_err();
         assert!(failure.message.contains("larger than 1024 KiB"), "{}", failure.message);
+    }
+
+    #[test]
+    fn a_file_is_imported_in_the_encodings_that_editors_use() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "\u{feff}export KEY=\"\u{e4}\r\nb\r\n\"\r\n";
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), utf16.as_slice()] {
+            fs::write(file.path(), bytes).unwrap();
+            let secrets = import(file.path(), &GLOBAL).unwrap();
+            assert_eq!((secrets[0].0.name(), secrets[0].1.as_str()), ("KEY", "\u{e4}\nb\n"));
+        }
+        fs::write(file.path(), b"KEY=\xe4\n").unwrap();
+        assert!(import(file.path(), &GLOBAL).unwrap_err().message.contains("is not UTF-8"));
     }
 }

@@ -117,7 +117,9 @@ fn log(table: &mut Table<'_>) -> LogLimits {
 
 /// As far as a private key or a variable shows it.
 fn holds_secrets(text: &str) -> bool {
-    let variables = env_file::assignments(text).unwrap_or_default();
+    // Line by line: a file with a multi-line value is accepted, as in earlier releases.
+    let lines: Result<Vec<_>, _> = text.lines().map(env_file::assignments).collect();
+    let variables = lines.unwrap_or_default().concat();
     text.contains("PRIVATE KEY-----") || variables.iter().any(|(name, value)| env_file::is_secret(name, value))
 }
 
