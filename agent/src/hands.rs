@@ -141,7 +141,7 @@ impl Hands {
     pub fn forward(&self, goal: &Goal) {
         let Forwarding { to, secrets, .. } = &goal.forwarding;
         let header = |(name, value): (&String, &Template)| {
-            let open = |name: &str| Some(self.open(&goal.secrets, secrets.get(name)?).ok()?.to_string());
+            let open = |name: &str| Some(self.open_text(&goal.secrets, secrets.get(name)?).ok()?.to_string());
             let value = value.resolve(open).map_err(|missing| {
                 format!("secret {missing}, which its headers need, is not set: `orca secrets set {missing} --settings`")
             })?;
@@ -318,14 +318,15 @@ impl Hands {
     }
 
     /// A secret of the goal, by the node's own key.
-    fn open(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, Unopened> {
+    fn open(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<Vec<u8>>, Unopened> {
         let sealed = secrets.get(name).ok_or(Unopened::Absent)?;
         let context = goal_context(self.tools.cluster, self.tools.node, name);
-        let bytes = self
-            .tools
-            .sealing_key
-            .open(context.as_bytes(), sealed)
-            .map_err(|error| Unopened::Damaged(format!("secret {name}: {error}")))?;
+        let opened = self.tools.sealing_key.open(context.as_bytes(), sealed);
+        opened.map_err(|error| Unopened::Damaged(format!("secret {name}: {error}")))
+    }
+
+    fn open_text(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, Unopened> {
+        let bytes = self.open(secrets, name)?;
         let text = std::str::from_utf8(&bytes).map_err(|_| Unopened::Damaged(format!("secret {name} is not text")))?;
         Ok(Zeroizing::new(text.to_owned()))
     }
@@ -334,7 +335,7 @@ impl Hands {
     /// request, and says so.
     fn open_for_tables(&self, tables: &Tables, secrets: &Secrets, keys: &Keys) -> Opened {
         let names = tables.services.values().flat_map(|upstream| upstream.secrets.values());
-        let secret = |name: &SecretName| match self.open(secrets, name) {
+        let secret = |name: &SecretName| match self.open_text(secrets, name) {
             Ok(value) => Some((name.clone(), value)),
             Err(why) => {
                 warn!(secret = %name, ?why, "a secret that the proxy needs cannot be opened");

@@ -99,7 +99,7 @@ async fn prepare(
 ) -> Result<TransferReply, TransferError> {
     let open = |name: &SecretName| {
         let value = secrets.get(name).ok_or(Unopened::Absent)?;
-        Ok(Zeroizing::new(String::from_utf8_lossy(&value.0).into_owned()))
+        Ok(Zeroizing::new(value.0.clone()))
     };
     for replica in replicas {
         let checked = match docker.fetch(replica, &open, |_| {}).await {

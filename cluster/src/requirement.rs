@@ -183,6 +183,9 @@ fn put_services(value: &PutServices) -> Requirement {
     ])
 }
 
+/// An older agent cannot give such a value to a replica.
+pub const BINARY_SECRET: Requirement = Requirement::new(ClusterVersion::V2, "a secret that is not UTF-8 text");
+
 pub const fn preview_secrets(is_used: bool) -> Requirement {
     Requirement::when(is_used, ClusterVersion::V2, "`orca env create --secrets`")
 }

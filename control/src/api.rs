@@ -394,6 +394,7 @@ async fn answer(
         Request::Promote { service } => service::promote(core, caller, service).await,
         Request::Rollback { service, to } => service::rollback(core, caller, service, to).await,
         Request::SetSecrets { secrets } => secret::set(core, caller, secrets).await,
+        Request::SetBinarySecret { name, value } => secret::set_bytes(core, caller, name, value.0).await,
         Request::ListSecrets { project } => secret::list(core, caller, project).await,
         Request::RemoveSecret { name } => secret::remove(core, caller, name).await,
         Request::RotateSecrets { project } => secret::rotate(core, caller, project).await,

@@ -838,6 +838,9 @@ pub struct SecretScopeArgs {
 pub struct SecretSetArgs {
     /// Letters, digits and underscores
     pub name: String,
+    /// Store the exact bytes of this file, or of standard input for `-`
+    #[arg(long)]
+    pub file: Option<PathBuf>,
     #[command(flatten)]
     pub scope: SecretScopeArgs,
 }
@@ -1436,7 +1439,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "secrets set",
         &[
             "orca secrets set DB_URL --project shop",
-            "orca secrets set API_KEY",
+            "orca secrets set API_KEY --file api.key",
             "orca secrets set SMTP_PASSWORD --settings",
         ],
     ),

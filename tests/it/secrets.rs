@@ -211,6 +211,29 @@ fn a_secret_is_where_it_must_be_and_nowhere_else() {
 }
 
 #[test]
+fn multi_line_and_binary_values_reach_a_file_exactly() {
+    requires_docker!();
+    let node = Node::start();
+    let (key, binary) = ("-----BEGIN-----\nabc\n-----END-----\n", b"\xff\0\xfe\r\n");
+    node.set_secret("KEY", key);
+    node.set_secret("LINE", "line\n");
+    let path = node.directory().join("binary");
+    fs::write(&path, binary).unwrap();
+    node.orca(&["secrets", "set", "BINARY", "--file", path.to_str().unwrap(), "--project", node.project()]).succeeded();
+    let env = "[service.env]\nKEY = \"${secrets.KEY}\"\nLINE = \"${secrets.LINE}\"\nBINARY = \"${secrets.BINARY}\"\n";
+    node.deploy(&container("web", "1", &format!("secrets_as = \"files\"\n{env}"))).succeeded();
+    assert_eq!(node.text("web", "/file?/run/secrets/KEY"), key);
+    assert_eq!(node.text("web", "/file?/run/secrets/LINE"), "line");
+
+    let mut stream = TcpStream::connect(node.proxy()).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.write_all(b"GET /file?/run/secrets/BINARY HTTP/1.0\r\nhost: web.test\r\n\r\n").unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    assert!(response.ends_with(&[b"\r\n\r\n".as_slice(), binary.as_slice()].concat()), "{response:?}");
+}
+
+#[test]
 fn a_secret_that_is_not_set_is_named_before_anything_is_sent() {
     let node = Node::start();
     let needs = probe("web", "[service.env]\nA = \"${secrets.ABSENT}\"\n");

@@ -294,7 +294,7 @@ fn has_mounts(inspected: &ContainerInspectResponse, container: &Container) -> bo
 }
 
 /// The secrets that the command of a container has in it.
-fn named(goal: &ReplicaGoal, open: Open<'_>) -> Vec<(String, Zeroizing<String>)> {
+fn named(goal: &ReplicaGoal, open: Open<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
     let Ok(container) = container(goal) else { return Vec::new() };
     let arguments = container.options.entrypoint.iter().flatten().chain(&container.command);
     let secrets = arguments.flat_map(|argument| argument_secrets(argument));

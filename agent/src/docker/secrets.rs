@@ -30,7 +30,7 @@ pub const SECRETS_PATH: &str = "/run/secrets";
 const MEMORY_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Opens one sealed secret of the goal.
-pub type Open<'a> = &'a (dyn Fn(&SecretName) -> Result<Zeroizing<String>, Unopened> + Send + Sync);
+pub type Open<'a> = &'a (dyn Fn(&SecretName) -> Result<Zeroizing<Vec<u8>>, Unopened> + Send + Sync);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unopened {
@@ -44,11 +44,11 @@ pub enum Unopened {
 pub struct Environment {
     pub variables: Vec<Zeroizing<String>>,
     /// One for each variable that is a secret.
-    pub secrets: Vec<(String, Zeroizing<String>)>,
+    pub secrets: Vec<(String, Zeroizing<Vec<u8>>)>,
     pub arguments: Vec<Zeroizing<String>>,
     pub entrypoint: Option<Vec<Zeroizing<String>>>,
     /// The files of its specification, with their content.
-    pub files: Vec<(File, Zeroizing<String>)>,
+    pub files: Vec<(File, Zeroizing<Vec<u8>>)>,
 }
 
 impl Environment {
@@ -56,7 +56,7 @@ impl Environment {
         let arguments = arguments(&container.command, goal, open)?;
         let options = &container.options;
         let entrypoint = options.entrypoint.as_ref().map(|entrypoint| self::arguments(entrypoint, goal, open));
-        let file = |file: &File| Ok((file.clone(), resolve(&file.template(), goal, open)?));
+        let file = |file: &File| Ok((file.clone(), resolve_bytes(&file.template(), goal, open)?));
         let mut environment = Environment {
             variables: Vec::new(),
             secrets: Vec::new(),
@@ -65,7 +65,6 @@ impl Environment {
             files: options.files.iter().map(file).collect::<Result<_, Cause>>()?,
         };
         for (name, template) in &goal.env {
-            let value = resolve(template, goal, open)?;
             let is_secret = template.secrets().next().is_some();
             if is_secret && container.secrets_as == SecretsAs::Files {
                 if name.contains('/') || name.starts_with('.') {
@@ -73,9 +72,9 @@ impl Environment {
                 }
                 let pointer = format!("{name}_FILE={SECRETS_PATH}/{name}");
                 environment.variables.push(pointer.into());
-                environment.secrets.push((name.clone(), value));
+                environment.secrets.push((name.clone(), resolve_bytes(template, goal, open)?));
             } else {
-                environment.variables.push(format!("{name}={}", *value).into());
+                environment.variables.push(format!("{name}={}", *for_process(template, goal, open)?).into());
             }
         }
         match environment.too_long() {
@@ -101,24 +100,37 @@ impl Environment {
 
 /// The arguments of a command with every secret in its place.
 pub fn arguments(command: &[String], goal: &ReplicaGoal, open: Open<'_>) -> Result<Vec<Zeroizing<String>>, Cause> {
-    command.iter().map(|argument| resolve(&Template::of_stored_argument(argument), goal, open)).collect()
+    command.iter().map(|argument| for_process(&Template::of_stored_argument(argument), goal, open)).collect()
+}
+
+/// A variable or an argument. The engine refuses a NUL byte in it, with an error that can quote the value.
+fn for_process(template: &Template, goal: &ReplicaGoal, open: Open<'_>) -> Result<Zeroizing<String>, Cause> {
+    let text = resolve(template, goal, open)?;
+    if text.contains('\0') && template.secrets().next().is_some() { Err(binary(template)) } else { Ok(text) }
 }
 
 /// Text that a command printed, or that the engine says of one, with each secret that was filled in written as its
 /// reference again: what a probe prints is shown to people, and kept.
-pub fn concealed(text: String, named: &[(String, Zeroizing<String>)]) -> String {
+pub fn concealed(text: String, named: &[(String, Zeroizing<Vec<u8>>)]) -> String {
     /// What is shorter is found everywhere, and no secret.
     const SHORTEST: usize = 4;
     let secrets = named.iter().filter(|(_, value)| value.len() >= SHORTEST);
-    secrets.fold(text, |text, (name, value)| text.replace(value.as_str(), &format!("${{secrets.{name}}}")))
+    secrets.fold(text, |text, (name, value)| {
+        let reference = format!("${{secrets.{name}}}");
+        text.replace(&*String::from_utf8_lossy(value), &reference)
+    })
 }
 
 /// The text of a template with every secret in its place.
 pub fn resolve(template: &Template, goal: &ReplicaGoal, open: Open<'_>) -> Result<Zeroizing<String>, Cause> {
+    let bytes = resolve_bytes(template, goal, open)?;
+    str::from_utf8(&bytes).map(|text| Zeroizing::new(text.to_owned())).map_err(|_| binary(template))
+}
+
+fn resolve_bytes(template: &Template, goal: &ReplicaGoal, open: Open<'_>) -> Result<Zeroizing<Vec<u8>>, Cause> {
     let mut damaged = None;
-    let resolved = template.resolve(|name| match open(goal.secrets.get(name)?) {
-        // The copy is wiped with the whole text; this one by its own type.
-        Ok(value) => Some(value.as_str().to_owned()),
+    let resolved = template.resolve_bytes(|name| match open(goal.secrets.get(name)?) {
+        Ok(value) => Some(value),
         Err(Unopened::Absent) => None,
         Err(Unopened::Damaged(reason)) => {
             damaged = Some(format!("secret `{name}` cannot be decrypted: {reason}"));
@@ -126,10 +138,19 @@ pub fn resolve(template: &Template, goal: &ReplicaGoal, open: Open<'_>) -> Resul
         }
     });
     match (resolved, damaged) {
-        (Ok(text), _) => Ok(text.into()),
+        (Ok(bytes), _) => Ok(Zeroizing::new(bytes)),
         (Err(_), Some(reason)) => Err(Cause::Refused { reason }),
         (Err(name), None) => Err(Cause::SecretMissing { name: name.to_owned() }),
     }
+}
+
+fn binary(template: &Template) -> Cause {
+    let names = template.secrets().collect::<Vec<_>>().join(" or ");
+    let reason = format!(
+        "secret {names} is binary, so it can only be a file; use `secrets_as = \"files\"` or `[[service.file]]`, or \
+         store it in base64"
+    );
+    Cause::Refused { reason }
 }
 
 impl Docker {
@@ -151,7 +172,7 @@ impl Docker {
             let directory = all.join(replica.to_string());
             create_directory(&directory, 0o755).map_err(refused)?;
             for (name, value) in secrets {
-                write_whole(&directory, name, value.as_bytes(), |_| Ok(())).map_err(refused)?;
+                write_whole(&directory, name, value, |_| Ok(())).map_err(refused)?;
             }
             mounts.push((SECRETS_PATH.to_owned(), directory));
         }
@@ -159,7 +180,7 @@ impl Docker {
         for (number, (file, content)) in files.iter().enumerate() {
             create_directory(&directory, 0o755).map_err(refused)?;
             let name = number.to_string();
-            write_whole(&directory, &name, content.as_bytes(), |written| give(written, file)).map_err(|error| {
+            write_whole(&directory, &name, content, |written| give(written, file)).map_err(|error| {
                 let File { path, owner, .. } = file;
                 Cause::Refused { reason: format!("cannot write {path} for {owner}: {error}") }
             })?;

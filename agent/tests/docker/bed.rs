@@ -165,12 +165,12 @@ impl Drop for Bed {
 }
 
 /// What secrets are in these tests: `ORCA-CANARY-` and the name.
-pub fn open(name: &SecretName) -> Result<Zeroizing<String>, Unopened> {
+pub fn open(name: &SecretName) -> Result<Zeroizing<Vec<u8>>, Unopened> {
     match name.name() {
         "ABSENT" => Err(Unopened::Absent),
         "DAMAGED" => Err(Unopened::Damaged("it was sealed to another node".to_owned())),
-        "REGISTRY_PASSWORD" => Ok("p?>~~~???w".to_owned().into()),
-        other => Ok(format!("ORCA-CANARY-{other}").into()),
+        "REGISTRY_PASSWORD" => Ok(b"p?>~~~???w".to_vec().into()),
+        other => Ok(format!("ORCA-CANARY-{other}").into_bytes().into()),
     }
 }
 

@@ -94,6 +94,18 @@ impl Template {
         }
         Ok(text)
     }
+
+    /// As [`resolve`](Template::resolve), for a file: its secrets need not be text.
+    pub fn resolve_bytes<V: AsRef<[u8]>>(&self, mut value: impl FnMut(&str) -> Option<V>) -> Result<Vec<u8>, &str> {
+        let mut bytes = Vec::new();
+        for part in &self.parts {
+            match part {
+                Part::Text(literal) => bytes.extend_from_slice(literal.as_bytes()),
+                Part::Secret(name) => bytes.extend_from_slice(value(name).ok_or(name.as_str())?.as_ref()),
+            }
+        }
+        Ok(bytes)
+    }
 }
 
 /// The secrets that an argument names, in order of appearance; none if a reference in it is not right.

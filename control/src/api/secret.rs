@@ -2,14 +2,14 @@
 
 use orca_cluster::command::{Command, Refusal};
 use orca_cluster::id::Label;
+use orca_cluster::requirement::BINARY_SECRET;
 use orca_cluster::rotation::Next;
 use orca_cluster::secret::{Scope, SealedDataKey, SecretName};
 use orca_cluster::state::{SecretRecord, State};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Refused, Response, SecretInfo, SetSecret};
-use zeroize::Zeroizing;
 
-use super::{Answer, Changed, Core, TRIES_MAX, actor_name, certificate, conflict, failed, invalid, refused};
+use super::{Answer, Changed, Core, TRIES_MAX, actor_name, certificate, conflict, failed, invalid, refused, version};
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
 use crate::vault::{Place, Secret, Vault, VaultError};
@@ -24,17 +24,29 @@ pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>) -> Answe
     if secrets.is_empty() || secrets.len() > SECRETS_MAX {
         return Err(invalid(format!("1 to {SECRETS_MAX} secrets can be set at once, not {}", secrets.len()), None));
     }
-    let secrets: Vec<(SecretName, Zeroizing<String>)> =
-        secrets.into_iter().map(|SetSecret { name, value }| (name, Zeroizing::new(value))).collect();
+    let secrets = secrets.into_iter().map(|SetSecret { name, value }| (name, Secret::new(value.into_bytes())));
+    set_all(core, caller, secrets.collect()).await
+}
+
+/// Sets one value, which need not be text.
+pub async fn set_bytes(core: &Core, caller: &Caller, name: SecretName, value: Vec<u8>) -> Answer {
+    set_all(core, caller, vec![(name, Secret::new(value))]).await
+}
+
+async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)>) -> Answer {
     for (name, _) in &secrets {
         authorise_change(core, caller, name)?;
     }
+    if secrets.iter().any(|(_, secret)| str::from_utf8(secret.expose()).is_err()) {
+        version::require(core, BINARY_SECRET).await?;
+    }
     let state = core.read().await?;
-    let new = secrets.iter().map(|(name, value)| (name, value.as_str())).collect();
+    // A binary value is as invalid for a certificate as an empty one.
+    let new =
+        secrets.iter().map(|(name, secret)| (name, str::from_utf8(secret.expose()).unwrap_or_default())).collect();
     certificate::check_secrets(core, &state, &new)?;
     let mut generation = state.generation;
-    for (name, value) in secrets {
-        let secret = Secret::new(value.as_bytes().to_vec());
+    for (name, secret) in secrets {
         generation = set_one(core, caller, name, &secret).await?.generation;
     }
     Ok(Response::Done { generation })

@@ -299,8 +299,8 @@ pub async fn put_preview(
 ) -> Answer {
     let lifetime = lifetime_secs.map_or(LIFETIME, Duration::from_secs);
     let wish = Wish { from, name, lifetime, images, schedules };
-    let secrets =
-        secrets.iter().map(|(name, value)| value_of(None, name, value.as_bytes())).collect::<Result<_, _>>()?;
+    let secrets = secrets.into_iter().map(|(name, value)| Ok(SetSecret { name: secret_name(None, &name)?, value }));
+    let secrets = secrets.collect::<Result<_, Problem>>()?;
     content(preview::put(&core, &caller, PreviewRequest { wish, secrets, inherit }).await)
 }
 
@@ -477,7 +477,7 @@ pub async fn set_global_secret(
     At(name): At<String>,
     Whole(value): Whole,
 ) -> Answer {
-    content(secret::set(&core, &caller, vec![value_of(None, &name, &value)?]).await)
+    content(secret::set_bytes(&core, &caller, secret_name(None, &name)?, value.to_vec()).await)
 }
 
 pub async fn set_settings_secret(
@@ -486,9 +486,7 @@ pub async fn set_settings_secret(
     At(name): At<String>,
     Whole(value): Whole,
 ) -> Answer {
-    let mut secret = value_of(None, &name, &value)?;
-    secret.name = secret.name.in_settings();
-    content(secret::set(&core, &caller, vec![secret]).await)
+    content(secret::set_bytes(&core, &caller, secret_name(None, &name)?.in_settings(), value.to_vec()).await)
 }
 
 pub async fn remove_settings_secret(
@@ -505,16 +503,7 @@ pub async fn set_secret(
     At((project, name)): At<(Label, String)>,
     Whole(value): Whole,
 ) -> Answer {
-    content(secret::set(&core, &caller, vec![value_of(Some(project), &name, &value)?]).await)
-}
-
-fn value_of(project: Option<Label>, name: &str, value: &[u8]) -> Result<SetSecret, Problem> {
-    match str::from_utf8(value) {
-        Ok(value) => Ok(SetSecret { name: secret_name(project, name)?, value: value.to_owned() }),
-        Err(_) => {
-            Err(invalid(format!("the value of {name} is not text"), Some("encode it, for example in base64")).into())
-        }
-    }
+    content(secret::set_bytes(&core, &caller, secret_name(Some(project), &name)?, value.to_vec()).await)
 }
 
 fn secret_name(project: Option<Label>, name: &str) -> Result<SecretName, Problem> {

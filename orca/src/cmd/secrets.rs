@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read as _};
+use std::io::{self, IsTerminal as _, Read as _};
 use std::path::Path;
 use std::process::ExitCode;
 
 use orca_cluster::command::Refusal;
 use orca_cluster::human::count;
 use orca_cluster::id::Label;
-use orca_cluster::secret::SecretName;
+use orca_cluster::secret::{Opaque, SecretName};
 use orca_cluster::spec::env_file;
 use orca_wire::message::client::{Request, Response, SecretInfo, SetSecret};
 use serde::Serialize;
@@ -26,12 +26,12 @@ use crate::session::{Session, unexpected};
 
 pub const GLOBAL: SecretScopeArgs = SecretScopeArgs { project: None, settings: false };
 
-/// Largest .env file that is read.
+/// Largest value or .env file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        Secrets::Set(SecretSetArgs { name, scope }) => {
+        Secrets::Set(SecretSetArgs { name, scope, file }) => {
             if name.contains('=') {
                 return Err(value_in_arguments(&name));
             }
@@ -44,14 +44,23 @@ pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<E
                          --project PROJECT",
                     )
             })?;
-            let value = terminal::secret(&format!("Value of {name}"))?;
+            let value = value(&name, file.as_deref())?;
+            let request = match str::from_utf8(&value) {
+                Ok(text) => {
+                    Request::SetSecrets { secrets: vec![SetSecret { name: name.clone(), value: text.to_owned() }] }
+                }
+                Err(_) => Request::SetBinarySecret { name: name.clone(), value: Opaque(value.to_vec()) },
+            };
             let session = session(global).await?;
-            set(&session, output, vec![(name, value)]).await
+            changed(output, session.ask(&request).await?, &summary(&[name]))
         }
         Secrets::Import(SecretImportArgs { file, scope }) => {
             let secrets = import(&file, &scope)?;
             let session = session(global).await?;
-            set(&session, output, secrets).await
+            let names: Vec<SecretName> = secrets.iter().map(|(name, _)| name.clone()).collect();
+            let secrets =
+                secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
+            changed(output, session.ask(&Request::SetSecrets { secrets }).await?, &summary(&names))
         }
         Secrets::List(ProjectArgs { project }) => list(&session(global).await?, output, project).await,
         Secrets::Rm(SecretRmArgs { name, scope }) => {
@@ -114,22 +123,47 @@ async fn scopes(session: &Session) -> Result<BTreeSet<Option<Label>>, Failure> {
     Ok(all.iter().map(|secret| secret.name.project().cloned()).chain([None]).collect())
 }
 
-async fn set(
-    session: &Session,
-    output: &Output,
-    secrets: Vec<(SecretName, Zeroizing<String>)>,
-) -> Result<ExitCode, Failure> {
-    let what = match secrets.as_slice() {
-        [(name, _)] => format!("Set {name}"),
+/// The value for `secrets set`: from a file, a prompt or standard input.
+fn value(name: &SecretName, file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    if file.is_none() && io::stdin().is_terminal() {
+        let typed = terminal::secret(&format!("Value of {name}"))?;
+        if terminal::discard_input() {
+            return Err(Failure::input("the prompt accepts only one line; nothing was set")
+                .fix(format!("read the value from a file: orca secrets set {name} --file FILE")));
+        }
+        return Ok(Zeroizing::new(typed.as_bytes().to_vec()));
+    }
+    let path = file.unwrap_or(Path::new("-"));
+    let mut bytes = read(path, &place(path))?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(Failure::input(format!("a value can have at most {FILE_BYTES_MAX} bytes")));
+    }
+    if file.is_none() {
+        let length = without_line_end(&bytes).len();
+        bytes.truncate(length);
+    }
+    if bytes.is_empty() {
+        return Err(Failure::input("the value is empty").fix("pipe it in, or type it at the prompt"));
+    }
+    Ok(bytes)
+}
+
+/// Removes the line end that `echo` adds to a single line of text. In any other value, the last bytes are data.
+fn without_line_end(bytes: &[u8]) -> &[u8] {
+    let line = bytes.strip_suffix(b"\r\n").or_else(|| bytes.strip_suffix(b"\n")).unwrap_or(bytes);
+    let is_text = str::from_utf8(line).is_ok_and(|text| text.chars().all(|c| c == '\t' || !c.is_control()));
+    if is_text { line } else { bytes }
+}
+
+fn summary(names: &[SecretName]) -> String {
+    let what = match names {
+        [name] => format!("Set {name}"),
         several => format!("Set {}", count(several.len() as u64, "secret")),
     };
-    let is_global = secrets.iter().any(|(name, _)| name.is_global());
-    let is_for_services = secrets.iter().any(|(name, _)| !name.is_in_settings());
+    let is_for_services = names.iter().any(|name| !name.is_in_settings());
     let running = if is_for_services { ". Running services keep the old value until `orca restart`" } else { "" };
-    let whose = if is_global { ", for every project to read" } else { "" };
-    let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
-    let response = session.ask(&Request::SetSecrets { secrets }).await?;
-    changed(output, response, &format!("{what}{whose}{running}"))
+    let whose = if names.iter().any(SecretName::is_global) { ", for every project to read" } else { "" };
+    format!("{what}{whose}{running}")
 }
 
 /// The answer to a change that is not waited for.
@@ -295,5 +329,23 @@ mod tests {
         }
         fs::write(file.path(), b"KEY=\xe4\n").unwrap();
         assert!(import(file.path(), &GLOBAL).unwrap_err().message.contains("is not UTF-8"));
+    }
+
+    #[test]
+    fn only_a_single_line_of_text_loses_its_line_end() {
+        for line in ["a b\tc", "a b\tc\n", "a b\tc\r\n"] {
+            assert_eq!(without_line_end(line.as_bytes()), b"a b\tc");
+        }
+        let exact: [&[u8]; 6] = [b"a\nb\n", b"a\r\nb\r\n", b"a\nb", b"a\n\n", b"\xff\n", b"a\0b\n"];
+        for bytes in exact {
+            assert_eq!(without_line_end(bytes), bytes);
+        }
+    }
+
+    #[test]
+    fn a_value_from_a_file_is_exact() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), "line\r\n").unwrap();
+        assert_eq!(value(&"KEY".parse().unwrap(), Some(file.path())).unwrap().as_slice(), b"line\r\n");
     }
 }

@@ -4,7 +4,9 @@
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
 use orca_wire::message::agent::Size;
-use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use rustix::termios::{
+    LocalModes, OptionalActions, QueueSelector, Termios, tcflush, tcgetattr, tcgetwinsize, tcsetattr,
+};
 use zeroize::Zeroizing;
 
 use crate::exit::Failure;
@@ -56,6 +58,21 @@ pub fn size() -> Size {
 
 pub fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
+}
+
+/// Discards input that follows a prompt's line, and returns whether there was any. The shell would otherwise run the rest
+/// of a pasted key as commands.
+pub fn discard_input() -> bool {
+    // Without line buffering, an unfinished last line counts too.
+    let Ok(before) = tcgetattr(io::stdin()) else { return false };
+    let mut unbuffered = before.clone();
+    unbuffered.local_modes.remove(LocalModes::ICANON);
+    let _restore = Mode { before };
+    let pending = tcsetattr(io::stdin(), OptionalActions::Now, &unbuffered)
+        .and_then(|()| rustix::io::ioctl_fionread(io::stdin()));
+    // The result is the same if the input cannot be discarded.
+    let _ = tcflush(io::stdin(), QueueSelector::IFlush);
+    pending.is_ok_and(|bytes| bytes > 0)
 }
 
 /// A secret from a prompt, or all of standard input without its last line break.

@@ -122,6 +122,11 @@ pub enum Request {
     SetSecrets {
         secrets: Vec<SetSecret>,
     },
+    /// A value that is not UTF-8.
+    SetBinarySecret {
+        name: SecretName,
+        value: Opaque,
+    },
     ListSecrets {
         project: Option<Label>,
     },
@@ -305,6 +310,7 @@ impl Request {
             | Request::Promote { .. }
             | Request::Rollback { .. }
             | Request::SetSecrets { .. }
+            | Request::SetBinarySecret { .. }
             | Request::RemoveSecret { .. }
             | Request::RotateSecrets { .. }
             | Request::CreateToken(_)

@@ -19,6 +19,7 @@ impl Request {
             Request::SetSecrets { secrets } => {
                 Requirement::all(secrets.iter().map(|secret| spec::secret_scope(&secret.name.scope())))
             }
+            Request::SetBinarySecret { name: _, value: _ } => orca_cluster::requirement::BINARY_SECRET,
             Request::RemoveSecret { name } => spec::secret_scope(&name.scope()),
             Request::PutPreview(request) => orca_cluster::requirement::preview_secrets(!request.secrets.is_empty()),
             Request::CreateBackup { service: _, exclude } => {
