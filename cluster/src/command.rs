@@ -14,6 +14,7 @@ pub mod put;
 mod rebalance;
 mod record;
 mod secret;
+pub mod secret_warning;
 pub mod service;
 mod token;
 pub mod unplaced;

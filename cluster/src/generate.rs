@@ -278,7 +278,7 @@ mod tests {
 
             [service.env]
             LOG_LEVEL = "info"
-            DATABASE_URL = "postgres://postgres:${secrets.POSTGRES_PASSWORD}@postgres:5432/app"
+            DATABASE_URL = "postgres://postgres:${secrets.POSTGRES_PASSWORD|urlencode}@postgres:5432/app"
 
             [service.resources]
             memory = "256Mi"

@@ -562,6 +562,23 @@ impl Service {
         self.secrets_at_first().into_iter().chain(arguments).chain(others).collect()
     }
 
+    /// Every text in which secrets are filled in.
+    pub fn templates(&self) -> Vec<Template> {
+        let mut templates: Vec<Template> = self.env.values().chain(&self.edge.basic_auth).cloned().collect();
+        templates.extend(self.registry.iter().flat_map(|it| [it.username.clone(), it.password.clone()]));
+        let mut texts: Vec<&String> = self.command.iter().chain(self.container.entrypoint.iter().flatten()).collect();
+        texts.extend(self.release.iter().flat_map(|release| &release.command));
+        texts.extend(self.container.files.iter().map(|file| &file.content));
+        for probe in [&self.liveness, &self.readiness].into_iter().flatten() {
+            templates.extend(probe.http.headers.values().cloned());
+            if let Check::Exec(command) = &probe.check {
+                texts.extend(command);
+            }
+        }
+        templates.extend(texts.into_iter().map(|text| Template::of_stored_argument(text)));
+        templates
+    }
+
     /// The secrets that its probes refer to.
     pub fn probe_secrets(&self) -> impl Iterator<Item = &str> {
         [&self.liveness, &self.readiness].into_iter().flatten().flat_map(Probe::secrets)

@@ -248,6 +248,19 @@ fn a_secret_that_is_not_set_is_named_before_anything_is_sent() {
 }
 
 #[test]
+fn a_password_that_breaks_a_url_is_named_and_can_be_encoded() {
+    let node = Node::start();
+    node.set_secret("PASSWORD", &format!("{CANARY}/@#"));
+    let web = |reference: &str| probe("web", &format!("[service.env]\nURL = \"x://u:{reference}@db\"\n"));
+    let warned = node.deploy(&web("${secrets.PASSWORD}")).succeeded();
+    assert!(warned.stderr.contains("uses secret PASSWORD in a URL"), "{warned}");
+    assert_clean("the warning", warned.to_string());
+    let encoded = node.deploy(&web("${secrets.PASSWORD|urlencode}")).succeeded();
+    assert!(!encoded.stderr.contains("in a URL"), "{encoded}");
+    assert_eq!(node.text("web", "/env?URL"), format!("x://u:{CANARY}%2F%40%23@db"));
+}
+
+#[test]
 fn nobody_is_asked_whether_to_remove_a_secret_that_stays() {
     let node = Node::start();
     node.set_secret("KEY", "value");

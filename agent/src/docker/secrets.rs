@@ -18,7 +18,7 @@ use orca_cluster::secret::SecretName;
 use orca_cluster::spec::SecretsAs;
 use orca_cluster::spec::container::{File, Owner};
 use orca_cluster::spec::size::{TooLong, What, too_long_of};
-use orca_cluster::spec::template::Template;
+use orca_cluster::spec::template::{Template, url_encoded};
 use zeroize::Zeroizing;
 
 use super::Docker;
@@ -117,7 +117,10 @@ pub fn concealed(text: String, named: &[(String, Zeroizing<Vec<u8>>)]) -> String
     let secrets = named.iter().filter(|(_, value)| value.len() >= SHORTEST);
     secrets.fold(text, |text, (name, value)| {
         let reference = format!("${{secrets.{name}}}");
-        text.replace(&*String::from_utf8_lossy(value), &reference)
+        let (exact, encoded) = (String::from_utf8_lossy(value), url_encoded(value));
+        let text = text.replace(&*exact, &reference);
+        // A second pass with the same value could match inside the reference.
+        if encoded == *exact { text } else { text.replace(&encoded, &reference) }
     })
 }
 

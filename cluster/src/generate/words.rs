@@ -307,13 +307,19 @@ impl Kind {
 
     pub fn address(self) -> Option<Address> {
         let (service, variable, url) = match self {
-            Kind::Postgres => {
-                ("postgres", "DATABASE_URL", "postgres://postgres:${secrets.POSTGRES_PASSWORD}@postgres:5432/app")
+            Kind::Postgres => (
+                "postgres",
+                "DATABASE_URL",
+                "postgres://postgres:${secrets.POSTGRES_PASSWORD|urlencode}@postgres:5432/app",
+            ),
+            Kind::Mysql => {
+                ("mysql", "MYSQL_URL", "mysql://root:${secrets.MYSQL_ROOT_PASSWORD|urlencode}@mysql:3306/app")
             }
-            Kind::Mysql => ("mysql", "MYSQL_URL", "mysql://root:${secrets.MYSQL_ROOT_PASSWORD}@mysql:3306/app"),
             Kind::Mongodb => ("mongodb", "MONGODB_URL", "mongodb://mongodb:27017/app"),
             Kind::Redis => ("redis", "REDIS_URL", "redis://redis:6379"),
-            Kind::Rabbitmq => ("rabbitmq", "AMQP_URL", "amqp://app:${secrets.RABBITMQ_PASSWORD}@rabbitmq:5672"),
+            Kind::Rabbitmq => {
+                ("rabbitmq", "AMQP_URL", "amqp://app:${secrets.RABBITMQ_PASSWORD|urlencode}@rabbitmq:5672")
+            }
             Kind::Wordpress | Kind::N8n | Kind::Static | Kind::Wasm | Kind::Worker | Kind::Job | Kind::Web => {
                 return None;
             }

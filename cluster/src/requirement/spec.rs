@@ -11,6 +11,7 @@ use crate::spec::container::{File, LogLimits, Owner, PullPolicy, Ulimit};
 use crate::spec::edge::{HeaderRules, Headers, RateLimit, Redirect, RedirectFrom, Sticky, Tls};
 use crate::spec::gitops::GitOps;
 use crate::spec::notify::Email;
+use crate::spec::template::Template;
 use crate::spec::{
     Allowance, AutoPromote, BackupSettings, Check, Condition, ContainerOptions, Deploy, Edge, ExposedPort, Exposure,
     Host, HostAccess, HttpRequest, Job, Module, ModuleLimits, Notify, Observability, Placement, PortLimits,
@@ -82,8 +83,8 @@ fn backup(value: &BackupSettings) -> Requirement {
     let BackupSettings {
         repository,
         region: _,
-        access_key: _,
-        secret_key: _,
+        access_key,
+        secret_key,
         schedule: _,
         drill: _,
         keep,
@@ -91,7 +92,8 @@ fn backup(value: &BackupSettings) -> Requirement {
         pause,
     } = value;
     let pause = Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`");
-    Requirement::all([self::repository(repository), self::keep(keep), pause])
+    let keys = Requirement::all(access_key.iter().chain(secret_key).map(template));
+    Requirement::all([self::repository(repository), self::keep(keep), pause, keys])
 }
 
 fn repository(value: &Repository) -> Requirement {
@@ -106,8 +108,8 @@ fn keep(value: &Keep) -> Requirement {
 }
 
 fn observability(value: &Observability) -> Requirement {
-    let Observability { otlp_endpoint: _, loki_endpoint: _, headers: _ } = value;
-    Requirement::NONE
+    let Observability { otlp_endpoint: _, loki_endpoint: _, headers } = value;
+    Requirement::all(headers.values().map(template))
 }
 
 fn notify(value: &Notify) -> Requirement {
@@ -117,8 +119,9 @@ fn notify(value: &Notify) -> Requirement {
 
 fn receiver(value: &Receiver) -> Requirement {
     match value {
-        Receiver::Webhook(_) | Receiver::Email(Email { to: _, from: _, smtp: _, username: _, password: _ }) => {
-            Requirement::NONE
+        Receiver::Webhook(address) => template(address),
+        Receiver::Email(Email { to: _, from: _, smtp: _, username, password }) => {
+            Requirement::all(username.iter().chain(password).map(template))
         }
     }
 }
@@ -232,6 +235,7 @@ pub fn service(value: &Service) -> Requirement {
         self::source(source),
         Requirement::all(routes.iter().map(route)),
         self::secrets_as(secrets_as),
+        Requirement::all(value.templates().iter().map(template)),
         self::resources(resources),
         Requirement::all(liveness.iter().map(probe)),
         Requirement::all(readiness.iter().map(probe)),
@@ -267,6 +271,10 @@ fn host(value: &Host) -> Requirement {
     match value {
         Host::Exact(_) | Host::Wildcard(_) | Host::Any => Requirement::NONE,
     }
+}
+
+fn template(value: &Template) -> Requirement {
+    Requirement::when(value.has_filter(), ClusterVersion::V2, "`urlencode` in a reference to a secret")
 }
 
 fn secrets_as(value: &SecretsAs) -> Requirement {

@@ -1,5 +1,5 @@
-//! Text with references to secrets: `postgres://app:${secrets.DB_PASSWORD}@db/app`. Only the reference is ever
-//! stored, compared or shown; a value appears when a node creates the replica.
+//! Text with references to secrets: `postgres://app:${secrets.DB_PASSWORD|urlencode}@db/app`. Only the reference is
+//! ever stored, compared or shown; a value appears when a node creates the replica.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +17,23 @@ pub struct Template {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     Text(String),
-    Secret(String),
+    Secret(String, Encoding),
+}
+
+/// How the value of a secret is written into the text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Encoding {
+    Exact,
+    /// `${secrets.NAME|urlencode}`.
+    Url,
+}
+
+/// A part of a URL in which a value has to be percent-encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UrlPart {
+    /// The user name or the password.
+    UserInfo,
+    QueryValue,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -28,6 +44,8 @@ pub enum TemplateError {
     Unknown(String),
     #[error("`{0}` is not a valid secret name: use letters, digits and underscores, and do not start with a digit")]
     Name(String),
+    #[error("`{0}` is not a filter for a secret; the only one is `urlencode`, as in ${{secrets.NAME|urlencode}}")]
+    Filter(String),
 }
 
 /// How a reference to a secret begins.
@@ -40,7 +58,7 @@ impl Template {
     /// The secrets it names, in order of appearance.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter_map(|part| match part {
-            Part::Secret(name) => Some(name.as_str()),
+            Part::Secret(name, _) => Some(name.as_str()),
             Part::Text(_) => None,
         })
     }
@@ -48,9 +66,27 @@ impl Template {
     /// The secret that it is, if it is that and nothing else.
     pub fn as_secret(&self) -> Option<&str> {
         match self.parts.as_slice() {
-            [Part::Secret(name)] => Some(name),
+            [Part::Secret(name, Encoding::Exact)] => Some(name),
             _ => None,
         }
+    }
+
+    /// Whether a reference has the `urlencode` filter.
+    pub fn has_filter(&self) -> bool {
+        self.parts.iter().any(|part| matches!(part, Part::Secret(_, Encoding::Url)))
+    }
+
+    /// The secrets that are written into the credentials or the query of a URL without `urlencode`.
+    pub fn unencoded_in_urls(&self) -> Vec<(&str, UrlPart)> {
+        let (mut text, mut references) = (String::new(), Vec::new());
+        for part in &self.parts {
+            match part {
+                Part::Text(literal) => text.push_str(literal),
+                Part::Secret(name, Encoding::Exact) => references.push((name.as_str(), text.len())),
+                Part::Secret(_, Encoding::Url) => {}
+            }
+        }
+        references.into_iter().filter_map(|(name, at)| Some((name, UrlPart::at(&text, at)?))).collect()
     }
 
     /// An argument of a command, or of a probe's command. Only `${secrets.NAME}` is a reference in it: `${HOME}` is for the
@@ -62,7 +98,7 @@ impl Template {
                 (Piece::Text(""), _) => {}
                 (Piece::Text(text), Some(Part::Text(before))) => before.push_str(text),
                 (Piece::Text(text), _) => parts.push(Part::Text(text.to_owned())),
-                (Piece::Secret(name), _) => parts.push(Part::Secret(name.to_owned())),
+                (Piece::Secret(name, encoding), _) => parts.push(Part::Secret(name.to_owned(), encoding)),
             }
         }
         Ok(Template { parts })
@@ -74,11 +110,12 @@ impl Template {
         Template::of_argument(text).unwrap_or_else(|_| Template { parts: vec![Part::Text(text.to_owned())] })
     }
 
-    /// How many bytes the text has with the secrets in their places, by how many each of them has.
+    /// How many bytes the text has with the secrets in their places, by how many each of them has. URL encoding can add
+    /// more, which the node checks.
     pub fn length(&self, mut of_secret: impl FnMut(&str) -> usize) -> usize {
         let part = |part: &Part| match part {
             Part::Text(text) => text.len(),
-            Part::Secret(name) => of_secret(name),
+            Part::Secret(name, _) => of_secret(name),
         };
         self.parts.iter().map(part).sum()
     }
@@ -89,7 +126,13 @@ impl Template {
         for part in &self.parts {
             match part {
                 Part::Text(literal) => text.push_str(literal),
-                Part::Secret(name) => text.push_str(&value(name).ok_or(name.as_str())?),
+                Part::Secret(name, encoding) => {
+                    let value = value(name).ok_or(name.as_str())?;
+                    match encoding {
+                        Encoding::Exact => text.push_str(&value),
+                        Encoding::Url => text.push_str(&url_encoded(value.as_bytes())),
+                    }
+                }
             }
         }
         Ok(text)
@@ -101,24 +144,76 @@ impl Template {
         for part in &self.parts {
             match part {
                 Part::Text(literal) => bytes.extend_from_slice(literal.as_bytes()),
-                Part::Secret(name) => bytes.extend_from_slice(value(name).ok_or(name.as_str())?.as_ref()),
+                Part::Secret(name, encoding) => {
+                    let value = value(name).ok_or(name.as_str())?;
+                    match encoding {
+                        Encoding::Exact => bytes.extend_from_slice(value.as_ref()),
+                        Encoding::Url => bytes.extend_from_slice(url_encoded(value.as_ref()).as_bytes()),
+                    }
+                }
             }
         }
         Ok(bytes)
     }
 }
 
+impl UrlPart {
+    /// The part that contains this offset of a text, in which a URL ends at white space or a quote.
+    fn at(text: &str, offset: usize) -> Option<UrlPart> {
+        let is_boundary = |c: char| c.is_whitespace() || c == '"' || c == '\'';
+        let (before, after) = text.split_at(offset);
+        let (_, before) = before.rsplit(is_boundary).next()?.rsplit_once("://")?;
+        if before.contains(['/', '?', '#']) {
+            return (before.contains('?') && before.ends_with('=')).then_some(UrlPart::QueryValue);
+        }
+        let authority = after.split(|c: char| is_boundary(c) || matches!(c, '/' | '?' | '#')).next()?;
+        authority.contains('@').then_some(UrlPart::UserInfo)
+    }
+
+    /// Whether a value is valid here without encoding (RFC 3986). A value that is already percent-encoded is valid.
+    pub fn accepts(self, value: &[u8]) -> bool {
+        let allowed: &[u8] = match self {
+            UrlPart::UserInfo => b"!$&'()*+,;=:",
+            // Servers read `+` as a space.
+            UrlPart::QueryValue => b"!$'()*,;=:@/?",
+        };
+        let is_escape = |at: usize| value.get(at + 1..at + 3).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit));
+        let mut bytes = value.iter().copied().enumerate();
+        bytes.all(|(at, byte)| is_unreserved(byte) || allowed.contains(&byte) || (byte == b'%' && is_escape(at)))
+    }
+}
+
+/// Percent-encodes every byte except the unreserved characters of RFC 3986, so the result is valid in any part of a URL.
+pub fn url_encoded(value: &[u8]) -> String {
+    let encode = |byte: u8| if is_unreserved(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
+    value.iter().copied().map(encode).collect()
+}
+
+fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~')
+}
+
+/// Parses the text between `${secrets.` and `}`.
+fn reference(inner: &str) -> Result<(&str, Encoding), TemplateError> {
+    let (name, encoding) = match inner.split_once('|') {
+        None => (inner, Encoding::Exact),
+        Some((name, filter)) if filter.trim() == "urlencode" => (name.trim_end(), Encoding::Url),
+        Some((_, filter)) => return Err(TemplateError::Filter(filter.trim().to_owned())),
+    };
+    if is_secret_name(name) { Ok((name, encoding)) } else { Err(TemplateError::Name(name.to_owned())) }
+}
+
 /// The secrets that an argument names, in order of appearance; none if a reference in it is not right.
 pub fn argument_secrets(text: &str) -> impl Iterator<Item = &str> {
     pieces(text).unwrap_or_default().into_iter().filter_map(|piece| match piece {
-        Piece::Secret(name) => Some(name),
+        Piece::Secret(name, _) => Some(name),
         Piece::Text(_) => None,
     })
 }
 
 enum Piece<'a> {
     Text(&'a str),
-    Secret(&'a str),
+    Secret(&'a str, Encoding),
 }
 
 fn pieces(text: &str) -> Result<Vec<Piece<'_>>, TemplateError> {
@@ -133,10 +228,8 @@ fn pieces(text: &str) -> Result<Vec<Piece<'_>>, TemplateError> {
         }
         let inner = &from[REFERENCE.len()..];
         let end = inner.find('}').ok_or(TemplateError::Unclosed)?;
-        if !is_secret_name(&inner[..end]) {
-            return Err(TemplateError::Name(inner[..end].to_owned()));
-        }
-        pieces.extend([Piece::Text(before), Piece::Secret(&inner[..end])]);
+        let (name, encoding) = reference(&inner[..end])?;
+        pieces.extend([Piece::Text(before), Piece::Secret(name, encoding)]);
         rest = &inner[end + 1..];
     }
     pieces.push(Piece::Text(rest));
@@ -161,13 +254,11 @@ impl FromStr for Template {
             let end = inner.find('}').ok_or(TemplateError::Unclosed)?;
             let name =
                 inner[..end].strip_prefix("secrets.").ok_or_else(|| TemplateError::Unknown(inner[..end].to_owned()))?;
-            if !is_secret_name(name) {
-                return Err(TemplateError::Name(name.to_owned()));
-            }
+            let (name, encoding) = reference(name)?;
             if !literal.is_empty() {
                 parts.push(Part::Text(std::mem::take(&mut literal)));
             }
-            parts.push(Part::Secret(name.to_owned()));
+            parts.push(Part::Secret(name.to_owned(), encoding));
             rest = &inner[end + 1..];
         }
         literal.push_str(rest);
@@ -196,7 +287,8 @@ impl fmt::Display for Template {
         for part in &self.parts {
             match part {
                 Part::Text(literal) => f.write_str(&literal.replace("${", "$${"))?,
-                Part::Secret(name) => write!(f, "${{secrets.{name}}}")?,
+                Part::Secret(name, Encoding::Exact) => write!(f, "${{secrets.{name}}}")?,
+                Part::Secret(name, Encoding::Url) => write!(f, "${{secrets.{name}|urlencode}}")?,
             }
         }
         Ok(())
@@ -211,6 +303,9 @@ impl fmt::Debug for Template {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::any;
+    use proptest::test_runner::{Config, RngSeed, TestRunner};
+
     use super::*;
 
     fn check(text: &str, expect: &str) {
@@ -269,5 +364,51 @@ mod tests {
             "${secrets.9}",
             "error: `9` is not a valid secret name: use letters, digits and underscores, and do not start with a digit",
         );
+    }
+
+    #[test]
+    fn urlencode_is_the_only_filter() {
+        check("x://u:${secrets.A|urlencode}@h/${secrets.A}", "x://u:%3CA%3E@h/<A>");
+        check("${secrets.A | urlencode}", "%3CA%3E");
+        check(
+            "${secrets.A|url}",
+            "error: `url` is not a filter for a secret; the only one is `urlencode`, as in ${secrets.NAME|urlencode}",
+        );
+        let template = Template::of_argument("${secrets.A|urlencode}").unwrap();
+        assert_eq!(template.resolve_bytes(|_| Some(b"k3/Zp+q@7#x=\xff")).unwrap(), b"k3%2FZp%2Bq%407%23x%3D%FF");
+        assert_eq!((template.has_filter(), template.as_secret()), (true, None));
+    }
+
+    #[test]
+    fn references_in_the_credentials_and_the_query_of_a_url_are_found() {
+        for (text, expected) in [
+            ("postgres://app:${secrets.A}@db/app", Some(UrlPart::UserInfo)),
+            ("a=1\nurl = \"redis://${secrets.A}:x@cache\"", Some(UrlPart::UserInfo)),
+            ("jdbc:mysql://db/app?user=a&password=${secrets.A}", Some(UrlPart::QueryValue)),
+            ("postgres://app:${secrets.A|urlencode}@db/app", None),
+            ("https://hooks.test/${secrets.A}", None),
+            ("https://${secrets.A}/a@b", None),
+            ("https://a.test ${secrets.A}@b", None),
+            ("${secrets.A}", None),
+        ] {
+            let template: Template = text.parse().unwrap();
+            assert_eq!(template.unencoded_in_urls(), Vec::from_iter(expected.map(|part| ("A", part))), "{text}");
+        }
+        for value in ["a/b", "a@b", "a#b", "a?b", "a b", "100%", "a\n"] {
+            assert!(!UrlPart::UserInfo.accepts(value.as_bytes()), "{value}");
+        }
+        assert!(UrlPart::UserInfo.accepts(b"a+b=%2F") && !UrlPart::QueryValue.accepts(b"a+b"));
+    }
+
+    #[test]
+    fn an_encoded_value_is_valid_in_every_part_of_a_url() {
+        let config = Config { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..Config::default() };
+        let result = TestRunner::new(config).run(&any::<Vec<u8>>(), |value| {
+            let encoded = url_encoded(&value);
+            assert!(UrlPart::UserInfo.accepts(encoded.as_bytes()) && UrlPart::QueryValue.accepts(encoded.as_bytes()));
+            assert_eq!(encoded.len() - 2 * encoded.matches('%').count(), value.len());
+            Ok(())
+        });
+        result.unwrap();
     }
 }

@@ -3,6 +3,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use orca_cluster::spec::template::url_encoded;
 use orca_cluster::state::State;
 use zeroize::Zeroizing;
 
@@ -47,7 +48,8 @@ impl Redactor {
         let whole = text.trim();
         add(whole);
         add(&STANDARD.encode(whole));
-        add(&percent_encoded(whole));
+        add(&url_encoded(value));
+        add(&url_encoded(whole.as_bytes()));
         add(serde_json::to_string(whole).expect("text has a form in JSON").trim_matches('"'));
         for line in whole.lines().map(str::trim).filter(|line| line.len() >= PART_MIN) {
             add(line);
@@ -175,12 +177,6 @@ fn without_tokens(text: &str) -> String {
         rest = &after[next..];
     }
     clean
-}
-
-fn percent_encoded(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
-    let encode = |byte: u8| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
-    text.bytes().map(encode).collect()
 }
 
 fn percent_decoded(text: &str) -> String {

@@ -8,7 +8,7 @@ use orca_cluster::command::put::{
     PutOutcome, PutServices, Reach, ServiceOutcome, forbidden, misfits, preview, preview_within,
 };
 use orca_cluster::command::unplaced::unplaced;
-use orca_cluster::command::{Command, Detail, Refusal, warning};
+use orca_cluster::command::{Command, Detail, Refusal, secret_warning, warning};
 use orca_cluster::id::{Label, NodeId, ServiceName};
 use orca_cluster::limit::Limits;
 use orca_cluster::spec::image::LocalImage;
@@ -19,7 +19,7 @@ use orca_wire::message::agent::{Errand, Images};
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tracing::warn;
 
-use super::{Answer, Core, blob, certificate, failed, invalid, not_found, refused, version};
+use super::{Answer, Core, blob, certificate, failed, invalid, not_found, refused, secret, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::blob::Upload;
 use crate::clock::steady;
@@ -49,6 +49,9 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
     certificate::check_services(core, &state, &put.project, &put.services)?;
     outcome.warnings = warning::of_services(&state, &put, reach(caller), !is_picked);
     outcome.warnings.extend(put.settings.iter().flat_map(|new| warning::of_settings(&state.settings, new)));
+    outcome
+        .warnings
+        .extend(secret_warning::of_urls(&put, |name, part| secret::breaks_url(core, &state, &put.project, name, part)));
     let overview = core.overview().await?;
     let view = overview.view(steady());
     outcome.warnings.extend(warning::of_replicas(view, &put));

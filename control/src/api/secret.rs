@@ -5,6 +5,7 @@ use orca_cluster::id::Label;
 use orca_cluster::requirement::BINARY_SECRET;
 use orca_cluster::rotation::Next;
 use orca_cluster::secret::{Scope, SealedDataKey, SecretName};
+use orca_cluster::spec::template::UrlPart;
 use orca_cluster::state::{SecretRecord, State};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Refused, Response, SecretInfo, SetSecret};
@@ -74,6 +75,18 @@ async fn set_one(core: &Core, caller: &Caller, name: SecretName, secret: &Secret
         }
     }
     Err(last.map_or_else(|| failed(format!("secret {name} could not be set")), refused))
+}
+
+/// Whether the secret that a project reads under this name is set, and its value is not valid in this part of a URL.
+pub(super) fn breaks_url(core: &Core, state: &State, project: &Label, name: &str, part: UrlPart) -> bool {
+    let value = state.secret(project, name).and_then(|(name, _)| open(core, state, &name));
+    value.is_some_and(|value| !part.accepts(value.expose()))
+}
+
+fn open(core: &Core, state: &State, name: &SecretName) -> Option<Secret> {
+    let record = state.secrets.get(name)?;
+    let key = state.data_keys.get(&record.value.key)?;
+    core.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value).ok()
 }
 
 /// The scope's data key for new values; a new one if there is none, or the last has served its time.
