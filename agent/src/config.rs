@@ -34,6 +34,7 @@ use crate::mesh::{Mesh, MeshConfig};
 use crate::module_log::Logs;
 use crate::names::{Direct, Names};
 use crate::once::Once;
+use crate::secret_sets::SecretSets;
 use crate::session::{Servers, Session};
 use crate::ship::Shipper;
 use crate::wasm;
@@ -239,6 +240,7 @@ impl Agent {
             node,
             sealing_key,
             modules: directory.join("modules"),
+            secret_sets: SecretSets::new(&directory.join("secret-sets"), cluster, node),
             once: Once::in_directory(&directory.join("once")),
             leftovers: docker::Leftovers::in_directory(directory.join("leftovers")),
             shipper: shipper.clone(),

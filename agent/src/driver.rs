@@ -200,6 +200,7 @@ mod tests {
     use crate::module_log::Logs;
     use crate::names::Names;
     use crate::once::Once;
+    use crate::secret_sets::SecretSets;
     use crate::session::Session;
     use crate::testing::control_and_agent;
     use crate::wasm;
@@ -251,6 +252,7 @@ mod tests {
             node: NodeId(2),
             sealing_key: SealingKey::load_or_create(&directory.join("keys")).unwrap(),
             modules: directory.join("modules"),
+            secret_sets: SecretSets::new(&directory.join("secret-sets"), ClusterId(7), NodeId(2)),
             once: Once::in_directory(&directory.join("once")),
             shipper: Default::default(),
         });

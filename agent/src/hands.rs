@@ -42,6 +42,7 @@ use crate::module_log::{Line, Logs, Newest, PAST_LINES_MAX, Source};
 use crate::names::Names;
 use crate::once::Once;
 use crate::probe::{Get, Question, probe};
+use crate::secret_sets::SecretSets;
 use crate::session::Session;
 use crate::ship::Shipper;
 use crate::wasm::{self, LoadError};
@@ -74,6 +75,7 @@ pub struct Tools {
     /// Where the bytes of modules are kept, by digest.
     pub modules: PathBuf,
     pub once: Once,
+    pub secret_sets: SecretSets,
     pub leftovers: docker::Leftovers,
     pub shipper: Shipper,
 }
@@ -207,7 +209,6 @@ impl Hands {
             },
             Task::Create { replica, goal, image, secrets } => match &goal.workload {
                 Workload::Container(_) => {
-                    let open = |name: &SecretName| self.open(&secrets, name);
                     let claimed = match goal.duty {
                         Duty::Once => self.tools.once.claim(&self.tools.docker, replica).await,
                         Duty::Run | Duty::Prepare | Duty::Stop | Duty::StopAndErase => Ok(false),
@@ -216,7 +217,7 @@ impl Hands {
                         Ok(is_new) => is_new,
                         Err(cause) => return Finished::Failed(cause),
                     };
-                    let created = self.tools.docker.create(replica, &goal, &image, &[], &open).await;
+                    let created = self.create_container(replica, &goal, &image, &secrets).await;
                     if is_new && matches!(created, Finished::Failed(_)) {
                         // Nothing has been started of it. If it is there after all, it is found by its name.
                         self.tools.once.forget(replica);
@@ -228,7 +229,8 @@ impl Hands {
             Task::Start { replica, goal, secrets } => {
                 let started = match &goal.workload {
                     Workload::Container(_) => {
-                        let open = |name: &SecretName| self.open(&secrets, name);
+                        let own = self.tools.secret_sets.read(replica, &goal);
+                        let open = |name: &SecretName| self.open_own(&own, &secrets, name);
                         self.tools.docker.start(replica, &goal, &open).await
                     }
                     Workload::Module(module) => {
@@ -250,7 +252,11 @@ impl Hands {
                 None => self.tools.docker.stop(replica, grace).await,
             },
             Task::Remove { replica, service, goal, erase } => {
-                self.remove(replica, &service, goal.as_deref(), erase).await
+                let removed = self.remove(replica, &service, goal.as_deref(), erase).await;
+                if removed == Finished::Removed {
+                    self.tools.secret_sets.remove(replica);
+                }
+                removed
             }
             Task::Apply { tables, generation, secrets, keys } => {
                 let opened = Arc::new(self.open_for_tables(&tables, &secrets, &keys));
@@ -265,6 +271,30 @@ impl Hands {
         }
     }
 
+    /// The set of secrets is stored first, so that no container exists without it.
+    async fn create_container(
+        &self,
+        replica: ReplicaId,
+        goal: &ReplicaGoal,
+        image: &str,
+        secrets: &Secrets,
+    ) -> Finished {
+        let Tools { docker, secret_sets, .. } = &self.tools;
+        let own = secret_sets.read(replica, goal);
+        if own.is_empty()
+            && let Err(cause) = secret_sets.write(replica, goal, secrets)
+        {
+            return Finished::Failed(cause);
+        }
+        let open = |name: &SecretName| self.open_own(&own, secrets, name);
+        let created = docker.create(replica, goal, image, &[], &open).await;
+        if own.is_empty() && matches!(created, Finished::Failed(_)) && matches!(docker.has(replica).await, Ok(false)) {
+            // A value may be the cause, and the next attempt must see its correction.
+            secret_sets.remove(replica);
+        }
+        created
+    }
+
     async fn probe(
         &self,
         replica: ReplicaId,
@@ -273,7 +303,9 @@ impl Hands {
         goal: &ReplicaGoal,
         secrets: &Secrets,
     ) -> Finished {
-        let open = |name: &SecretName| self.open(secrets, name);
+        let has_secrets = asked.secrets().next().is_some();
+        let own = if has_secrets { self.tools.secret_sets.read(replica, goal) } else { Secrets::new() };
+        let open = |name: &SecretName| self.open_own(&own, secrets, name);
         let question = match &asked.check {
             Check::OfImage => {
                 let said = self.tools.docker.own_check(replica).await;
@@ -323,6 +355,15 @@ impl Hands {
         let context = goal_context(self.tools.cluster, self.tools.node, name);
         let opened = self.tools.sealing_key.open(context.as_bytes(), sealed);
         opened.map_err(|error| Unopened::Damaged(format!("secret {name}: {error}")))
+    }
+
+    /// A secret from a replica's own set, else its current value. The scope is ignored: since the replica was created, a
+    /// project's secret may have replaced a global one.
+    fn open_own(&self, own: &Secrets, current: &Secrets, name: &SecretName) -> Result<Zeroizing<Vec<u8>>, Unopened> {
+        match own.keys().find(|stored| stored.name() == name.name()) {
+            Some(stored) => self.open(own, stored),
+            None => self.open(current, name),
+        }
     }
 
     fn open_text(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, Unopened> {
@@ -458,12 +499,19 @@ impl Hands {
     ) -> Result<Finished, Cause> {
         let component = self.components.lock().unwrap_or_else(PoisonError::into_inner).get(&replica).cloned();
         let component = component.ok_or_else(|| Cause::ModuleMissing { digest: module.digest.clone() })?;
-        let open = |name: &SecretName| self.open(secrets, name);
+        let own = self.tools.secret_sets.read(replica, goal);
+        let open = |name: &SecretName| self.open_own(&own, secrets, name);
         let env = goal
             .env
             .iter()
             .map(|(name, template)| Ok((name.clone(), resolve(template, goal, &open)?)))
             .collect::<Result<Vec<_>, Cause>>()?;
+        // A module receives all of its secrets at once, so it can start without a stored set.
+        if own.is_empty()
+            && let Err(cause) = self.tools.secret_sets.write(replica, goal, secrets)
+        {
+            warn!(%replica, error = docker::words(&cause), "cannot store the secrets of a replica");
+        }
         let log = self.tools.logs.writer(replica);
         log.line(Source::Orca, &format!("{} {} starts", goal.service, goal.revision));
         let start = wasm::Start {
@@ -650,6 +698,7 @@ mod tests {
             node: NodeId(2),
             sealing_key: SealingKey::load_or_create(&at("keys")).unwrap(),
             modules: at("modules"),
+            secret_sets: SecretSets::new(&at("secret-sets"), ClusterId(7), NodeId(2)),
             once: Once::in_directory(&at("once")),
         });
         std::fs::create_dir(at("modules")).unwrap();

@@ -15,6 +15,7 @@ pub mod driver;
 pub mod hands;
 pub mod ledger;
 pub mod once;
+pub mod secret_sets;
 
 pub mod backup;
 pub mod errand;

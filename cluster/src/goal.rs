@@ -17,7 +17,7 @@ use crate::resource::Resources;
 use crate::route::Tables;
 use crate::secret::{Sealed, SecretName};
 use crate::spec::container::PullPolicy;
-use crate::spec::template::Template;
+use crate::spec::template::{Template, argument_secrets};
 use crate::spec::{
     Check, ContainerOptions, Deploy, HostAccess, ModuleLimits, Probe, Registry, SecretsAs, Service, Source, Transport,
     Volume,
@@ -143,6 +143,16 @@ pub struct ModuleGoal {
 impl ReplicaGoal {
     pub fn is_running(&self) -> bool {
         self.duty == Duty::Run
+    }
+
+    /// The secrets in its variables, arguments and files; see [`Service::replica_secrets`].
+    pub fn replica_secrets(&self) -> BTreeSet<&SecretName> {
+        let mut names: Vec<&str> = self.env.values().flat_map(Template::secrets).collect();
+        if let Workload::Container(container) = &self.workload {
+            names.extend(container.command.iter().flat_map(|argument| argument_secrets(argument)));
+            names.extend(container.options.secrets());
+        }
+        names.into_iter().filter_map(|name| self.secrets.get(name)).collect()
     }
 
     /// The port that accepts connections once the replica is up.
@@ -286,6 +296,7 @@ mod tests {
         let ReplicaGoal { readiness, secrets, .. } = goal(&newest);
         assert_eq!(readiness.unwrap().http.host.as_deref(), Some("new.test"));
         assert_eq!(secrets.keys().collect::<Vec<_>>(), ["A", "B"]);
+        assert_eq!(goal(&newest).replica_secrets(), BTreeSet::from([&secrets["A"]]), "only the probe uses B");
         // What was asked for is asked, and without a domain it is the address.
         let own = record("domain = \"new.test\"\nreadiness = { path = \"/\", host = \"own.test\" }\n");
         assert_eq!(goal(&own).readiness.unwrap().http.host.as_deref(), Some("own.test"));

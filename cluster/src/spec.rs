@@ -562,6 +562,12 @@ impl Service {
         self.secrets_at_first().into_iter().chain(arguments).chain(others).collect()
     }
 
+    /// The secrets that a replica receives when it is created, and keeps until it is replaced.
+    pub fn replica_secrets(&self) -> BTreeSet<&str> {
+        let arguments = self.command.iter().flat_map(|argument| argument_secrets(argument));
+        self.env.values().flat_map(Template::secrets).chain(arguments).chain(self.container.secrets()).collect()
+    }
+
     /// Every text in which secrets are filled in.
     pub fn templates(&self) -> Vec<Template> {
         let mut templates: Vec<Template> = self.env.values().chain(&self.edge.basic_auth).cloned().collect();

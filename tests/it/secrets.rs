@@ -294,6 +294,30 @@ fn a_new_value_restarts_nothing_until_it_is_asked_for() {
 }
 
 #[test]
+fn a_replica_keeps_its_secrets_across_a_crash_and_a_restart_of_orca() {
+    requires_docker!();
+    let mut node = Node::start();
+    node.orca_with_input(&["secrets", "set", "KEY"], "old").succeeded();
+    let env = "[service.env]\nKEY = \"${secrets.KEY}\"\n";
+    let file = "[[service.file]]\npath = \"/etc/key\"\ncontent = \"${secrets.KEY}\"\n";
+    node.deploy(&[container("web", "1", &format!("{env}{file}")), probe("wasm", env)].concat()).succeeded();
+    node.orca_with_input(&["secrets", "set", "KEY"], "new").succeeded();
+    // The project's secret replaces the global one. The deploy shows that the node has received it.
+    node.set_secret("KEY", "newest");
+    node.deploy(&probe("later", env)).succeeded();
+    assert_eq!(node.text("later", "/env?KEY"), "newest");
+
+    let id = container_ids(&node, "web").remove(0);
+    node.kill9();
+    docker(&["kill", &id]);
+    node.boot();
+    for (service, path) in [("web", "/env?KEY"), ("web", "/file?/etc/key"), ("wasm", "/env?KEY")] {
+        wait_until("the replica", PATIENCE, || node.get(service, path).is_ok_and(|answer| answer.status == 200));
+        assert_eq!(node.text(service, path), "old", "{service} {path}");
+    }
+}
+
+#[test]
 fn a_rotation_without_a_project_is_of_all_that_the_caller_may_change() {
     let node = Node::start();
     node.set_secret("KEY", "own");

@@ -1,0 +1,84 @@
+//! The secrets that each replica was created with. A container's variables are fixed when it is created, but its files are
+//! written at every start, its probes are resolved at every run, and a goal has only the newest values. The node therefore
+//! stores each replica's set until the replica is removed. The values stay sealed to the node's key, as in the ledger.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use orca_cluster::goal::ReplicaGoal;
+use orca_cluster::id::{ClusterId, NodeId, ReplicaId};
+use orca_cluster::node::Secrets;
+use orca_cluster::replica::Cause;
+use orca_wire::cause::chain;
+use orca_wire::codec::MESSAGE_LENGTH_MAX;
+use orca_wire::identity::file::{self, PrivateFileError};
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+/// One file for each replica that has secrets.
+#[derive(Debug, Clone)]
+pub struct SecretSets {
+    directory: PathBuf,
+    cluster: ClusterId,
+    node: NodeId,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    /// A cluster that was restored from a snapshot gives out replica numbers again.
+    owner: String,
+    secrets: Secrets,
+}
+
+impl SecretSets {
+    pub fn new(directory: &Path, cluster: ClusterId, node: NodeId) -> SecretSets {
+        SecretSets { directory: directory.to_owned(), cluster, node }
+    }
+
+    /// The replica's stored set. Empty if it has none, or if the file is unusable: the current values then keep it running.
+    pub fn read(&self, replica: ReplicaId, goal: &ReplicaGoal) -> Secrets {
+        if goal.secrets.is_empty() {
+            return Secrets::new();
+        }
+        let stored = match file::read_within(&self.path(replica), MESSAGE_LENGTH_MAX as u64) {
+            Ok(bytes) => serde_json::from_slice::<Stored>(&bytes).map_err(|error| error.to_string()),
+            Err(PrivateFileError::Missing { .. }) => return Secrets::new(),
+            Err(error) => Err(chain(&error)),
+        };
+        match stored {
+            Ok(stored) if stored.owner == self.owner(goal) => stored.secrets,
+            Ok(_) => Secrets::new(),
+            Err(error) => {
+                warn!(%replica, error, "cannot read the secrets of a replica; using the current values");
+                Secrets::new()
+            }
+        }
+    }
+
+    /// Stores the current values as the replica's set, and returns when they are on disk.
+    pub fn write(&self, replica: ReplicaId, goal: &ReplicaGoal, current: &Secrets) -> Result<(), Cause> {
+        let used = goal.replica_secrets().into_iter();
+        let secrets: Secrets = used.filter_map(|name| Some((name.clone(), current.get(name)?.clone()))).collect();
+        if secrets.is_empty() {
+            return Ok(());
+        }
+        let bytes = serde_json::to_vec(&Stored { owner: self.owner(goal), secrets }).expect("secret names are text");
+        file::replace(&self.path(replica), &bytes).map_err(|error| Cause::DiskFull { reason: chain(&error) })
+    }
+
+    pub fn remove(&self, replica: ReplicaId) {
+        match std::fs::remove_file(self.path(replica)) {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => warn!(%replica, %error, "cannot remove the sealed secrets of a replica"),
+        }
+    }
+
+    fn path(&self, replica: ReplicaId) -> PathBuf {
+        self.directory.join(replica.to_string())
+    }
+
+    fn owner(&self, goal: &ReplicaGoal) -> String {
+        format!("{} {} {} {}", self.cluster, self.node, goal.service, goal.revision)
+    }
+}
