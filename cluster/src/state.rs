@@ -488,6 +488,9 @@ pub struct SecretRecord {
     pub value: SealedValue,
     pub at: Timestamp,
     pub by: Actor,
+    /// The last replica that was placed before this value was set. From cluster version 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_replica: Option<ReplicaId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -568,6 +571,30 @@ impl State {
         };
         let using = self.services.iter().filter(|(service, deployed)| uses(service, deployed));
         using.map(|(service, _)| service.clone()).collect()
+    }
+
+    /// The secrets that were set after a replica of this service was placed. A replica that was not yet created at that time
+    /// has the new value, but is counted too.
+    pub fn outdated_secrets(&self, service: &ServiceName) -> BTreeSet<SecretName> {
+        let mut outdated = BTreeSet::new();
+        let Some(deployed) = self.services.get(service) else { return outdated };
+        // The oldest replica of each template decides.
+        let mut templates = BTreeSet::new();
+        for (replica, placement) in self.placements_of(service) {
+            let stays = matches!(placement.state, PlacementState::Serve | PlacementState::Prepare);
+            if !stays || !templates.insert(placement.revision) {
+                continue;
+            }
+            let Some(template) = deployed.revisions.get(&placement.revision) else { continue };
+            let placed = Timestamp(placement.since.0.saturating_add_signed(self.clock_ahead));
+            for name in template.spec.replica_secrets() {
+                let Some((name, record)) = self.secret(&service.project, name) else { continue };
+                if record.last_replica.map_or(placed < record.at, |last| replica <= last) {
+                    outdated.insert(name);
+                }
+            }
+        }
+        outdated
     }
 
     /// The secret that a reference in `cluster.toml` or in a webhook means. A name without a scope is looked up in the

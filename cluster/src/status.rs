@@ -21,6 +21,7 @@ use self::volume::PinnedBy;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::port_traffic::PortsTraffic;
 use crate::replica::{Cause, Exit, Facts, Phase, Pulled, Pulling, Purpose, Trouble, Usage};
+use crate::secret::SecretName;
 use crate::spec::{Source, Strategy};
 use crate::state::{Deployed, Direction, NodeDuty, NodeRole, PlacementState, Receipt, ScheduleRecord, Window};
 use crate::time::Timestamp;
@@ -105,6 +106,9 @@ pub struct ServiceStatus {
     /// The ports that it exposes, and what came to them on all nodes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: PortsTraffic,
+    /// Secrets that were set after one of its replicas was placed. A restart applies them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outdated_secrets: Vec<SecretName>,
     /// By their cron expressions.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schedules: BTreeMap<String, ScheduleRecord>,
@@ -283,6 +287,7 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         digest: deployed.target_record().digest.clone(),
         strategy: if view.state.has_exclusive_data(name) { Strategy::Recreate } else { spec.deploy.strategy },
         pinned_by: volume::pinned_by(view.state, name, deployed),
+        outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),
         wanted: deployed.wanted(),
         ready,
         routes: spec.routes.iter().map(ToString::to_string).collect(),

@@ -841,6 +841,9 @@ pub struct SecretSetArgs {
     /// Store the exact bytes of this file, or of standard input for `-`
     #[arg(long)]
     pub file: Option<PathBuf>,
+    /// Restart the services that run with an older value, and wait for them
+    #[arg(long, conflicts_with = "settings")]
+    pub restart: bool,
     #[command(flatten)]
     pub scope: SecretScopeArgs,
 }
@@ -1438,7 +1441,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     (
         "secrets set",
         &[
-            "orca secrets set DB_URL --project shop",
+            "orca secrets set DB_URL --project shop --restart",
             "orca secrets set API_KEY --file api.key",
             "orca secrets set SMTP_PASSWORD --settings",
         ],
@@ -1540,16 +1543,17 @@ fn exits(path: &str) -> Vec<Exit> {
         "uninstall" => exits.extend([Exit::Unauthorised, Exit::NotFound]),
         "context add" => exits.extend(asks.into_iter().chain([Exit::Conflict])),
         "rebalance" => exits.extend(asks.into_iter().chain(changes)),
+        "secrets set" => exits.extend(asks.iter().chain(&names).chain(&changes).chain(&rolls).copied()),
         "context use" | "context list" => exits.extend(names),
         "plan" => exits.extend(asks.iter().chain(&names).copied().chain([Exit::Changes, Exit::Conflict])),
         "deploy" | "volume move" | "env create" | "up" | "redeploy" | "restart" | "scale" | "rollback" | "promote"
         | "start" => {
             exits.extend(asks.iter().chain(&names).chain(&changes).chain(&rolls).copied());
         }
-        "stop" | "rm" | "env rm" | "down" | "run" | "job run" | "secrets set" | "secrets rm" | "secrets import"
-        | "secrets rotate" | "token create" | "token revoke" | "webhooks add" | "webhooks rm" | "webhooks test"
-        | "certs retry" | "volume rm" | "drain" | "undrain" | "node rm" | "dataplane off" | "dataplane on"
-        | "backup create" | "backup restore" | "backup drill" | "backup key" => {
+        "stop" | "rm" | "env rm" | "down" | "run" | "job run" | "secrets rm" | "secrets import" | "secrets rotate"
+        | "token create" | "token revoke" | "webhooks add" | "webhooks rm" | "webhooks test" | "certs retry"
+        | "volume rm" | "drain" | "undrain" | "node rm" | "dataplane off" | "dataplane on" | "backup create"
+        | "backup restore" | "backup drill" | "backup key" => {
             exits.extend(asks.iter().chain(&names).chain(&changes).copied())
         }
         _ => exits.extend(asks.iter().chain(&names).copied()),

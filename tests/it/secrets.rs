@@ -294,6 +294,34 @@ fn a_new_value_restarts_nothing_until_it_is_asked_for() {
 }
 
 #[test]
+fn outdated_secrets_are_listed_and_restart_replaces_only_their_services() {
+    let node = Node::start();
+    node.set_secret("KEY", "old");
+    let services = [probe("web", "[service.env]\nKEY = \"${secrets.KEY}\"\n"), probe("other", "")].concat();
+    node.deploy(&services).succeeded();
+    node.set_secret("KEY", "old");
+    assert!(node.status("web")["outdated_secrets"].is_null(), "the value is the same");
+
+    node.set_secret("KEY", "new");
+    let outdated = "runs with an outdated value of secret KEY";
+    let file = node.write(&services);
+    for arguments in [&["status"][..], &["status", &node.name("web")], &["plan", "-f", file.to_str().unwrap()]] {
+        let shown = node.orca(arguments).succeeded().to_string();
+        assert!(shown.contains(outdated), "{shown}");
+    }
+
+    let restart = ["secrets", "set", "KEY", "--project", node.project(), "--restart"];
+    // The second time, nothing is outdated.
+    for _ in 0..2 {
+        node.orca_with_input(&restart, "newest").succeeded();
+        assert_eq!(node.text("web", "/env?KEY"), "newest");
+        assert!(node.status("web")["outdated_secrets"].is_null());
+        assert_eq!(node.status("web")["revision"], 2);
+        assert_eq!(node.status("other")["revision"], 1);
+    }
+}
+
+#[test]
 fn a_replica_keeps_its_secrets_across_a_crash_and_a_restart_of_orca() {
     requires_docker!();
     let mut node = Node::start();

@@ -922,7 +922,8 @@ pub(crate) mod tests {
         };
         let value = crate::secret::SealedValue { key, version: 1, value };
         assert_eq!(value.length(), 64 * 1024);
-        let record = crate::state::SecretRecord { version: 1, value, at: Timestamp(1), by: Actor::Orca };
+        let record =
+            crate::state::SecretRecord { version: 1, value, at: Timestamp(1), by: Actor::Orca, last_replica: None };
         state.secrets.insert("LONG".parse().unwrap(), record);
         let refused = |text: &str| {
             let asked = put("shop", &format!("[[service]]\nname = \"api\"\nimage = \"a\"\n{text}"));

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use super::{Change, Detail, Refusal};
 use crate::event::Kind;
+use crate::id::ReplicaId;
 use crate::secret::{DataKeyId, SealedDataKey, SealedValue, SecretName};
 use crate::state::{DataKey, SecretRecord};
+use crate::version::ClusterVersion;
 
 impl Change<'_> {
     pub(super) fn set_secret(
@@ -24,7 +26,8 @@ impl Change<'_> {
             return Err(Refusal::NoDataKey(value.key));
         };
         key.uses += 1;
-        let record = SecretRecord { version, value, at: self.wall(), by: self.actor.clone() };
+        let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_made));
+        let record = SecretRecord { version, value, at: self.wall(), by: self.actor.clone(), last_replica };
         self.say(Kind::SecretSet, None, format!("secret {name} set, version {version}"));
         self.state.secrets.insert(name, record);
         Ok(Some(Detail::None))

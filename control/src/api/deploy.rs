@@ -52,6 +52,8 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
     outcome
         .warnings
         .extend(secret_warning::of_urls(&put, |name, part| secret::breaks_url(core, &state, &put.project, name, part)));
+    let outdated = secret_warning::of_outdated(&state, &outcome);
+    outcome.warnings.extend(outdated);
     let overview = core.overview().await?;
     let view = overview.view(steady());
     outcome.warnings.extend(warning::of_replicas(view, &put));

@@ -62,7 +62,13 @@ pub async fn put(core: &Core, caller: &Caller, request: PreviewRequest) -> Answe
         // It fits if it does with the preview's rights.
         let mut linked = linked(&state, &put.project, &wish);
         for (name, value) in secrets.clone() {
-            let record = SecretRecord { version: value.version, value, at: Timestamp::default(), by: caller.actor() };
+            let record = SecretRecord {
+                version: value.version,
+                value,
+                at: Timestamp::default(),
+                by: caller.actor(),
+                last_replica: None,
+            };
             linked.secrets.insert(name, record);
         }
         linked.data_keys.clone_from(&core.raft.state().data_keys);

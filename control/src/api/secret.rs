@@ -48,7 +48,11 @@ async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)
     certificate::check_secrets(core, &state, &new)?;
     let mut generation = state.generation;
     for (name, secret) in secrets {
-        generation = set_one(core, caller, name, &secret).await?.generation;
+        // A new version would mark the replicas that have this value as outdated.
+        let is_same = open(core, &core.raft.state(), &name).is_some_and(|stored| stored.expose() == secret.expose());
+        if !is_same {
+            generation = set_one(core, caller, name, &secret).await?.generation;
+        }
     }
     Ok(Response::Done { generation })
 }

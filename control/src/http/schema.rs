@@ -290,6 +290,7 @@ const SHAPES: &[(&str, Shape)] = &[
             ("routes", "[string]"),
             ("https_routes?", "[string]"),
             ("ports?", "{PortTraffic}"),
+            ("outdated_secrets?", "[string]"),
             ("schedules?", "{any}"),
             ("backups?", "[any]"),
             ("rollout", "RolloutStatus?"),

@@ -143,6 +143,17 @@ pub async fn restart(args: ChangeArgs, global: &Global, output: &Output) -> Resu
     change(&args.service, args.wait, global, output, Awaited::Settled, |service| Request::Restart { service }).await
 }
 
+/// Restarts these services, and waits for them.
+pub async fn restart_all(
+    session: &Session,
+    names: Vec<ServiceName>,
+    global: &Global,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    let change = Change { session, output, global, wait: Wait::default(), names };
+    change.carry_out(Awaited::Settled, |service| Request::Restart { service }).await
+}
+
 pub async fn start(args: ChangeArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     change(&args.service, args.wait, global, output, Awaited::Started, |service| Request::Start { service }).await
 }

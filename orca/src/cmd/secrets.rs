@@ -8,14 +8,15 @@ use std::process::ExitCode;
 
 use orca_cluster::command::Refusal;
 use orca_cluster::human::count;
-use orca_cluster::id::Label;
+use orca_cluster::id::{Label, ServiceName};
 use orca_cluster::secret::{Opaque, SecretName};
 use orca_cluster::spec::env_file;
+use orca_cluster::version::{ClusterVersion, Requirement};
 use orca_wire::message::client::{Request, Response, SecretInfo, SetSecret};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
-use super::{done, session, terminal};
+use super::{change, done, patient_session, session, terminal};
 use crate::cli::mistake::value_in_arguments;
 use crate::cli::{Global, ProjectArgs, SecretImportArgs, SecretRmArgs, SecretScopeArgs, SecretSetArgs, Secrets};
 use crate::exit::{Exit, Failure};
@@ -31,7 +32,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        Secrets::Set(SecretSetArgs { name, scope, file }) => {
+        Secrets::Set(SecretSetArgs { name, scope, file, restart }) => {
             if name.contains('=') {
                 return Err(value_in_arguments(&name));
             }
@@ -51,6 +52,9 @@ pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<E
                 }
                 Err(_) => Request::SetBinarySecret { name: name.clone(), value: Opaque(value.to_vec()) },
             };
+            if restart {
+                return Box::pin(set_and_restart(&name, &request, global, output)).await;
+            }
             let session = session(global).await?;
             changed(output, session.ask(&request).await?, &summary(&[name]))
         }
@@ -153,6 +157,34 @@ fn without_line_end(bytes: &[u8]) -> &[u8] {
     let line = bytes.strip_suffix(b"\r\n").or_else(|| bytes.strip_suffix(b"\n")).unwrap_or(bytes);
     let is_text = str::from_utf8(line).is_ok_and(|text| text.chars().all(|c| c == '\t' || !c.is_control()));
     if is_text { line } else { bytes }
+}
+
+async fn set_and_restart(
+    name: &SecretName,
+    request: &Request,
+    global: &Global,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    let session = patient_session(global).await?;
+    // An older server reports no outdated secrets, so nothing would be restarted.
+    let version = session.status(None).await?.nodes.first().map_or(ClusterVersion::NEWEST, |node| node.cluster_version);
+    Requirement::new(ClusterVersion::V2, "`--restart`").check(version).map_err(|error| {
+        Failure::new(Exit::Conflict, error.to_string())
+            .why("nothing was set")
+            .fix("set the secret without --restart, then run `orca restart SERVICE`")
+    })?;
+    let response = session.ask(request).await?;
+    let status = session.status(None).await.map_err(|failure| {
+        failure.why(format!("{name} was set, but no service was restarted")).fix("run the command again")
+    })?;
+    let outdated = status.services.into_iter().filter(|service| service.outdated_secrets.contains(name));
+    let services: Vec<ServiceName> = outdated.map(|service| service.name).collect();
+    if services.is_empty() {
+        return changed(output, response, &format!("Set {name}. No service runs with an older value"));
+    }
+    let listed = services.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    changed(output, response, &format!("Set {name}. Restarting {listed}"))?;
+    change::restart_all(&session, services, global, output).await
 }
 
 fn summary(names: &[SecretName]) -> String {

@@ -84,6 +84,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         rollout: None,
         waiting: Vec::new(),
         pinned_by: Vec::new(),
+        outdated_secrets: Vec::new(),
         why: None,
         recent: Window::default(),
         last_receipt: None,

@@ -8,6 +8,7 @@ use orca_cluster::human::{age, count, grouped, latency, rate, short_source};
 use orca_cluster::id::{Label, NodeId};
 use orca_cluster::port_traffic::PortTraffic;
 use orca_cluster::replica::{Cause, Engine, Facts, Phase};
+use orca_cluster::secret::SecretName;
 use orca_cluster::spec::Strategy;
 use orca_cluster::state::{LastRun, NodeDuty, NodeRole, Run, RunEnding, ScheduleRecord, Window};
 use orca_cluster::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
@@ -50,9 +51,17 @@ pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
         lines.extend(project_table(screen, &status.nodes, &services));
         for service in services {
             lines.extend(trouble(service));
+            let label = Text::of(Ink::Yellow, format!("    {}: ", service.name.service));
+            lines.extend(outdated_secrets(service).map(|text| label.then(text)));
         }
     }
     lines
+}
+
+fn outdated_secrets(service: &ServiceStatus) -> Option<Text> {
+    let names: Vec<&str> = service.outdated_secrets.iter().map(SecretName::name).collect();
+    let text = Text::of(Ink::Yellow, format!("runs with an outdated value of secret {}", names.join(", ")));
+    (!names.is_empty()).then(|| text.and(Ink::Dim, format!("; run `orca restart {}`", service.name)))
 }
 
 /// What a node cannot write, though all that runs there goes on.
@@ -343,6 +352,9 @@ pub fn service(
     }
     for (cron, record) in &service.schedules {
         field("schedule", schedule(screen, cron, record));
+    }
+    if let Some(text) = outdated_secrets(service) {
+        field("secrets", text);
     }
     for pin in &service.pinned_by {
         let text = Text::plain(format!("to {} by the data in {} (volume {})", pin.node, pin.path, pin.volume));

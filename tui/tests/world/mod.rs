@@ -77,6 +77,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         rollout: None,
         waiting: Vec::new(),
         pinned_by: Vec::new(),
+        outdated_secrets: Vec::new(),
         backups: Vec::new(),
         why: None,
         recent: Window::default(),

@@ -880,6 +880,7 @@ pub(super) mod tests {
             rollout: None,
             waiting: Vec::new(),
             pinned_by: Vec::new(),
+            outdated_secrets: Vec::new(),
             why: None,
             recent: Window::default(),
             last_receipt: None,
