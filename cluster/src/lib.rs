@@ -8,6 +8,7 @@
 //!   runtimes, probes ◀──Action── Reconciler (one on each node) ◀────────┘
 //! ```
 
+pub mod cron;
 pub mod id;
 pub mod path;
 pub mod resource;

@@ -314,7 +314,7 @@ pub enum VolumeSource {
 /// When a module runs by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
-    /// Five fields, UTC, as checked at parse time.
+    /// With its time zone, if it has one; see [`cron`](crate::cron).
     pub cron: String,
 }
 

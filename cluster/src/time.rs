@@ -6,7 +6,6 @@
 
 use std::fmt;
 use std::ops::{Add, Sub};
-use std::str::FromStr as _;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -104,22 +103,6 @@ impl WallClock {
     pub fn jumped_past(&self, wall: Timestamp) -> Option<(Timestamp, Timestamp)> {
         self.set.filter(|(from, to)| *from < wall && wall <= *to)
     }
-}
-
-/// The last time before `at` that a cron expression names.
-pub fn last_before(cron: &str, at: Timestamp) -> Option<Timestamp> {
-    let cron = croner::Cron::from_str(cron).ok()?;
-    let at = chrono::DateTime::from_timestamp_millis(i64::try_from(at.0).ok()?)?;
-    let last = cron.find_previous_occurrence(&at, false).ok()?;
-    u64::try_from(last.timestamp_millis()).ok().map(Timestamp)
-}
-
-/// The first time after `now` that a cron expression (five fields, UTC) names.
-pub fn next_after(cron: &str, now: Timestamp) -> Option<Timestamp> {
-    let cron = croner::Cron::from_str(cron).ok()?;
-    let now = chrono::DateTime::from_timestamp_millis(i64::try_from(now.0).ok()?)?;
-    let next = cron.find_next_occurrence(&now, false).ok()?;
-    u64::try_from(next.timestamp_millis()).ok().map(Timestamp)
 }
 
 #[cfg(test)]

@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::backup::{Copied, Failure, Schedulable, VolumeName};
+use crate::cron::next_after;
 use crate::id::{NodeId, ReplicaId, ServiceName};
 use crate::replica::Phase;
 use crate::spec::{BackupSettings, VolumeSource};
 use crate::state::{PlacementState, State};
-use crate::time::{SET_MIN, Timestamp, next_after};
+use crate::time::{SET_MIN, Timestamp};
 use crate::view::View;
 use crate::volume::{VolumeKind, VolumeStatus};
 

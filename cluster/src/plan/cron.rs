@@ -16,11 +16,12 @@ use std::time::Duration;
 
 use super::Step;
 use crate::attempts;
+use crate::cron::{last_before, next_after};
 use crate::goal::RUN_WITHIN;
 use crate::id::{ReplicaId, ServiceName};
 use crate::replica::{Phase, RunState};
 use crate::state::{Deployed, PlacementState, Run, RunEnding, ScheduleRecord};
-use crate::time::{Timestamp, last_before, next_after};
+use crate::time::Timestamp;
 use crate::view::View;
 use crate::why;
 

@@ -85,15 +85,16 @@ fn backup(value: &BackupSettings) -> Requirement {
         region: _,
         access_key,
         secret_key,
-        schedule: _,
-        drill: _,
+        schedule,
+        drill,
         keep,
         exclude: _,
         pause,
     } = value;
     let pause = Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`");
     let keys = Requirement::all(access_key.iter().chain(secret_key).map(template));
-    Requirement::all([self::repository(repository), self::keep(keep), pause, keys])
+    let schedules = Requirement::all(schedule.iter().chain(drill).map(String::as_str).map(cron));
+    Requirement::all([self::repository(repository), self::keep(keep), pause, keys, schedules])
 }
 
 fn repository(value: &Repository) -> Requirement {
@@ -362,8 +363,13 @@ fn volume_source(value: &VolumeSource) -> Requirement {
 }
 
 fn schedule(value: &Schedule) -> Requirement {
-    let Schedule { cron: _ } = value;
-    Requirement::NONE
+    let Schedule { cron: text } = value;
+    cron(text)
+}
+
+fn cron(text: &str) -> Requirement {
+    let subject = "a schedule with a `timezone`, an `@` name, a step such as `0/5` or a range that wraps";
+    Requirement::when(crate::cron::is_extended(text), ClusterVersion::V2, subject)
 }
 
 fn module_limits(value: &ModuleLimits) -> Requirement {

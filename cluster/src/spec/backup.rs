@@ -21,7 +21,7 @@ pub struct BackupSettings {
     pub access_key: Option<Template>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_key: Option<Template>,
-    /// When all volumes are backed up: five fields, UTC.
+    /// When all volumes are backed up; see [`cron`](crate::cron).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
     /// When the newest backups are restored on trial.

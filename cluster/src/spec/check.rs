@@ -26,6 +26,7 @@ use super::{
     PortLimits, Probe, Project, Scheme, SecretsAs, Service, Settings, Source, Strategy, Transport, Update, Volume,
     VolumeSource, image, path_prefix,
 };
+pub use crate::cron::check as cron;
 use crate::id::Label;
 use crate::network;
 use crate::resource::{Cpu, MEMORY_MIN, Memory, Resources};
@@ -67,8 +68,6 @@ pub const FILE_PATH_LENGTH_MAX: usize = 4095;
 pub const HEADERS_MAX: usize = 32;
 pub const HEADER_NAME_LENGTH_MAX: usize = 128;
 pub const HEADER_VALUE_LENGTH_MAX: usize = 4096;
-/// Most characters of a schedule.
-pub const SCHEDULE_LENGTH_MAX: usize = 128;
 
 /// The longest any time-out, delay or interval may be: beyond an hour it is a typing error in every case we know.
 pub const SPAN_MAX: Duration = Duration::from_secs(3600);
@@ -1249,32 +1248,6 @@ fn header_value(value: &str) -> Result<(), String> {
         return Err("a header cannot contain control characters, or start or end with white space".to_owned());
     }
     Ok(())
-}
-
-/// Whether this is a schedule of five fields that can be understood, and that comes at all.
-pub fn cron(text: &str) -> Result<(), String> {
-    let fields = text.split_ascii_whitespace().count();
-    if fields != 5 || !text.is_ascii() || text.len() > SCHEDULE_LENGTH_MAX {
-        return Err("a schedule has five fields, in UTC: minute, hour, day, month, weekday".to_owned());
-    }
-    let parser = croner::parser::CronParser::builder()
-        .seconds(croner::parser::Seconds::Disallowed)
-        .year(croner::parser::Year::Disallowed)
-        .build();
-    match parser.parse(text) {
-        // A leap day that is a Monday comes every 28 years, or 40 around most centuries. What has not come by the year
-        // 5000, where the search ends, never does.
-        Ok(cron) if cron.find_next_occurrence(&chrono::DateTime::UNIX_EPOCH, false).is_err() => {
-            Err(format!("`{text}` never occurs: none of its months has such a day"))
-        }
-        Ok(_) => Ok(()),
-        Err(error) => {
-            // Its messages begin with the kind of error and a capital.
-            let error = error.to_string().to_lowercase();
-            let cause = error.split_once(": ").map_or(error.as_str(), |(_, cause)| cause);
-            Err(format!("`{text}` is not a schedule: {}", cause.trim_end_matches('.')))
-        }
-    }
 }
 
 /// Whether this is a host, perhaps with a port, that a module can be allowed to reach.

@@ -17,6 +17,7 @@ mod problem;
 mod service;
 mod settings;
 mod table;
+mod timezone;
 mod variables;
 
 use std::collections::BTreeMap;
@@ -230,7 +231,7 @@ fn read_project(file: &SourceFile, default_name: &Label, beside: Beside<'_>) -> 
 
 /// Its services, and then its jobs.
 fn drafts(root: &mut Table<'_>) -> Vec<Draft> {
-    let mut drafts = root.tables("service", service::read);
+    let mut drafts = root.tables("service", service::read_with_timezone);
     drafts.extend(root.tables("job", job::read));
     drafts
 }

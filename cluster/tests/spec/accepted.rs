@@ -187,6 +187,32 @@ fn settings_are_read() {
 }
 
 #[test]
+fn a_timezone_applies_to_every_schedule_of_its_table_and_needs_a_newer_cluster() {
+    use orca_cluster::requirement::spec as required;
+    use orca_cluster::version::ClusterVersion;
+
+    let (zone, expected) = ("timezone = \"europe/berlin\"\n", "CRON_TZ=Europe/Berlin 0 3 * * *");
+    let module = "[[service]]\nname = \"a\"\nmodule = \"a.wasm\"\ntriggers = [\"cron:0 3 * * *\"]\n";
+    let job = "[[job]]\nname = \"a\"\nimage = \"a\"\nschedule = \"0 3 * * *\"\n";
+    let read = |text: &str| project(text).expect("it is valid").services.into_values().next().expect("one service");
+    for text in [module, job] {
+        let zoned = read(&format!("{text}{zone}"));
+        assert_eq!(zoned.schedules[0].cron, expected);
+        assert_eq!(required::service(&zoned).version, ClusterVersion::V2);
+        assert_eq!(required::service(&read(text)).version, ClusterVersion::V1);
+        assert!(project(&format!("{text}timezone = \"Berlin\"\n")).is_err());
+        assert!(project(&format!("{}{zone}", text.replace("0 3 * * *", expected))).is_err(), "two zones");
+    }
+    assert!(project(&format!("[[service]]\nname = \"a\"\nimage = \"a\"\n{zone}")).is_err(), "no schedule");
+
+    let text = format!("[backup]\nrepository = \"/mnt/a\"\nschedule = \"0 3 * * *\"\ndrill = \"0 3 * * *\"\n{zone}");
+    let settings = toml::settings(&file(&text)).expect("it is valid");
+    assert_eq!(required::settings(&settings).version, ClusterVersion::V2);
+    let backup = settings.backup.expect("it has the table");
+    assert_eq!([backup.schedule.as_deref(), backup.drill.as_deref()], [Some(expected); 2]);
+}
+
+#[test]
 fn xdp_is_stored_and_needs_a_newer_cluster_only_when_it_is_not_auto() {
     for (value, is_new) in [("auto", false), ("on", true), ("off", true)] {
         let settings = toml::settings(&file(&format!("[network]\nxdp = \"{value}\"\n"))).expect("it is valid");

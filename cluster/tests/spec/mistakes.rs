@@ -1367,7 +1367,7 @@ module = "./fn.wasm"
 triggers = ["cron:0 0 9 * * *"]
 "#,
         expect![[r#"
-    error: a schedule has five fields, in UTC: minute, hour, day, month, weekday
+    error: a schedule has five fields (minute, hour, day, month, weekday), or is a name such as `@daily`
      --> service.toml:4:13
       |
     4 | triggers = ["cron:0 0 9 * * *"]
@@ -2320,7 +2320,7 @@ prune = true
                | ^^^^^^^^
                = hint: for example "/mnt/backups" or "s3:https://s3.example.com/BUCKET/orca"
 
-            error: a schedule has five fields, in UTC: minute, hour, day, month, weekday
+            error: a schedule has five fields (minute, hour, day, month, weekday), or is a name such as `@daily`
               --> service.toml:17:12
                |
             17 | schedule = "daily"

@@ -272,7 +272,7 @@ fn json_that_no_file_could_mean_is_refused() {
         ("/services/db/volumes/1/source/host", "absolute", serde_json::json!("etc")),
         ("/services/db/volumes/1/source/host", "`..`", serde_json::json!("/srv/../etc")),
         ("/services/hello/source/module/digest", "64", serde_json::json!("abc")),
-        ("/services/hello/schedules/0/cron", "five fields", serde_json::json!("@daily")),
+        ("/services/hello/schedules/0/cron", "five fields", serde_json::json!("@reboot")),
         ("/services/hello/limits/outbound", "lower case", serde_json::json!(["UPPER"])),
         ("/services/hello/port", "cannot have `port`", serde_json::json!(80)),
         ("/services/exporter/env", "variable", serde_json::json!({ "A=B": "x" })),

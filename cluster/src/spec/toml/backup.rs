@@ -2,6 +2,7 @@
 
 use super::service::arguments;
 use super::table::{Item, Table};
+use super::timezone;
 use crate::spec::backup::{BackupSettings, Keep, Preparation, Repository};
 use crate::spec::check;
 use crate::spec::template::Template;
@@ -20,7 +21,9 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
             let read = |text: &str| check::cron(text.trim()).map(|()| text.trim().to_owned());
             backup.get(key)?.parse(read, Some("for example \"0 3 * * *\": every day at 3:00 UTC"))
         };
-        let (schedule, drill) = (cron("schedule"), cron("drill"));
+        let (mut schedule, mut drill) = (cron("schedule"), cron("drill"));
+        let is_scheduled = backup.get("schedule").is_some() || backup.get("drill").is_some();
+        timezone::apply(backup, is_scheduled, schedule.iter_mut().chain(&mut drill));
         let region = backup.string("region").map(str::to_owned);
         let exclude = backup.get("exclude");
         let exclude = exclude.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned()).collect();

@@ -7,6 +7,7 @@ use ::toml::de::DeValue;
 
 use super::service::{self, Draft, arguments};
 use super::table::{Item, Table};
+use super::timezone;
 use crate::id::Label;
 use crate::spec::{Condition, Job, Release, Schedule, check};
 
@@ -38,10 +39,12 @@ pub(super) fn read(table: &mut Table<'_>) -> Draft {
             item.conflict(format!("a job has no `{key}`"), "remove it, or begin this with `[[service]]`");
         }
     }
-    let schedule = table.get("schedule").and_then(|item| {
+    let mut schedule = table.get("schedule").and_then(|item| {
         let read = |text: &str| check::cron(text.trim()).map(|()| text.trim().to_owned());
         item.parse(read, Some("for example \"0 3 * * *\": every day at 3:00 UTC"))
     });
+    let is_scheduled = table.get("schedule").is_some();
+    timezone::apply(table, is_scheduled, schedule.iter_mut());
     let retries = table.get("retries").and_then(|item| {
         let retries = item.count()?;
         if retries > Job::RETRIES_MAX {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ::toml::de::DeValue;
 
 use super::table::{Item, Part, Table};
-use super::{backup, container, edge, job};
+use super::{backup, container, edge, job, timezone};
 use crate::id::Label;
 use crate::resource::{Cpu, Memory, Resources};
 use crate::spec::check::{self, Fault, Kind, Place, Step};
@@ -42,6 +42,17 @@ pub(super) enum Name {
     Right,
     Wrong,
     Absent,
+}
+
+/// A `[[service]]`. A job applies its `timezone` after it has read its `schedule`.
+pub(super) fn read_with_timezone(table: &mut Table<'_>) -> Draft {
+    let mut draft = read(table);
+    let triggers = table.get("triggers").and_then(|item| item.value.as_array());
+    let is_scheduled = triggers.is_some_and(|triggers| {
+        triggers.iter().filter_map(|trigger| trigger.get_ref().as_str()).any(|text| text.starts_with("cron:"))
+    });
+    timezone::apply(table, is_scheduled, draft.service.schedules.iter_mut().map(|schedule| &mut schedule.cron));
+    draft
 }
 
 pub(super) fn read(table: &mut Table<'_>) -> Draft {
