@@ -67,6 +67,7 @@ fn main() {
                     timeout: Duration::from_secs(30),
                     concurrency: AT_ONCE as u32,
                     outbound: Default::default(),
+                    host: Default::default(),
                 },
                 log: logs.writer(ReplicaId(1)),
                 services: Services::default(),

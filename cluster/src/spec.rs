@@ -13,6 +13,7 @@ pub mod env_file;
 pub mod expose;
 pub mod gitops;
 pub mod host;
+pub mod host_limits;
 pub mod image;
 pub mod init;
 pub mod job;
@@ -46,6 +47,7 @@ pub use edge::{Edge, Protocol};
 pub use expose::{ExposedPort, Exposure, PortLimits, Transport};
 use gitops::GitOps;
 pub use host::{Allowance, HostAccess, HostDemand};
+pub use host_limits::HostLimits;
 pub use job::{Condition, Job};
 pub use notify::{Notify, Receiver};
 pub use observability::Observability;
@@ -329,6 +331,8 @@ pub struct ModuleLimits {
     pub concurrency: u32,
     /// Hosts it may send requests to besides services of its project.
     pub outbound: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "HostLimits::is_default")]
+    pub host: HostLimits,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -480,6 +484,7 @@ impl Default for ModuleLimits {
             timeout: Duration::from_secs(30),
             concurrency: 100,
             outbound: BTreeSet::new(),
+            host: HostLimits::DEFAULT,
         }
     }
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use orca_cluster::resource::Memory;
+use wasmtime::component::ResourceTableError;
 use wasmtime::{Trap, WasmBacktrace};
 use wasmtime_wasi::I32Exit;
 use wasmtime_wasi_http::p2::bindings::http::types::ErrorCode;
@@ -91,7 +92,10 @@ impl CallError {
         }
         let trap = match error.downcast_ref::<Trap>() {
             Some(trap) => trap.to_string(),
-            None => error.root_cause().to_string(),
+            None => match exceeded_limit(error) {
+                Some(key) => format!("{}; raise `{key}` in [service.module]", error.root_cause()),
+                None => error.root_cause().to_string(),
+            },
         };
         CallError::Trapped { trap, place }
     }
@@ -99,6 +103,16 @@ impl CallError {
     pub(super) fn refused(code: &ErrorCode) -> CallError {
         CallError::Refused { code: format!("{code:?}") }
     }
+}
+
+/// The key of the host limit that caused an error. Wasmtime exports an error type for only one of them.
+fn exceeded_limit(error: &wasmtime::Error) -> Option<&'static str> {
+    if matches!(error.downcast_ref::<ResourceTableError>(), Some(ResourceTableError::Full)) {
+        return Some("max_resources");
+    }
+    let cause = error.root_cause().to_string();
+    let keys = [("too much data is being copied", "max_call_size"), ("exceeds limit", "max_random_size")];
+    keys.into_iter().find(|(text, _)| cause.contains(text)).map(|(_, key)| key)
 }
 
 /// The innermost functions of the module itself, innermost first: what stands above them is how its language

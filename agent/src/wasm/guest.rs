@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use orca_cluster::resource::Memory;
+use orca_cluster::spec::HostLimits;
 use tokio::io::AsyncWrite;
 use wasmtime::component::ResourceTable;
 use wasmtime::{ResourceLimiter, Store, StoreContextMut, UpdateDeadline};
@@ -29,16 +30,8 @@ use crate::module_log::{LINE_BYTES_MAX, Source, Writer};
 pub(super) const TABLE_ENTRIES_MAX: usize = 20_000;
 /// Modules inside one component: it and the shims of its tool chain; the pieces of an interpreter.
 pub(super) const CORE_INSTANCES_MAX: usize = 64;
-/// Things of the host (streams, requests, bodies, timers) one instance holds at once. A leak stops here.
-const RESOURCES_MAX: usize = 2_048;
 /// What an instance has of the node's memory besides its linear memory: its stack, its tables, and the host's side of it.
 pub(super) const OVERHEAD_BYTES: u64 = 256 << 10;
-/// Bytes an instance hands to the host in one call; streams take less.
-const HOSTCALL_BYTES_MAX: usize = 4 << 20;
-/// Random bytes in one call.
-const RANDOM_BYTES_MAX: u64 = 64 << 10;
-/// Size in memory of one set of header fields: what the proxy accepts and as much again for its bookkeeping.
-const FIELDS_BYTES_MAX: usize = 64 << 10;
 /// Bytes of output that are taken in one write.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
@@ -56,6 +49,7 @@ pub(super) struct Guest {
 pub(super) struct Allotment<'a> {
     pub(super) env: &'a [(String, zeroize::Zeroizing<String>)],
     pub(super) memory: Memory,
+    pub(super) host: HostLimits,
     /// Covers [`OVERHEAD_BYTES`] and what its module begins with.
     pub(super) charge: &'a Arc<Charge>,
     pub(super) log: &'a Writer,
@@ -66,7 +60,8 @@ pub(super) struct Allotment<'a> {
 
 impl Guest {
     pub(super) fn store(engine: &wasmtime::Engine, allotment: Allotment<'_>) -> Store<Guest> {
-        let Allotment { env, memory, charge, log, outbound, pace, deadline } = allotment;
+        let Allotment { env, memory, host, charge, log, outbound, pace, deadline } = allotment;
+        let bytes = |size: Memory| usize::try_from(size.0).unwrap_or(usize::MAX);
         let mut wasi = WasiCtx::builder();
         for (name, value) in env {
             wasi.env(name, value.as_str());
@@ -76,11 +71,11 @@ impl Guest {
             .allow_tcp(false)
             .allow_udp(false)
             .allow_ip_name_lookup(false)
-            .max_random_size(RANDOM_BYTES_MAX);
+            .max_random_size(host.random_size.0);
         let mut http = WasiHttpCtx::new();
-        http.set_field_size_limit(FIELDS_BYTES_MAX);
+        http.set_field_size_limit(bytes(host.header_size));
         let mut resources = ResourceTable::new();
-        resources.set_max_capacity(RESOURCES_MAX);
+        resources.set_max_capacity(host.resources as usize);
         let guest = Guest {
             wasi: wasi.build(),
             http,
@@ -91,7 +86,7 @@ impl Guest {
         };
         let mut store = Store::new(engine, guest);
         store.limiter(|guest| &mut guest.usage);
-        store.set_hostcall_fuel(HOSTCALL_BYTES_MAX);
+        store.set_hostcall_fuel(bytes(host.call_size));
         Guest::begin(&mut store);
         store.epoch_deadline_callback(|store: StoreContextMut<'_, Guest>| match store.data().deadline.has_passed() {
             true => Err(OutOfTime.into()),

@@ -422,8 +422,8 @@ impl Replica {
 
     pub(super) fn store(&self, deadline: Deadline, charge: &Arc<Charge>) -> Store<Guest> {
         let Replica { env, limits, log, outbound, pace, .. } = self;
-        let memory = limits.memory;
-        Guest::store(self.engine.wasmtime(), Allotment { env, memory, charge, log, outbound, pace, deadline })
+        let (memory, host) = (limits.memory, limits.host);
+        Guest::store(self.engine.wasmtime(), Allotment { env, memory, host, charge, log, outbound, pace, deadline })
     }
 
     /// What an instance is charged before it is made.

@@ -15,7 +15,7 @@ use http_body_util::BodyExt as _;
 use orca_cluster::id::{ReplicaId, Revision};
 use orca_cluster::resource::Memory;
 use orca_cluster::route::{Absence, Backend, Reach, Tables, Upstream};
-use orca_cluster::spec::ModuleLimits;
+use orca_cluster::spec::{HostLimits, ModuleLimits};
 use orca_cluster::time::Timestamp;
 use orca_dataplane::{Body, BodyError, DataPlane, Modules, NoModules, Services, WhenBusy};
 use tempfile::TempDir;
@@ -116,6 +116,7 @@ fn limits() -> ModuleLimits {
         timeout: Duration::from_secs(20),
         concurrency: 16,
         outbound: BTreeSet::new(),
+        host: HostLimits::DEFAULT,
     }
 }
 
@@ -521,6 +522,20 @@ async fn random_bytes_are_given_in_measure() {
     assert_eq!(answer(&module, "/random?1000").await.1, "1000\n");
     let error = module.call(get("/random?10000000"), None).await.expect_err("too many");
     assert!(matches!(error, CallError::Trapped { .. }), "{error:?}");
+}
+
+#[tokio::test]
+async fn host_limits_follow_the_settings_and_an_error_names_the_key() {
+    let bench = Bench::new();
+    let module = bench.probe(|start| start.limits.host.random_size = Memory(1 << 20)).await;
+    assert_eq!(answer(&module, "/random?1000000").await.1, "1000000\n");
+    let error = module.call(get("/random?2000000"), None).await.expect_err("too many bytes");
+    assert!(error.to_string().contains("raise `max_random_size`"), "{error}");
+
+    // The request and its response slot take two handles, so the module cannot create a response.
+    let module = bench.probe(|start| start.limits.host.resources = 2).await;
+    let error = module.call(get("/"), None).await.expect_err("too many handles");
+    assert!(error.to_string().contains("no free keys; raise `max_resources`"), "{error}");
 }
 
 /// A server that answers every request with the same words: with the last of them only when it is not held.

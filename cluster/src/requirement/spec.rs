@@ -373,8 +373,9 @@ fn cron(text: &str) -> Requirement {
 }
 
 fn module_limits(value: &ModuleLimits) -> Requirement {
-    let ModuleLimits { memory: _, timeout: _, concurrency: _, outbound: _ } = value;
-    Requirement::NONE
+    let ModuleLimits { memory: _, timeout: _, concurrency: _, outbound: _, host } = value;
+    let subject = "a module's `max_resources`, `max_call_size`, `max_header_size` or `max_random_size`";
+    Requirement::when(!host.is_default(), ClusterVersion::V2, subject)
 }
 
 fn registry(value: &Registry) -> Requirement {

@@ -395,11 +395,15 @@ fn limits_change(change: &mut Change, old: &Service, new: &ModuleLimits) {
     if !old.is_module() {
         return;
     }
-    let ModuleLimits { memory, timeout, concurrency, outbound } = new;
+    let ModuleLimits { memory, timeout, concurrency, outbound, host } = new;
     change.compare(Effect::Replace, "memory of an instance", &old.limits.memory, memory, ToString::to_string);
     change.compare(Effect::Replace, "time of a request", &old.limits.timeout, timeout, |span| format!("{span:?}"));
     change.compare(Effect::Replace, "requests at once", &old.limits.concurrency, concurrency, u32::to_string);
     change.compare_sets(Effect::Replace, "outbound host", &old.limits.outbound, outbound);
+    change.compare(Effect::Replace, "max_resources", &old.limits.host.resources, &host.resources, u32::to_string);
+    for ((key, before), (_, after)) in old.limits.host.sizes().into_iter().zip(host.sizes()) {
+        change.compare(Effect::Replace, key, &before, &after, ToString::to_string);
+    }
 }
 
 /// Credentials are for the next pull; what has been pulled runs on.

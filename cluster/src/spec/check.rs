@@ -22,9 +22,9 @@ use super::host::{allowable, mountable};
 use super::size::{self, TooLong};
 use super::template::{REFERENCE, Template};
 use super::{
-    Allowance, AutoPromote, Check, Deploy, Exposure, Host, HostAccess, HttpRequest, Module, ModuleLimits, Placement,
-    PortLimits, Probe, Project, Scheme, SecretsAs, Service, Settings, Source, Strategy, Transport, Update, Volume,
-    VolumeSource, image, path_prefix,
+    Allowance, AutoPromote, Check, Deploy, Exposure, Host, HostAccess, HostLimits, HttpRequest, Module, ModuleLimits,
+    Placement, PortLimits, Probe, Project, Scheme, SecretsAs, Service, Settings, Source, Strategy, Transport, Update,
+    Volume, VolumeSource, image, path_prefix,
 };
 pub use crate::cron::check as cron;
 use crate::id::Label;
@@ -1097,8 +1097,22 @@ impl Faults {
         }
     }
 
+    fn host_limits(&mut self, limits: &HostLimits) {
+        let (count, min, max) = (limits.resources, HostLimits::RESOURCES_MIN, HostLimits::MAX.resources);
+        if !(min..=max).contains(&count) {
+            self.push("module.max_resources", format!("{count} is out of range: {min} to {max}"));
+        }
+        let min = HostLimits::SIZE_MIN;
+        for ((key, size), (_, max)) in limits.sizes().into_iter().zip(HostLimits::MAX.sizes()) {
+            if !(min..=max).contains(&size) {
+                self.add_at(Place::of("module").key(key), format!("{size} is out of range: {min} to {max}"));
+            }
+        }
+    }
+
     fn limits(&mut self, limits: &ModuleLimits) {
-        let ModuleLimits { memory: _, timeout, concurrency, outbound } = limits;
+        let ModuleLimits { memory: _, timeout, concurrency, outbound, host } = limits;
+        self.host_limits(host);
         self.span(Place::of("module.timeout_secs"), *timeout, TIMEOUT_MIN, SPAN_MAX);
         if !(1..=CONCURRENCY_MAX).contains(concurrency) {
             self.push("module.max_concurrent", format!("{concurrency} is out of range: 1 to {CONCURRENCY_MAX}"));

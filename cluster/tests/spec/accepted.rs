@@ -213,6 +213,28 @@ fn a_timezone_applies_to_every_schedule_of_its_table_and_needs_a_newer_cluster()
 }
 
 #[test]
+fn a_host_limit_is_checked_replaces_replicas_and_needs_a_newer_cluster() {
+    use orca_cluster::requirement::spec as required;
+    use orca_cluster::version::ClusterVersion;
+
+    let plain = service("module.path = \"a.wasm\"");
+    assert_eq!(required::service(&plain).version, ClusterVersion::V1);
+    assert_eq!(serde_json::to_value(&plain.limits).expect("it is JSON").get("host"), None);
+    for (key, valid, invalid) in [
+        ("max_resources", "1000000", "0"),
+        ("max_call_size", "\"128Mi\"", "\"1Gi\""),
+        ("max_header_size", "\"128Ki\"", "\"1Ki\""),
+        ("max_random_size", "\"1Mi\"", "\"65Mi\""),
+    ] {
+        let text = |value| format!("module = {{ path = \"a.wasm\", {key} = {value} }}");
+        let raised = service(&text(valid));
+        assert_eq!(required::service(&raised).version, ClusterVersion::V2, "{key}");
+        assert!(format!("{:?}", orca_cluster::spec::change::change(&plain, &raised)).contains(key), "{key}");
+        assert!(project(&format!("[[service]]\nname = \"a\"\n{}", text(invalid))).is_err(), "{key}");
+    }
+}
+
+#[test]
 fn xdp_is_stored_and_needs_a_newer_cluster_only_when_it_is_not_auto() {
     for (value, is_new) in [("auto", false), ("on", true), ("off", true)] {
         let settings = toml::settings(&file(&format!("[network]\nxdp = \"{value}\"\n"))).expect("it is valid");

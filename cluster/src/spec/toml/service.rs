@@ -13,9 +13,9 @@ use crate::spec::env_file;
 use crate::spec::expose::{PortError, WrittenPort};
 use crate::spec::template::Template;
 use crate::spec::{
-    AutoPromote, Check, Deploy, ExposedPort, Exposure, Host, HostAccess, HttpRequest, Module, ModuleLimits, Placement,
-    PortLimits, Probe, Registry, Route, Schedule, Scheme, SecretsAs, Service, Source, Strategy, Transport, Volume,
-    VolumeSource, path_prefix,
+    AutoPromote, Check, Deploy, ExposedPort, Exposure, Host, HostAccess, HostLimits, HttpRequest, Module, ModuleLimits,
+    Placement, PortLimits, Probe, Registry, Route, Schedule, Scheme, SecretsAs, Service, Source, Strategy, Transport,
+    Volume, VolumeSource, path_prefix,
 };
 
 /// A service as far as it could be read.
@@ -310,9 +310,22 @@ fn module(table: &mut Table<'_>, item: &Item<'_>) -> (Option<String>, ModuleLimi
             timeout: module.seconds("timeout_secs").unwrap_or(defaults.timeout),
             concurrency: module.count("max_concurrent").unwrap_or(defaults.concurrency),
             outbound: strings(module, "outbound").into_iter().collect(),
+            host: host_limits(module),
         };
         (path, limits)
     })
+}
+
+fn host_limits(module: &mut Table<'_>) -> HostLimits {
+    let defaults = HostLimits::DEFAULT;
+    let resources = module.count("max_resources").unwrap_or(defaults.resources);
+    let mut size = |key| module.get(key).and_then(|item| head_size(&item));
+    HostLimits {
+        resources,
+        call_size: size("max_call_size").unwrap_or(defaults.call_size),
+        header_size: size("max_header_size").unwrap_or(defaults.header_size),
+        random_size: size("max_random_size").unwrap_or(defaults.random_size),
+    }
 }
 
 fn module_path(item: &Item<'_>) -> Option<String> {
