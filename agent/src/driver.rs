@@ -58,7 +58,7 @@ impl Driver {
         let (mut reported, mut has_news) = (Instant::now(), false);
         let mut named = BTreeSet::new();
         let mut intake = Intake::new(self.ledger.clone());
-        self.hands.forward(self.brain.goal());
+        self.hands.configure(self.brain.goal());
         let mut scans = JoinSet::new();
         let mut is_fenced = false;
         let mut newest = self.brain.goal().number;
@@ -94,12 +94,12 @@ impl Driver {
                     is_fenced = true;
                     // Effective immediately: a disk that cannot be written must not keep the replicas running.
                     self.brain.handle_goal(empty_goal(newest), steady());
-                    self.hands.forward(self.brain.goal());
+                    self.hands.configure(self.brain.goal());
                     intake.take(empty_goal(newest));
                 }
                 goal = intake.written() => {
                     self.brain.handle_goal(goal, steady());
-                    self.hands.forward(self.brain.goal());
+                    self.hands.configure(self.brain.goal());
                     self.sweep_modules(&mut named);
                 }
                 Some((id, finished)) = self.finished.recv() => self.brain.handle_finished(id, finished, steady()),

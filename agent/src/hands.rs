@@ -139,8 +139,14 @@ impl Hands {
         &self.tools.shipper
     }
 
+    /// Applies the settings in a goal that are not specific to a replica.
+    pub fn configure(&self, goal: &Goal) {
+        self.tools.wasm.allow_outbound(&goal.allow_outbound);
+        self.forward(goal);
+    }
+
     /// Has log lines sent where the goal says.
-    pub fn forward(&self, goal: &Goal) {
+    fn forward(&self, goal: &Goal) {
         let Forwarding { to, secrets, .. } = &goal.forwarding;
         let header = |(name, value): (&String, &Template)| {
             let open = |name: &str| Some(self.open_text(&goal.secrets, secrets.get(name)?).ok()?.to_string());

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::certificate::KeyName;
@@ -48,6 +49,9 @@ pub struct Goal {
     pub keys: BTreeMap<KeyName, Sealed>,
     #[serde(default, skip_serializing_if = "Forwarding::is_nowhere")]
     pub forwarding: Forwarding,
+    /// `[policy] allow_outbound`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub allow_outbound: BTreeSet<IpNet>,
     #[serde(default, skip_serializing_if = "VolumeGoal::is_empty")]
     pub volumes: VolumeGoal,
 }

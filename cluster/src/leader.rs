@@ -355,12 +355,14 @@ impl Leader {
             let forwarding = Forwarding::of(&self.state, *node);
             let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
             let volumes = VolumeGoal { copies: copies_on(&self.state, *node), rescan };
-            let goal = Goal { replicas, tables, forwarding, volumes, ..Goal::default() };
+            let allow_outbound = self.state.settings.allow_outbound.clone();
+            let goal = Goal { replicas, tables, forwarding, allow_outbound, volumes, ..Goal::default() };
             let secrets = self.secret_versions(&goal);
             let same = self.goals.get(node).is_some_and(|last| {
                 last.replicas == goal.replicas
                     && last.tables.is_same(&goal.tables)
                     && last.forwarding == goal.forwarding
+                    && last.allow_outbound == goal.allow_outbound
                     && last.volumes == goal.volumes
                     && self.secrets_sent.get(node) == Some(&secrets)
                     && !self.owes_acknowledgement(*node)

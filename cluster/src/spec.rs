@@ -19,6 +19,7 @@ pub mod init;
 pub mod job;
 pub mod notify;
 pub mod observability;
+pub mod outbound;
 pub mod release;
 pub mod repo;
 pub mod size;
@@ -31,7 +32,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::id::{Label, ServiceName};
@@ -357,6 +358,9 @@ pub struct Settings {
     pub acme_directory: Option<String>,
     /// Parts of the host that an `admin` may give to a service.
     pub allow_host: BTreeSet<Allowance>,
+    /// Private networks in which modules may reach the hosts of their `outbound`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub allow_outbound: BTreeSet<IpNet>,
     /// Where the virtual addresses of services are, if that was said; see [`Settings::service_cidr`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<Ipv4Net>,

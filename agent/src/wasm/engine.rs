@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::keyed::Keyed;
 use bytes::Bytes;
+use ipnet::IpNet;
 use orca_cluster::limit::MODULE_BYTES_MAX;
 use orca_cluster::module_memory::ModuleMemoryUse;
 use orca_cluster::resource::Memory;
@@ -25,6 +26,7 @@ use super::cache::{self, Cache, Trusted};
 use super::compile::{CompileError, Compiler, Compilers};
 use super::guest::{CORE_INSTANCES_MAX, Guest, TABLE_ENTRIES_MAX};
 use super::inspect;
+use super::outbound::AllowedNetworks;
 
 /// How long a running instance may go on before it lets others have a turn, and how exact a deadline is.
 pub(super) const TICK: Duration = Duration::from_millis(2);
@@ -103,6 +105,7 @@ pub(super) struct Shared {
     engine: wasmtime::Engine,
     linker: Linker<Guest>,
     pub(super) cache: Cache,
+    pub(super) allowed_networks: AllowedNetworks,
     runtime: tokio::runtime::Handle,
     /// Replicas of one revision share its code.
     loaded: Mutex<HashMap<String, Weak<Code>>>,
@@ -172,6 +175,7 @@ impl Engine {
             engine,
             linker,
             cache,
+            allowed_networks: AllowedNetworks::default(),
             runtime,
             loaded: Mutex::default(),
             loading: Keyed::default(),
@@ -190,6 +194,11 @@ impl Engine {
     /// What modules share of the node's memory, and how much of it they have.
     pub fn memory(&self) -> ModuleMemoryUse {
         ModuleMemoryUse { total: self.0.memory, ..self.0.budget.usage() }
+    }
+
+    /// Sets the private networks in which modules may reach the hosts of their `outbound`.
+    pub fn allow_outbound(&self, networks: &BTreeSet<IpNet>) {
+        self.0.allowed_networks.write().unwrap_or_else(PoisonError::into_inner).clone_from(networks);
     }
 
     pub(super) fn budget(&self) -> &Budget {

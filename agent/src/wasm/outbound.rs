@@ -1,8 +1,8 @@
 //! Requests that a module sends. A module reaches the services of its project, by name, and the hosts its service
 //! lists; everything else is refused before a name is looked up.
 //!
-//! A host on the list is reached at a public address only, and the address that was checked is the one connected
-//! to: a name may not lead back into the host or into its network, whatever its owner lets it resolve to today.
+//! A host on the list is reached only at a public address or in a network of `[policy] allow_outbound`. The address that
+//! was checked is the one connected to, so a DNS change cannot bypass the check.
 //!
 //! Which replica of a service a request goes to is the data plane's choice ([`Services`]), by the same tables and the
 //! same rule as for clients. It is in flight there until its response is read, so that a drain waits for it too. Another
@@ -13,9 +13,9 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -25,8 +25,10 @@ use http::{Method, Request, Response};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
+use ipnet::IpNet;
 use orca_cluster::id::{Label, ServiceName};
 use orca_cluster::path::{self, PathProblem};
+use orca_cluster::spec::outbound::is_permitted;
 use orca_dataplane::neighbours::Duplex;
 use orca_dataplane::{Body, BodyError, ModuleError, ModuleResponse, Passage, Services, WhenBusy};
 use rustls::pki_types::ServerName;
@@ -49,9 +51,13 @@ const REPLICA_CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 /// Replicas that may refuse before a request does not reach its service; nothing was sent to them.
 const REPLICAS_TRIED_MAX: usize = 3;
 
+/// `[policy] allow_outbound`. All replicas of a node share it, so a change applies to their next requests.
+pub(super) type AllowedNetworks = Arc<RwLock<BTreeSet<IpNet>>>;
+
 /// What the requests of one replica share.
 pub(super) struct Policy {
     listed: BTreeSet<String>,
+    allowed: AllowedNetworks,
     project: Label,
     services: Services,
     log: Writer,
@@ -59,8 +65,14 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    pub(super) fn new(listed: BTreeSet<String>, project: Label, services: Services, log: Writer) -> Policy {
-        Policy { listed, project, services, log, connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)) }
+    pub(super) fn new(
+        listed: BTreeSet<String>,
+        allowed: AllowedNetworks,
+        project: Label,
+        services: Services,
+        log: Writer,
+    ) -> Policy {
+        Policy { listed, allowed, project, services, log, connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)) }
     }
 
     async fn send(&self, request: Request<WasiBody>, options: Option<RequestOptions>) -> Result<Sent, Error> {
@@ -128,7 +140,7 @@ impl Policy {
             let problem = "it is not a service of this project, and not listed in `outbound`";
             return Err(self.refuse(target, problem, Error::HttpRequestDenied));
         }
-        match public_address(target).await {
+        match permitted_address(target, &self.allowed).await {
             Ok(address) => Ok(Destination::Outside(address)),
             Err(problem) => Err(self.refuse(target, &problem, Error::DestinationIpProhibited)),
         }
@@ -232,7 +244,7 @@ impl Policy {
 
 enum Destination {
     Service(ServiceName),
-    /// A public address of a listed host.
+    /// A permitted address of a listed host.
     Outside(SocketAddr),
 }
 
@@ -296,44 +308,16 @@ fn is_listed(list: &BTreeSet<String>, target: &Target) -> bool {
     })
 }
 
-async fn public_address(target: &Target) -> Result<SocketAddr, String> {
+async fn permitted_address(target: &Target, allowed: &AllowedNetworks) -> Result<SocketAddr, String> {
     let mut addresses = tokio::net::lookup_host((target.host.as_str(), target.port))
         .await
         .map_err(|error| format!("its name does not resolve ({error})"))?;
-    addresses.find(|address| is_public(address.ip())).ok_or_else(|| "its name resolves to no public address".to_owned())
-}
-
-/// Whether an address is somebody else's, out on the internet: not this host, its network, or a cloud's metadata
-/// service (which is link-local). From the registries of special-purpose addresses, RFC 6890.
-fn is_public(address: IpAddr) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(v4) => {
-            let [a, b, c, _] = v4.octets();
-            let special = a == 0
-                || v4.is_private()
-                || v4.is_loopback()
-                || v4.is_link_local()
-                || v4.is_documentation()
-                || (a == 100 && b & 0xc0 == 64)
-                || (a == 192 && b == 0 && c == 0)
-                || (a == 198 && b & 0xfe == 18)
-                || a >= 224;
-            !special
-        }
-        IpAddr::V6(v6) => match v6.segments() {
-            // NAT64 and 6to4 carry an IPv4 address to check instead.
-            [0x64, 0xff9b, 0, 0, 0, 0, high, low] => is_public(embedded(high, low)),
-            [0x2002, high, low, ..] => is_public(embedded(high, low)),
-            [0x2001, 0xdb8, ..] => false,
-            // Only 2000::/3 is given out.
-            [first, ..] => v6 != Ipv6Addr::UNSPECIFIED && first & 0xe000 == 0x2000,
-        },
-    }
-}
-
-fn embedded(high: u16, low: u16) -> IpAddr {
-    let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
-    IpAddr::V4(Ipv4Addr::new(a, b, c, d))
+    let allowed = allowed.read().unwrap_or_else(PoisonError::into_inner);
+    addresses.find(|address| is_permitted(&allowed, address.ip())).ok_or_else(|| {
+        "its name resolves to no public address; an admin can open a private network with `[policy] allow_outbound` in \
+         cluster.toml"
+            .to_owned()
+    })
 }
 
 /// The host's own certificate authorities, read once, when the first module needs them.
@@ -537,36 +521,5 @@ mod tests {
         assert_eq!(ask("/a//b?x").as_deref(), Ok("/a//b?x"));
         assert_eq!(ask("/../b"), Err(PathProblem::Climbs));
         assert_eq!(ask("/a%5cb"), Err(PathProblem::Backslash));
-    }
-
-    #[test]
-    fn an_address_of_this_host_or_its_network_is_not_public() {
-        for address in [
-            "127.0.0.1",
-            "0.0.0.0",
-            "10.1.2.3",
-            "172.17.0.1",
-            "192.168.1.1",
-            "169.254.169.254",
-            "100.64.0.1",
-            "224.0.0.1",
-            "255.255.255.255",
-            "192.0.0.1",
-            "198.18.0.1",
-            "::",
-            "::1",
-            "fe80::1",
-            "fd00::1",
-            "ff02::1",
-            "::ffff:127.0.0.1",
-            "64:ff9b::a9fe:a9fe",
-            "2002:7f00:1::1",
-            "2001:db8::1",
-        ] {
-            assert!(!is_public(address.parse().unwrap()), "{address}");
-        }
-        for address in ["1.1.1.1", "93.184.216.34", "2606:4700::1111", "64:ff9b::101:101"] {
-            assert!(is_public(address.parse().unwrap()), "{address}");
-        }
     }
 }

@@ -82,7 +82,8 @@ impl Engine {
                 env.push((name.to_owned(), value.into()));
             }
         }
-        let outbound = Policy::new(limits.outbound.clone(), service.project.clone(), services, log.clone());
+        let allowed = Arc::clone(&self.0.allowed_networks);
+        let outbound = Policy::new(limits.outbound.clone(), allowed, service.project.clone(), services, log.clone());
         let instances = Arc::new(Semaphore::new(limits.concurrency as usize));
         let (engine, component) = (self.clone(), component.clone());
         let stopping = CancellationToken::new();

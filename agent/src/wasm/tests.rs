@@ -810,6 +810,23 @@ async fn a_module_reaches_nobody_else() {
 }
 
 #[tokio::test]
+async fn a_policy_opens_and_closes_a_private_address_for_running_modules_that_list_it() {
+    let bench = Bench::new();
+    let address = neighbour().await;
+    let listing = bench.probe(|start| start.limits.outbound = BTreeSet::from([address.to_string()])).await;
+    let other = bench.probe(|_| {}).await;
+    let path = format!("/fetch?http://{address}/stock");
+    assert!(answer(&listing, &path).await.1.contains("DestinationIpProhibited"));
+
+    bench.engine.allow_outbound(&BTreeSet::from([address.ip().into()]));
+    assert_eq!(answer(&listing, &path).await, (StatusCode::OK, "12 ropes\n".to_owned()));
+    assert!(answer(&other, &path).await.1.contains("HttpRequestDenied"));
+
+    bench.engine.allow_outbound(&BTreeSet::new());
+    assert!(answer(&listing, &path).await.1.contains("DestinationIpProhibited"));
+}
+
+#[tokio::test]
 async fn a_task_runs_with_its_environment_and_its_exit_is_known() {
     let bench = Bench::new();
     let env = vec![("TASK_NAME".to_owned(), "nightly".to_owned().into())];

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 use super::{Forwarding, Goal, ReplicaGoal};
@@ -54,6 +54,8 @@ pub struct GoalChanges {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarding: Option<Forwarding>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_outbound: Option<BTreeSet<IpNet>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<VolumeGoal>,
 }
 
@@ -73,7 +75,7 @@ pub struct Difference<K, V> {
 
 impl GoalChanges {
     pub fn between(before: &Goal, after: &Goal) -> GoalChanges {
-        let Goal { number, generation, replicas, tables, secrets, keys, forwarding, volumes } = after;
+        let Goal { number, generation, replicas, tables, secrets, keys, forwarding, allow_outbound, volumes } = after;
         let Tables {
             number: tables_number,
             generation: tables_generation,
@@ -102,6 +104,7 @@ impl GoalChanges {
             xdp: (before.tables.xdp != *xdp).then_some(*xdp),
             exposed: Difference::between(&before.tables.exposed, exposed),
             forwarding: (before.forwarding != *forwarding).then(|| forwarding.clone()),
+            allow_outbound: (before.allow_outbound != *allow_outbound).then(|| allow_outbound.clone()),
             volumes: (before.volumes != *volumes).then(|| volumes.clone()),
         }
     }
@@ -125,6 +128,7 @@ impl GoalChanges {
             xdp,
             exposed,
             forwarding,
+            allow_outbound,
             volumes,
         } = self;
         if goal.number != from {
@@ -147,6 +151,9 @@ impl GoalChanges {
         }
         if let Some(forwarding) = forwarding {
             goal.forwarding = forwarding;
+        }
+        if let Some(allow_outbound) = allow_outbound {
+            goal.allow_outbound = allow_outbound;
         }
         if let Some(volumes) = volumes {
             goal.volumes = volumes;
@@ -275,6 +282,7 @@ mod tests {
                     .map(|(at, value)| (KeyName::Host(format!("{at}.test")), Sealed(Opaque(vec![*value]))))
                     .collect(),
                 forwarding: Forwarding { node: format!("n{}", generation % 3), ..Forwarding::default() },
+                allow_outbound: (0..generation % 3).map(|at| format!("10.{at}.0.0/16").parse().unwrap()).collect(),
                 secrets: (secrets.into_iter())
                     .map(|(at, value)| (format!("S{at}").parse().unwrap(), Sealed(Opaque(vec![value]))))
                     .collect(),

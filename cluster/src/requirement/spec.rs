@@ -28,6 +28,7 @@ pub fn settings(value: &Settings) -> Requirement {
         acme_email: _,
         acme_directory: _,
         allow_host,
+        allow_outbound,
         service_cidr: _,
         xdp,
         gitops,
@@ -40,6 +41,7 @@ pub fn settings(value: &Settings) -> Requirement {
     Requirement::all([
         Requirement::when(!xdp.is_auto(), ClusterVersion::V2, "`[network] xdp`"),
         Requirement::all(allow_host.iter().map(allowance)),
+        Requirement::when(!allow_outbound.is_empty(), ClusterVersion::V2, "`[policy] allow_outbound`"),
         Requirement::all(gitops.iter().map(self::gitops)),
         Requirement::all(ai.iter().map(self::ai)),
         Requirement::all(update.iter().map(self::update)),

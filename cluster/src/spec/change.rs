@@ -53,6 +53,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         acme_email,
         acme_directory,
         allow_host,
+        allow_outbound,
         service_cidr: _,
         xdp,
         gitops,
@@ -82,6 +83,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         change.note(Effect::Remember, "every certificate is ordered anew");
     }
     change.compare_sets(Effect::Remember, "allow_host", &old.allow_host, allow_host);
+    change.compare_sets(Effect::Remember, "allow_outbound", &old.allow_outbound, allow_outbound);
     if old.gitops != *gitops {
         let of = |gitops: &Option<GitOps>| gitops.clone().unwrap_or_default();
         let (old, new) = (of(&old.gitops), of(gitops));

@@ -440,6 +440,7 @@ pub fn settings(settings: &Settings) -> Vec<Fault> {
         domain,
         log_level,
         allow_host,
+        allow_outbound,
         acme_email,
         acme_directory,
         service_cidr,
@@ -495,6 +496,7 @@ pub fn settings(settings: &Settings) -> Vec<Fault> {
         observability::observability(&mut faults, observability);
     }
     observability::notify(&mut faults, notify);
+    faults.networks(&Place::of("policy.allow_outbound"), allow_outbound);
     faults.at_most("policy.allow_host", allow_host.len(), LABELS_MAX, "entries");
     for entry in allow_host.iter().take(LABELS_MAX) {
         let problem = match entry {

@@ -162,6 +162,7 @@ fn settings_are_read() {
                 "/srv/media",
                 "network",
             },
+            allow_outbound: {},
             service_cidr: Some(
                 10.90.0.0/16,
             ),
@@ -232,6 +233,19 @@ fn a_host_limit_is_checked_replaces_replicas_and_needs_a_newer_cluster() {
         assert!(format!("{:?}", orca_cluster::spec::change::change(&plain, &raised)).contains(key), "{key}");
         assert!(project(&format!("[[service]]\nname = \"a\"\n{}", text(invalid))).is_err(), "{key}");
     }
+}
+
+#[test]
+fn allow_outbound_lists_networks_and_needs_a_newer_cluster() {
+    let read = |entry: &str| toml::settings(&file(&format!("[policy]\nallow_outbound = [\"{entry}\"]\n"))).ok();
+    let settings = read("10.0.0.5").expect("it is valid");
+    assert_eq!(
+        orca_cluster::spec::change::settings(&Default::default(), &settings),
+        ["allow_outbound 10.0.0.5/32 added"]
+    );
+    let required = orca_cluster::requirement::spec::settings(&settings);
+    assert_eq!(required.version, orca_cluster::version::ClusterVersion::V2);
+    assert_eq!((read("10.0.0.5/8"), read("db.internal")), (None, None));
 }
 
 #[test]

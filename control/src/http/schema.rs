@@ -60,6 +60,7 @@ const SHAPES: &[(&str, Shape)] = &[
         "Settings",
         Object(&[
             ("allow_host", "[string]"),
+            ("allow_outbound?", "[string]"),
             ("domain?", "string?"),
             ("acme_email?", "string?"),
             ("acme_directory?", "string?"),

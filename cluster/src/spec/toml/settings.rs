@@ -1,7 +1,7 @@
 //! `cluster.toml`: what holds for the whole cluster.
 
-use super::observability;
 use super::table::{Item, Table};
+use super::{edge, observability};
 use crate::id::Label;
 use crate::network;
 use crate::spec::gitops::{self, GitOps};
@@ -23,6 +23,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
                 .filter(|url| *url != Settings::ACME_DIRECTORY)
                 .map(str::to_owned),
             allow_host: Default::default(),
+            allow_outbound: Default::default(),
             service_cidr: None,
             xdp: XdpMode::Auto,
             gitops: None,
@@ -48,9 +49,10 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
         // What it is anyway is nothing said.
         (range.filter(|range| *range != network::SERVICE_CIDR), xdp)
     });
-    settings.allow_host = root.table("policy", |policy| {
+    (settings.allow_host, settings.allow_outbound) = root.table("policy", |policy| {
         let entries = policy.get("allow_host");
-        entries.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned().into()).collect()
+        let hosts = entries.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned().into()).collect();
+        (hosts, edge::networks(policy, "allow_outbound"))
     });
     settings.gitops = root.table("gitops", gitops);
     settings.ai = super::ai::read(root);
