@@ -12,6 +12,7 @@ pub mod progress;
 pub mod rebalance;
 #[cfg(test)]
 pub mod sample;
+pub mod schedule;
 pub mod status;
 pub mod text;
 pub mod volume;

@@ -21,6 +21,7 @@ use crate::cli::{DeployArgs, Files, Global, PlanArgs, ServiceArg};
 use crate::exit::{Exit, Failure};
 use crate::files::{self, Written};
 use crate::output::progress::Needs;
+use crate::output::schedule::{self, NextRuns};
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, plan as screen};
 use crate::session::{Session, pick, unexpected};
@@ -55,6 +56,8 @@ struct Planned<'a> {
     services: &'a Services,
     /// What becomes different in the cluster's settings.
     settings: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    schedules: Vec<NextRuns>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     unlisted: &'a BTreeSet<ServiceName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -65,7 +68,7 @@ struct Planned<'a> {
     /// Services for which there are too few nodes as things are.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     unplaced: &'a BTreeMap<ServiceName, orca_cluster::state::Failure>,
-    /// Changes that put data at risk.
+    /// Changes that put data at risk, and values that have no effect.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     warnings: &'a [String],
 }
@@ -96,7 +99,7 @@ pub async fn plan(args: PlanArgs, global: &Global, output: &Output) -> Result<Ex
 async fn look(session: &Session, output: &Output, written: &Written, options: &Options) -> Result<PutOutcome, Failure> {
     let asked = Asked::of(written, options)?;
     let (index, outcome) = asked.plan(session).await.map_err(|failure| written.place(failure))?;
-    show(output, index, &outcome, &written.projects);
+    show(output, index, &outcome, written);
     written.variables().into_iter().for_each(|line| output.notice(&Text::of(Ink::Dim, line)));
     screen::unlisted(&outcome.unlisted).iter().for_each(|line| output.notice(line));
     screen::untrusted(&outcome.untrusted).iter().for_each(|line| output.notice(line));
@@ -114,9 +117,9 @@ pub async fn deploy(session: &Session, output: &Output, written: Written, option
     let (index, outcome) = asked.plan(session).await.map_err(|failure| written.place(failure))?;
     let is_there = !outcome.changes_anything() && outcome.services.values().all(|what| settle::awaited(what).is_none());
     if output.json {
-        show(output, index, &outcome, &written.projects);
+        show(output, index, &outcome, &written);
     } else if !is_there {
-        lines(index, &outcome, &written.projects).iter().for_each(|line| output.notice(line));
+        lines(index, &outcome, &written).iter().for_each(|line| output.notice(line));
         written.variables().into_iter().for_each(|line| output.notice(&Text::of(Ink::Dim, line)));
     }
     screen::unlisted(&outcome.unlisted).iter().for_each(|line| output.notice(line));
@@ -374,23 +377,41 @@ async fn upload(session: &Session, output: &Output, written: &Written) -> Result
     Ok(())
 }
 
-fn show(output: &Output, index: Generation, outcome: &PutOutcome, projects: &[Project]) {
+fn show(output: &Output, index: Generation, outcome: &PutOutcome, written: &Written) {
     if output.json {
         let PutOutcome { services, settings, unlisted, taken_away, untrusted, unplaced, warnings } = outcome;
         let changes = outcome.changes_anything();
-        let planned =
-            Planned { index, changes, services, settings, unlisted, taken_away, untrusted, unplaced, warnings };
+        let schedules = next_runs(outcome, written);
+        let planned = Planned {
+            index,
+            changes,
+            services,
+            settings,
+            schedules,
+            unlisted,
+            taken_away,
+            untrusted,
+            unplaced,
+            warnings,
+        };
         output.object("plan", &planned);
     } else {
-        output.lines(&lines(index, outcome, projects));
+        output.lines(&lines(index, outcome, written));
     }
 }
 
-fn lines(index: Generation, outcome: &PutOutcome, projects: &[Project]) -> Vec<Text> {
+fn lines(index: Generation, outcome: &PutOutcome, written: &Written) -> Vec<Text> {
     let spec = |name: &ServiceName| {
-        let project = projects.iter().find(|project| project.name == name.project)?;
+        let project = written.projects.iter().find(|project| project.name == name.project)?;
         project.services.get(&name.service)
     };
     let changes = outcome.services.iter().map(|(name, what)| (name, (what, spec(name)))).collect();
-    screen::plan(index, &changes, &outcome.settings)
+    let mut lines = screen::plan(index, &changes, &outcome.settings);
+    lines.extend(next_runs(outcome, written).iter().map(NextRuns::line));
+    lines
+}
+
+fn next_runs(outcome: &PutOutcome, written: &Written) -> Vec<NextRuns> {
+    let is_planned = |name: &ServiceName| outcome.services.contains_key(name);
+    schedule::next_runs(&written.projects, written.settings.as_ref(), is_planned, crate::moment::now())
 }
