@@ -1,6 +1,8 @@
 //! Warnings of a plan about changes that are valid, but usually mistakes that put data at risk: a service that starts on an
 //! empty volume because something was renamed, and settings that turn off backups or notifications.
 
+pub mod ineffective;
+
 use std::collections::BTreeSet;
 
 use super::put::{PutServices, Reach};

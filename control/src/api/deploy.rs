@@ -42,6 +42,7 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
     state
         .check_not_preview(&put.project, caller.project.is_some())
         .map_err(|unable| refused(Refusal::Preview(unable)))?;
+    let has_settings = put.settings.is_some();
     put.settings = new_settings(core, caller, &state, put.settings.map(|settings| *settings))?.map(Box::new);
     look_at_images(core, &state, &mut put).await;
     let previewed = preview_within(&state, &put, reach(caller), &Limits::OURS);
@@ -54,6 +55,10 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
         .extend(secret_warning::of_urls(&put, |name, part| secret::breaks_url(core, &state, &put.project, name, part)));
     let outdated = secret_warning::of_outdated(&state, &outcome);
     outcome.warnings.extend(outdated);
+    outcome.warnings.extend(warning::ineffective::of_services(&state, &put));
+    if has_settings {
+        outcome.warnings.extend(warning::ineffective::of_settings(put.settings.as_deref().unwrap_or(&state.settings)));
+    }
     let overview = core.overview().await?;
     let view = overview.view(steady());
     outcome.warnings.extend(warning::of_replicas(view, &put));

@@ -18,6 +18,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
     version::require(core, requirement::spec::settings(&settings)).await?;
     let state = core.read().await?;
     let settings = deploy::new_settings(core, caller, &state, Some(settings))?;
+    let ineffective = warning::ineffective::of_settings(settings.as_ref().unwrap_or(&state.settings));
     let outcome = settings.map(|settings| PutOutcome {
         settings: change::settings(&state.settings, &settings),
         taken_away: taken_away(&state, &settings, None),
@@ -25,7 +26,8 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
         warnings: warning::of_settings(&state.settings, &settings),
         ..PutOutcome::default()
     });
-    let outcome = outcome.unwrap_or_default();
+    let mut outcome = outcome.unwrap_or_default();
+    outcome.warnings.extend(ineffective);
     Ok(Response::Planned { generation: state.generation, outcome })
 }
 
