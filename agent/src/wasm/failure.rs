@@ -111,7 +111,7 @@ fn exceeded_limit(error: &wasmtime::Error) -> Option<&'static str> {
         return Some("max_resources");
     }
     let cause = error.root_cause().to_string();
-    let keys = [("too much data is being copied", "max_call_size"), ("exceeds limit", "max_random_size")];
+    let keys = [("too much data is being copied", "max_call_size"), ("requested len", "max_random_size")];
     keys.into_iter().find(|(text, _)| cause.contains(text)).map(|(_, key)| key)
 }
 

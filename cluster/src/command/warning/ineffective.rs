@@ -300,7 +300,8 @@ mod tests {
         assert_eq!(of_settings(&settings(cluster)), Vec::<String>::new());
         let mut documented = put("shop", include_str!("../../../../docs/service.toml"));
         documented.settings = Some(Box::new(settings(cluster)));
-        assert_eq!(of_services(&State::default(), &documented), Vec::<String>::new());
+        // The reference shows every key, so it has both `node` and `spread`.
+        assert_one(&of_services(&State::default(), &documented), "`placement.spread`");
         assert_eq!(warnings(cluster, "module = { path = 'a.wasm', outbound = ['10.0.5.1'] }"), Vec::<String>::new());
     }
 }
