@@ -155,6 +155,8 @@ impl Warnings {
             self.ignored(spec.backup.is_some(), "[service.backup]", reason);
             self.ignored(spec.volumes.iter().any(|volume| volume.backup == Some(true)), "volume.backup", reason);
         }
+        let has_no_replica = spec.job.is_some() && spec.before_backup().is_some();
+        self.ignored(has_no_replica, "backup.before", "it runs in a replica, and a job has none");
         for volume in spec.volumes.iter().filter(|volume| volume.read_only) {
             let reason = format!("{} is mounted read-only", volume.path);
             self.ignored(spec.container.shared_paths.contains(&volume.path), "shared_paths", &reason);
@@ -265,6 +267,9 @@ mod tests {
         }
         let pinned = format!("image = 'web@sha256:{}'\npull_policy = 'always'", "a".repeat(64));
         assert_one(&warnings("", &pinned), "`pull_policy`");
+        let mut job = put("shop", "[[job]]\nname = 'a'\nimage = 'a'\nbackup.before = ['sync']\n");
+        job.settings = Some(Box::new(settings("backup.repository = '/mnt/a'")));
+        assert_one(&of_services(&State::default(), &job), "a job has none");
     }
 
     #[test]
