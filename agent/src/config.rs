@@ -21,6 +21,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use crate::attach::Attachments;
 use crate::backup;
 use crate::docker::{self, Docker};
 use crate::driver::{Driver, USAGE_INTERVAL};
@@ -224,7 +225,13 @@ impl Agent {
         };
         let exposed = ExposedPorts::start(dataplane.services(), kernel, ports, &mut answering);
         let resolver = Resolver { names: names.clone(), answering, left, forwarded };
-        let errands = Errands { docker: docker.clone(), logs: logs.clone(), node, exposed: exposed.clone() };
+        let errands = Errands {
+            docker: docker.clone(),
+            logs: logs.clone(),
+            node,
+            exposed: exposed.clone(),
+            attachments: Attachments::default(),
+        };
         let shipper = Shipper::default();
         let (hands, finished) = Hands::new(Tools {
             docker: docker.clone(),

@@ -5,6 +5,7 @@
 //! What is ours is known by labels, never by a list kept here, so that a restarted agent finds everything again.
 //! Docker's restart policies are not used: the node's brain alone decides when something is started again.
 
+mod attach;
 mod check;
 mod create;
 mod drill;
@@ -24,7 +25,7 @@ mod stats;
 mod transfer;
 mod volume;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,6 +44,7 @@ use tokio::sync::watch;
 
 use crate::clock::now;
 
+pub use attach::{Attachment, RunState};
 pub use error::Error;
 pub(crate) use error::words;
 pub use events::{Events, Notice};
@@ -107,14 +109,16 @@ struct Inner {
     /// When any pull last showed a sign of life.
     pulls_moved: std::sync::Mutex<tokio::time::Instant>,
     standing: watch::Sender<pause::Standing>,
+    /// The containers that have an attachment for their next start.
+    attached: watch::Sender<BTreeSet<ReplicaId>>,
 }
 
 impl Docker {
     pub fn new(config: Config) -> Docker {
         let (networks, pulls_moved) = (tokio::sync::Mutex::new(()), tokio::time::Instant::now().into());
         let (network_changes, naming) = (AtomicU64::new(0), watch::Sender::new(Naming::Aliases));
-        let standing = watch::Sender::default();
-        Docker { inner: Arc::new(Inner { config, networks, network_changes, naming, pulls_moved, standing }) }
+        let (standing, attached) = (watch::Sender::default(), watch::Sender::default());
+        Docker { inner: Arc::new(Inner { config, networks, network_changes, naming, pulls_moved, standing, attached }) }
     }
 
     /// What the engine says of itself, or why it says nothing.

@@ -19,6 +19,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tracing::debug;
 
+use crate::attach::Attachments;
 use crate::backup;
 use crate::docker::{self, Docker};
 use crate::expose::ExposedPorts;
@@ -35,6 +36,7 @@ pub struct Errands {
     pub logs: Logs,
     pub node: NodeId,
     pub exposed: ExposedPorts,
+    pub attachments: Attachments,
 }
 
 impl Errands {
@@ -48,6 +50,9 @@ impl Errands {
             Errand::Images(names) => self.images(&names, stream).await,
             Errand::Exec(errand) => self.exec(errand, stream).await,
             Errand::Connect { replica, port } => self.connect(replica, port, stream).await,
+            Errand::Attach { replica, resume_at } => {
+                self.attachments.serve(self.docker, replica, self.node, resume_at, stream).await
+            }
             Errand::TurnDataPlane { on } => self.turn_dataplane(on, stream).await,
             Errand::Transfer(errand) => transfer::run(&self.docker, *errand, stream).await,
             Errand::Backup(errand) => backup::run(&self.docker, *errand, stream).await,
@@ -342,7 +347,13 @@ mod tests {
         asks.may_rest();
         let mut asked = dialed.accept().await.unwrap();
         asked.next_within::<()>(SOON).await.unwrap();
-        let errands = Errands { docker, logs, node: NodeId(2), exposed: ExposedPorts::default() };
+        let errands = Errands {
+            docker,
+            logs,
+            node: NodeId(2),
+            exposed: ExposedPorts::default(),
+            attachments: Attachments::default(),
+        };
         World { directory, errands, asks, asked, _kept: (dialed, server, agent) }
     }
 

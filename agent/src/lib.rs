@@ -17,6 +17,7 @@ pub mod ledger;
 pub mod once;
 pub mod secret_sets;
 
+pub mod attach;
 pub mod backup;
 pub mod errand;
 pub mod fence;

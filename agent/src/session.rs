@@ -480,7 +480,8 @@ mod tests {
             restore_journal: Default::default(),
         });
         let logs = Logs::open(directory.path().join("logs"));
-        let errands = Errands { docker, logs, node: NodeId(2), exposed: Default::default() };
+        let errands =
+            Errands { docker, logs, node: NodeId(2), exposed: Default::default(), attachments: Default::default() };
         let (reports, reported) = watch::channel(Some(Arc::new(Observed::default())));
         let (goals, goals_taken) = mpsc::channel(1);
         let session = Session::new(agent, None);

@@ -109,6 +109,11 @@ pub enum Command {
         service: ServiceName,
         command: Vec<String>,
     },
+    /// As [`RunOnce`](Command::RunOnce), for a client that receives the output directly.
+    RunAttached {
+        service: ServiceName,
+        command: Vec<String>,
+    },
     /// An attempt is to stop before its end.
     StopAttempt {
         service: ServiceName,
@@ -451,7 +456,8 @@ impl Change<'_> {
             Command::Start { service } => self.request_stopped(&service, false),
             Command::Restart { service, pull } => self.restart(&service, pull),
             Command::Remove { service, volumes } => self.remove(&service, Removal { volumes, hands_over: false }),
-            Command::RunOnce { service, command } => self.run_once(&service, command),
+            Command::RunOnce { service, command } => self.run_once(&service, command, false),
+            Command::RunAttached { service, command } => self.run_once(&service, command, true),
             Command::StopAttempt { service, attempt } => self.stop_attempt(&service, attempt),
             Command::Promote { service } => self.promote(&service),
             Command::Rollback { service, to } => self.rollback(&service, to),

@@ -71,6 +71,9 @@ pub struct ReplicaGoal {
     /// The template it was made from; it never changes in a replica's life.
     pub revision: Revision,
     pub duty: Duty,
+    /// How long the start of the container waits for a client to attach to its output.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attach_timeout: Option<Duration>,
     pub workload: Workload,
     pub port: Option<u16>,
     /// Whether that port is for datagrams only: nothing accepts connections there.
@@ -204,6 +207,7 @@ pub(crate) fn replica_goal(
         service: service.clone(),
         revision,
         duty,
+        attach_timeout: None,
         workload: workload(spec, template),
         port: spec.listens_on().map(|(port, _)| port),
         datagrams: matches!(spec.listens_on(), Some((_, Transport::Udp))),
@@ -225,6 +229,13 @@ pub(crate) fn attempt_goal(goal: ReplicaGoal, command: Option<&[String]>) -> Rep
     }
     let (port, datagrams, liveness, readiness) = (None, false, None, None);
     ReplicaGoal { workload, port, datagrams, liveness, readiness, runs: BTreeMap::new(), ..goal }
+}
+
+/// How long a container waits for its client: long enough for a leader change. The wait counts towards a job's timeout, so
+/// it leaves half of that to a job whose client has gone.
+pub(crate) fn attach_timeout(spec: &Service) -> Duration {
+    const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
+    spec.job.as_ref().map_or(ATTACH_TIMEOUT, |job| ATTACH_TIMEOUT.min(job.timeout / 2))
 }
 
 /// A probe as the proxy would ask: in the protocol that the replicas speak, and naming the host which clients name, if it

@@ -14,7 +14,9 @@ use std::time::Duration;
 use crate::backup::VolumeName;
 use crate::command::{Announcement, Command};
 use crate::event::{self, Event, Kind};
-use crate::goal::{Duty, Forwarding, Goal, ReplicaGoal, Workload, attempt_goal, copies_on, replica_goal};
+use crate::goal::{
+    Duty, Forwarding, Goal, ReplicaGoal, Workload, attach_timeout, attempt_goal, copies_on, replica_goal,
+};
 use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, ServiceName};
 use crate::inventory::{Inventory, Restart};
 use crate::plan::outage::Outages;
@@ -484,8 +486,13 @@ impl Leader {
                 VolumeSource::Host(_) => true,
             });
         }
-        let purpose = deployed.attempts.of(id).map(|attempt| &attempt.purpose);
+        let attempt = deployed.attempts.of(id);
+        let purpose = attempt.map(|attempt| &attempt.purpose);
+        goal.attach_timeout = attempt.filter(|attempt| attempt.attached).map(|_| attach_timeout(&template.spec));
         if let Workload::Container(container) = &mut goal.workload {
+            if let Some(attempt) = attempt {
+                container.omit_volumes(&attempt.omitted_volumes);
+            }
             container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
             let is_command = matches!(purpose, Some(Purpose::Command { .. })) && deployed.spec().job.is_none();
             container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);

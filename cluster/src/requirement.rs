@@ -17,6 +17,7 @@ use crate::traffic::{Counters, Fault, ProxyCount, Tally};
 use crate::version::{ClusterVersion, Requirement};
 use crate::{backup, certificate, webhook};
 
+pub const ATTACH: Requirement = Requirement::new(ClusterVersion::V2, "attaching to a job or a command");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
 pub const VOLUME_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "managing volumes");
 
@@ -56,6 +57,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::PutPreview(preview) => put_preview(preview),
         Command::Backup(update) => backup_update(update),
         Command::Volume(_) => VOLUME_COMMANDS,
+        Command::RunAttached { service: _, command: _ } => ATTACH,
         Command::Announce(announcements) => Requirement::all(announcements.iter().map(announcement)),
         Command::Limited { limits, command } => self::limits(limits).max(self::command(command)),
         // The leader proposes it only when every node can read it.

@@ -4,6 +4,7 @@
 //! a [`Refused`] why not.
 
 pub mod ask;
+pub mod attach;
 pub mod backup;
 pub mod certificate;
 pub mod deploy;
@@ -388,7 +389,12 @@ async fn answer(
         Request::Restart { service } => service::restart(core, caller, service).await,
         Request::Redeploy { service } => service::redeploy(core, caller, service).await,
         Request::Remove { service, volumes } => service::remove(core, caller, service, volumes).await,
-        Request::RunOnce { service, command } => service::run_once(core, caller, service, command).await,
+        Request::RunOnce { service, command, attach } => {
+            service::run_once(core, caller, service, command, attach).await
+        }
+        Request::Attach { service, attempt, resume } => {
+            return attach::attach(core, caller, &service, attempt, resume, stream).await;
+        }
         Request::StopAttempt { service, attempt } => service::stop_attempt(core, caller, service, attempt).await,
         Request::Attempts { service } => status::attempts(core, caller, service).await,
         Request::Promote { service } => service::promote(core, caller, service).await,

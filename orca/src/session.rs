@@ -13,7 +13,7 @@ use orca_cluster::version::Requirement;
 use orca_wire::client::ClientError;
 use orca_wire::endpoint::{DialError, Stranger};
 use orca_wire::message::client::{Reason, Refused, Request, Response};
-use orca_wire::stream::{Receiver, StreamError};
+use orca_wire::stream::{Item, Receiver, StreamError};
 use orca_wire::{Client, Endpoint, Plane, Stream};
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
@@ -413,6 +413,16 @@ impl Following {
             Ok(Some(Said::Refused { refused })) => Err(Broken::Refused(refused.into())),
             Ok(None) => Ok(None),
             Err(error) => Err(Broken::Lost(error)),
+        }
+    }
+
+    /// As [`next`](Following::next), for a stream that also has raw bytes.
+    pub async fn next_item<T: DeserializeOwned>(&mut self) -> Result<Option<Item<T>>, Broken> {
+        match self.receiver.next_item::<Said<T>>().await.map_err(Broken::Lost)? {
+            Some(Item::Message(Said::Item(item))) => Ok(Some(Item::Message(item))),
+            Some(Item::Message(Said::Refused { refused })) => Err(Broken::Refused(refused.into())),
+            Some(Item::Bytes(bytes)) => Ok(Some(Item::Bytes(bytes))),
+            None => Ok(None),
         }
     }
 }

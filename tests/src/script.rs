@@ -396,6 +396,11 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             let command = command.split_whitespace().map(str::to_owned).collect();
             Command::RunOnce { service: service(name, world), command }
         }
+        "run-attached" => {
+            let (name, command) = rest.split_once(' ').unwrap_or((rest, ""));
+            let command = command.split_whitespace().map(str::to_owned).collect();
+            Command::RunAttached { service: service(name, world), command }
+        }
         "node-rm" => Command::RemoveNode { node: node(world, rest) },
         "stop" => Command::Stop { service: service(rest, world) },
         "start" => Command::Start { service: service(rest, world) },

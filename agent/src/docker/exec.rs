@@ -122,7 +122,8 @@ impl Docker {
             Err(error) => return Err(self.cause(error).into()),
         };
         self.wait_until_unpaused(&container).await;
-        let connection = connect(&self.config().socket, &created.id, is_terminal).await?;
+        let body = serde_json::json!({ "Detach": false, "Tty": is_terminal }).to_string();
+        let connection = upgrade(&self.config().socket, &format!("/exec/{}/start", created.id), body).await?;
         let (reader, input) = tokio::io::split(TokioIo::new(connection));
         let output: ExecOutput = if is_terminal {
             let pieces = FramedRead::new(reader, BytesCodec::new());
@@ -288,17 +289,16 @@ impl ExecControl {
     }
 }
 
-/// Starts the command and takes its connection over.
-async fn connect(socket: &Path, id: &str, is_terminal: bool) -> Result<Upgraded, Error> {
+/// Sends a POST request and takes its connection over.
+pub(super) async fn upgrade(socket: &Path, path: &str, body: String) -> Result<Upgraded, Error> {
     let broken = |error: &dyn std::error::Error| Error::NoEngine(format!("{}: {error}", socket.display()));
     let stream = UnixStream::connect(socket).await.map_err(|error| broken(&error))?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| broken(&error))?;
     // It ends with the command's streams.
     tokio::spawn(connection.with_upgrades());
-    let body = serde_json::json!({ "Detach": false, "Tty": is_terminal }).to_string();
     let request = Request::builder()
         .method(Method::POST)
-        .uri(format!("/exec/{id}/start"))
+        .uri(path)
         .header(header::HOST, "docker")
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::CONNECTION, "Upgrade")
@@ -322,7 +322,7 @@ async fn connect(socket: &Path, id: &str, is_terminal: bool) -> Result<Upgraded,
 
 /// How the engine puts standard output and standard error on one connection: which of them in the first byte, the
 /// length in the fifth to the eighth, then so many bytes.
-struct Frames;
+pub(super) struct Frames;
 
 impl Decoder for Frames {
     type Item = Output;

@@ -94,11 +94,13 @@ impl Docker {
         if asked.secrets_as == SecretsAs::Files || !asked.options.files.is_empty() {
             self.write_files(replica, &Environment::of(goal, asked, open)?)?;
         }
+        self.wait_for_client(replica, goal.attach_timeout).await;
         let mut started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
         if let Err(error) = &started
             && is_network_missing(&error::message(error))
         {
             self.join_again(&id, goal).await?;
+            self.wait_for_client(replica, goal.attach_timeout).await;
             started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
         }
         match started {

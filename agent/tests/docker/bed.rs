@@ -56,6 +56,7 @@ impl Bed {
             service: ServiceName::new(self.project.clone(), Label::new("web").unwrap()),
             revision: Revision(1),
             duty: Duty::Run,
+            attach_timeout: None,
             workload: Workload::Container(Container {
                 image: "orca-test/app:1".to_owned(),
                 digest: None,

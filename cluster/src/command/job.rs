@@ -14,7 +14,12 @@ const GOING_MAX: usize = 20;
 
 impl Change<'_> {
     /// A job, now; or this command, in a container of its own with the image and the settings of the service.
-    pub(super) fn run_once(&mut self, name: &ServiceName, command: Vec<String>) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn run_once(
+        &mut self,
+        name: &ServiceName,
+        command: Vec<String>,
+        attached: bool,
+    ) -> Result<Option<Detail>, Refusal> {
         let at = self.at;
         let deployed = self.present(name)?;
         let cannot = |reason: String| Err(Refusal::CannotRun { service: name.clone(), reason });
@@ -36,7 +41,10 @@ impl Change<'_> {
         if is_job && is_busy(deployed) {
             return cannot("its last run failed, and is about to be tried again".to_owned());
         }
-        if !is_job && deployed.spec().is_exclusive() && deployed.wanted() > 0 {
+        let is_contended = !is_job && deployed.spec().is_exclusive() && deployed.wanted() > 0;
+        let has_host_port = deployed.spec().host.network && deployed.spec().port.is_some();
+        // Only a client that attaches shows the notice about omitted volumes.
+        if is_contended && (has_host_port || !attached) {
             let why =
                 "its replica has a volume, or a port of the host, that two containers cannot have at the same time";
             return cannot(format!("{why}; run the command in it: orca exec {name} -- CMD"));
@@ -52,7 +60,12 @@ impl Change<'_> {
             Purpose::Job { .. } => "asked for".to_owned(),
             Purpose::Release | Purpose::Command { .. } => "a command was asked for".to_owned(),
         };
-        let number = deployed.attempts.add(purpose, template, 1, at);
+        let spec = deployed.revisions.get(&template).map_or(deployed.spec(), |record| &record.spec);
+        let omitted_volumes = spec.written_volumes().filter(|_| is_contended && attached).cloned().collect();
+        let attempt = deployed.attempts.add(purpose, template, 1, at);
+        attempt.attached = attached;
+        attempt.omitted_volumes = omitted_volumes;
+        let number = attempt.number;
         self.say(Kind::RunAsked, Some(name), format!("{what}, as attempt {number}"));
         Ok(Some(Detail::Attempt(number)))
     }
@@ -72,7 +85,10 @@ impl Change<'_> {
         let at = self.at;
         let deployed = self.state.services.get_mut(name)?;
         let template = deployed.template();
-        deployed.attempts.add(purpose, template, tries, at);
+        // The client follows a run to its last try.
+        let is_retry = tries > 1 && matches!(purpose, Purpose::Job { .. });
+        let attached = is_retry && deployed.attempts.last_run().is_some_and(|last| last.attached);
+        deployed.attempts.add(purpose, template, tries, at).attached = attached;
         Some(())
     }
 

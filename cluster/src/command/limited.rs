@@ -44,6 +44,7 @@ impl Limits {
             | Command::Announce(_)
             | Command::Notified(_)
             | Command::RunOnce { .. }
+            | Command::RunAttached { .. }
             | Command::StopAttempt { .. }
             | Command::RemovePreview { .. }
             | Command::RaiseVersion { .. }

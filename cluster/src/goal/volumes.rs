@@ -2,13 +2,26 @@
 
 use super::Container;
 use crate::backup::VolumeName;
-use crate::id::{NodeId, ServiceName};
+use crate::id::{Label, NodeId, ServiceName};
 use crate::spec::{Service, VolumeSource};
 use crate::state::State;
 use crate::volume::scan::{CopyGoal, Mount};
 use crate::volume::{VolumeKind, VolumeRecord, VolumeStatus};
 
 impl Container {
+    /// Replaces these named volumes with empty read-only directories. A write then fails, where it would otherwise succeed
+    /// and be deleted with the container.
+    pub(crate) fn omit_volumes(&mut self, names: &[Label]) {
+        let tmpfs = &mut self.options.tmpfs;
+        self.volumes.retain(|volume| {
+            let is_omitted = matches!(&volume.source, VolumeSource::Named(name) if names.contains(name));
+            if is_omitted {
+                tmpfs.insert(volume.path.clone(), "ro".to_owned());
+            }
+            !is_omitted
+        });
+    }
+
     /// Names the current copy of each volume that has a record. `target` decides which paths count as data, also for
     /// replicas of older revisions. A one-off command runs beside the replica, so it gets image volumes of its own and
     /// shares the host directories.

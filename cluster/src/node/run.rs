@@ -113,6 +113,7 @@ pub(super) mod tests {
             service: ServiceName::new(label.clone(), label),
             revision: Revision(1),
             duty: Duty::Run,
+            attach_timeout: None,
             workload: Workload::Module(ModuleGoal { path: String::new(), digest: String::new(), limits }),
             port: None,
             env: BTreeMap::new(),

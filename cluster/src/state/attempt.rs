@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{ReplicaId, Revision};
+use crate::id::{Label, ReplicaId, Revision};
 use crate::time::Timestamp;
 
 /// Attempts kept for each service after they have ended.
@@ -36,6 +36,12 @@ pub struct Attempt {
     /// 1, and one more each time that the same run is tried again.
     pub tries: u32,
     pub asked: Timestamp,
+    /// A client receives its output directly, so its node waits for that client before it starts the container.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub attached: bool,
+    /// The named volumes that a one-off command does not get, because a replica writes to them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted_volumes: Vec<Label>,
     /// Absent as long as no node has room for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaId>,
@@ -129,13 +135,23 @@ impl Attempts {
         self.all.iter().rev().find(|attempt| attempt.purpose == Purpose::Release && attempt.revision == template)
     }
 
-    /// Adds one that is yet to be placed; its number.
-    pub(crate) fn add(&mut self, purpose: Purpose, revision: Revision, tries: u32, asked: Timestamp) -> u64 {
+    /// Adds one that is yet to be placed.
+    pub(crate) fn add(&mut self, purpose: Purpose, revision: Revision, tries: u32, asked: Timestamp) -> &mut Attempt {
         self.made += 1;
-        let (number, replica, cancelled, ended) = (self.made, None, None, None);
-        self.all.push_back(Attempt { number, purpose, revision, tries, asked, replica, cancelled, ended });
+        self.all.push_back(Attempt {
+            number: self.made,
+            purpose,
+            revision,
+            tries,
+            asked,
+            attached: false,
+            omitted_volumes: Vec::new(),
+            replica: None,
+            cancelled: None,
+            ended: None,
+        });
         self.forget_old();
-        number
+        self.all.back_mut().expect("only attempts that have ended are forgotten")
     }
 
     fn forget_old(&mut self) {

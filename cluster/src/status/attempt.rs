@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::attempts::next_try;
-use crate::id::{ReplicaId, Revision, ServiceName};
+use crate::id::{Label, ReplicaId, Revision, ServiceName};
 use crate::state::Deployed;
 use crate::state::attempt::{AttemptResult, Purpose};
 use crate::time::Timestamp;
@@ -34,6 +34,12 @@ pub struct AttemptStatus {
     pub revision: Revision,
     pub tries: u32,
     pub asked: Timestamp,
+    /// Its node waits for a client that receives the output directly.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub attached: bool,
+    /// The named volumes that it does not get, because a replica writes to them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted_volumes: Vec<Label>,
     /// Its container, once a node has room for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaId>,
@@ -56,6 +62,8 @@ pub fn attempts(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Serv
         revision: attempt.revision,
         tries: attempt.tries,
         asked: clock.at(attempt.asked),
+        attached: attempt.attached,
+        omitted_volumes: attempt.omitted_volumes.clone(),
         replica: attempt.replica,
         node: attempt.replica.filter(|_| attempt.ended.is_none()).and_then(|replica| {
             let placement = view.state.placements.get(&replica)?;

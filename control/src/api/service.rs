@@ -73,13 +73,24 @@ pub async fn promote(core: &Core, caller: &Caller, service: ServiceName) -> Answ
 
 /// Of a service it is like running a command in a replica, and of a job like starting it. What reaches into the host takes
 /// what deploying it would take.
-pub async fn run_once(core: &Core, caller: &Caller, service: ServiceName, command: Vec<String>) -> Answer {
+pub async fn run_once(
+    core: &Core,
+    caller: &Caller,
+    service: ServiceName,
+    command: Vec<String>,
+    attach: bool,
+) -> Answer {
     let verb = if command.is_empty() { Verb::Operate } else { Verb::Exec };
     core.authorise(caller, verb, Object::Project(&service.project))?;
-    if let Some(deployed) = core.read().await?.services.get(&service).filter(|_| !command.is_empty()) {
+    let state = core.read().await?;
+    if let Some(deployed) = state.services.get(&service).filter(|_| !command.is_empty()) {
         deploy::reaches_host(core, caller, deployed)?;
     }
-    Ok(core.propose(caller, Command::RunOnce { service, command }).await?.response())
+    let command = match attach && requirement::ATTACH.check(state.version).is_ok() {
+        true => Command::RunAttached { service, command },
+        false => Command::RunOnce { service, command },
+    };
+    Ok(core.propose(caller, command).await?.response())
 }
 
 pub async fn stop_attempt(core: &Core, caller: &Caller, service: ServiceName, attempt: u64) -> Answer {

@@ -343,7 +343,7 @@ async fn run(errand: Errand, mut stream: Stream) {
             let failed = BackupStep::Failed { volume: None, why: "this node keeps no volumes".to_owned() };
             stream.answer(&failed).await.unwrap();
         }
-        Errand::Transfer(_) => stream.finish().await.unwrap(),
+        Errand::Transfer(_) | Errand::Attach { .. } => stream.finish().await.unwrap(),
         Errand::Images(_) => stream.answer(&Images::Here(Default::default())).await.unwrap(),
         Errand::Exec(errand) => {
             let text = errand.command.join(" ").into_bytes();

@@ -120,6 +120,8 @@ pub enum Errand {
     Exec(ExecErrand),
     /// As [`Errand::Exec`], with a port of the container in place of a command.
     Connect { replica: ReplicaId, port: u16 },
+    /// The output of a container that has not started yet, or its rest after so many bytes. Answered by [`AttachOutput`]s.
+    Attach { replica: ReplicaId, resume_at: Option<u64> },
     /// Whether its kernel may balance. Answered by [`Turned`].
     TurnDataPlane { on: bool },
     /// Answered by [`BackupStep`](super::backup::BackupStep)s.
@@ -229,4 +231,22 @@ pub enum ExecOutput {
     Stderr(Opaque),
     Exit { code: i64 },
     Failed { reason: String },
+}
+
+/// The messages of an attached container. Its standard output is sent between them as raw bytes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AttachOutput {
+    /// The node receives all of the container's output. It precedes the output on each stream, and may be repeated.
+    Attached {
+        replica: ReplicaId,
+        node: NodeId,
+    },
+    Stderr(Opaque),
+    /// The container has exited, and all of its output was sent. A stream without this message is incomplete.
+    End,
+    /// The output, or the rest of it, is not available.
+    Failed {
+        reason: String,
+    },
 }

@@ -102,6 +102,17 @@ pub enum Request {
     RunOnce {
         service: ServiceName,
         command: Vec<String>,
+        /// The client will send [`Request::Attach`]. A cluster of version 1 ignores this; the attempt's status shows
+        /// whether it took effect.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        attach: bool,
+    },
+    /// The output of an attempt, from its first byte. See [`AttachOutput`](super::agent::AttachOutput).
+    Attach {
+        service: ServiceName,
+        attempt: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        resume: Option<Resume>,
     },
     /// End it before its end.
     StopAttempt {
@@ -289,7 +300,7 @@ impl Request {
             | Request::Ask(_)
             | Request::Generate(_)
             | Request::Backups => Effect::Reads,
-            Request::Watch { .. } | Request::Events(_) | Request::Logs(_) => Effect::Follows,
+            Request::Watch { .. } | Request::Events(_) | Request::Logs(_) | Request::Attach { .. } => Effect::Follows,
             Request::Exec(_)
             | Request::Connect(_)
             | Request::Volume(VolumeRequest::Move { .. })
@@ -412,6 +423,15 @@ pub struct Exec {
     pub command: Vec<String>,
     pub terminal: Option<Size>,
     pub stdin: bool,
+}
+
+/// Where the output of an attempt continues after a lost connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resume {
+    /// The state no longer has the node of an attempt that has finished.
+    pub node: NodeId,
+    /// The bytes received so far, of both streams together.
+    pub offset: u64,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

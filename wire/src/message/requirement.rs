@@ -2,7 +2,7 @@
 //! reports success, so a request is never sent or forwarded to a server that lacks its version. The rules for new
 //! requests and fields are in [`orca_cluster::version`].
 
-use orca_cluster::requirement::{REBALANCE, VOLUME_COMMANDS, spec};
+use orca_cluster::requirement::{ATTACH, REBALANCE, VOLUME_COMMANDS, spec};
 use orca_cluster::spec::Project;
 use orca_cluster::version::Requirement;
 
@@ -16,6 +16,7 @@ impl Request {
             Request::PlanSettings(settings) | Request::SetSettings(settings) => spec::settings(settings),
             Request::PlanRebalance | Request::Rebalance { targets: _ } | Request::Moves => REBALANCE,
             Request::Volume(_) | Request::RestoreBackup { service: _, snapshot: _, target: Some(_) } => VOLUME_COMMANDS,
+            Request::Attach { service: _, attempt: _, resume: _ } => ATTACH,
             Request::SetSecrets { secrets } => {
                 Requirement::all(secrets.iter().map(|secret| spec::secret_scope(&secret.name.scope())))
             }
@@ -42,7 +43,7 @@ impl Request {
             | Request::Restart { service: _ }
             | Request::Redeploy { service: _ }
             | Request::Remove { service: _, volumes: _ }
-            | Request::RunOnce { service: _, command: _ }
+            | Request::RunOnce { service: _, command: _, attach: _ }
             | Request::StopAttempt { service: _, attempt: _ }
             | Request::Attempts { service: _ }
             | Request::Promote { service: _ }

@@ -1,0 +1,187 @@
+//! Streams the output of a job or a one-off command to its client, unchanged and at the client's pace.
+//!
+//! The connection to the container outlives the client's stream, which a leader change cuts. The client then resumes at its
+//! offset. Without a client the container is not blocked, because the client may have detached on purpose. Resuming therefore
+//! fails, and the client reports the loss, if the container has meanwhile written more than the history holds.
+
+mod history;
+mod source;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use orca_cluster::id::{NodeId, ReplicaId};
+use orca_cluster::secret::Opaque;
+use orca_wire::Stream;
+use orca_wire::cause::chain;
+use orca_wire::message::agent::AttachOutput;
+use orca_wire::stream::StreamError;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::sleep;
+use tracing::debug;
+
+use self::history::History;
+use self::source::{Event, READ_AHEAD, Reader, permits};
+use crate::docker::{Docker, Output, Source};
+
+/// How long a client has to resume. It may need 30 s to notice that its server is gone.
+const RESUME_WITHIN: Duration = Duration::from_secs(60);
+
+/// The containers whose output is being relayed; cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct Attachments {
+    relays: Arc<Mutex<BTreeMap<ReplicaId, mpsc::Sender<Client>>>>,
+}
+
+#[derive(Debug)]
+struct Client {
+    stream: Stream,
+    offset: u64,
+}
+
+/// The output of one container, for one client at a time.
+struct Relay<'a> {
+    replica: ReplicaId,
+    node: NodeId,
+    room: &'a Semaphore,
+    events: mpsc::UnboundedReceiver<Event>,
+    is_attached: bool,
+    history: History,
+    /// The last message, once it is known.
+    last: Option<AttachOutput>,
+}
+
+impl Attachments {
+    /// Passes the stream to the container's relay, which is started for the first client.
+    pub async fn serve(
+        self,
+        docker: Docker,
+        replica: ReplicaId,
+        node: NodeId,
+        resume_at: Option<u64>,
+        stream: Stream,
+    ) -> Result<(), StreamError> {
+        let known = self.relays().get(&replica).cloned();
+        let relay = match (known, resume_at) {
+            (Some(relay), _) => relay,
+            (None, None) => self.start(docker, replica, node),
+            (None, Some(_)) => {
+                let reason = "Orca restarted on its node, or the connection was lost for too long".to_owned();
+                return stream.answer(&AttachOutput::Failed { reason }).await;
+            }
+        };
+        relay.send(Client { stream, offset: resume_at.unwrap_or_default() }).await.map_err(|_| StreamError::Cancelled)
+    }
+
+    fn start(&self, docker: Docker, replica: ReplicaId, node: NodeId) -> mpsc::Sender<Client> {
+        let mut relays = self.relays();
+        let relay = relays.entry(replica).or_insert_with(|| {
+            let (sender, clients) = mpsc::channel(1);
+            tokio::spawn(self.clone().relay(docker, replica, node, clients));
+            sender
+        });
+        relay.clone()
+    }
+
+    async fn relay(self, docker: Docker, replica: ReplicaId, node: NodeId, clients: mpsc::Receiver<Client>) {
+        let room = Semaphore::new(READ_AHEAD);
+        let (sender, events) = mpsc::unbounded_channel();
+        let reader = Reader { docker: &docker, replica, room: &room, events: sender };
+        let relay =
+            Relay { replica, node, room: &room, events, is_attached: false, history: History::default(), last: None };
+        tokio::select! {
+            () = relay.run(clients) => {}
+            never = Box::pin(reader.run()) => match never {},
+        }
+        self.relays().remove(&replica);
+    }
+
+    fn relays(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, mpsc::Sender<Client>>> {
+        self.relays.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Relay<'_> {
+    /// Serves each client until the next one replaces it. It also waits for one after the last message, which may be lost
+    /// on a server.
+    async fn run(mut self, mut clients: mpsc::Receiver<Client>) {
+        let mut next = clients.recv().await;
+        while let Some(client) = next {
+            let serving = async {
+                if let Err(error) = self.deliver(client).await {
+                    debug!(replica = %self.replica, error = chain(&error), "an attached client has disconnected");
+                }
+                tokio::select! {
+                    () = sleep(RESUME_WITHIN) => {}
+                    never = self.record_all() => match never {},
+                }
+            };
+            next = tokio::select! {
+                client = clients.recv() => client,
+                () = serving => None,
+            };
+        }
+    }
+
+    /// May be cancelled at any point: each piece is in the history before it is sent.
+    async fn deliver(&mut self, client: Client) -> Result<(), StreamError> {
+        let Client { mut stream, offset } = client;
+        let Some(missed) = self.history.after(offset) else {
+            let reason = "the container wrote too much while the connection was lost".to_owned();
+            return stream.answer(&AttachOutput::Failed { reason }).await;
+        };
+        let attached = AttachOutput::Attached { replica: self.replica, node: self.node };
+        if self.is_attached {
+            stream.send(&attached).await?;
+        }
+        for piece in missed {
+            send(&mut stream, piece).await?;
+        }
+        let mut gone = pin!(stream.closed());
+        loop {
+            if let Some(last) = &self.last {
+                return stream.answer(last).await;
+            }
+            let event = tokio::select! {
+                event = self.record() => event,
+                () = &mut gone => return Err(StreamError::Cancelled),
+            };
+            match event {
+                Event::Attached => stream.send(&attached).await?,
+                Event::Output(piece) => send(&mut stream, piece).await?,
+                Event::Finished(_) => {}
+            }
+        }
+    }
+
+    async fn record_all(&mut self) -> Infallible {
+        loop {
+            self.record().await;
+        }
+    }
+
+    /// Receives and records the next event.
+    async fn record(&mut self) -> Event {
+        let Some(event) = self.events.recv().await else { return std::future::pending().await };
+        match &event {
+            Event::Attached => self.is_attached = true,
+            Event::Output(piece) => {
+                self.room.add_permits(permits(piece));
+                self.history.push(piece.clone());
+            }
+            Event::Finished(Ok(())) => self.last = Some(AttachOutput::End),
+            Event::Finished(Err(reason)) => self.last = Some(AttachOutput::Failed { reason: reason.clone() }),
+        }
+        event
+    }
+}
+
+async fn send(stream: &mut Stream, piece: Output) -> Result<(), StreamError> {
+    match piece.source {
+        Source::Stdout => stream.send_bytes(&piece.bytes).await,
+        Source::Stderr => stream.send(&AttachOutput::Stderr(Opaque(piece.bytes.to_vec()))).await,
+    }
+}

@@ -1,0 +1,143 @@
+//! Reads the output of an attached container from Docker, a bounded amount ahead of the client.
+//!
+//! A slow client blocks the container. That does not work after the process has exited: Docker waits two seconds for the
+//! output that is still in its pipes, and then discards it without an error. So the process is watched, and the rest of its
+//! output is read into memory as soon as it has exited.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use orca_cluster::id::ReplicaId;
+use orca_wire::cause::chain;
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::time::{sleep, timeout};
+
+use super::history::size;
+use crate::docker::{Attachment, Docker, Error, Output, RunState};
+
+/// Bytes that are read ahead of the client while the process runs.
+pub const READ_AHEAD: usize = 256 << 10;
+/// Further bytes after its exit. Docker buffers about 1 MiB for each stream, and the pipes hold much less.
+const READ_AHEAD_AFTER_EXIT: usize = 4 << 20;
+/// Between two checks for the container, or for its process.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Docker does not respond to an inspection while it waits for the rest of the output.
+const INSPECTION_TIME_MAX: Duration = Duration::from_millis(500);
+/// Docker records the exit when it closes the output, or a moment later.
+const EXIT_CHECKS_MAX: u32 = 20;
+
+#[derive(Debug)]
+pub enum Event {
+    Attached,
+    /// The receiver returns its [`permits`] to the semaphore.
+    Output(Output),
+    /// All output was read, or the reason why not.
+    Finished(Result<(), String>),
+}
+
+#[derive(Debug)]
+pub struct Reader<'a> {
+    pub docker: &'a Docker,
+    pub replica: ReplicaId,
+    /// Bounds `events`. It starts with [`READ_AHEAD`] permits.
+    pub room: &'a Semaphore,
+    pub events: mpsc::UnboundedSender<Event>,
+}
+
+impl Reader<'_> {
+    /// Sends all events, and then waits until it is dropped.
+    pub async fn run(self) -> Infallible {
+        let result = self.read().await;
+        self.send(Event::Finished(result));
+        std::future::pending().await
+    }
+
+    async fn read(&self) -> Result<(), String> {
+        loop {
+            let attachment = match Box::pin(self.docker.attach(self.replica)).await {
+                Ok(Some(attachment)) => attachment,
+                Ok(None) => return Err("the container started before the client had connected".to_owned()),
+                // Its image is being pulled. If that fails, the client sees the attempt's result and disconnects.
+                Err(Error::NoReplica(_)) => {
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                Err(error) => return Err(chain(&error)),
+            };
+            self.send(Event::Attached);
+            self.copy(attachment).await.map_err(|error| format!("the connection to Docker failed: {error}"))?;
+            match self.state_after_output().await.map_err(|error| chain(&error))? {
+                RunState::Finished => return Ok(()),
+                RunState::Running => return Err("Docker closed the output of a running container".to_owned()),
+                // A failed start closes the output too, and may be repeated.
+                RunState::NotStarted => sleep(PAUSE).await,
+            }
+        }
+    }
+
+    /// Until Docker closes the output.
+    async fn copy(&self, mut attachment: Attachment) -> io::Result<()> {
+        let has_started = Notify::new();
+        let reading = async {
+            while let Some(piece) = attachment.output.next().await {
+                let piece = piece?;
+                has_started.notify_one();
+                let count = u32::try_from(permits(&piece)).expect("at most READ_AHEAD");
+                self.room.acquire_many(count).await.expect("the semaphore is never closed").forget();
+                self.send(Event::Output(piece));
+            }
+            Ok::<(), io::Error>(())
+        };
+        let watching = async {
+            has_started.notified().await;
+            self.make_room_at_exit().await;
+            std::future::pending::<Infallible>().await
+        };
+        tokio::select! {
+            read = reading => read,
+            never = watching => match never {},
+        }
+    }
+
+    async fn make_room_at_exit(&self) {
+        let mut inspection = Box::pin(self.docker.process(self.replica));
+        let process = match timeout(INSPECTION_TIME_MAX, &mut inspection).await {
+            Ok(process) => process,
+            // It may have exited already.
+            Err(_late) => {
+                self.room.add_permits(READ_AHEAD_AFTER_EXIT);
+                inspection.await
+            }
+        };
+        let pid = process.ok().flatten().and_then(|(pid, _)| Pid::from_raw(i32::try_from(pid).ok()?));
+        while pid.is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH)) {
+            sleep(PAUSE).await;
+        }
+        self.room.add_permits(READ_AHEAD_AFTER_EXIT);
+    }
+
+    async fn state_after_output(&self) -> Result<RunState, Error> {
+        for _ in 0..EXIT_CHECKS_MAX {
+            let state = self.docker.run_state(self.replica).await?;
+            if state != RunState::Running {
+                return Ok(state);
+            }
+            sleep(PAUSE).await;
+        }
+        Ok(RunState::Running)
+    }
+
+    fn send(&self, event: Event) {
+        // The reader is dropped together with the receiver.
+        let _ = self.events.send(event);
+    }
+}
+
+/// The part of the read-ahead that a piece uses.
+pub fn permits(piece: &Output) -> usize {
+    size(piece).min(READ_AHEAD)
+}

@@ -1,0 +1,208 @@
+//! Receives the output of an attempt directly from its node, and resumes after a lost connection.
+
+use std::cell::Cell;
+use std::io;
+use std::pin::pin;
+use std::time::Duration;
+
+use orca_cluster::id::{NodeId, ReplicaId};
+use orca_cluster::state::attempt::AttemptResult;
+use orca_wire::message::agent::{AttachOutput, LogLine, LogStream};
+use orca_wire::message::client::{Request, Resume};
+use orca_wire::stream::Item;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::wait::{Abandoned, Outcome, POLL_INTERVAL, Run};
+use crate::moment;
+
+/// How long the node keeps the output for a client that resumes.
+const RESUME_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long the first output may arrive after the attempt's result.
+const LATE_OUTPUT_MAX: Duration = Duration::from_secs(10);
+/// With `--json`, a longer line is split.
+const LINE_LENGTH_MAX: usize = 1 << 20;
+const NEVER_CONNECTED: &str = "the container finished before the client had connected";
+
+struct Receiver<'a> {
+    run: &'a Run<'a>,
+    number: u64,
+    /// Known once the node has attached to the container.
+    position: &'a Cell<Option<Resume>>,
+    container: Option<(ReplicaId, NodeId)>,
+    disconnected: Option<Instant>,
+    /// For `--json`: the start of a line on stdout and on stderr.
+    unfinished: [Vec<u8>; 2],
+}
+
+/// How one stream ended.
+enum StreamEnd {
+    Complete,
+    Incomplete(String),
+    Disconnected(String),
+}
+
+pub async fn follow(run: &Run<'_>, number: u64) -> Result<Outcome, Abandoned> {
+    let position = Cell::new(None);
+    let receiver = Receiver {
+        run,
+        number,
+        position: &position,
+        container: None,
+        disconnected: None,
+        unfinished: Default::default(),
+    };
+    let mut receiving = pin!(receiver.receive_all());
+    let mut finishing = pin!(result(run, number));
+    let result = tokio::select! {
+        loss = &mut receiving => {
+            let loss = loss?;
+            return Ok(Outcome { result: finishing.await?, loss });
+        }
+        result = &mut finishing => result?,
+    };
+    if matches!(result, AttemptResult::NotBegun { .. }) {
+        return Ok(Outcome { result, loss: None });
+    }
+    // The stream of a container that has never run may not end.
+    let has_run = || position.get().is_some_and(|position| position.offset > 0 || result.exit_code().is_some());
+    let loss = match timeout(LATE_OUTPUT_MAX, &mut receiving).await {
+        Ok(loss) => loss?,
+        Err(_late) if has_run() => receiving.await?,
+        Err(_late) => never_connected(&result).inspect(|loss| warn(run, loss)),
+    };
+    Ok(Outcome { result, loss })
+}
+
+async fn result(run: &Run<'_>, number: u64) -> Result<AttemptResult, Abandoned> {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if let Some(result) = run.attempt(number).await?.result {
+            return Ok(result);
+        }
+    }
+}
+
+/// The loss of a client that has received nothing of a finished attempt.
+fn never_connected(result: &AttemptResult) -> Option<String> {
+    result.exit_code().map(|_| NEVER_CONNECTED.to_owned())
+}
+
+fn warn(run: &Run<'_>, loss: &str) {
+    run.output.warn(&format!("output may be missing from here on: {loss}"));
+}
+
+impl Receiver<'_> {
+    /// Shows all output, and returns why it may be incomplete.
+    async fn receive_all(mut self) -> Result<Option<String>, Abandoned> {
+        let loss = loop {
+            if self.position.get().is_none() {
+                let status = self.run.attempt(self.number).await?;
+                if let Some(result) = &status.result {
+                    break never_connected(result);
+                }
+                if status.replica.is_none() {
+                    sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+            }
+            match self.receive().await.map_err(Abandoned::Unwritable)? {
+                StreamEnd::Complete => break None,
+                StreamEnd::Incomplete(reason) => break Some(reason),
+                StreamEnd::Disconnected(reason) => {
+                    let since = *self.disconnected.get_or_insert_with(Instant::now);
+                    if self.position.get().is_some() && since.elapsed() >= RESUME_TIME_MAX {
+                        break Some(reason);
+                    }
+                    sleep(POLL_INTERVAL).await;
+                }
+            }
+        };
+        let rests = [LogStream::Stdout, LogStream::Stderr].into_iter().zip(&self.unfinished);
+        rests.filter(|(_, rest)| !rest.is_empty()).for_each(|(stream, rest)| self.print_line(stream, rest));
+        Ok(loss.inspect(|loss| warn(self.run, loss)))
+    }
+
+    /// One stream. The error is that of this process's own output.
+    async fn receive(&mut self) -> io::Result<StreamEnd> {
+        let (session, service) = (self.run.session, self.run.service.clone());
+        let request = Request::Attach { service, attempt: self.number, resume: self.position.get() };
+        let mut following = match session.follow(&request).await {
+            Ok(following) => following,
+            Err(failure) => return Ok(StreamEnd::Disconnected(failure.to_string())),
+        };
+        loop {
+            let item = match following.next_item::<AttachOutput>().await {
+                Ok(Some(item)) => item,
+                Ok(None) => return Ok(StreamEnd::Disconnected("the server closed the stream".to_owned())),
+                Err(broken) => return Ok(StreamEnd::Disconnected(broken.into_failure(session).to_string())),
+            };
+            match item {
+                Item::Bytes(bytes) => self.show(LogStream::Stdout, &bytes).await?,
+                Item::Message(AttachOutput::Stderr(bytes)) => self.show(LogStream::Stderr, &bytes.0).await?,
+                Item::Message(AttachOutput::Attached { replica, node }) => {
+                    (self.container, self.disconnected) = (Some((replica, node)), None);
+                    self.position.set(self.position.get().or(Some(Resume { node, offset: 0 })));
+                }
+                Item::Message(AttachOutput::End) => return Ok(StreamEnd::Complete),
+                Item::Message(AttachOutput::Failed { reason }) => return Ok(StreamEnd::Incomplete(reason)),
+            }
+        }
+    }
+
+    async fn show(&mut self, stream: LogStream, bytes: &[u8]) -> io::Result<()> {
+        let advance = |position: Resume| Resume { offset: position.offset + bytes.len() as u64, ..position };
+        self.position.set(self.position.get().map(advance));
+        if self.run.output.json {
+            for line in complete_lines(&mut self.unfinished[stream as usize], bytes) {
+                self.print_line(stream, &line);
+            }
+            return Ok(());
+        }
+        // A blocking write to a full pipe would stop the runtime, and with it the connection and the signal handlers.
+        match stream {
+            LogStream::Stdout => write(tokio::io::stdout(), bytes).await,
+            LogStream::Stderr => write(tokio::io::stderr(), bytes).await,
+        }
+    }
+
+    fn print_line(&self, stream: LogStream, line: &[u8]) {
+        if let Some((replica, node)) = self.container {
+            let text = String::from_utf8_lossy(line).trim_end_matches(['\r', '\n']).to_owned();
+            self.run.output.object("log", &LogLine { at: moment::now(), replica, node, stream, text });
+        }
+    }
+}
+
+async fn write(mut out: impl AsyncWrite + Unpin, bytes: &[u8]) -> io::Result<()> {
+    out.write_all(bytes).await?;
+    out.flush().await
+}
+
+/// Appends `bytes` to the unfinished line, and returns the lines that are complete now.
+fn complete_lines(unfinished: &mut Vec<u8>, bytes: &[u8]) -> Vec<Vec<u8>> {
+    let mut lines = Vec::new();
+    for part in bytes.split_inclusive(|byte| *byte == b'\n') {
+        unfinished.extend_from_slice(part);
+        if part.ends_with(b"\n") || unfinished.len() >= LINE_LENGTH_MAX {
+            lines.push(std::mem::take(unfinished));
+        }
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_are_the_same_however_the_output_is_cut() {
+        let output = "größer\n\nlast".as_bytes();
+        for length in 1..=output.len() {
+            let mut rest = Vec::new();
+            let lines: Vec<Vec<u8>> = output.chunks(length).flat_map(|part| complete_lines(&mut rest, part)).collect();
+            assert_eq!(lines, ["größer\n".as_bytes(), "\n".as_bytes()]);
+            assert_eq!(rest, b"last");
+        }
+    }
+}
