@@ -121,6 +121,8 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
     let stored = shop.rows();
     assert!(stored.is_superset(&acknowledged), "lost rows: {:?}", acknowledged.difference(&stored));
 
+    assert_eq!(shop.rows_of_restored_dump(), stored);
+
     shop.orca(&["backup", "create", "shop/db"]).succeeded();
     shop.restore(&["--snapshot", &under_load]);
     let restored = shop.rows();
@@ -220,9 +222,27 @@ impl Shop {
         self.log("a restore");
     }
 
-    /// The ids in the table, read with `psql` in the database's container.
+    /// Dumps the database as docs/jobs.md describes, and restores the file into another database.
+    fn rows_of_restored_dump(&self) -> BTreeSet<u64> {
+        let dump = "orca run shop/db -- sh -c 'PGPASSWORD=$POSTGRES_PASSWORD pg_dump -h db -Fc' >/root/shop.dump";
+        let dumped = self.machines.run(1, &["sh", "-c", dump]).succeeded();
+        assert!(dumped.stderr.contains("a replica uses the volume `data`"), "{dumped}");
+        self.orca(&["exec", "shop/db", "--", "psql", "-c", "CREATE DATABASE dumped"]).succeeded();
+        let restore = "orca exec shop/db -- pg_restore --exit-on-error -d dumped </root/shop.dump";
+        self.machines.run(1, &["sh", "-c", restore]).succeeded();
+        self.log("a dump");
+        self.rows_of("dumped")
+    }
+
     fn rows(&self) -> BTreeSet<u64> {
-        let selected = self.orca(&["exec", "shop/db", "--", "psql", "-At", "-c", "SELECT id FROM orders"]).succeeded();
+        self.rows_of("postgres")
+    }
+
+    /// The ids in the table, read with `psql` in the database's container.
+    fn rows_of(&self, database: &str) -> BTreeSet<u64> {
+        let selected = self
+            .orca(&["exec", "shop/db", "--", "psql", "-At", "-d", database, "-c", "SELECT id FROM orders"])
+            .succeeded();
         selected.stdout.lines().map(|id| id.parse().unwrap()).collect()
     }
 

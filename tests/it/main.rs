@@ -4,6 +4,7 @@
 
 mod acceptance;
 mod announced_restart;
+mod attach;
 mod backup;
 mod churn;
 mod cli;

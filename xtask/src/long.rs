@@ -21,6 +21,8 @@ const RELEASED_ORCA: &str = "ORCA_TEST_RELEASED_BINARY";
 pub enum Task {
     /// Upgrade a cluster of the last release node by node. Builds that release, unless ORCA_TEST_RELEASED_BINARY names it
     Upgrade,
+    /// Send 1 GiB through `orca run`, compare every byte, and check that no Orca process grows by more than 32 MB
+    Stream,
     /// Apply random operations to PostgreSQL and SQLite under writes, then check every row and every backup
     Data {
         #[arg(long, default_value_t = 1)]
@@ -33,8 +35,18 @@ pub enum Task {
 pub fn run_task(root: &Path, task: Task) -> Result<()> {
     match task {
         Task::Upgrade => upgrade(root),
+        Task::Stream => stream(root),
         Task::Data { seed, operations } => data(root, seed, operations),
     }
+}
+
+fn stream(root: &Path) -> Result<()> {
+    image::build(root)?;
+    run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
+    let mut test =
+        cargo(root, &["test", "--workspace", "--test", "it", "attach::a_binary_stream", "--", "--nocapture"]);
+    test.env("ORCA_TEST_STREAM_BYTES", (1_u64 << 30).to_string());
+    run(test.env(ORCA, target(root).join("debug/orca")))
 }
 
 fn data(root: &Path, seed: u32, operations: u32) -> Result<()> {

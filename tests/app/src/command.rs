@@ -30,6 +30,7 @@ pub fn run(name: &str, arguments: &[String]) -> ExitCode {
         "sleep" => {
             thread::sleep(Duration::from_millis(arguments.first().and_then(|ms| ms.parse().ok()).unwrap_or(1000)))
         }
+        "bytes" => return bytes(arguments),
         "write" => return write(arguments),
         "step" => return step(arguments),
         "raise" => {
@@ -41,13 +42,27 @@ pub fn run(name: &str, arguments: &[String]) -> ExitCode {
         other => {
             sys::print(
                 format!(
-                    "no command `{other}`: echo, complain, cat, env, exit, sleep, write, step, raise, size, fetch, talk\n"
+                    "no command `{other}`: echo, complain, cat, env, exit, sleep, bytes, write, step, raise, size, fetch, talk\n"
                 )
                 .as_bytes(),
             );
             return ExitCode::from(2);
         }
     }
+    ExitCode::SUCCESS
+}
+
+/// `bytes COUNT [MILLISECONDS]`: so many bytes on standard output, of which the one at offset N is N modulo 251. After the
+/// pause it writes `done`, without a newline, to standard error.
+fn bytes(arguments: &[String]) -> ExitCode {
+    let number = |index: usize| arguments.get(index).and_then(|number| number.parse::<u64>().ok());
+    let Some(count) = number(0) else { return ExitCode::from(2) };
+    let block: Vec<u8> = (0..251).cycle().take(251 * 256).collect();
+    for offset in (0..count).step_by(block.len()) {
+        sys::print(&block[..(count - offset).min(block.len() as u64) as usize]);
+    }
+    thread::sleep(Duration::from_millis(number(1).unwrap_or(0)));
+    eprint!("done");
     ExitCode::SUCCESS
 }
 

@@ -51,18 +51,26 @@ fn redis(built: &Path) -> Result<()> {
 
 fn postgres(built: &Path) -> Result<()> {
     const TAG: &str = "orca-test/postgres:15";
+    const PROGRAMS: [&str; 8] = [
+        "bin/postgres",
+        "bin/initdb",
+        "bin/psql",
+        "bin/pg_isready",
+        "bin/pg_dump",
+        "bin/pg_restore",
+        "lib/plpgsql.so",
+        "lib/dict_snowball.so",
+    ];
     let changes = [
         format!("CMD {}", serde_json::json!(["sh", "-c", POSTGRES_START])),
         format!("ENV PATH=/bin:/{POSTGRES}/bin PGDATA=/var/lib/postgresql/data PGHOST=/tmp PGUSER=postgres"),
         "EXPOSE 5432".to_owned(),
     ];
-    if is_current(TAG, 0, &changes) {
+    if is_current(TAG, PROGRAMS.len() as u64, &changes) {
         return Ok(());
     }
     let image = Image::unpack(&built.join("postgres"), &["postgresql-15", "postgresql-client-15", "busybox-static"])?;
-    for program in
-        ["bin/postgres", "bin/initdb", "bin/psql", "bin/pg_isready", "lib/plpgsql.so", "lib/dict_snowball.so"]
-    {
+    for program in PROGRAMS {
         image.add_program(&format!("{POSTGRES}/{program}"))?;
     }
     image.add_directory("usr/share/postgresql/15")?;
@@ -75,7 +83,7 @@ fn postgres(built: &Path) -> Result<()> {
     }
     fs::write(image.files.join("etc/passwd"), "root:x:0:0::/:/bin/sh\npostgres:x:999:999::/tmp:/bin/sh\n")?;
     fs::write(image.files.join("etc/group"), "root:x:0:\npostgres:x:999:\n")?;
-    import(&image.files, TAG, 0, &changes)
+    import(&image.files, TAG, PROGRAMS.len() as u64, &changes)
 }
 
 /// An application in `tests/acceptance`, with Python, gunicorn, psycopg2 and SQLite.

@@ -1,0 +1,133 @@
+//! The output of `orca run` and `orca job run` arrives unchanged, or the command reports the loss.
+
+use std::io::Read as _;
+use std::process::{Child, Stdio};
+
+use crate::support::{Node, PATIENCE, Running, container, requires_docker, signal, wait_until};
+
+/// Overrides the length of the stream, for `cargo xtask long stream`.
+const LENGTH: &str = "ORCA_TEST_STREAM_BYTES";
+const GROWTH_MAX: u64 = 32_000_000;
+
+/// A node with the service `web`, and a job `slow` that writes one byte and then sleeps.
+fn deployed() -> Node {
+    let node = Node::start();
+    let job = "[[job]]\nname = \"slow\"\nimage = \"orca-test/app:1\"\ncommand = [\"bytes\", \"1\", \"600000\"]\n";
+    let web = container("web", "1", "volume = [{ name = \"data\", path = \"/data\" }]");
+    node.deploy(&format!("{web}\n{job}")).succeeded();
+    node
+}
+
+/// Starts `orca run web -- bytes LENGTH`, whose output is not read yet.
+fn start_bytes(node: &Node, length: u64) -> Child {
+    let mut command = node.command();
+    command.args(["run", &node.name("web"), "--", "bytes", &length.to_string()]);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+/// Reads the output and compares every byte. `observe` gets the number of bytes read so far.
+fn check_bytes(mut client: Child, length: u64, mut observe: impl FnMut(u64)) {
+    let expected: Vec<u8> = (0..251).cycle().take(251 * 257).collect();
+    let (mut stdout, mut chunk, mut offset) = (client.stdout.take().unwrap(), vec![0; 251 * 256], 0);
+    while let count @ 1.. = stdout.read(&mut chunk).unwrap() {
+        assert!(chunk[..count] == expected[(offset % 251) as usize..][..count], "wrong bytes after offset {offset}");
+        offset += count as u64;
+        observe(offset);
+    }
+    let ended = client.wait_with_output().unwrap();
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    assert_eq!((ended.status.code(), offset), (Some(0), length), "{stderr}");
+    assert!(stderr.ends_with("\ndone"), "{stderr}");
+}
+
+/// The resident memory of a process in bytes, without the pages of its binary. `None` if it has exited.
+fn memory(pid: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kibibytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    Some(kibibytes.trim_end_matches("kB").trim().parse::<u64>().unwrap() << 10)
+}
+
+fn has_finished(node: &Node, service: &str, attempt: usize) -> bool {
+    node.json(&["job", "history", &node.name(service)])["attempts"][attempt - 1]["result"].is_object()
+}
+
+/// Starts `orca`, and returns when the container's first byte has arrived.
+fn started(node: &Node, arguments: &[&str]) -> Running {
+    let running = node.start_orca(arguments);
+    wait_until("the first byte", PATIENCE, || !running.stdout().is_empty());
+    running
+}
+
+#[test]
+fn a_binary_stream_is_exact_and_uses_bounded_memory() {
+    requires_docker!();
+    let length: u64 = std::env::var(LENGTH).map_or(8 << 20, |length| length.parse().unwrap());
+    let node = deployed();
+    let server_before = memory(node.pid()).unwrap();
+    let client = start_bytes(&node, length);
+    let (pid, mut sampled) = (client.id(), 0);
+    let (mut server_peak, mut client_peak, mut client_before) = (0, 0, None);
+    check_bytes(client, length, |offset| {
+        if client_before.is_none() || offset - sampled >= 1 << 20 {
+            sampled = offset;
+            server_peak = memory(node.pid()).unwrap().max(server_peak);
+            client_peak = memory(pid).unwrap_or(0).max(client_peak);
+            client_before.get_or_insert(client_peak);
+        }
+    });
+    let growth = [server_peak.saturating_sub(server_before), client_peak - client_before.unwrap()];
+    eprintln!("{length} bytes: the server grew by {} bytes, the client by {}", growth[0], growth[1]);
+    assert!(growth.iter().all(|growth| *growth <= GROWTH_MAX), "{growth:?}");
+}
+
+#[test]
+fn a_reader_that_starts_after_the_command_has_exited_gets_every_byte() {
+    requires_docker!();
+    let node = deployed();
+    // More than the client's pipe holds, and less than the buffers between the container and the client.
+    let length = 2 << 20;
+    let client = start_bytes(&node, length);
+    wait_until("the command to exit", PATIENCE, || has_finished(&node, "web", 1));
+    check_bytes(client, length, |_| {});
+}
+
+#[test]
+fn a_command_cannot_write_to_the_volume_of_a_replica() {
+    requires_docker!();
+    let node = deployed();
+    let ran = node.orca(&["run", &node.name("web"), "--", "write", "/data/file"]);
+    assert_eq!(ran.code, 1, "{ran}");
+    assert!(ran.stderr.contains("a replica uses the volume `data`") && ran.stderr.contains("Read-only"), "{ran}");
+}
+
+#[test]
+fn a_client_that_stops_waiting_says_whether_the_work_continues() {
+    requires_docker!();
+    let node = deployed();
+    let (web, slow) = (node.name("web"), node.name("slow"));
+    let command = started(&node, &["run", &web, "--", "bytes", "1", "600000"]);
+    signal(command.id(), "TERM");
+    let ran = command.end();
+    assert!(ran.code == 130 && ran.stderr.contains("the command is being stopped"), "{ran}");
+    wait_until("the command to stop", PATIENCE, || has_finished(&node, "web", 1));
+
+    let job = started(&node, &["job", "run", &slow]);
+    signal(job.id(), "TERM");
+    let ran = job.end();
+    assert!(ran.code == 9 && ran.stderr.contains("the job continues"), "{ran}");
+    assert!(!has_finished(&node, "slow", 1));
+
+    let ran = node.orca(&["run", "--timeout", "1s", &web, "--", "sleep", "600000"]);
+    assert!(ran.code == 9 && ran.stderr.contains("the command continues"), "{ran}");
+}
+
+#[test]
+fn output_that_a_server_crash_interrupts_is_reported_as_incomplete() {
+    requires_docker!();
+    let mut node = deployed();
+    let command = started(&node, &["run", &node.name("web"), "--", "bytes", "1", "3000"]);
+    node.kill9();
+    node.boot();
+    let ran = command.end();
+    assert!(ran.code == 1 && ran.stderr.contains("exited with code 0, but its output may be incomplete"), "{ran}");
+}
