@@ -579,7 +579,15 @@ impl Hands {
             };
             let (mut lines, mut newest) = (pin!(lines), Newest::default());
             // What came before an error is more than nothing.
-            while let Some(Ok(line)) = lines.next().await {
+            while let Some(line) = lines.next().await {
+                let line = match line {
+                    Ok(line) => line,
+                    Err(error) => {
+                        let text = format!("orca: an unknown number of lines were lost after this one: {error}");
+                        newest.add(&Line { at: crate::clock::now(), source: Source::Orca, text });
+                        break;
+                    }
+                };
                 let source = match line.source {
                     docker::Source::Stdout => Source::Stdout,
                     docker::Source::Stderr => Source::Stderr,

@@ -35,6 +35,10 @@ pub const LINE_BYTES_MAX: usize = 8 << 10;
 /// Most bytes one replica may print in a second: enough for a stack trace per request at some hundred requests,
 /// too little to wear out a disk. What is over is dropped and counted.
 pub const BYTES_PER_SECOND_MAX: usize = 512 << 10;
+/// The first line of every file but a log's first. It is not a record, so [`Line::decode`] skips it.
+const CONTINUATION: &[u8] = b"continued\n";
+const ROTATED: &str =
+    "orca: an unknown number of lines were lost before this one; only the end of a module's log is kept";
 /// Between two tries to open a file.
 const OPEN_PAUSE: Duration = Duration::from_secs(1);
 /// Lines a follower takes from the file at once, so that it never holds a whole file.
@@ -317,9 +321,14 @@ impl Log {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
-        let next = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&self.paths.current)?;
+        let mut next = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&self.paths.current)?;
+        if let Err(error) = next.write_all(CONTINUATION) {
+            // Otherwise the next try would rename this file over the full one.
+            fs::remove_file(&self.paths.current)?;
+            return Err(error);
+        }
         inner.file = Some(next);
-        inner.end = End { file: inner.end.file + 1, bytes: 0 };
+        inner.end = End { file: inner.end.file + 1, bytes: CONTINUATION.len() as u64 };
         inner.is_full = false;
         Ok(())
     }
@@ -413,8 +422,12 @@ struct Record<'a> {
 
 impl Record<'_> {
     fn encode(&self) -> Vec<u8> {
+        self.encode_up_to(LINE_BYTES_MAX)
+    }
+
+    fn encode_up_to(&self, bytes_max: usize) -> Vec<u8> {
         let Record { at, source, text } = self;
-        let kept = &text[..text.len().min(LINE_BYTES_MAX)];
+        let kept = &text[..text.len().min(bytes_max)];
         // What is not UTF-8 becomes U+FFFD; what would end the line early becomes a space.
         let mut line =
             format!("{} {} {}", at.0, source.word(), String::from_utf8_lossy(kept).replace(['\n', '\r'], " "));
@@ -470,17 +483,23 @@ impl Snapshot {
         let wanted = query.tail.unwrap_or(usize::MAX);
         let files = self.previous.iter().map(|file| (file, u64::MAX));
         let files = files.chain(self.current.iter().map(|(file, bytes)| (file, *bytes)));
-        let mut lines = VecDeque::new();
+        let (mut lines, mut is_first, mut is_rotated) = (VecDeque::new(), true, false);
         for (mut file, bytes) in files {
             file.rewind()?;
             let mut file = BufReader::new(file.take(bytes));
             let mut record = Vec::new();
             while file.read_until(b'\n', &mut record)? > 0 {
-                if let Some(line) = Line::decode(&record)
-                    && query.since.is_none_or(|since| line.at >= since)
-                {
-                    lines.push_back(line);
-                    if lines.len() > wanted {
+                is_rotated |= std::mem::take(&mut is_first) && record == CONTINUATION;
+                if let Some(line) = Line::decode(&record) {
+                    if std::mem::take(&mut is_rotated) && query.since.is_none_or(|since| line.at > since) {
+                        // Dated before the line, so that a reader that resumes there does not get it again.
+                        let at = line.at - Duration::from_millis(1);
+                        lines.push_back(Line { at, source: Source::Orca, text: ROTATED.to_owned() });
+                    }
+                    if query.since.is_none_or(|since| line.at >= since) {
+                        lines.push_back(line);
+                    }
+                    while lines.len() > wanted {
                         lines.pop_front();
                     }
                 }
@@ -699,6 +718,19 @@ mod tests {
             .collect();
         assert_eq!(sizes.len(), 2);
         assert!(sizes.iter().all(|size| *size <= FILE_BYTES_MAX), "{sizes:?}");
+    }
+
+    #[test]
+    fn a_log_whose_first_file_was_deleted_starts_with_a_notice() {
+        let (_directory, logs) = logs();
+        let (writer, mut clock) = (logs.writer(REPLICA), Instant::now());
+        let has_notice = |query| logs.read(REPLICA, query).unwrap()[0].text == ROTATED;
+        fill(&writer, 1, &mut clock);
+        assert!(!has_notice(Query::default()));
+        fill(&writer, 1, &mut clock);
+        assert!(has_notice(Query::default()));
+        assert!(!has_notice(Query { tail: Some(3), since: None }));
+        assert!(!has_notice(Query { tail: None, since: Some(Timestamp(1)) }));
     }
 
     #[tokio::test]

@@ -20,7 +20,7 @@ use super::{Line, Logs, Paths, Record, Source};
 /// Lines kept of a container, and bytes of them: what led to its end, not its life.
 const LINES_MAX: u32 = 20_000;
 const LINES_BYTES_MAX: usize = 4 << 20;
-/// The Docker log records to read. A longer log then exceeds one of the two limits, even if long lines span several records.
+/// The tail to read. A longer log then exceeds one of the two limits, even if the tail is counted in Docker's records.
 pub const TAIL: u32 = LINES_MAX + 1024;
 const DROPPED: &str =
     "orca: an unknown number of lines were lost before this one; only the end of a removed container's log is kept";
@@ -45,7 +45,7 @@ pub struct Newest {
 
 impl Newest {
     pub fn add(&mut self, line: &Line) {
-        let record = Record { at: line.at, source: line.source, text: line.text.as_bytes() }.encode();
+        let record = Record { at: line.at, source: line.source, text: line.text.as_bytes() }.encode_up_to(usize::MAX);
         self.bytes += record.len();
         self.lines.push_back((line.at, record));
         while (self.bytes > LINES_BYTES_MAX || self.lines.len() > LINES_MAX as usize)
@@ -273,6 +273,14 @@ mod tests {
         // A reader that already has the dropped lines gets no notice.
         let rest = logs.read(ReplicaId(1), Query { since: Some(Timestamp(998)), tail: None }).unwrap();
         assert_eq!(rest.len(), 2);
+    }
+
+    #[test]
+    fn a_long_line_of_a_container_is_kept_whole() {
+        let (_directory, logs, service) = logs();
+        let long = "x".repeat(40_000);
+        logs.keep(&service, ReplicaId(1), &newest(&[long.as_str()])).unwrap();
+        assert_eq!(texts(&logs, 1), [long]);
     }
 
     #[test]

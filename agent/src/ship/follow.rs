@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use orca_cluster::id::ReplicaId;
-use orca_cluster::outbox::{Line, LogStream, Mark};
+use orca_cluster::outbox::{BATCH_BYTES, Line, LogStream, Mark};
 use orca_cluster::time::Timestamp;
 use orca_wire::cause::chain;
 use tokio::time::sleep;
@@ -125,10 +125,19 @@ impl Follower {
     }
 
     fn pass(&mut self, place: &mut Place, at: Timestamp, stream: LogStream, text: &str) {
-        if let Some(mark) = place.next(at) {
-            self.read = self.read.max(mark);
-            let Source { service, .. } = &self.source;
-            self.shipper.put(Line { at, service, replica: self.replica, stream, text }, mark);
+        let mut rest = text;
+        loop {
+            // Collectors refuse longer records.
+            let text;
+            (text, rest) = rest.split_at(rest.floor_char_boundary(BATCH_BYTES));
+            if let Some(mark) = place.next(at) {
+                self.read = self.read.max(mark);
+                let Source { service, .. } = &self.source;
+                self.shipper.put(Line { at, service, replica: self.replica, stream, text }, mark);
+            }
+            if rest.is_empty() {
+                return;
+            }
         }
     }
 }

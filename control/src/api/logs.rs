@@ -18,12 +18,15 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::warn;
 
-use super::{Core, Items, STREAM_QUEUE, failed, invalid, no_service, not_found};
+use super::{Core, Items, failed, invalid, no_service, not_found};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
 
 /// How long a line that is followed waits for earlier ones of other replicas. Nodes are milliseconds apart.
 const REORDER_WINDOW: Duration = Duration::from_millis(150);
+
+/// Lines that wait in each queue. Each may have 1 MiB.
+const LINES_QUEUED: usize = 64;
 
 /// Lines held back at most; more are passed on at once, in the order they came.
 const HELD_MAX: usize = 10_000;
@@ -31,7 +34,7 @@ const HELD_MAX: usize = 10_000;
 /// Most lines `tail` may ask for: they are held in memory until the last is known.
 const TAIL_MAX: u32 = 100_000;
 
-/// And most bytes of them: a line may have 256 KiB, and everybody who may read may ask.
+/// And most bytes of them: a line may have 1 MiB, and everybody who may read may ask.
 const TAIL_BYTES_MAX: usize = 64 << 20;
 
 /// A followed replica whose log ended is asked again after this: its container may not be there yet.
@@ -116,7 +119,7 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
         return Err(failed(format!("the logs are on {node}, which is not connected")));
     }
 
-    let (send, lines) = mpsc::channel(STREAM_QUEUE);
+    let (send, lines) = mpsc::channel(LINES_QUEUED);
     let core = core.clone();
     tokio::spawn(async move {
         let job = Job { core, query, module };
@@ -180,7 +183,7 @@ async fn remembered(
         let (core, errand) = (core.clone(), errand.clone());
         asked.spawn(async move {
             // Kept open: one line fits.
-            let (line, _lines) = mpsc::channel(STREAM_QUEUE);
+            let (line, _lines) = mpsc::channel(LINES_QUEUED);
             let (last, ended) = pass_on(&core, node, errand, &line).await;
             ended.map(|()| last.map(|_| (replica, node)))
         });
@@ -219,7 +222,7 @@ impl Job {
         let mut readers = JoinSet::new();
         let mut queues = Vec::new();
         for (replica, node) in sources {
-            let (line, lines) = mpsc::channel(STREAM_QUEUE);
+            let (line, lines) = mpsc::channel(LINES_QUEUED);
             let errand = self.errand(replica, self.query.since, tail, false);
             let core = self.core.clone();
             readers.spawn(async move {
@@ -237,6 +240,8 @@ impl Job {
         }
         let last = self.query.tail.map(|tail| usize::try_from(tail).unwrap_or(usize::MAX));
         let (mut kept, mut bytes) = (VecDeque::<LogLine>::new(), 0);
+        // The newest line of the tail that was dropped because of its size.
+        let mut dropped = None;
         loop {
             let earliest = heads.iter().enumerate().filter_map(|(at, head)| Some((head.as_ref()?.at, at))).min();
             let Some((_, at)) = earliest else { break };
@@ -258,11 +263,17 @@ impl Job {
                         && let Some(oldest) = kept.pop_front()
                     {
                         bytes -= oldest.text.len();
+                        dropped = (kept.len() < last).then_some(oldest);
                     }
                 }
             }
         }
-        for line in kept {
+        let notice = dropped.map(|line| {
+            let limit = TAIL_BYTES_MAX >> 20;
+            let text = format!("orca: lines were lost before this one; a tail has at most {limit} MiB, so use --since");
+            LogLine { stream: LogStream::Stderr, text, ..line }
+        });
+        for line in notice.into_iter().chain(kept) {
             if send.send(Ok(line)).await.is_err() {
                 return;
             }
@@ -275,7 +286,7 @@ impl Job {
 
     /// What is being written, by the replicas there are and those that come.
     async fn follow(&self, mut sources: BTreeSet<(ReplicaId, NodeId)>, send: mpsc::Sender<Result<LogLine, Refused>>) {
-        let (line, mut lines) = mpsc::channel(STREAM_QUEUE);
+        let (line, mut lines) = mpsc::channel(LINES_QUEUED);
         let mut readers = JoinSet::new();
         let start = |readers: &mut JoinSet<()>, replica, node, first| {
             // One that comes later is read from its beginning.

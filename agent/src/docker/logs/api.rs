@@ -17,6 +17,8 @@ use super::record::{Limits, Piece, Record, Source};
 
 /// The tails that are tried before the whole log, which Docker has to decode from its start.
 const TAILS: [u32; 2] = [32, 1024];
+/// A longer tail is counted in records: finding its first line would take too long when a container is removed.
+const LINE_TAIL_MAX: u32 = 10_000;
 /// Limits the request rate for a busy container.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The bytes that the JSON syntax, the stream and the time add to the text of a record.
@@ -49,6 +51,10 @@ impl<'a> Reader<'a> {
         tail: Option<u32>,
         limits: Option<Limits>,
     ) -> Result<(), Error> {
+        let tail = match tail {
+            Some(lines @ 1..=LINE_TAIL_MAX) => self.records_of_tail(lines).await?,
+            other => other,
+        };
         if let (None, Some(limits)) = (tail, limits)
             && self.may_be_incomplete(since, limits).await?
         {
@@ -63,6 +69,25 @@ impl<'a> Reader<'a> {
             }
         }
         Ok(())
+    }
+
+    /// The number of records in the last `lines` lines; `None` if the log has no more than that. Docker's `tail` counts
+    /// records.
+    async fn records_of_tail(&self, lines: u32) -> Result<Option<u32>, Error> {
+        let mut count = lines + 1;
+        loop {
+            let records = records(self.client, self.container, None, Some(count), false);
+            let ends: Vec<bool> = records.map_ok(|record| record.ends_line()).try_collect().await?;
+            // The newest line may be unfinished.
+            let mut last_records = (0_u32..).zip(ends.iter().rev()).filter(|(newer, is_end)| *newer == 0 || **is_end);
+            if let Some((newer, _)) = last_records.nth(lines as usize) {
+                return Ok(Some(newer));
+            }
+            if ends.len() < count as usize {
+                return Ok(None);
+            }
+            count = count.saturating_mul(4);
+        }
     }
 
     /// Sends new records until the container exits.

@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufRead as _};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +18,7 @@ use rustix::fs::{AtFlags, StatxFlags, statx};
 use serde::Deserialize;
 use tokio::sync::Notify;
 
-use super::record::{Limits, Piece, Record, Source};
+use super::record::{Limits, PART_LENGTH, Piece, Record, Source};
 
 /// The disk space and the file descriptors that a slow consumer may hold, unless the log's own limits are higher.
 const BACKLOG_BYTES_MAX: u64 = 256 << 20;
@@ -82,7 +83,7 @@ struct Json {
 }
 
 impl Reader {
-    /// Starts at the last `tail` records, or at the oldest. Files that were last written before `since` are skipped.
+    /// Starts at the last `tail` lines, or at the oldest. Files that were last written before `since` are skipped.
     pub fn open(path: PathBuf, limits: Limits, since: Option<Duration>, tail: Option<u32>) -> io::Result<Reader> {
         let all = list(&path, limits, None)?.0;
         let newest = all.last().ok_or(io::ErrorKind::NotFound)?.clone();
@@ -92,7 +93,7 @@ impl Reader {
         };
         let skipped = all[..all.len() - 1].iter().take_while(is_too_old).count();
         let start = match tail {
-            Some(records) => find_tail(&all[skipped..], records)?.map(|(index, offset)| (skipped + index, offset)),
+            Some(lines) => find_tail(&all[skipped..], lines)?.map(|(index, offset)| (skipped + index, offset)),
             None => None,
         };
         let starts_with_gap = start.is_none() && skipped == 0 && is_incomplete(&all, limits);
@@ -245,11 +246,11 @@ fn list(path: &Path, limits: Limits, known: Option<u64>) -> io::Result<(Vec<Open
     Err(io::Error::other("the files are rotated faster than they can be listed"))
 }
 
-/// The file and the offset at which the last `records` records start; `None` if there are no more than that.
-fn find_tail(files: &[Opened], records: u32) -> io::Result<Option<(usize, u64)>> {
-    let (mut remaining, mut chunk) = (records, vec![0; CHUNK]);
+/// The file and the offset at which the last `lines` lines start; `None` if there are no more than that.
+fn find_tail(files: &[Opened], lines: u32) -> io::Result<Option<(usize, u64)>> {
+    let (mut remaining, mut chunk) = (lines, vec![0; CHUNK]);
     for (index, Opened { file, .. }) in files.iter().enumerate().rev() {
-        let mut end = file.metadata()?.len();
+        let (mut end, mut next_boundary) = (file.metadata()?.len(), None);
         while end > 0 {
             let start = end.saturating_sub(CHUNK as u64);
             let chunk = &mut chunk[..(end - start) as usize];
@@ -258,14 +259,31 @@ fn find_tail(files: &[Opened], records: u32) -> io::Result<Option<(usize, u64)>>
             while rest.skip_until(b'\n')? > 0 {
                 ends.extend(Some(chunk.len() - rest.len()).filter(|end| chunk[end - 1] == b'\n'));
             }
-            if let Some(end) = ends.iter().rev().nth(remaining as usize) {
-                return Ok(Some((index, start + *end as u64)));
+            for boundary in ends.iter().rev().map(|end| start + *end as u64).chain((start == 0).then_some(0)) {
+                let Some(record_end) = next_boundary.replace(boundary) else { continue };
+                // The newest line may be unfinished.
+                if remaining == lines || ends_line(file, boundary..record_end)? {
+                    if remaining == 0 {
+                        return Ok(Some((index, record_end)));
+                    }
+                    remaining -= 1;
+                }
             }
-            remaining -= ends.len() as u32;
             end = start;
         }
     }
     Ok(None)
+}
+
+/// Whether the record at this position is the last of its line. Only a long record has to be read for that.
+fn ends_line(file: &File, position: Range<u64>) -> io::Result<bool> {
+    let length = usize::try_from(position.end - position.start).unwrap_or(usize::MAX);
+    if !(PART_LENGTH..=RECORD_LENGTH_MAX).contains(&length) {
+        return Ok(true);
+    }
+    let mut record = vec![0; length];
+    file.read_exact_at(&mut record, position.start)?;
+    Ok(parse(&record).is_none_or(|record| record.ends_line()))
 }
 
 /// Whether the first file of the log has been deleted. Docker creates that file before the container starts, and every other
@@ -400,6 +418,23 @@ mod tests {
         writer.fill(1);
         let tails = [None, Some(9), Some(3), Some(2), Some(0)].map(|tail| read(&mut writer.reader(tail)));
         assert_eq!(tails, ["[lost] 3 4 5 6", "[lost] 3 4 5 6", "4 5 6", "5 6", ""]);
+    }
+
+    #[test]
+    fn a_tail_counts_lines_and_not_their_parts() {
+        let mut writer = Writer::new(3);
+        writer.write(2);
+        let part = "x".repeat(PART_LENGTH);
+        let append = |text: &str| {
+            let record = serde_json::json!({"log": text, "stream": "stdout", "time": "2000-01-01T00:00:00Z"});
+            writer.append(format!("{record}\n").as_bytes());
+        };
+        append(&part);
+        writer.rotate();
+        append(&part);
+        append("end\n");
+        let tails = [1, 2].map(|tail| read(&mut writer.reader(Some(tail))).replace(&part, "part"));
+        assert_eq!(tails, ["part part end", "2 part part end"]);
     }
 
     proptest! {

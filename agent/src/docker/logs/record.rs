@@ -5,8 +5,10 @@ use std::time::Duration;
 use orca_cluster::outbox::Loss;
 use orca_cluster::time::Timestamp;
 
-/// Docker splits a line into records of 16 KiB; a line longer than this is cut into several.
-const LINE_LENGTH_MAX: usize = 256 << 10;
+/// Docker splits a line into records of this length, which all have the time of the first.
+pub const PART_LENGTH: usize = 16 << 10;
+/// A longer line is split, because every reader holds whole lines in memory.
+const LINE_LENGTH_MAX: usize = 1 << 20;
 
 /// The rotation settings of a container's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,7 +17,7 @@ pub struct Limits {
     pub files: u32,
 }
 
-/// A line or a part of one. The last part ends with a newline.
+/// A line or a part of one. The last part ends with a newline, unless the process exited without writing one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     pub time: jiff::Timestamp,
@@ -67,6 +69,10 @@ impl Record {
         Timestamp(u64::try_from(self.time.as_millisecond()).unwrap_or_default())
     }
 
+    pub fn ends_line(&self) -> bool {
+        self.bytes.ends_with(b"\n") || self.bytes.len() < PART_LENGTH
+    }
+
     fn into_line(self) -> LogEntry {
         let (at, Record { source, mut bytes, .. }) = (self.at(), self);
         bytes.truncate(bytes.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1));
@@ -111,18 +117,29 @@ impl Assembler {
         };
         self.last = record.at();
         let mut entries = Vec::from_iter(self.close_gap(self.last));
+        let (since, ends_line) = (self.since, record.ends_line());
+        let mut emit = |line: Record| {
+            if since.is_none_or(|since| line.at() >= since) {
+                entries.push(line.into_line());
+            }
+        };
         let unfinished = &mut self.unfinished[record.source as usize];
         let line = match unfinished.take() {
-            Some(mut line) => {
+            Some(mut line) if line.time == record.time => {
                 line.bytes.extend(record.bytes);
                 line
             }
+            // The process exited exactly at the end of a part, and this record is from its next start.
+            Some(line) => {
+                emit(line);
+                record
+            }
             None => record,
         };
-        if !line.bytes.ends_with(b"\n") && line.bytes.len() < LINE_LENGTH_MAX {
+        if ends_line || line.bytes.len() > LINE_LENGTH_MAX {
+            emit(line);
+        } else {
             *unfinished = Some(line);
-        } else if self.since.is_none_or(|since| line.at() >= since) {
-            entries.push(line.into_line());
         }
         entries
     }
@@ -149,13 +166,18 @@ mod tests {
         Piece::Record(Record { time, source: Source::Stdout, bytes: bytes.to_vec() })
     }
 
+    /// A full part of a long line. [`check`] omits the padding.
+    fn part(millisecond: i64, end: &[u8]) -> Piece {
+        record(millisecond, &[vec![b'_'; PART_LENGTH - end.len()], end.to_vec()].concat())
+    }
+
     #[track_caller]
     fn check<const N: usize>(pieces: [Piece; N], since: Option<u64>, expected: &str) {
         let mut assembler = Assembler::new(Timestamp(0), since.map(Timestamp));
         let mut entries: Vec<_> = pieces.into_iter().flat_map(|piece| assembler.add(piece)).collect();
         entries.extend(assembler.finish(Timestamp(99)));
         let words = entries.into_iter().map(|entry| match entry {
-            LogEntry::Line(line) => format!("{}:{}", line.at.0, line.text),
+            LogEntry::Line(line) => format!("{}:{}", line.at.0, line.text.replace('_', "")),
             LogEntry::Lost(Loss { lines, is_count_incomplete, from, until }) => {
                 format!("{}-{}:{lines}{} lost", from.0, until.0, if is_count_incomplete { "+" } else { "" })
             }
@@ -166,15 +188,22 @@ mod tests {
     #[test]
     fn lines_are_assembled_from_records() {
         check([record(1, b"a b\n"), record(2, b"c\r\n"), record(3, b"\n")], None, "1:a b, 2:c, 3:");
-        check([record(1, b"be"), record(2, b"gin\n"), record(3, b"the end")], None, "1:begin, 3:the end");
-        check([record(1, b"gr\xc3"), record(1, b"\xb6\xc3\x9f"), record(1, b"er \xff!\n")], None, "1:größer \u{fffd}!");
+        check([part(1, b"be"), record(1, b"gin\n"), record(3, b"the end")], None, "1:begin, 3:the end");
+        check([part(1, b"gr\xc3"), record(1, b"\xb6\xc3\x9fer \xff!\n")], None, "1:größer \u{fffd}!");
         check([record(1, b"a\n"), record(2, b"b\n")], Some(2), "2:b");
+    }
+
+    #[test]
+    fn the_last_words_of_a_process_are_not_joined_to_its_next_start() {
+        check([record(1, b"fatal"), record(2, b"starting\n")], None, "1:fatal, 2:starting");
+        check([record(1, b"fatal"), record(2, b"starting\n")], Some(2), "2:starting");
+        check([part(1, b"fatal"), record(2, b"starting\n")], None, "1:fatal, 2:starting");
     }
 
     #[test]
     fn a_gap_is_dated_by_the_records_around_it() {
         check(
-            [record(1, b"a\n"), record(2, b"cut"), Piece::Gap(Some(7)), record(5, b"b\n")],
+            [record(1, b"a\n"), part(2, b"cut"), Piece::Gap(Some(7)), record(5, b"b\n")],
             None,
             "1:a, 2-5:7 lost, 5:b",
         );
