@@ -659,12 +659,12 @@ pub struct LogsArgs {
     /// Keep printing new lines as they come
     #[arg(short, long)]
     pub follow: bool,
-    /// Show lines from this time on: 10m, 2h, 2026-01-31T14:00:00Z
+    /// Show lines from this time on: 10m, 1w, 2026-01-31 (local time), 2026-01-31T14:00:00Z
     #[arg(long, value_name = "WHEN")]
     pub since: Option<String>,
-    /// Show only the last lines, this many [default: 100 when following, else all]
+    /// Show only the last lines: a number, or `all` [default: 100 when following, else all]
     #[arg(short = 'n', long, value_name = "LINES")]
-    pub tail: Option<u32>,
+    pub tail: Option<Tail>,
     /// Show only this replica: r12
     #[arg(long, value_name = "REPLICA")]
     pub replica: Option<ReplicaId>,
@@ -674,6 +674,24 @@ pub struct LogsArgs {
     /// Put the time in front of each line
     #[arg(short, long)]
     pub timestamps: bool,
+}
+
+/// How much of the end of a log is shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tail {
+    All,
+    Lines(u32),
+}
+
+impl FromStr for Tail {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Tail, String> {
+        match text {
+            "all" => Ok(Tail::All),
+            _ => text.parse().map(Tail::Lines).map_err(|_| "write a number of lines, or `all`".to_owned()),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Args)]
@@ -1209,7 +1227,7 @@ pub struct EventsArgs {
     /// Show only events of this project
     #[arg(short, long)]
     pub project: Option<Label>,
-    /// Show events from this time on: 10m, 2h, 2026-01-31T14:00:00Z
+    /// Show events from this time on: 10m, 1w, 2026-01-31 (local time), 2026-01-31T14:00:00Z
     #[arg(long, value_name = "WHEN")]
     pub since: Option<String>,
     /// Show only the last events, this many

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use orca_cluster::human::age;
 use orca_cluster::time::Timestamp;
@@ -12,7 +13,7 @@ pub fn now() -> Timestamp {
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// `500ms`, `30s`, `10m`, `2h`, `7d`, or several together: `1h30m`.
+/// `500ms`, `30s`, `10m`, `2h`, `7d`, `2w`, or several together: `1h30m`.
 pub fn parse_span(text: &str) -> Result<Duration, String> {
     let wrong = || format!("`{text}` is not a duration; write for example 30s, 10m, 2h or 7d");
     let mut rest = text.trim();
@@ -31,6 +32,7 @@ pub fn parse_span(text: &str) -> Result<Duration, String> {
             "m" | "min" => 60_000,
             "h" => 3_600_000,
             "d" => 86_400_000,
+            "w" => 604_800_000,
             _ => return Err(wrong()),
         };
         let number: u64 = number.parse().map_err(|_| wrong())?;
@@ -40,15 +42,19 @@ pub fn parse_span(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_millis(millis))
 }
 
-/// A point in time: so long ago (`10m`), or a date (`2026-01-31T14:00:00Z`).
-pub fn parse_moment(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+/// A point in time: so long ago (`10m`), or a date with an optional time and offset (`2026-01-31T14:00:00Z`). Without an
+/// offset it is in `zone`.
+pub fn parse_moment(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, String> {
     if let Ok(span) = parse_span(text) {
         return Ok(now - span);
     }
-    let parsed: Result<jiff::Timestamp, _> = text.parse();
-    match parsed.map(|at| u64::try_from(at.as_millisecond())) {
-        Ok(Ok(millis)) => Ok(Timestamp(millis)),
-        _ => Err(format!("`{text}` is neither a duration (10m, 2h) nor a date (2026-01-31T14:00:00Z)")),
+    let local = || Some(text.parse::<DateTime>().ok()?.to_zoned(zone.clone()).ok()?.timestamp());
+    match text.parse::<jiff::Timestamp>().ok().or_else(local) {
+        // Nothing is older than 1970.
+        Some(at) => Ok(Timestamp(u64::try_from(at.as_millisecond()).unwrap_or_default())),
+        None => Err(format!(
+            "`{text}` is neither a duration (10m, 2h, 1w) nor a date (2026-01-31, 2026-01-31T14:00, 2026-01-31T14:00:00Z)"
+        )),
     }
 }
 
@@ -101,9 +107,22 @@ mod tests {
     #[test]
     fn a_moment_is_relative_or_a_date() {
         let now = Timestamp(1_000_000_000);
-        assert_eq!(parse_moment("10m", now), Ok(Timestamp(999_400_000)));
-        assert_eq!(parse_moment("1970-01-01T00:00:02Z", now), Ok(Timestamp(2_000)));
-        assert!(parse_moment("yesterday", now).is_err());
+        let zone = TimeZone::fixed(jiff::tz::offset(1));
+        for (text, millis) in [
+            ("10m", 999_400_000),
+            ("1w", 395_200_000),
+            ("1970-01-01T00:00:02Z", 2_000),
+            ("1970-01-01T02:00:02+02:00", 2_000),
+            ("1970-01-02", 82_800_000),
+            ("1970-01-01T01:01", 60_000),
+            ("1970-01-01 01:01:05", 65_000),
+            ("1969-01-01", 0),
+        ] {
+            assert_eq!(parse_moment(text, now, &zone), Ok(Timestamp(millis)), "{text}");
+        }
+        for text in ["yesterday", "2026-02-30", "10", ""] {
+            assert!(parse_moment(text, now, &zone).is_err(), "{text}");
+        }
     }
 
     #[test]

@@ -317,6 +317,7 @@ fn logs_are_read_filtered_and_followed() {
     let found = read(&["--grep", "EARLY"]);
     assert!(found.contains("EARLY-ONE") && !found.contains("early-one") && !found.contains("late"), "{found}");
     assert_eq!(read(&["--tail", "1"]).lines().count(), 1);
+    assert!(read(&["--tail", "all", "--since", "2020-01-31"]).lines().count() > 1);
     let lines = node.json_lines(&["logs", &web]);
     let said =
         |text: &str| lines.iter().find(|line| line["text"] == text).unwrap_or_else(|| panic!("no {text}")).clone();

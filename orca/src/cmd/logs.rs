@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::tz::TimeZone;
 use orca_cluster::event::Event;
 use orca_cluster::id::ServiceName;
 use orca_cluster::time::Timestamp;
@@ -17,7 +18,7 @@ use tokio::time::sleep;
 
 use super::session;
 use super::status::stopped;
-use crate::cli::{EventsArgs, Global, LogsArgs};
+use crate::cli::{EventsArgs, Global, LogsArgs, Tail};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::output::text::{Ink, Text};
@@ -35,7 +36,11 @@ pub async fn logs(args: LogsArgs, global: &Global, output: &Output) -> Result<Ex
     let LogsArgs { service, follow, since, tail, replica, grep, timestamps } = args;
     let since = moment_of(since)?;
     let session = session(global).await?;
-    let tail = tail.or_else(|| (follow && since.is_none()).then_some(TAIL_FOLLOWING));
+    let tail = match tail {
+        Some(Tail::Lines(lines)) => Some(lines),
+        Some(Tail::All) => None,
+        None => (follow && since.is_none()).then_some(TAIL_FOLLOWING),
+    };
     let (service, named) = match session.aim(&service).await? {
         Aim::Service(service, named) => (service, named),
         Aim::Project(_, services) => {
@@ -220,7 +225,7 @@ pub async fn events(args: EventsArgs, global: &Global, output: &Output) -> Resul
 }
 
 fn moment_of(text: Option<String>) -> Result<Option<Timestamp>, Failure> {
-    text.map(|text| moment::parse_moment(&text, moment::now())).transpose().map_err(Failure::input)
+    text.map(|text| moment::parse_moment(&text, moment::now(), &TimeZone::system())).transpose().map_err(Failure::input)
 }
 
 /// Shows what comes. Following, a lost connection is taken up again after the time of the last line that was shown.
