@@ -122,12 +122,12 @@ fn a_client_that_stops_waiting_says_whether_the_work_continues() {
 }
 
 #[test]
-fn output_that_a_server_crash_interrupts_is_reported_as_incomplete() {
+fn output_that_a_restart_of_its_node_interrupts_is_reported_as_incomplete() {
     requires_docker!();
     let mut node = deployed();
-    let command = started(&node, &["run", &node.name("web"), "--", "bytes", "1", "3000"]);
-    node.kill9();
+    let mut command = started(&node, &["run", &node.name("web"), "--", "bytes", "1", "600000"]);
+    node.terminate();
     node.boot();
-    let ran = command.end();
-    assert!(ran.code == 1 && ran.stderr.contains("exited with code 0, but its output may be incomplete"), "{ran}");
+    wait_until("the warning", PATIENCE, || command.stderr().contains("output may be missing from here on"));
+    assert!(command.is_running(), "it still waits for the result: {}", command.stderr());
 }
