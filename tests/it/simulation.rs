@@ -1,6 +1,6 @@
 //! The seeded simulator in the ordinary test run; `cargo xtask test --seeds N` runs more.
 
-use orca_tests::sim::run_seed;
+use orca_tests::sim::{rollouts, run_seed};
 
 /// Seeds of the ordinary run, in slices so that a test runner can spread them over cores, and small enough for a busy
 /// machine to end each within the runner's time limit.
@@ -30,6 +30,14 @@ slices! {
     every_promise_holds_in_seeds_140_to_159: 7,
     every_promise_holds_in_seeds_160_to_179: 8,
     every_promise_holds_in_seeds_180_to_199: 9,
+}
+
+/// Every third combination, which includes each strategy, phase and disturbance. `cargo xtask sim --workload rollouts` runs all.
+#[test]
+fn disturbed_rollouts_end_as_users_chose() {
+    for seed in (0..rollouts::COMBINATIONS).step_by(3) {
+        rollouts::run_seed(seed);
+    }
 }
 
 #[test]

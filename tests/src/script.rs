@@ -24,7 +24,7 @@ use orca_cluster::time::Timestamp;
 use orca_cluster::version::ClusterVersion;
 use orca_cluster::view::View;
 
-use crate::sim::workload::{project, put};
+use crate::sim::workload::{project, put, rollback};
 use crate::sim::{Faults, Setup, World};
 
 /// How long a story may take to settle.
@@ -298,6 +298,28 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             world.invariants.data.is_enforced = true;
             return None;
         }
+        // Checks the invariants about users' choices, which need a new image in every deploy.
+        "check-intent" => {
+            world.invariants.intent.is_enforced = true;
+            return None;
+        }
+        // How many containers of each image a service runs: `ok:1 x2, ok:2 x1`. Nodes that are cut off do not count.
+        "images" => {
+            let (name, mut counts) = (service(rest, world), BTreeMap::<&str, u32>::new());
+            let nodes = world.nodes.values().filter(|node| !node.cut_off);
+            for container in nodes.flat_map(|node| node.runtime.containers.values()) {
+                if container.service == name && container.running.is_some() && container.once.is_none() {
+                    *counts.entry(container.image.as_str()).or_default() += 1;
+                }
+            }
+            let counts: Vec<String> = counts.iter().map(|(image, count)| format!("{image} x{count}")).collect();
+            return Some(if counts.is_empty() { "none".to_owned() } else { counts.join(", ") });
+        }
+        // How many replicas and attempts are placed on a node.
+        "placed-on" => {
+            let id = node(world, rest);
+            return Some(world.state.placements.values().filter(|placed| placed.node == id).count().to_string());
+        }
         "down" => Command::Remove { service: service(rest, world), volumes: false },
         // What happened, of one kind.
         "events" => {
@@ -407,14 +429,12 @@ fn step(world: &mut World, command: &str) -> Option<String> {
         "restart" => Command::Restart { service: service(rest, world), pull: false },
         "rm" => Command::Remove { service: service(rest, world), volumes: true },
         "promote" => Command::Promote { service: service(rest, world) },
-        "rollback" => {
-            let (name, to) = rest.split_once(' ').map_or((rest, None), |(name, to)| (name, Some(to)));
-            let to = to.map(|to| to.parse().expect("rollback web v2"));
-            let service = service(name, world);
-            let settled = world.state.services.get(&service).filter(|deployed| deployed.rollout.is_none());
-            let to = to.or_else(|| settled?.previous());
-            Command::Rollback { service, to }
-        }
+        "rollback" => match rest.split_once(' ') {
+            Some((name, to)) => {
+                Command::Rollback { service: service(name, world), to: Some(to.parse().expect("rollback web v2")) }
+            }
+            None => rollback(world, service(rest, world)),
+        },
         other => panic!("`{other}` is no command of a story"),
     };
     match world.command(command) {

@@ -5,6 +5,7 @@
 //! never when leadership is lost meanwhile.
 
 pub mod invariant;
+pub mod rollouts;
 pub mod runtime;
 pub mod storage;
 pub mod workload;
@@ -63,6 +64,8 @@ pub struct Faults {
 #[derive(Debug)]
 pub struct World {
     pub seed: u64,
+    /// The value of `--workload` that replays it.
+    workload: &'static str,
     /// The steady time.
     pub now: Timestamp,
     /// What the clocks of all machines show.
@@ -233,6 +236,7 @@ impl World {
         let Setup { seed, nodes, faults } = setup;
         let mut world = World {
             seed,
+            workload: "general",
             now: START,
             clock_ahead_secs: 0,
             rng: StdRng::seed_from_u64(seed),
@@ -365,7 +369,10 @@ impl World {
         }
         let applied = state.apply(self.log.len() as u64, entry);
         state.invariants();
-        self.state = Arc::new(state);
+        let before = std::mem::replace(&mut self.state, Arc::new(state));
+        if matches!(applied, Applied::Done { .. }) {
+            invariant::intent::check_entry(self, &before);
+        }
         invariant::schedule::check_skipped(self);
         applied
     }
@@ -1015,6 +1022,7 @@ impl World {
         invariant::tables::check(self);
         invariant::served::check(self);
         invariant::drained::note(self);
+        invariant::intent::check_capacity(self);
     }
 
     /// What holds when everything has come to rest.
@@ -1026,7 +1034,8 @@ impl World {
     /// A broken promise ends the run, with all that led to it.
     pub fn broken(&self, promise: &str) -> ! {
         let story = self.story.iter().rev().take(80).rev().cloned().collect::<Vec<_>>().join("\n");
-        panic!("{promise}\n\nthe last that happened:\n{story}\n\nreplay: cargo xtask sim --seed {:#x}\n", self.seed);
+        let replay = format!("cargo xtask sim --workload {} --seed {:#x}", self.workload, self.seed);
+        panic!("{promise}\n\nthe last that happened:\n{story}\n\nreplay: {replay}\n");
     }
 
     /// Each service in one line: `app/web v2: r4 on n1 ready, r5 on n2 starting`.

@@ -10,6 +10,9 @@ use crate::cargo::{cargo, run};
 /// Which seeds.
 #[derive(Debug, Args)]
 pub struct Arguments {
+    /// `general`: random commands and faults; `rollouts`: one disturbed rollout, much shorter
+    #[arg(long, default_value = "general", value_parser = ["general", "rollouts"])]
+    workload: String,
     /// How many seeds
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]
     seeds: u64,
@@ -26,12 +29,13 @@ pub struct Arguments {
 
 /// Runs `seeds` seeds, starting with `from`.
 pub fn range(root: &Path, from: u64, seeds: u64) -> Result<()> {
-    self::seeds(root, &Arguments { seeds, from, seed: None, story: false })
+    self::seeds(root, &Arguments { workload: "general".to_owned(), seeds, from, seed: None, story: false })
 }
 
 pub fn seeds(root: &Path, arguments: &Arguments) -> Result<()> {
-    let Arguments { seeds, from, seed, story } = arguments;
+    let Arguments { workload, seeds, from, seed, story } = arguments;
     let mut sim = cargo(root, &["run", "--quiet", "--profile", "sim", "--package", "orca-tests", "--bin", "sim", "--"]);
+    sim.args(["--workload", workload]);
     match seed {
         Some(seed) => sim.args(["--seed", seed]),
         None => sim.args(["--seeds", &seeds.to_string(), "--from", &from.to_string()]),

@@ -1,6 +1,6 @@
 //! Runs the simulator: so many seeds, or one again.
 //!
-//! `sim --seeds 1000 [--from N]`, `sim --seed 0x2a [--story]`, `sim --tell scenarios/canary.txt`
+//! `sim [--workload rollouts] --seeds 1000 [--from N]`, `sim --seed 0x2a [--story]`, `sim --tell scenarios/canary.txt`
 
 #![expect(clippy::print_stdout, reason = "a program that reports what it did")]
 
@@ -9,11 +9,12 @@ use std::process::ExitCode;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use orca_tests::sim::run_seed;
+use orca_tests::sim::{self, World, rollouts};
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
     let (mut seeds, mut from, mut one, mut story) = (1_000, 0, None, false);
+    let mut run_seed: fn(u64) -> World = sim::run_seed;
     while let Some(argument) = arguments.next() {
         let mut number = || arguments.next().as_deref().and_then(parse);
         match argument.as_str() {
@@ -21,6 +22,14 @@ fn main() -> ExitCode {
             "--from" => from = number().unwrap_or(from),
             "--seed" => one = number(),
             "--story" => story = true,
+            "--workload" => match arguments.next().as_deref() {
+                Some("general") => run_seed = sim::run_seed,
+                Some("rollouts") => run_seed = rollouts::run_seed,
+                Some(_) | None => {
+                    println!("--workload must be `general` or `rollouts`");
+                    return ExitCode::from(2);
+                }
+            },
             "--tell" => {
                 let told = arguments.next().and_then(|file| std::fs::read_to_string(file).ok());
                 let Some(told) = told else {
@@ -31,7 +40,9 @@ fn main() -> ExitCode {
                 return ExitCode::SUCCESS;
             }
             other => {
-                println!("`{other}` is not known; --seeds N, --from N, --seed N, --story, --tell FILE are");
+                println!(
+                    "`{other}` is not known; --workload NAME, --seeds N, --from N, --seed N, --story, --tell FILE are"
+                );
                 return ExitCode::from(2);
             }
         }
@@ -45,7 +56,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let begun = std::time::Instant::now();
-    let entries = run(from..from + seeds);
+    let entries = run(from..from + seeds, run_seed);
     println!(
         "{seeds} seeds from {from}, {entries} log entries, {:.1} s: every promise held",
         begun.elapsed().as_secs_f64()
@@ -54,7 +65,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs the seeds on all cores, in order of their numbers; returns how long the logs are together.
-fn run(seeds: Range<u64>) -> u64 {
+fn run(seeds: Range<u64>, run_seed: fn(u64) -> World) -> u64 {
     let next = AtomicU64::new(seeds.start);
     let entries = AtomicU64::new(0);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);

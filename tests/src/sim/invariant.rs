@@ -18,6 +18,7 @@
 //! | 16 what runs once is begun once, and no two attempts of one job, or release, run at the same time | [`once`] |
 //! | 17 a rebalance drains a replica only when its successor is ready, and the next plan is empty | [`rebalanced`] |
 //! | 18 to 20 a service never starts without its data, never has two writers, and data is never deleted unannounced | [`data`] |
+//! | 21 to 25 promotions, replica counts, rollbacks and the order of dependants are as users chose | [`intent`] |
 //! | nobody is woken for what is past or repeats at once what fails | [`busy`] |
 
 pub mod availability;
@@ -28,6 +29,7 @@ pub mod emptied;
 pub mod exclusive_volume;
 pub mod first_judgement;
 pub mod generation;
+pub mod intent;
 pub mod once;
 pub mod reached;
 pub mod rebalanced;
@@ -64,4 +66,5 @@ pub struct Ledger {
     /// The last term in which there were orders.
     pub judged: u64,
     pub data: data::Ledger,
+    pub intent: intent::Ledger,
 }

@@ -9,7 +9,7 @@ use orca_cluster::id::{Label, NodeId, ServiceName};
 use orca_cluster::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName};
 use orca_cluster::spec::toml::{self, SourceFile};
 use orca_cluster::spec::{Project, Service, Source};
-use orca_cluster::state::NodeDuty;
+use orca_cluster::state::{Deployed, NodeDuty};
 use orca_cluster::version::ClusterVersion;
 use rand::Rng;
 
@@ -173,6 +173,13 @@ fn deploy_once(world: &mut World) -> Command {
 pub fn deploy_job(more: &str) -> Command {
     let job = "[[service]]\nname = \"job\"\nmodule = \"./job.wasm\"\ntriggers = [\"cron:* * * * *\"]";
     put(project(&format!("{job}\n{more}\n")), false, false)
+}
+
+/// `orca rollback` without `--to`, as the control plane proposes it.
+pub fn rollback(world: &World, service: ServiceName) -> Command {
+    let settled = world.state.services.get(&service).filter(|deployed| deployed.rollout.is_none());
+    let to = settled.and_then(Deployed::previous);
+    Command::Rollback { service, to }
 }
 
 /// The only secret there is, set anew.
