@@ -294,6 +294,8 @@ mod tests {
             by: Actor::Orca,
             note: String::new(),
             unreleased: false,
+            scaled: false,
+            promoted: false,
         }
     }
 

@@ -6,6 +6,7 @@ pub mod attempt;
 pub mod moves;
 mod placements;
 pub mod preview;
+mod revisions;
 mod services;
 pub mod volume_move;
 mod volumes;
@@ -284,6 +285,12 @@ pub struct RevisionRecord {
     /// Of a template: its release command has to end well before a replica is made from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unreleased: bool,
+    /// Its replica count was set by `orca scale`, and survives a rollback. From cluster version 2.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub scaled: bool,
+    /// Of a template: it was promoted, so it is not a canary again after a stop. From cluster version 2.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub promoted: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

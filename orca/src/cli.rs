@@ -630,7 +630,7 @@ impl FromStr for ProxyPorts {
 pub struct RollbackArgs {
     /// `service`, or `project/service`
     pub service: ServiceArg,
-    /// The revision to go back to [default: the one before]
+    /// The revision to go back to [default: the last different configuration]
     #[arg(long, value_name = "REVISION")]
     pub to: Option<Revision>,
     #[command(flatten)]

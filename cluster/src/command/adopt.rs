@@ -209,9 +209,8 @@ impl Change<'_> {
     }
 
     fn promote_because(&mut self, service: &ServiceName, because: &str) -> Option<()> {
-        let rollout = self.rollout(service)?;
-        rollout.promoted = true;
-        let text = format!("{} promoted: {because}", rollout.to);
+        let text = format!("{} promoted: {because}", self.rollout(service)?.to);
+        self.set_promoted(service);
         self.say(Kind::Promoted, Some(service), text);
         Some(())
     }

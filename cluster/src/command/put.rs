@@ -719,6 +719,8 @@ impl Change<'_> {
             by: self.actor.clone(),
             note: "deploy".to_owned(),
             unreleased,
+            scaled: false,
+            promoted: false,
         };
         let deployed = Deployed {
             revisions: BTreeMap::from([(revision, record)]),
@@ -761,6 +763,8 @@ impl Change<'_> {
             by: self.actor.clone(),
             note: "deploy".to_owned(),
             unreleased,
+            scaled: false,
+            promoted: false,
         };
         self.revise(name, record);
     }

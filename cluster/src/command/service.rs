@@ -3,14 +3,15 @@
 use super::{Change, Detail, Refusal};
 use crate::event::Kind;
 use crate::id::{Revision, ServiceName};
-use crate::spec::change::change;
 use crate::spec::{Service, Strategy, VolumeSource, check};
 use crate::state::{
     Deployed, Direction, Failure, PlacementState, REVISIONS_KEPT, Removal, RevisionRecord, Rollout, State,
 };
+use crate::version::ClusterVersion;
 
 impl Change<'_> {
     pub(super) fn scale(&mut self, name: &ServiceName, replicas: u32) -> Result<Option<Detail>, Refusal> {
+        let scaled = self.state.version >= ClusterVersion::V2;
         let deployed = self.present(name)?;
         let record = deployed.target_record();
         let before = record.spec.replicas;
@@ -22,10 +23,22 @@ impl Change<'_> {
         if let Some(reason) = cannot_scale(&spec) {
             return Err(Refusal::CannotScale { service: name.clone(), replicas, reason });
         }
-        let record = RevisionRecord { spec, note: format!("scale to {replicas}"), ..record.clone() };
+        let record = RevisionRecord { spec, note: format!("scale to {replicas}"), scaled, ..record.clone() };
         let revision = self.revise(name, record);
+        if scaled {
+            self.scale_settled(name, replicas);
+        }
         self.say(Kind::Scaled, Some(name), format!("scaled from {before} to {replicas} replicas"));
         Ok(Some(Detail::Revision(revision)))
+    }
+
+    /// The settled revision serves until other replicas have replaced it, and again if they fail, so it gets the count too.
+    /// If only the count changes, it keeps its own: a count that cannot be reached is rolled back.
+    fn scale_settled(&mut self, name: &ServiceName, replicas: u32) {
+        let Some(deployed) = self.state.services.get_mut(name).filter(|deployed| !deployed.is_proven()) else { return };
+        if let Some(record) = deployed.settled.and_then(|settled| deployed.revisions.get_mut(&settled)) {
+            keep_count(record, replicas);
+        }
     }
 
     pub(super) fn set_stopped(&mut self, name: &ServiceName, stopped: bool) -> Result<Option<Detail>, Refusal> {
@@ -52,13 +65,20 @@ impl Change<'_> {
     }
 
     pub(super) fn restart(&mut self, name: &ServiceName, pull: bool) -> Result<Option<Detail>, Refusal> {
+        let records_promotions = self.state.version >= ClusterVersion::V2;
         let deployed = self.present(name)?;
         if let Some(rollout) = &deployed.rollout {
             return Err(busy(name, rollout));
         }
         let record = deployed.target_record();
+        // A canary that was stopped before its promotion.
+        let stays_canary = records_promotions
+            && deployed.settled.is_some()
+            && !deployed.is_proven()
+            && deployed.is_unpromoted_canary(record);
         let record = RevisionRecord {
             template: next_revision(deployed),
+            promoted: false,
             digest: if pull { None } else { record.digest.clone() },
             pull,
             note: if pull { "redeploy" } else { "restart" }.to_owned(),
@@ -67,7 +87,9 @@ impl Change<'_> {
             ..record.clone()
         };
         let revision = self.revise(name, record);
-        self.promote_at_once(name);
+        if !stays_canary {
+            self.set_promoted(name);
+        }
         let what = if pull { "redeployed" } else { "restarted" };
         self.say(Kind::Restarted, Some(name), format!("{what} as {revision}"));
         Ok(Some(Detail::Revision(revision)))
@@ -88,10 +110,10 @@ impl Change<'_> {
     pub(super) fn promote(&mut self, name: &ServiceName) -> Result<Option<Detail>, Refusal> {
         let deployed = self.present(name)?;
         let canary = matches!(deployed.spec().deploy.strategy, Strategy::Canary { .. });
-        match &mut deployed.rollout {
+        match &deployed.rollout {
             Some(rollout) if canary && rollout.direction == Direction::Forward && !rollout.promoted => {
-                rollout.promoted = true;
                 let to = rollout.to;
+                self.set_promoted(name);
                 self.say(Kind::Promoted, Some(name), format!("{to} promoted"));
                 Ok(Some(Detail::None))
             }
@@ -135,7 +157,13 @@ impl Change<'_> {
         let unreleased = deployed.revisions.get(&record.template).is_some_and(|template| template.unreleased);
         // Its replicas may be there still, and do: nothing is restarted then.
         let next = next_revision(deployed);
-        let record = record.clone();
+        let mut record = record.clone();
+        // Naming a revision that differs only in its count undoes the `scale`.
+        let target = deployed.target_record();
+        let count = (target.scaled && !record.has_configuration_of(target)).then_some(target.spec.replicas);
+        if let Some(replicas) = count {
+            keep_count(&mut record, replicas);
+        }
         let there = self
             .state
             .placements_of(name)
@@ -159,15 +187,24 @@ impl Change<'_> {
             return Err(Refusal::PortTaken { service: name.clone(), port, owner });
         }
         let revision = self.revise(name, record);
-        self.promote_at_once(name);
+        if let Some(replicas) = count {
+            self.scale_settled(name, replicas);
+        }
+        self.set_promoted(name);
         self.say(Kind::RolledBack, Some(name), format!("rolled back to {to}, as {revision}"));
         Ok(Some(Detail::Revision(revision)))
     }
 
-    /// No canary: what comes is known, and a person wants all of it now.
-    fn promote_at_once(&mut self, name: &ServiceName) {
-        if let Some(rollout) = self.state.services.get_mut(name).and_then(|deployed| deployed.rollout.as_mut()) {
+    /// The target replaces all replicas without a canary phase, or without the rest of it.
+    pub(super) fn set_promoted(&mut self, name: &ServiceName) {
+        let is_recorded = self.state.version >= ClusterVersion::V2;
+        let Some(deployed) = self.state.services.get_mut(name) else { return };
+        let template = deployed.template();
+        if let Some(rollout) = &mut deployed.rollout {
             rollout.promoted = true;
+        }
+        if let Some(record) = deployed.revisions.get_mut(&template) {
+            record.promoted = is_recorded;
         }
     }
 
@@ -201,13 +238,13 @@ impl Change<'_> {
     pub(super) fn begin(&mut self, name: &ServiceName, to: Revision) {
         let at = self.at;
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
-        let from = deployed.settled;
+        let (from, promoted) = (deployed.settled, deployed.is_promoted(deployed.template()));
         deployed.rollout = Some(Rollout {
             to,
             from,
             started: at,
             direction: Direction::Forward,
-            promoted: false,
+            promoted,
             baseline: None,
             replaced: 0,
             cut: 0,
@@ -291,18 +328,11 @@ fn cannot_scale(spec: &Service) -> Option<String> {
     Some(format!("{replicas} replicas cannot all use the volume `{volume}`"))
 }
 
-impl Deployed {
-    /// What `orca rollback` goes back to if it is not told: the newest revision before the target that has served. One
-    /// that was given up, or overtaken before it got ready, is nothing to go back to; one that only had another number
-    /// of the same replicas is not what anybody means.
-    pub fn previous(&self) -> Option<Revision> {
-        let target = self.target_record();
-        let is_rescale = |record: &RevisionRecord| {
-            let same = Service { replicas: target.spec.replicas, ..record.spec.clone() };
-            record.template == target.template && change(&same, &target.spec).is_nothing()
-        };
-        let before = self.revisions.range(..self.target).rev();
-        before.filter(|(_, record)| !is_rescale(record)).map(|(revision, _)| *revision).find(|at| has_served(self, *at))
+/// Gives a revision the count that `orca scale` set, unless it cannot run that many replicas.
+fn keep_count(record: &mut RevisionRecord, replicas: u32) {
+    let spec = Service { replicas, ..record.spec.clone() };
+    if cannot_scale(&spec).is_none() {
+        (record.spec, record.scaled) = (spec, true);
     }
 }
 
@@ -318,11 +348,7 @@ fn previous_template(deployed: &Deployed) -> Option<Revision> {
 }
 
 fn has_served(deployed: &Deployed, revision: Revision) -> bool {
-    let last = deployed.receipts.iter().rev().find(|receipt| receipt.revision == revision);
-    // Every rollout begins from what had settled by then.
-    deployed.settled == Some(revision)
-        || deployed.receipts.iter().any(|receipt| receipt.from == Some(revision))
-        || last.is_some_and(|receipt| receipt.outcome.is_done())
+    deployed.has_settled(revision) || deployed.is_done(revision)
 }
 
 #[cfg(test)]
@@ -377,6 +403,42 @@ pub(crate) mod tests {
         apply(&mut state, Command::Rollback { service: web(), to: Some(Revision(2)) });
         let target = deployed(&mut state).target_record().clone();
         assert_eq!((target.spec.routes.first().unwrap().path.as_str(), target.spec.replicas), ("/", 1));
+    }
+
+    #[test]
+    fn a_redeploy_is_another_configuration_only_if_the_image_has_changed() {
+        for (pulled, expected) in [("sha256:2", Revision(1)), ("sha256:3", Revision(2))] {
+            let mut state = State::default();
+            let mut finish = |command: Command, digest: &str| {
+                apply(&mut state, command);
+                settle(&mut state);
+                let deployed = deployed(&mut state);
+                deployed.revisions.get_mut(&deployed.target).unwrap().digest = Some(digest.to_owned());
+                deployed.receipts.push_back(served(deployed.target));
+                deployed.rollback_target()
+            };
+            for tag in 1..=2 {
+                let text = format!("[[service]]\nname = \"web\"\nimage = \"web:{tag}\"\n");
+                finish(Command::PutServices(put("shop", &text)), &format!("sha256:{tag}"));
+            }
+            assert_eq!(finish(Command::Restart { service: web(), pull: true }, pulled), Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_rollback_keeps_the_scaled_count_unless_the_cluster_or_the_revision_cannot() {
+        const VOLUME: &str = "volume = [{ name = \"data\", path = \"/data\" }]\n";
+        for (version, keys, expected) in
+            [(ClusterVersion::V2, "", 3), (ClusterVersion::V2, VOLUME, 1), (ClusterVersion::V1, "", 1)]
+        {
+            let mut state = State { version, ..State::default() };
+            deploy(&mut state, "shop", &format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\n{keys}"));
+            settle(&mut state);
+            deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:2\"\n");
+            apply(&mut state, Command::Scale { service: web(), replicas: 3 });
+            apply(&mut state, Command::Rollback { service: web(), to: None });
+            assert_eq!((deployed(&mut state).target, deployed(&mut state).wanted()), (Revision(1), expected));
+        }
     }
 
     #[test]

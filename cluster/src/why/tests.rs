@@ -87,6 +87,8 @@ impl World {
             by: Actor::Orca,
             note: "deploy".to_owned(),
             unreleased: false,
+            scaled: false,
+            promoted: false,
         };
         let deployed = Deployed {
             revisions: [(revision, record)].into(),

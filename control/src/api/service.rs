@@ -107,10 +107,7 @@ pub async fn rollback(core: &Core, caller: &Caller, service: ServiceName, mut to
     core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
     let state = core.read().await?;
     if let Some(deployed) = state.services.get(&service) {
-        // Of a rollout that runs it is known where it came from.
-        if deployed.rollout.is_none() {
-            to = to.or_else(|| deployed.previous());
-        }
+        to = to.or_else(|| deployed.rollback_target());
         if let (Some(_), Some(record)) = (&caller.project, to.and_then(|to| deployed.revisions.get(&to))) {
             host::check(&state, &service, &record.spec).map_err(refused)?;
         }

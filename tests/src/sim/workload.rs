@@ -177,8 +177,7 @@ pub fn deploy_job(more: &str) -> Command {
 
 /// `orca rollback` without `--to`, as the control plane proposes it.
 pub fn rollback(world: &World, service: ServiceName) -> Command {
-    let settled = world.state.services.get(&service).filter(|deployed| deployed.rollout.is_none());
-    let to = settled.and_then(Deployed::previous);
+    let to = world.state.services.get(&service).and_then(Deployed::rollback_target);
     Command::Rollback { service, to }
 }
 
