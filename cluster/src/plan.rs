@@ -47,6 +47,11 @@ pub enum Step {
         service: ServiceName,
         node: NodeId,
     },
+    /// A new replica of the settled revision, which still serves during a rollout.
+    PlaceSettled {
+        service: ServiceName,
+        node: NodeId,
+    },
     /// What was prepared starts.
     Start {
         replica: ReplicaId,

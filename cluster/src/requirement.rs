@@ -87,6 +87,9 @@ fn step(value: &Step) -> Requirement {
         Step::StartMove { service: _, replica: _ } | Step::EndMove { service: _, replica: _, failure: _ } => REBALANCE,
         Step::Cut { replica: _, connections: _ } => Requirement::new(ClusterVersion::V2, "counting cut connections"),
         Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
+        Step::PlaceSettled { service: _, node: _ } => {
+            Requirement::new(ClusterVersion::V2, "replacing an old replica during a rollout")
+        }
         Step::Try { service: _, trial } => self::trial(trial),
         Step::GiveUp { service: _, failure, receipt } => {
             self::failure(failure).max(Requirement::all(receipt.as_deref().map(self::receipt)))

@@ -301,6 +301,10 @@ pub struct Rollout {
     pub direction: Direction,
     /// A canary that was promoted goes on as a rolling update.
     pub promoted: bool,
+    /// The service had no replicas when it started, so the old revision is not started just for a release command or a
+    /// blue-green switch. From cluster version 2.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_zero: bool,
     /// The service's traffic when the rollout began; [`None`] until it was read.
     pub baseline: Option<Baseline>,
     /// Replicas that a new one took the place of.

@@ -44,6 +44,7 @@ impl Change<'_> {
         match step {
             Step::Place { service, node } => self.place(&service, node, PlacementState::Serve),
             Step::Prepare { service, node } => self.place(&service, node, PlacementState::Prepare),
+            Step::PlaceSettled { service, node } => self.place_settled(&service, node),
             Step::Start { replica } => self.start(replica),
             Step::Erase { service, node } => self.erase(&service, node),
             Step::Volume { volume, step } => self.take_volume_step(&volume, step),
@@ -92,10 +93,21 @@ impl Change<'_> {
             deployed.home = Some(node);
         }
         self.assign_volumes(service, revision, node);
+        self.place_revision(service, revision, node, state);
+        Some(())
+    }
+
+    /// The planner asks for this only if the revision writes to no volume.
+    fn place_settled(&mut self, service: &ServiceName, node: NodeId) -> Option<()> {
+        let revision = self.state.services.get(service)?.settled_record()?.template;
+        self.place_revision(service, revision, node, PlacementState::Serve);
+        Some(())
+    }
+
+    fn place_revision(&mut self, service: &ServiceName, revision: Revision, node: NodeId, state: PlacementState) {
         let replica = self.new_replica(service, revision, node, state);
         let name = self.state.node_name(node);
         self.say(Kind::RolloutStep, Some(service), format!("{replica} ({revision}) placed on {name}"));
-        Some(())
     }
 
     fn start(&mut self, replica: ReplicaId) -> Option<()> {

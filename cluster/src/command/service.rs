@@ -42,7 +42,7 @@ impl Change<'_> {
     }
 
     pub(super) fn set_stopped(&mut self, name: &ServiceName, stopped: bool) -> Result<Option<Detail>, Refusal> {
-        let at = self.at;
+        let (at, from_zero) = (self.at, self.starts_from_zero(name));
         let deployed = self.present(name)?;
         if deployed.stopped == stopped {
             return Ok(None);
@@ -52,7 +52,9 @@ impl Change<'_> {
         deployed.down &= !stopped;
         let (target, proven) = (deployed.target, deployed.is_proven());
         match &mut deployed.rollout {
-            Some(rollout) if !stopped && rollout.direction == Direction::Forward => rollout.started = at,
+            Some(rollout) if !stopped && rollout.direction == Direction::Forward => {
+                (rollout.started, rollout.from_zero) = (at, from_zero);
+            }
             // Deployed while it was stopped: now it can be seen whether it gets ready.
             None if !stopped && !proven => self.begin(name, target),
             Some(_) | None => {}
@@ -236,7 +238,7 @@ impl Change<'_> {
 
     /// Starts the rollout of the target, in place of any that runs.
     pub(super) fn begin(&mut self, name: &ServiceName, to: Revision) {
-        let at = self.at;
+        let (at, from_zero) = (self.at, self.starts_from_zero(name));
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         let (from, promoted) = (deployed.settled, deployed.is_promoted(deployed.template()));
         deployed.rollout = Some(Rollout {
@@ -245,12 +247,19 @@ impl Change<'_> {
             started: at,
             direction: Direction::Forward,
             promoted,
+            from_zero,
             baseline: None,
             replaced: 0,
             cut: 0,
             left: None,
             trial: None,
         });
+    }
+
+    /// See [`Rollout::from_zero`].
+    fn starts_from_zero(&self, name: &ServiceName) -> bool {
+        self.state.version >= ClusterVersion::V2
+            && self.state.placements_of(name).all(|(_, placement)| placement.state != PlacementState::Serve)
     }
 
     /// Makes the settled revision the target again.

@@ -17,7 +17,7 @@ use crate::attempts::next_try;
 use crate::goal::RUN_WITHIN;
 use crate::id::{Label, ReplicaId, ServiceName};
 use crate::replica::{Exit, Phase, ReplicaReport, Trouble};
-use crate::spec::{Condition, Job, Release};
+use crate::spec::{Condition, Job, Release, Service};
 use crate::state::attempt::{Attempt, AttemptResult, Cancelled, Purpose};
 use crate::state::{Deployed, Direction, Placement, PlacementState};
 use crate::time::Timestamp;
@@ -235,7 +235,11 @@ fn timeout(deployed: &Deployed, attempt: &Attempt) -> Duration {
 
 /// The first that a service has to wait for before it starts.
 pub fn missing_dependency(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Label> {
-    let spec = deployed.spec();
+    unready_dependency(view, name, deployed.spec())
+}
+
+/// The first dependency of this specification that does not meet its condition.
+pub(super) fn unready_dependency(view: View<'_>, name: &ServiceName, spec: &Service) -> Option<Label> {
     let is_met = |needs: &Label| {
         let other = ServiceName::new(name.project.clone(), needs.clone());
         if let Some(job) = view.state.services.get(&other).filter(|other| other.spec().job.is_some()) {

@@ -13,9 +13,10 @@
 //! that this takes no longer than it must, the new one is prepared first: its image is there and its container is made
 //! before the old one leaves the tables. What cannot be prepared costs nothing.
 //!
-//! A node that is drained loses its replicas in the same way, as if they were old, once no rollout runs: others take their
+//! A node that is drained loses its replicas in the same way, as if they were old, unless a rollout is replacing them: others take their
 //! place elsewhere first. A service whose volumes are there stays; no other node has what is in them.
 
+mod capacity;
 mod moves;
 mod volumes;
 
@@ -485,6 +486,7 @@ impl<'a> Pass<'a> {
     /// Bring the rollout one step further.
     fn replace(&mut self, rollout: &Rollout, room: &mut Room<'a>) {
         if self.releases(rollout) {
+            self.keep_settled(None, room);
             return;
         }
         let wanted = self.deployed.wanted() as usize;
@@ -497,6 +499,7 @@ impl<'a> Pass<'a> {
             return;
         }
         let fresh_ready = self.fresh.iter().filter(|s| s.is_ready()).count();
+        let mut awaits_switch = false;
         match strategy {
             Strategy::Recreate => {
                 // Not before what comes next could start, even if the old ones are not ready at this instant: a probe
@@ -517,6 +520,7 @@ impl<'a> Pass<'a> {
                     self.retire_all_stale();
                 } else {
                     self.place_up_to(wanted, usize::MAX, room);
+                    awaits_switch = rollout.replaced == 0 || !self.stale.is_empty();
                 }
             }
             Strategy::Rolling | Strategy::Canary { .. } => {
@@ -536,6 +540,9 @@ impl<'a> Pass<'a> {
                 Direction::Back { .. } => self.settle(rollout, Outcome::Failed),
             }
             return;
+        }
+        if awaits_switch {
+            self.keep_settled(None, room);
         }
         if rollout.direction != Direction::Forward
             && self.fresh.iter().any(|standing| self.prevents_return(standing, rollout))
@@ -566,18 +573,18 @@ impl<'a> Pass<'a> {
     }
 
     fn canary(&mut self, rollout: &Rollout, weight: u8, room: &mut Room<'a>) {
-        // What the old ones lack, because a node was lost or more are wanted by now, the new ones make up for.
-        let wanted = self.deployed.wanted() as usize;
-        self.place_up_to(wanted.saturating_sub(self.stale.len()).max(1), usize::MAX, room);
+        self.keep_canary(weight, room);
         self.wait_for_fresh();
-        if let Some(failure) = self.obstacle(rollout) {
-            self.give_up(rollout, failure);
-        } else if self.fresh.iter().any(Standing::is_ready) {
+        if self.fresh.iter().any(Standing::is_ready) {
             match self.spec.deploy.auto_promote {
                 Some(auto) => self.judge(rollout, weight, auto),
                 None => self.wait(Waiting::ForPromotion { revision: rollout.to, weight }),
             }
+        } else if let Some(failure) = self.obstacle(rollout) {
+            self.give_up(rollout, failure);
         }
+        // Last: a lack of room for the old revision is no reason to give up the new one.
+        self.keep_settled(Some(weight), room);
     }
 
     /// Promote the canary, or give it up, by what its replicas answered.
@@ -867,10 +874,10 @@ impl<'a> Pass<'a> {
             && rollout.direction == Direction::Forward
             && !rollout.promoted
             && !self.is_settled_template(rollout)
-            && self.deployed.settled.is_some()
-            // With nothing beside it there is nothing to compare it with.
+            && self.deployed.settled_record().is_some_and(|settled| settled.spec.job.is_none())
             && self.deployed.wanted() > 0
-            && !self.stale.is_empty()
+            // A cluster of version 1 cannot start the old revision again.
+            && (!self.stale.is_empty() || self.view.state.version >= ClusterVersion::V2)
     }
 
     fn strategy(&self) -> Strategy {
@@ -897,6 +904,7 @@ impl Step {
         match self {
             Step::Place { .. }
             | Step::Prepare { .. }
+            | Step::PlaceSettled { .. }
             | Step::Start { .. }
             | Step::Drain { .. }
             | Step::Stop { .. }

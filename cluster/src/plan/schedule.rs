@@ -149,6 +149,17 @@ impl<'a> Room<'a> {
         Ok(node)
     }
 
+    /// The same for a replica of the old revision during a rollout: it is spread among the replicas of all revisions.
+    pub fn place_old(&mut self, name: &'a ServiceName, spec: &Service) -> Result<NodeId, BTreeMap<NodeId, NoRoom>> {
+        let mut all = self.clone();
+        for count in all.nodes.values_mut().filter_map(|used| used.replicas.get_mut(name)) {
+            count.staying = count.all;
+        }
+        let (_, node) = all.best(name, spec, None)?;
+        self.set_aside(node, name, spec);
+        Ok(node)
+    }
+
     /// The same on this node only.
     pub fn place_on(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) -> Result<(), NoRoom> {
         let used = self.nodes.get(&node).ok_or(NoRoom::NotHeard)?;
@@ -326,7 +337,8 @@ impl<'a> Room<'a> {
             return Err(NoRoom::NoEngine { reason: reason.clone() });
         }
         if let (Source::Image(image), Some(deployed)) = (&spec.source, deployed) {
-            let built_on = &deployed.target_record().built_on;
+            let record = deployed.records_at_stake().find(|record| record.spec.source == spec.source);
+            let built_on = &record.unwrap_or_else(|| deployed.target_record()).built_on;
             if !built_on.is_empty() && !built_on.contains(&id) {
                 let on = built_on.iter().map(|node| state.node_name(*node)).collect();
                 return Err(NoRoom::ImageElsewhere { image: image.clone(), on });

@@ -1307,6 +1307,7 @@ fn an_update_that_was_given_up_is_told_until_the_next() {
         started: NOW,
         direction: Direction::Back { why: given_up() },
         promoted: false,
+        from_zero: false,
         baseline: None,
         replaced: 0,
         cut: 0,
