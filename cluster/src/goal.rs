@@ -294,6 +294,7 @@ mod tests {
             by: Actor::Orca,
             note: String::new(),
             unreleased: false,
+            awaits: Default::default(),
             scaled: false,
             promoted: false,
         }

@@ -3,6 +3,7 @@
 
 mod address;
 pub mod attempt;
+pub mod dependencies;
 pub mod moves;
 mod placements;
 pub mod preview;
@@ -291,6 +292,10 @@ pub struct RevisionRecord {
     /// Of a template: it was promoted, so it is not a canary again after a stop. From cluster version 2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub promoted: bool,
+    /// The templates of dependencies in the same deploy, which must settle before this revision starts. From cluster
+    /// version 2.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub awaits: BTreeMap<Label, Revision>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

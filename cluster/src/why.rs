@@ -764,6 +764,16 @@ fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Wait
         Waiting::ForRoom { refused } => on_drained(view, name, deployed).is_none().then(|| no_room_for(view, refused)),
         Waiting::ForDependency { service } => {
             let other = ServiceName::new(name.project.clone(), service.clone());
+            if let Some(awaited) = view.state.awaited_revision(name, deployed).filter(|it| it.service == service) {
+                let revision = awaited.revision;
+                let cause = match awaited.is_rolled_back {
+                    true => format!("it depends on `{service}`, whose {revision} was rolled back"),
+                    false => {
+                        format!("it depends on `{service}`, and waits until {revision} of that service is rolled out")
+                    }
+                };
+                return Some(Diagnosis::new(Code::Dependency, cause, format!("orca status {other}")));
+            }
             let Some(its) = unready(view, &other, &[]) else {
                 let cause = format!("it waits for `{service}`, which it depends on, to be ready");
                 return Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {other}")));

@@ -20,6 +20,7 @@ use crate::spec::size::{self, TooLong};
 use crate::spec::template::{Template, argument_secrets};
 use crate::spec::{Allowance, Check, Exposure, Host, Project, Service, Settings, Source, Volume, VolumeSource};
 use crate::state::{Deployed, Direction, Failure, Removal, RevisionRecord, State};
+use crate::version::ClusterVersion;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PutServices {
@@ -630,6 +631,9 @@ fn preview_service(
     if attempts::awaits_release(deployed) {
         difference.note(Effect::Replace, "its release command failed, and runs again");
     }
+    if state.awaits_in_vain(name, deployed) {
+        difference.note(Effect::Replace, "its dependency was rolled back, so it is deployed again");
+    }
     if difference.is_nothing() && !goes_back && !recalled {
         let (rolling_out, proven) = (deployed.rollout.is_some(), deployed.is_proven());
         return Ok(ServiceOutcome::Unchanged { revision: deployed.target, rolling_out, proven });
@@ -700,11 +704,26 @@ impl Change<'_> {
                 }
             }
         }
+        if self.state.version >= ClusterVersion::V2 {
+            self.order_dependants(&outcome);
+        }
         if addresses {
             self.state.allocate_addresses();
         }
         debug_assert!(outcome.services.keys().all(|name| name.project == project));
         Ok(Some(Detail::Put(outcome)))
+    }
+
+    /// See [`dependencies`](crate::state::dependencies).
+    fn order_dependants(&mut self, outcome: &PutOutcome) {
+        for (name, what) in &outcome.services {
+            if !matches!(what, ServiceOutcome::Created { .. } | ServiceOutcome::Changed { replaces: true, .. }) {
+                continue;
+            }
+            let awaits = self.state.updated_dependencies(name, |other| outcome.services.contains_key(other));
+            let deployed = self.state.services.get_mut(name).expect("it was just deployed");
+            deployed.revisions.get_mut(&deployed.target).expect("the target is kept").awaits = awaits;
+        }
     }
 
     fn create(&mut self, name: &ServiceName, revision: Revision, spec: Service, built_on: BTreeSet<NodeId>) {
@@ -721,6 +740,7 @@ impl Change<'_> {
             unreleased,
             scaled: false,
             promoted: false,
+            awaits: BTreeMap::new(),
         };
         let deployed = Deployed {
             revisions: BTreeMap::from([(revision, record)]),
@@ -765,6 +785,7 @@ impl Change<'_> {
             unreleased,
             scaled: false,
             promoted: false,
+            awaits: if replaces || deployed.is_proven() { BTreeMap::new() } else { before.awaits.clone() },
         };
         self.revise(name, record);
     }

@@ -1,5 +1,7 @@
 //! Commands about one service. All but its removal end in a revision, or in what its newest one is to do.
 
+use std::collections::BTreeMap;
+
 use super::{Change, Detail, Refusal};
 use crate::event::Kind;
 use crate::id::{Revision, ServiceName};
@@ -80,6 +82,7 @@ impl Change<'_> {
             && deployed.is_unpromoted_canary(record);
         let record = RevisionRecord {
             template: next_revision(deployed),
+            awaits: if deployed.is_proven() { BTreeMap::new() } else { record.awaits.clone() },
             promoted: false,
             digest: if pull { None } else { record.digest.clone() },
             pull,
@@ -174,6 +177,7 @@ impl Change<'_> {
             template: if there { record.template } else { next },
             unreleased,
             pull: false,
+            awaits: BTreeMap::new(),
             note: format!("rollback to {to}"),
             ..record.clone()
         };

@@ -57,6 +57,11 @@ impl<'a> Pass<'a> {
         let Some(record) = self.deployed.revisions.get(&attempt.revision) else {
             return self.end(attempt, AttemptResult::NotBegun { reason: "its revision is gone".to_owned() });
         };
+        if attempt.is_run() && !record.awaits.is_empty() && attempt.revision != self.deployed.template() {
+            // Its dependency may have been rolled back.
+            let reason = format!("{} is not being deployed any more", attempt.revision);
+            return self.end(attempt, AttemptResult::NotBegun { reason });
+        }
         let is_late = placed_by(attempt).is_some_and(|at| self.view.now >= at);
         if attempt.is_run()
             && !is_late
@@ -235,7 +240,8 @@ fn timeout(deployed: &Deployed, attempt: &Attempt) -> Duration {
 
 /// The first that a service has to wait for before it starts.
 pub fn missing_dependency(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Label> {
-    unready_dependency(view, name, deployed.spec())
+    let awaited = view.state.awaited_revision(name, deployed).map(|awaited| awaited.service.clone());
+    awaited.or_else(|| unready_dependency(view, name, deployed.spec()))
 }
 
 /// The first dependency of this specification that does not meet its condition.

@@ -13,8 +13,8 @@
 //! that this takes no longer than it must, the new one is prepared first: its image is there and its container is made
 //! before the old one leaves the tables. What cannot be prepared costs nothing.
 //!
-//! A node that is drained loses its replicas in the same way, as if they were old, unless a rollout is replacing them: others take their
-//! place elsewhere first. A service whose volumes are there stays; no other node has what is in them.
+//! A node that is drained loses its replicas in the same way, as if they were old, unless a rollout is replacing them:
+//! others take their place elsewhere first. A service whose volumes are there stays; no other node has its data.
 
 mod capacity;
 mod moves;
@@ -28,6 +28,7 @@ use crate::replica::{Phase, ReplicaReport};
 use crate::route::Tables;
 use crate::spec::{AutoPromote, Service, Strategy};
 use crate::state::attempt::Purpose;
+use crate::state::dependencies::AwaitedRevision;
 use crate::state::{
     Baseline, Deployed, Direction, Failure, NodeDuty, Outcome, Placement, PlacementState, Receipt, Rollout, Trial,
     Window,
@@ -450,6 +451,29 @@ impl<'a> Pass<'a> {
         self.step(Step::GiveUp { service: self.name.clone(), failure, receipt });
     }
 
+    /// Whether the new revision of a dependency in the same deploy must settle first. If that is rolled back, so is this one.
+    fn awaits_dependency(&mut self, rollout: &Rollout) -> bool {
+        let runs = self.deployed.is_scheduled() && rollout.direction == Direction::Forward;
+        let Some(awaited) = self.view.state.awaited_revision(self.name, self.deployed).filter(|_| runs) else {
+            return false;
+        };
+        let AwaitedRevision { service, revision, is_rolled_back } = awaited;
+        self.wait(Waiting::ForDependency { service: service.clone() });
+        let failure = match is_rolled_back {
+            true => Some(Failure {
+                cause: format!("it depends on `{service}`, whose {revision} was rolled back"),
+                evidence: Vec::new(),
+                fix: Some(format!("orca why {}/{service}", self.name.project)),
+                asked: false,
+            }),
+            false => self.obstacle(rollout),
+        };
+        if let Some(failure) = failure {
+            self.give_up(rollout, failure);
+        }
+        true
+    }
+
     /// Whether the release command is to end before anything else is done. Where it needs what only one container can have,
     /// the old replica ends first, and the new one, which was prepared meanwhile, starts after it.
     fn releases(&mut self, rollout: &Rollout) -> bool {
@@ -485,7 +509,7 @@ impl<'a> Pass<'a> {
 
     /// Bring the rollout one step further.
     fn replace(&mut self, rollout: &Rollout, room: &mut Room<'a>) {
-        if self.releases(rollout) {
+        if self.awaits_dependency(rollout) || self.releases(rollout) {
             self.keep_settled(None, room);
             return;
         }

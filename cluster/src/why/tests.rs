@@ -87,6 +87,7 @@ impl World {
             by: Actor::Orca,
             note: "deploy".to_owned(),
             unreleased: false,
+            awaits: Default::default(),
             scaled: false,
             promoted: false,
         };

@@ -26,6 +26,7 @@ pub fn check(world: &World) {
         };
         let can_run = !deployed.is_unreleased()
             && !["crash", "deaf", "missing", "fades"].iter().any(|bad| image.starts_with(bad))
+            && world.state.awaited_revision(name, deployed).is_none()
             && !image.contains("-stalls")
             && !is_broken(deployed.spec())
             && deployed.spec().depends_on.iter().all(|needs| is_there(world, &name.project, needs));

@@ -17,10 +17,10 @@ const SETTLE_MAX: Duration = Duration::from_secs(300);
 pub fn check(world: &mut World) {
     world.tell("nothing is to happen from here".to_owned());
     let before = ready(world);
-    // What is to go would come back, and a release command that failed is tried again.
+    // What is to go would come back, and a deploy whose release command or dependency failed is tried again.
     let stays = |name: &&ServiceName| {
         let deployed = &world.state.services[*name];
-        deployed.removal.is_none() && !awaits_release(deployed)
+        deployed.removal.is_none() && !awaits_release(deployed) && !world.state.awaits_in_vain(name, deployed)
     };
     let services: Vec<ServiceName> = world.state.services.keys().filter(stays).cloned().collect();
     for name in services {
