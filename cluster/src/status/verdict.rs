@@ -114,7 +114,20 @@ pub fn verdicts<'a>(
     while let Some(service) = settling.iter().find(|service| waits_in_vain(service, &verdicts)) {
         verdicts.insert(service.name.clone(), Verdict::Degraded);
     }
+    while let Some(service) = services.values().find(|service| follows_canary(service, &verdicts)) {
+        verdicts.insert(service.name.clone(), Verdict::Canary);
+    }
     verdicts
+}
+
+/// Whether a rollout continues only after a user has promoted the canary of a dependency.
+fn follows_canary(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
+    let is_canary = |waiting: &Waiting| {
+        let Waiting::ForDependency { service: needed } = waiting else { return false };
+        verdicts.get(&ServiceName::new(service.name.project.clone(), needed.clone())) == Some(&Verdict::Canary)
+    };
+    let is_going = verdicts.get(&service.name) == Some(&Verdict::Going) && service.rollout.is_some();
+    is_going && service.waiting.iter().any(is_canary)
 }
 
 fn waits_in_vain(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
@@ -275,6 +288,17 @@ pub(super) mod tests {
         assert_eq!(with(5, ServiceState::Failing, None, Some((5, Outcome::Failed))), Verdict::Degraded);
         assert_eq!(with(6, updating, Some(rollout(6, 4)), None), Verdict::Overtaken);
         assert_eq!(with(5, ServiceState::Removing, None, None), Verdict::Overtaken);
+    }
+
+    #[test]
+    fn a_deploy_does_not_wait_for_the_dependant_of_a_canary() {
+        let mut services =
+            [service("shop/api", 5, ServiceState::Canary), service("shop/worker", 5, ServiceState::Updating)];
+        services.iter_mut().for_each(|service| service.rollout = Some(rollout(5, 4)));
+        services[0].waiting = vec![Waiting::ForPromotion { revision: Revision(5), weight: 10 }];
+        services[1].waiting = vec![Waiting::ForDependency { service: "api".parse().unwrap() }];
+        let awaited = services.iter().map(|service| (&service.name, Awaited::Revision(Revision(5))));
+        assert!(verdicts(awaited, &services).values().all(|verdict| *verdict == Verdict::Canary));
     }
 
     #[test]

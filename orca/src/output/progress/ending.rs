@@ -231,6 +231,9 @@ fn receipt_lines(name: &ServiceName, front: &str, receipt: &Receipt) -> Vec<Text
 fn canary_lines(name: &ServiceName, front: &str, track: &Track) -> Vec<Text> {
     let revision = track.latest.as_ref().and_then(|service| service.rollout.as_ref()).map(|rollout| rollout.to);
     let revision = revision.map(|revision| format!("{revision} ")).unwrap_or_default();
+    if track.latest.as_ref().is_some_and(|service| service.state == ServiceState::Updating) {
+        return vec![Text::plain(format!("{front}{revision}starts after the canary that it depends on is promoted."))];
+    }
     vec![
         Text::plain(front)
             .and(Ink::Magenta, "Canary")
