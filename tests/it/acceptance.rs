@@ -4,6 +4,7 @@
 //! (`tests/acceptance/orders.py`), a Wasm service and a rate-limited exposed port. Clients write over HTTPS and read over
 //! HTTP through every node during all operations. No acknowledged row may be lost and no request may fail.
 
+mod canary;
 pub mod clients;
 
 use std::collections::BTreeSet;
@@ -137,6 +138,8 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
 
     let events = shop.orca(&["events", "--json", "--last", "5000"]).succeeded().stdout;
     assert!(events.contains("node_admitted") && !events.contains("node_dead"), "{events}");
+
+    shop.check_canary_survives_node_loss();
 }
 
 impl Shop {
