@@ -1023,6 +1023,7 @@ impl World {
         invariant::served::check(self);
         invariant::drained::note(self);
         invariant::intent::check_capacity(self);
+        invariant::rewritten::check(self);
     }
 
     /// What holds when everything has come to rest.

@@ -19,6 +19,7 @@
 //! | 17 a rebalance drains a replica only when its successor is ready, and the next plan is empty | [`rebalanced`] |
 //! | 18 to 20 a service never starts without its data, never has two writers, and data is never deleted unannounced | [`data`] |
 //! | 21 to 25 promotions, replica counts, rollbacks and the order of dependants are as users chose | [`intent`] |
+//! | 26 a replica gets requests in the form that its revision expects | [`rewritten`] |
 //! | nobody is woken for what is past or repeats at once what fails | [`busy`] |
 
 pub mod availability;
@@ -33,6 +34,7 @@ pub mod intent;
 pub mod once;
 pub mod reached;
 pub mod rebalanced;
+pub mod rewritten;
 pub mod same_log;
 pub mod schedule;
 pub mod served;

@@ -211,10 +211,11 @@ impl Run {
         self.tag += 1;
         let (tag, strategy, replicas) = (self.tag, self.strategy, self.pick(&[1, 1, 2, 3]));
         let release = release.map(|command| format!("release.command = [\"{command}\"]\n")).unwrap_or_default();
+        let strip = if tag.is_multiple_of(2) { "strip_prefix = \"/api\"\n" } else { "" };
         let timeouts = "[service.deploy]\nready_timeout_secs = 20\ndrain_timeout_secs = 1\n";
         let mut text = format!(
             "[[service]]\nname = \"web\"\nimage = \"{behaviour}:{tag}\"\nport = 80\nreplicas = {replicas}\n\
-             routes = [\"/api/*\"]\nenv.KEY = \"${{secrets.KEY}}\"\n{release}{timeouts}{strategy}\n"
+             routes = [\"/api/*\"]\nenv.KEY = \"${{secrets.KEY}}\"\n{strip}{release}{timeouts}{strategy}\n"
         );
         if self.has_worker {
             text += &format!(

@@ -1,0 +1,20 @@
+use crate::sim::World;
+
+/// (26) The newest tables strip the prefix that each replica's own revision expects. The `rollouts` workload changes
+/// `strip_prefix` only together with the image, so a replica's template has the expected value.
+pub fn check(world: &World) {
+    let Some(leader) = world.leader.as_ref().filter(|_| world.invariants.intent.is_enforced) else { return };
+    for (name, upstream) in leader.goals().values().flat_map(|goal| &goal.tables.services) {
+        let Some(deployed) = world.state.services.get(name) else { continue };
+        for backend in &upstream.backends {
+            let Some(record) = deployed.revisions.get(&backend.revision) else { continue };
+            let rewrite = upstream.rewrites.get(&backend.revision);
+            let stripped = rewrite.map_or(&upstream.edge.strip_prefix, |rewrite| &rewrite.strip_prefix);
+            let (replica, expected) = (backend.replica, &record.spec.edge.strip_prefix);
+            if stripped != expected {
+                world
+                    .broken(&format!("{replica} of {name} expects the prefix {expected:?} stripped, not {stripped:?}"));
+            }
+        }
+    }
+}
