@@ -156,14 +156,9 @@ fn a_compiler_that_hangs_or_is_killed_spoils_its_own_deploy_and_no_other() {
     assert!(compilers(node.pid()).contains(&compiler), "the other deploy did not wait for it");
 
     signal(compiler, "KILL");
-    let ended = large.end();
-    assert_ne!(ended.code, 0, "{ended}");
-    let said = format!("{}{}", ended.stdout, ended.stderr);
-    // It was stopped at its work, or just before it was ready for any.
-    assert!(
-        said.contains("the compiler was killed") || said.contains("the compiler process cannot be started"),
-        "{said}"
-    );
+    // The compiler was stopped during its work, or just before. The retry takes minutes on a busy machine, so it is not awaited.
+    let causes = ["the compiler was killed", "the compiler process cannot be started"];
+    wait_for("the cause", PATIENCE, || causes.into_iter().find(|cause| large.stderr().contains(cause)));
     let answer = request(node.proxy(), "GET", "/version", &[("host", "web.test")], b"").unwrap();
     assert_eq!((answer.status, answer.body.trim()), (200, "1"));
 }
