@@ -324,10 +324,12 @@ impl World {
     pub fn settle(&mut self, longest: Duration) -> bool {
         let until = self.now + longest;
         let mut quiet_since = self.now;
-        let mut last = (self.state.generation, self.goals_sent());
+        // The timeout of a replica starts when a long pull has ended and its container exists.
+        let containers = |world: &World| world.nodes.values().map(|node| node.runtime.containers.len()).sum::<usize>();
+        let mut last = (self.state.generation, self.goals_sent(), containers(self));
         while self.now < until {
             self.advance(Duration::from_millis(500));
-            let now = (self.state.generation, self.goals_sent());
+            let now = (self.state.generation, self.goals_sent(), containers(self));
             let away = |node: &Node| node.cut_off || node.brain.is_none() || node.runtime.engine_down || node.disk_full;
             if now != last || self.nodes.values().any(away) {
                 last = now;
