@@ -658,9 +658,7 @@ impl State {
     /// The services whose volumes are on this node and nowhere else: they keep their replicas there whatever the node is
     /// to do.
     pub fn kept_on(&self, node: NodeId) -> impl Iterator<Item = &ServiceName> {
-        let kept =
-            self.services.iter().filter(move |(name, deployed)| deployed.home == Some(node) && self.is_pinned(name));
-        kept.map(|(name, _)| name)
+        self.services.keys().filter(move |name| self.is_pinned(name) && self.data_node(name) == Some(node))
     }
 
     /// The services of a project that have this volume.

@@ -40,9 +40,7 @@ impl State {
     /// Sets the home of each service to the node of its data.
     fn update_homes(&mut self) {
         let changed = self.services.iter().filter_map(|(name, deployed)| {
-            let volumes = self.volumes_of(name);
-            let mut records = volumes.iter().filter_map(|volume| self.current_volume(volume));
-            let home = records.find(|record| record.status != VolumeStatus::Deleting).map(|record| record.node);
+            let home = self.data_node(name);
             (deployed.home != home).then(|| (name.clone(), home))
         });
         for (name, home) in changed.collect::<Vec<_>>() {

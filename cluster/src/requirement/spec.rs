@@ -82,17 +82,8 @@ fn update(value: &Update) -> Requirement {
 }
 
 fn backup(value: &BackupSettings) -> Requirement {
-    let BackupSettings {
-        repository,
-        region: _,
-        access_key,
-        secret_key,
-        schedule,
-        drill,
-        keep,
-        exclude: _,
-        pause,
-    } = value;
+    let BackupSettings { repository, region: _, access_key, secret_key, schedule, drill, keep, exclude: _, pause } =
+        value;
     let pause = Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`");
     let keys = Requirement::all(access_key.iter().chain(secret_key).map(template));
     let schedules = Requirement::all(schedule.iter().chain(drill).map(String::as_str).map(cron));

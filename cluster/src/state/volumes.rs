@@ -30,6 +30,16 @@ impl State {
         }
     }
 
+    /// The node with the data of a service's target revision. A rollback can change it without changing any record.
+    pub fn data_node(&self, service: &ServiceName) -> Option<NodeId> {
+        if !self.has_volume_records() {
+            return self.services.get(service)?.home;
+        }
+        let volumes = self.volumes_of(service);
+        let mut records = volumes.iter().filter_map(|volume| self.current_volume(volume));
+        records.find(|record| record.status != VolumeStatus::Deleting).map(|record| record.node)
+    }
+
     /// All writable data of a service: its named volumes, with or without a record, then its image and host volumes.
     pub fn volumes_of(&self, service: &ServiceName) -> Vec<VolumeName> {
         let Some(deployed) = self.services.get(service) else { return Vec::new() };

@@ -38,7 +38,7 @@ pub async fn resume(core: &Core) {
     }
     name_work(core, "the end of a restore that was broken off".to_owned());
     let stopped = state.backups.stopped.iter();
-    let homes: BTreeSet<NodeId> = stopped.filter_map(|name| state.services.get(name)?.home).collect();
+    let homes: BTreeSet<NodeId> = stopped.filter_map(|name| state.data_node(name)).collect();
     if let Ok(access) = access(core, &state) {
         for node in homes {
             // Right after a start, no node is connected. One that is away is told nothing, and the services start all the same.
