@@ -27,9 +27,8 @@ use crate::lock::{Lock, LockError, Mode};
 use crate::progress::Bars;
 use crate::s3::{self, S3};
 use crate::store::{PARTS, Store, brief, millis, reserve};
+use crate::tags::TAG;
 
-/// By which a snapshot is known to be Orca's: others in the same repository are left alone.
-pub const TAG: &str = "orca";
 /// Packs of this size are held in memory, a few at a time. It is restic's own.
 const PACK_SIZE: &str = "16MiB";
 const TREE_PACK_SIZE: &str = "4MiB";

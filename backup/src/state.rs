@@ -14,8 +14,9 @@ use rustic_core::{ReadSource, ReadSourceEntry, RusticResult, SnapshotOptions};
 
 use crate::Told;
 use crate::progress::tell;
-use crate::repository::{Fault, Opened, Result, TAG};
+use crate::repository::{Fault, Opened, Result};
 use crate::store::millis;
+use crate::tags::TAG;
 
 /// Tokens are in it, as hashes, and secrets, sealed.
 const MODE: u32 = 0o600;

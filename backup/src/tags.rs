@@ -7,8 +7,8 @@ use orca_cluster::backup::{Copied, Lineage, Origin};
 use orca_cluster::volume::VolumeId;
 use rustic_core::repofile::SnapshotFile;
 
-use crate::repository::TAG;
-
+/// Identifies Orca's snapshots. Other snapshots in the repository are not changed.
+pub const TAG: &str = "orca";
 /// The only tag of the first pass over a volume in use.
 pub const PARTIAL: &str = "orca-partial";
 const VOLUMES: &str = "volumes:";
