@@ -298,6 +298,7 @@ impl<'a> Machine<'a> {
 
     /// SIGKILL. A whole machine falls silent at once, as if its power were cut; its disks keep what was written.
     pub fn kill(&self, part: Part) -> Result<()> {
+        let killed: Vec<Process> = self.processes().into_iter().filter(|process| part.has(process)).collect();
         if part == Part::Machine {
             // Nobody hears the last words of its kernel.
             let _ = run("ip", &["-n", &self.bed.switch(), "link", "del", &self.port()]);
@@ -310,7 +311,8 @@ impl<'a> Machine<'a> {
             self.signal(part, "KILL")?;
         }
         wait_for(&format!("the end of {part:?} on {}", self.name()), || {
-            Ok(self.processes().iter().all(|process| !part.has(process)).then_some(()))
+            let has_left = self.processes().iter().all(|process| !part.has(process));
+            Ok((has_left && (part == Part::Machine || killed.iter().all(Process::has_exited))).then_some(()))
         })?;
         if part == Part::Machine { self.unplug() } else { Ok(()) }
     }
@@ -399,6 +401,14 @@ impl<'a> Machine<'a> {
             Some(Process { id, name })
         });
         named.collect()
+    }
+}
+
+impl Process {
+    /// Whether all its threads have exited. It leaves its network namespace earlier, while it still holds its file locks.
+    fn has_exited(&self) -> bool {
+        let Ok(status) = fs::read_to_string(format!("/proc/{}/status", self.id)) else { return true };
+        status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n")
     }
 }
 
