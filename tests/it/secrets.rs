@@ -145,7 +145,7 @@ fn a_secret_is_where_it_must_be_and_nowhere_else() {
     assert_clean("a failed deploy", failed.to_string());
     // And a probe whose command is the secret, so that the engine's error quotes it.
     let asks = format!(
-        "{}readiness.exec = [\"/{{KEY}}\"]\n[service.deploy]\nready_timeout_secs = 2\n",
+        "{}readiness.exec = [\"/{{KEY}}\"]\n[service.deploy]\nready_timeout_secs = 12\n",
         "[[service]]\nname = \"asks\"\nimage = \"orca-test/app:1\"\n"
     )
     .replace("{KEY}", "${secrets.KEY}");
