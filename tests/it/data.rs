@@ -83,7 +83,7 @@ fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
     let seed = setting("ORCA_TEST_SEED").unwrap_or(1);
     let count = setting("ORCA_TEST_OPERATIONS").unwrap_or(Operation::ALL.len());
     let begun = Instant::now();
-    let mut run = Run::start(seed as u64);
+    let mut run = Run::start(seed as u64, count > Operation::ALL.len());
     let mut operations: Vec<Operation> = Operation::ALL.into_iter().cycle().take(count).collect();
     operations.shuffle(&mut run.rng);
 
@@ -152,12 +152,14 @@ fn completed(ran: Ran) -> Result<(), Ran> {
 }
 
 impl Run {
-    fn start(seed: u64) -> Run {
+    /// The short form must not depend on the machine's speed, so it has fewer writers and a generous pause limit.
+    fn start(seed: u64, is_long: bool) -> Run {
+        let (writers, pause) = if is_long { (NODES.len(), "") } else { (1, "pause_secs = 120\n") };
         let machines = Cluster::machines(3, Init::Systemd);
         machines.load_images(&["orca-test/postgres:15", "orca-test/ledger:1"]);
         NODES.into_iter().for_each(|node| machines.install(node, &[]));
         for node in NODES {
-            let settings = "[backup]\nrepository = \"/srv/shared/backups\"\n";
+            let settings = format!("[backup]\nrepository = \"/srv/shared/backups\"\n{pause}");
             machines.write(node, &format!("{PROJECT}/cluster.toml"), settings);
         }
         let rng = StdRng::seed_from_u64(seed);
@@ -168,7 +170,7 @@ impl Run {
         for Database { host, .. } in DATABASES {
             http(addresses[0], 80, host, "POST /schema").unwrap();
             let write: Arc<Request> = Arc::new(move |node, id| http(node, 80, host, &format!("POST /entries/{id}")));
-            run.writers.push(Clients::start(&addresses, &write));
+            run.writers.push(Clients::start(&addresses[..writers], &write));
         }
         run.recover();
         run

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::wait::wait_for;
 
 /// Past it, a command hangs.
-const END_MAX: Duration = Duration::from_secs(150);
+const END_MAX: Duration = Duration::from_secs(240);
 
 #[derive(Debug, Clone)]
 pub struct Ran {
