@@ -1,6 +1,6 @@
 //! Restores snapshots into new copies of their volumes.
 //!
-//! A staged Docker volume has a marker file beside its data, and the next errand deletes it. A commit removes the marker before
+//! A staged Docker volume has a marker file beside its data, and the next task deletes it. A commit removes the marker before
 //! the volume holds anything but the backup. A host directory is staged in a sibling directory.
 
 use std::collections::BTreeMap;

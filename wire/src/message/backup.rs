@@ -71,7 +71,7 @@ pub enum BackupTask {
         volumes: BTreeSet<VolumeName>,
     },
     /// Restores each snapshot into a new copy and verifies it. A [`BackupStep::Staged`] and a [`BackupStep::Spare`] for each.
-    /// The next errand deletes the copies unless it is [`BackupTask::Commit`]. From cluster version 2, like the next two.
+    /// The next task deletes the copies unless it is [`BackupTask::Commit`]. From cluster version 2, like the next two.
     StageCopies {
         copies: BTreeMap<VolumeName, Staging>,
     },

@@ -19,7 +19,7 @@ const FINAL_SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
 /// How long a node that stopped reading may take to send the reason.
 const REASON_MAX: Duration = Duration::from_secs(2);
 
-/// One errand of one node. Errors are messages that name the node.
+/// One request to one node. Errors are messages that name the node.
 #[derive(Debug)]
 pub struct Transfer {
     node: String,
@@ -36,7 +36,7 @@ impl Transfer {
     }
 }
 
-/// Runs an errand that has one reply.
+/// Sends a request that has one response.
 pub async fn ask(core: &Core, node: NodeId, errand: TransferErrand) -> Result<TransferReply, String> {
     let Transfer { node, mut stream } = Transfer::open(core, node, errand).await?;
     match timeout(SILENCE_MAX, next(&node, &mut stream.receiver)).await.map_err(|_| silent(&node, SILENCE_MAX))?? {
