@@ -33,7 +33,7 @@ impl Docker {
     pub async fn attach(&self, replica: ReplicaId) -> Result<Option<Attachment>, Error> {
         let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
         let path = format!("/containers/{id}/attach?stream=1&stdout=1&stderr=1");
-        let connection = upgrade(&self.config().socket, &path, String::new()).await?;
+        let connection = upgrade(&self.config().socket, replica, &path, String::new()).await?;
         // Checked after connecting, because the start does not wait for ever.
         if self.run_state(replica).await? != RunState::NotStarted {
             return Ok(None);

@@ -123,7 +123,7 @@ impl Docker {
         };
         self.wait_until_unpaused(&container).await;
         let body = serde_json::json!({ "Detach": false, "Tty": is_terminal }).to_string();
-        let connection = upgrade(&self.config().socket, &format!("/exec/{}/start", created.id), body).await?;
+        let connection = upgrade(&self.config().socket, replica, &format!("/exec/{}/start", created.id), body).await?;
         let (reader, input) = tokio::io::split(TokioIo::new(connection));
         let output: ExecOutput = if is_terminal {
             let pieces = FramedRead::new(reader, BytesCodec::new());
@@ -290,7 +290,7 @@ impl ExecControl {
 }
 
 /// Sends a POST request and takes its connection over.
-pub(super) async fn upgrade(socket: &Path, path: &str, body: String) -> Result<Upgraded, Error> {
+pub(super) async fn upgrade(socket: &Path, replica: ReplicaId, path: &str, body: String) -> Result<Upgraded, Error> {
     let broken = |error: &dyn std::error::Error| Error::NoEngine(format!("{}: {error}", socket.display()));
     let stream = UnixStream::connect(socket).await.map_err(|error| broken(&error))?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| broken(&error))?;
@@ -309,6 +309,10 @@ pub(super) async fn upgrade(socket: &Path, path: &str, body: String) -> Result<U
     let response = answer.map_err(|error| broken(&error))?.map_err(|error| broken(&error))?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         return hyper::upgrade::on(response).await.map_err(|error| broken(&error));
+    }
+    // Docker lists a container while it is still being created, before requests can address it.
+    if response.status() == StatusCode::NOT_FOUND {
+        return Err(Error::NoReplica(replica));
     }
     #[derive(Deserialize)]
     struct Refusal {

@@ -11,6 +11,7 @@ macro_rules! requires_docker {
     };
 }
 
+mod attach;
 mod bed;
 mod engine;
 mod image;

@@ -1,0 +1,21 @@
+//! Attaching to the output of a container before it starts.
+
+use orca_agent::docker::Error;
+use orca_cluster::id::ReplicaId;
+
+use super::bed::Bed;
+
+/// The relay retries after `NoReplica`. After any other error, the client loses the output.
+#[tokio::test]
+async fn a_container_that_is_listed_before_it_can_be_addressed_does_not_exist_yet() {
+    requires_docker!();
+    let (bed, replica) = (Bed::new("attach"), ReplicaId(1));
+    let goal = bed.goal();
+    bed.fetch(&goal).await.unwrap();
+    bed.create(replica, &goal).await;
+    let not_found = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n";
+    let (docker, _relay) = bed.relayed(|request| request.contains("/attach?").then(|| not_found.to_owned()));
+    assert!(docker.has(replica).await.unwrap());
+    let attached = docker.attach(replica).await;
+    assert!(matches!(attached, Err(Error::NoReplica(_))), "{attached:?}");
+}
