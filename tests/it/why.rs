@@ -86,11 +86,13 @@ fn the_cause_of_every_fault_is_named() {
         let mark = if found.is_right() { "right" } else { "WRONG" };
         writeln!(table, "{mark}  {:<26} {found}", fault.name).unwrap();
     }
-    let wrong: Vec<&str> = rows().filter(|(_, found)| !found.is_right()).map(|(fault, _)| fault.name).collect();
+    let wrong = rows().filter(|(_, found)| !found.is_right());
+    let wrong: Vec<String> =
+        wrong.map(|(fault, found)| format!("{}: {found}", fault.name).replace('\n', " ")).collect();
     let right = faults.len() - wrong.len();
     eprintln!("{table}{right} of {} causes named in {:.0?}", faults.len(), begun.elapsed());
     if only.is_empty() {
         assert!(faults.len() >= FAULTS_MIN, "the table has {} faults", faults.len());
     }
-    assert!(wrong.len() <= faults.len() / WRONG_ONE_IN, "wrongly named: {}", wrong.join(", "));
+    assert!(wrong.len() <= faults.len() / WRONG_ONE_IN, "wrong diagnoses:\n{}", wrong.join("\n"));
 }

@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::World;
-use crate::support::{Node, Ran, docker};
+use crate::support::{Node, Ran, docker, wait_for};
 
 /// A crash loop is reported after three exits, and on a busy disk Docker takes ten seconds or more for each.
 const KNOWN_WITHIN: Duration = Duration::from_secs(120);
+/// For a replica that never becomes ready, so that its deploy fails soon.
+const FAILING_READY_TIMEOUT: Duration = Duration::from_secs(6);
 /// How often a deploy is planned again because another fault came between.
 const PLANS_MAX: u32 = 10;
 /// How often in a row the same must be said.
@@ -124,7 +126,11 @@ impl Fault {
     }
 
     fn try_inject(&self, case: &Case<'_>) -> Found {
-        let deploys: Vec<Ran> = self.files.iter().map(|file| self.deploy(case, file)).collect();
+        // A deploy that must succeed shares Docker with the crash loops of other faults, so its duration has no tight bound.
+        let becomes_ready = |index: usize| index + 1 < self.files.len() || self.exit == 0 && !self.detach;
+        let timeout = |index| if becomes_ready(index) { KNOWN_WITHIN } else { FAILING_READY_TIMEOUT };
+        let files = self.files.iter().enumerate();
+        let deploys: Vec<Ran> = files.map(|(index, file)| self.deploy(case, file, timeout(index))).collect();
         let (last, before) = deploys.split_last().expect("a fault has a file");
         if let Some(failed) = before.iter().find(|ran| ran.code != 0) {
             return Found::wrong(format!("a deploy before it failed: {failed}"));
@@ -147,7 +153,9 @@ impl Fault {
         }
     }
 
-    fn deploy(&self, case: &Case<'_>, file: &str) -> Ran {
+    fn deploy(&self, case: &Case<'_>, file: &str, ready_timeout: Duration) -> Ran {
+        let table = format!("[service.deploy]\nready_timeout_secs = {}\n", ready_timeout.as_secs());
+        let file = &file.replace("[service.deploy]\n", &table);
         let wait = if self.detach { "--detach" } else { "--wait" };
         let deploy = || case.node.deploy_with(file, &[wait, "--timeout", "60s"]);
         // What reaches into the host is refused when anything else has changed since it was looked at.
@@ -181,18 +189,17 @@ impl Case<'_> {
     fn wait(&self, code: &str, words: &[String]) -> Found {
         let deadline = Instant::now() + KNOWN_WITHIN;
         let mut right = 0;
-        loop {
+        let poll = || {
             let ran = self.orca(&["why", &self.name(), "--json"]);
             if ran.code != 0 {
-                return Found::wrong(format!("`orca why` failed: {ran}"));
+                return Some(Found::wrong(format!("`orca why` failed: {ran}")));
             }
             let said = ran.json();
             let found = judge(&said["diagnosis"], code, words);
             right = if found.is_right() { right + 1 } else { 0 };
-            if right == STEADY || Instant::now() >= deadline {
-                return found;
-            }
-        }
+            (right == STEADY || Instant::now() >= deadline).then_some(found)
+        };
+        wait_for("a diagnosis", Duration::MAX, poll).0
     }
 }
 

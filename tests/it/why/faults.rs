@@ -209,7 +209,7 @@ fn secrets() -> Vec<Fault> {
                 let remove = || case.orca(&["secrets", "rm", "SET_ONCE", "--project", project, "-y"]);
                 let refused = remove();
                 assert_eq!(refused.code, 6, "it is in use: {refused}");
-                case.node.deploy_with(&app("secret-removed", "", ""), &["--wait", "--timeout", "60s"]).succeeded();
+                case.node.deploy(&app("secret-removed", "", "")).succeeded();
                 remove().succeeded();
                 case.orca(&["rollback", &case.name(), "--to", "1", "--wait", "--timeout", "60s"])
             },
@@ -322,9 +322,9 @@ fn is_replaced(case: &Case<'_>, old: &str) -> bool {
     all.lines().any(|container| container != old)
 }
 
-/// So that what never gets ready is soon known not to.
+/// The ready timeout is added at the deploy, because it depends on the expected result.
 fn times() -> String {
-    "[service.deploy]\nready_timeout_secs = 6\ndrain_timeout_secs = 1\nstop_grace_secs = 1\n".to_owned()
+    "[service.deploy]\ndrain_timeout_secs = 1\nstop_grace_secs = 1\n".to_owned()
 }
 
 fn service(name: &str, keys: &str, tables: &str) -> String {
