@@ -5,14 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::process::Command;
 use std::time::SystemTime;
 
 use serde_json::{Map, Value};
 
 use super::compare::walk;
 use super::release::{FORMAT_1, FORMAT_2, Release, fixtures};
-use crate::support::{Node, PATIENCE, Running, Setup, docker, requires_docker, wait_for, wait_until};
+use crate::support::{Node, PATIENCE, Setup, docker, requires_docker, wait_for, wait_until};
 
 /// The project that `write-cluster.sh` leaves running.
 const PROJECT: &str = "compat";
@@ -20,6 +19,9 @@ const PROJECT: &str = "compat";
 const SECRET: &str = "written by the release";
 /// The address of the first server when it wrote its directory.
 const RELEASED_ADDRESS: &str = "127.0.0.1:6880";
+/// The dynamic loader expands `$LIB`. The `faketime` command is not used: it fails if a killed process with the same id has
+/// left its semaphore behind.
+const FAKETIME_LIBRARY: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
 /// The content of these keys depends on the machine or on timing. The samples in `formats` cover their types.
 const VOLATILE: [&str; 7] = ["facts", "details", "trouble", "waiting", "why", "pulled", "pulling"];
 
@@ -33,10 +35,8 @@ enum Engine {
 fn extract(release: Release, name: &str, engine: Engine) -> Node {
     let written: i64 = release.read("written-at").trim().parse().unwrap();
     let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
-    let mut faketime = Command::new("faketime");
-    faketime.args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]);
     let mut env = vec![
-        ("LD_PRELOAD", Running::start(faketime, b"").end().succeeded().stdout.trim().to_owned()),
+        ("LD_PRELOAD", FAKETIME_LIBRARY.to_owned()),
         ("FAKETIME", format!("{:+}", written + 600 - now)),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
         ("NO_FAKE_STAT", "1".to_owned()),
