@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 /// Longest that anything may take for which a test gives no bound of its own, on a machine under load.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(10);
+/// Most conditions start a process. The interval grows with the wait, so that polling does not starve the servers.
+const INTERVAL_MIN: Duration = Duration::from_millis(10);
+const INTERVAL_MAX: Duration = Duration::from_millis(200);
 
 /// Waits until the condition holds; `what` completes "not within 60s: …".
 #[track_caller]
@@ -22,6 +24,6 @@ pub fn wait_for<T>(what: &str, deadline: Duration, mut condition: impl FnMut() -
             return (value, begun.elapsed());
         }
         assert!(begun.elapsed() < deadline, "not within {deadline:?}: {what}");
-        thread::sleep(PAUSE);
+        thread::sleep((begun.elapsed() / 10).clamp(INTERVAL_MIN, INTERVAL_MAX));
     }
 }
