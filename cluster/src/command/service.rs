@@ -127,6 +127,7 @@ impl Change<'_> {
     }
 
     pub(super) fn rollback(&mut self, name: &ServiceName, to: Option<Revision>) -> Result<Option<Detail>, Refusal> {
+        let version = self.state.version;
         let deployed = self.present(name)?;
         // While a rollout runs, going back means to where it came from, whose replicas are still there.
         if let (Some(rollout), None) = (&deployed.rollout, to) {
@@ -147,11 +148,10 @@ impl Change<'_> {
             self.say(Kind::RolledBack, Some(name), format!("rollout of {to} cancelled"));
             return Ok(Some(Detail::None));
         }
-        let to = match to {
-            Some(to) => to,
-            // As entries of earlier versions have it: now the revision comes with it.
-            None => previous_template(deployed).ok_or_else(|| Refusal::NothingBefore(name.clone()))?,
-        };
+        // An entry names no revision if there is none to return to, if the rollout has finished since it was proposed, or if
+        // an earlier release wrote it.
+        let previous = || if version >= ClusterVersion::V2 { deployed.previous() } else { previous_template(deployed) };
+        let to = to.or_else(previous).ok_or_else(|| Refusal::NothingBefore(name.clone()))?;
         let Some(record) = deployed.revisions.get(&to) else {
             return Err(Refusal::NoRevision { service: name.clone(), revision: to });
         };
@@ -315,6 +315,11 @@ pub fn check_scale(state: &State, service: &ServiceName, replicas: u32) -> Resul
 pub fn check_rollback(state: &State, service: &ServiceName, to: Option<Revision>) -> Result<(), Refusal> {
     // Whether they are there is for the command to say.
     let deployed = state.services.get(service);
+    if to.is_none()
+        && deployed.is_some_and(|it| it.rollout.is_none() && it.removal.is_none() && it.previous().is_none())
+    {
+        return Err(Refusal::NothingBefore(service.clone()));
+    }
     let Some(record) = deployed.zip(to).and_then(|(deployed, to)| deployed.revisions.get(&to)) else { return Ok(()) };
     let is_missing = |secret: &&str| state.secret(&service.project, secret).is_none();
     let missing = record.spec.secrets().into_iter().filter(is_missing);
@@ -435,6 +440,19 @@ pub(crate) mod tests {
                 finish(Command::PutServices(put("shop", &text)), &format!("sha256:{tag}"));
             }
             assert_eq!(finish(Command::Restart { service: web(), pull: true }, pulled), Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_cluster_of_any_version_refuses_a_rollback_to_the_same_configuration() {
+        for version in [ClusterVersion::V1, ClusterVersion::V2] {
+            let mut state = State { version, ..State::default() };
+            deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
+            settle(&mut state);
+            deployed(&mut state).receipts.push_back(served(Revision(1)));
+            apply(&mut state, Command::Restart { service: web(), pull: false });
+            settle(&mut state);
+            assert_eq!(check_rollback(&state, &web(), None), Err(Refusal::NothingBefore(web())));
         }
     }
 
