@@ -178,7 +178,7 @@ pub fn next<'a>(
     match &deployed.rollout {
         Some(rollout) => {
             if rollout.direction == Direction::Forward
-                && let Some(failure) = pass.failure(rollout)
+                && let Some(failure) = pass.failure(rollout).or_else(|| pass.interrupted_canary(rollout))
             {
                 pass.give_up(rollout, failure);
                 return pass.next;
@@ -337,6 +337,28 @@ impl<'a> Pass<'a> {
             standing.refuses_new_probe() || !self.is_elder(standing, rollout) && self.has_failed(standing)
         })?;
         Some(why::failure(self.view, self.name, self.spec, failing.id, failing.report))
+    }
+
+    /// A canary cannot continue beside the old revision once the service has exclusive data. A stop-first replacement would
+    /// promote it without the user's decision.
+    fn interrupted_canary(&self, rollout: &Rollout) -> Option<Failure> {
+        let placements = || self.view.state.placements_of(self.name).map(|(_, placement)| placement);
+        let serves = |template| placements().any(|it| it.state == PlacementState::Serve && it.revision == template);
+        let is_interrupted = self.is_exclusive
+            && matches!(self.spec.deploy.strategy, Strategy::Canary { .. })
+            && !rollout.promoted
+            && !self.is_settled_template(rollout)
+            && self.deployed.wanted() > 0
+            && serves(self.deployed.template())
+            && serves(self.settled_template());
+        is_interrupted.then(|| Failure {
+            cause: "the service now has data that only one replica can use, so the canary cannot continue".to_owned(),
+            evidence: Vec::new(),
+            fix: Some(
+                "deploy again to replace the replica stop-first, or declare the path in `ephemeral_paths`".to_owned(),
+            ),
+            asked: false,
+        })
     }
 
     /// Whether this replica was there before and is of the settled revision: how it is, is not the new one's doing.
