@@ -24,6 +24,7 @@ use orca_cluster::state::{NodeDuty, Placement, State};
 use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::Traffic;
 use orca_cluster::view::View;
+use orca_cluster::why::explain_failure;
 
 const NODES: u64 = 20;
 const PROJECTS: usize = 10;
@@ -45,7 +46,7 @@ impl World {
     /// All services serve, and nothing is left to do.
     fn new() -> World {
         let state = State::default();
-        let leader = Leader::new(1, Arc::new(state.clone()), START);
+        let leader = Leader::new(1, Arc::new(state.clone()), START, explain_failure);
         let (index, now, goals, said) = (0, START, BTreeMap::new(), BTreeMap::new());
         let mut world = World { state, index, now, leader, goals, said };
         for node in 1..=NODES {

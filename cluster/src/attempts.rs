@@ -1,9 +1,8 @@
 //! What became of what runs once, and whether more is to come: for whom decides, and for whom explains.
 
-use crate::id::ServiceName;
 use crate::node::backoff::restart_delay;
+use crate::state::Deployed;
 use crate::state::attempt::{Attempt, AttemptResult, Cancelled};
-use crate::state::{Deployed, Evidence, Failure};
 use crate::time::Timestamp;
 
 /// When the last run of a job is tried again; nothing if it is not.
@@ -29,33 +28,4 @@ pub fn is_busy(deployed: &Deployed) -> bool {
 pub fn awaits_release(deployed: &Deployed) -> bool {
     let is_over = || deployed.attempts.release_of(deployed.template()).is_none_or(Attempt::has_failed);
     deployed.wanted() > 0 && deployed.is_unreleased() && deployed.rollout.is_none() && is_over()
-}
-
-/// Why a release command makes its deploy fail.
-pub fn release_failure(name: &ServiceName, deployed: &Deployed, attempt: &Attempt) -> Option<Failure> {
-    let result = &attempt.ended.as_ref()?.result;
-    let spec = &deployed.revisions.get(&attempt.revision)?.spec;
-    let command = spec.release.as_ref().map(|release| release.command.join(" ")).unwrap_or_default();
-    let logs = attempt.replica.map(|replica| format!("read its log: orca logs {name}/{replica}"));
-    Some(Failure {
-        cause: format!("the release command `{command}` {result}"),
-        evidence: evidence(result),
-        fix: logs,
-        asked: false,
-    })
-}
-
-fn evidence(result: &AttemptResult) -> Vec<Evidence> {
-    match result {
-        AttemptResult::Exited { last_lines, .. } => last_lines.iter().cloned().map(Evidence::Printed).collect(),
-        AttemptResult::Cancelled(_) | AttemptResult::NotBegun { .. } | AttemptResult::Unknown { .. } => Vec::new(),
-    }
-}
-
-/// Why a job on which something depends has not ended well.
-pub fn run_failure(name: &ServiceName, deployed: &Deployed) -> Option<Failure> {
-    let last = deployed.attempts.last_run().filter(|last| last.revision == deployed.template() && last.has_failed())?;
-    let result = &last.ended.as_ref()?.result;
-    let fix = Some(format!("correct it and deploy it, or run it again: orca job run {name}"));
-    Some(Failure { cause: format!("the job `{name}` {result}"), evidence: evidence(result), fix, asked: false })
 }

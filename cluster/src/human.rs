@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::state::Window;
+use crate::traffic::Counters;
 
 /// `48,211`.
 pub fn grouped(number: u64) -> String {
@@ -65,6 +66,21 @@ pub fn short_source(source: &str) -> String {
         Some((name, digest)) => format!("{name}@{}", digest.get(..12).unwrap_or(digest)),
         None => source.to_owned(),
     }
+}
+
+/// `99.93% of 1500 requests succeeded`.
+pub fn succeeded(counters: &Counters) -> String {
+    let (requests, failures) = (counters.requests, counters.failures());
+    match requests {
+        0 => "no requests".to_owned(),
+        _ => format!("{} of {requests} requests succeeded", per_cent(requests - failures, requests)),
+    }
+}
+
+/// To a hundredth, rounded down, so that nothing that is less than all reads as 100%.
+pub fn per_cent(part: u64, whole: u64) -> String {
+    let hundredths = part.saturating_mul(10_000) / whole.max(1);
+    format!("{}%", hundredths as f64 / 100.0)
 }
 
 #[cfg(test)]

@@ -19,8 +19,10 @@ use crate::goal::{
 };
 use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, ServiceName};
 use crate::inventory::{Inventory, Restart};
+use crate::plan::cause::Explain;
 use crate::plan::outage::Outages;
 use crate::plan::{cron, job, plan, preview, rollout, route, version, volume};
+use crate::replica::CRASH_LOOP_AFTER;
 use crate::replica::{Observed, Phase, ReplicaReport, share};
 use crate::route::{Tables, Upstream};
 use crate::secret::SecretName;
@@ -32,7 +34,6 @@ use crate::view::View;
 use crate::volume::VolumeRecord;
 use crate::volume::scan::VolumeGoal;
 use crate::waiting::Waiting;
-use crate::why;
 
 /// How far back `before` in a receipt looks.
 const RECENT: Duration = Duration::from_secs(60);
@@ -51,6 +52,7 @@ const EXITS_ANNOUNCED: u32 = 10;
 pub struct Leader {
     term: u64,
     state: Arc<State>,
+    explain: Explain,
     inventory: Inventory,
     /// Counts the goals of this term.
     goals_sent: u64,
@@ -114,9 +116,10 @@ pub enum Order {
 }
 
 impl Leader {
-    pub fn new(term: u64, state: Arc<State>, now: Timestamp) -> Leader {
+    pub fn new(term: u64, state: Arc<State>, now: Timestamp, explain: Explain) -> Leader {
         Leader {
             term,
+            explain,
             state,
             inventory: Inventory::new(now),
             goals_sent: 0,
@@ -316,7 +319,7 @@ impl Leader {
             return;
         }
         self.recent = Arc::new(self.measure_recent());
-        let made = plan(self.view(&self.recent, now), &tables);
+        let made = plan(self.view(&self.recent, now), &tables, self.explain);
         if !made.is_partial {
             self.waiting = made.waiting;
         }
@@ -609,13 +612,13 @@ fn announce(
             let how =
                 if exit.out_of_memory { ", out of memory".to_owned() } else { format!(" with code {}", exit.code) };
             let times = match report.failures {
-                failures if failures >= why::CRASH_LOOP_AFTER => format!(", crash-looping ({failures} times)"),
+                failures if failures >= CRASH_LOOP_AFTER => format!(", crash-looping ({failures} times)"),
                 _ => String::new(),
             };
             say(Kind::ReplicaExited, format!("{id} exited{how} after {:.1} s{times}", exit.after_ms as f64 / 1000.0));
         }
     }
-    let troubled = report.phase != Phase::Ready && report.trouble.is_some() && report.failures >= why::CRASH_LOOP_AFTER;
+    let troubled = report.phase != Phase::Ready && report.trouble.is_some() && report.failures >= CRASH_LOOP_AFTER;
     if last.troubled && report.phase == Phase::Ready {
         last.troubled = false;
         say(Kind::ReplicaRecovered, format!("{id} is ready again"));
@@ -684,7 +687,7 @@ mod tests {
         }
 
         fn leader(&self) -> Leader {
-            Leader::new(1, Arc::new(self.state.clone()), self.now)
+            Leader::new(1, Arc::new(self.state.clone()), self.now, crate::plan::cause::explain_by_debug)
         }
     }
 

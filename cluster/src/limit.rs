@@ -359,7 +359,8 @@ mod tests {
         /// Until nothing happens any more; every goal on the way must fit into what was counted before it was sent.
         fn settle(&mut self) -> u64 {
             let mut now = Timestamp(1_000_000 * (self.index + 1));
-            let mut leader = Leader::new(self.index, Arc::new(self.state.clone()), now);
+            let mut leader =
+                Leader::new(self.index, Arc::new(self.state.clone()), now, crate::plan::cause::explain_by_debug);
             let (mut seen, mut longest) = (Observed::default(), 0);
             for _ in 0..2_000 {
                 now = now + Duration::from_millis(500);
@@ -370,7 +371,11 @@ mod tests {
                     match order {
                         Order::Propose(command) => {
                             self.apply(command).unwrap();
-                            leader.handle_state(Arc::new(self.state.clone()), now);
+                            leader.handle_state(
+                                Arc::new(self.state.clone()),
+                                now,
+                                crate::plan::cause::explain_by_debug,
+                            );
                             leader.handle_proposed(now);
                         }
                         Order::SendGoal(_, goal) => {

@@ -3,9 +3,11 @@
 //! same function answers "what next" after every report, so no step counter exists to be lost with a leader.
 
 pub mod backup;
+pub mod cause;
 pub mod certificate;
 pub mod cron;
 pub mod job;
+mod next;
 pub mod outage;
 pub mod preview;
 pub mod rebalance;
@@ -23,6 +25,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::cause::Explain;
 use crate::backup::VolumeName;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::route::{RouteKey, Tables};
@@ -257,7 +260,7 @@ pub struct Plan {
     pub is_partial: bool,
 }
 
-pub fn plan(view: View<'_>, tables: &Tables) -> Plan {
+pub fn plan(view: View<'_>, tables: &Tables, explain: Explain) -> Plan {
     let mut plan = Plan { parent: view.state.generation, ..Plan::default() };
     plan.nodes(view);
     if !plan.steps.is_empty() {
@@ -273,12 +276,12 @@ pub fn plan(view: View<'_>, tables: &Tables) -> Plan {
     }
     let mut room = schedule::Room::new(view);
     for (name, deployed) in &view.state.services {
-        let mut next = rollout::next(view, name, deployed, tables, &mut room);
+        let mut next = rollout::next(view, name, deployed, tables, &mut room, explain);
         let drained = |step: &Step| if let Step::Drain { replica } = step { Some(*replica) } else { None };
         let leaving: BTreeSet<ReplicaId> = next.steps.iter().filter_map(drained).collect();
         // How its runs ended is told of a service before it is deleted.
-        plan.steps.append(&mut cron::next(view, name, deployed, &leaving));
-        let mut once = job::next(view, name, deployed, &mut room);
+        plan.steps.append(&mut cron::next(view, name, deployed, &leaving, explain));
+        let mut once = job::next(view, name, deployed, &mut room, explain);
         plan.steps.append(&mut once.steps);
         plan.steps.append(&mut next.steps);
         next.waiting.append(&mut once.waiting);

@@ -581,6 +581,9 @@ impl Cause {
     }
 }
 
+/// Exits in a row that make a replica crash-looping rather than unlucky.
+pub const CRASH_LOOP_AFTER: u32 = 3;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -20,6 +20,7 @@ use self::backup::VolumeBackup;
 use self::volume::PinnedBy;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::port_traffic::PortsTraffic;
+use crate::replica::CRASH_LOOP_AFTER;
 use crate::replica::{Cause, Exit, Facts, Phase, Pulled, Pulling, Purpose, Trouble, Usage};
 use crate::secret::SecretName;
 use crate::spec::{Source, Strategy};
@@ -29,7 +30,7 @@ use crate::traffic::InFlight;
 use crate::version::ClusterVersion;
 use crate::view::View;
 use crate::waiting::Waiting;
-use crate::why::{self, CRASH_LOOP_AFTER, Diagnosis};
+use crate::why::{self, Diagnosis};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {

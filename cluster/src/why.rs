@@ -6,6 +6,7 @@
 
 mod attempt;
 mod certificate;
+mod failure;
 mod output;
 mod probe;
 mod replica;
@@ -29,8 +30,8 @@ use crate::time::Timestamp;
 use crate::traffic::{Fault, Faults};
 use crate::view::View;
 use crate::waiting::{NoRoom, Waiting};
+pub use failure::explain_failure;
 pub use replica::replica;
-pub use volume::volume_failure;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnosis {
@@ -131,8 +132,6 @@ pub enum Code {
     PortLimited,
 }
 
-/// Exits in a row that make a replica crash-looping rather than unlucky.
-pub const CRASH_LOOP_AFTER: u32 = 3;
 /// How long the exit of a replica that serves again is reported.
 const RESTLESS_FOR: Duration = Duration::from_secs(10 * 60);
 /// A node that reports applies an instruction in a fraction of this.
@@ -709,7 +708,7 @@ fn ordinal(number: u32) -> String {
 }
 
 /// The same, as the reason for giving a revision up.
-pub fn failure(
+fn replica_failure(
     view: View<'_>,
     name: &ServiceName,
     spec: &Service,
@@ -945,17 +944,6 @@ fn silent(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
         Diagnosis::new(Code::NodeSilent, cause, "check that machine; `orca nodes` shows how long it has been silent");
     silent.replica = Some(id);
     silent
-}
-
-/// Why an attempt could not be started, or what became of it.
-pub fn cause_in_words(
-    view: View<'_>,
-    name: &ServiceName,
-    spec: &Service,
-    report: &ReplicaReport,
-    cause: &Cause,
-) -> String {
-    replica::caused(view, name, spec, report, cause).cause
 }
 
 pub fn saw_words(saw: &Saw) -> String {

@@ -17,6 +17,7 @@ use orca_cluster::state::{State, Window};
 use orca_cluster::time::Timestamp;
 use orca_cluster::view::View;
 use orca_cluster::waiting::Waiting;
+use orca_cluster::why::explain_failure;
 use orca_wire::cause::chain;
 use orca_wire::identity::{goal_context, key_context, seal};
 use tokio::sync::watch;
@@ -138,7 +139,7 @@ impl Driver {
         let mut states = self.raft.watch();
         // In a process that was started after the clock was set back, what is stored is yet to come.
         advance(states.borrow_and_update().newest());
-        let mut brain = Leader::new(term.0, states.borrow_and_update().clone(), steady());
+        let mut brain = Leader::new(term.0, states.borrow_and_update().clone(), steady(), explain_failure);
         if again {
             // Goals of this term have been sent, and nodes take no older ones. There were fewer than milliseconds.
             brain.number_goals_from(steady().0);

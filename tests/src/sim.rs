@@ -34,6 +34,7 @@ use orca_cluster::traffic::Traffic;
 use orca_cluster::version::ClusterVersion;
 use orca_cluster::view::View;
 use orca_cluster::volume::scan::VolumeReport;
+use orca_cluster::why::explain_failure;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -551,7 +552,7 @@ impl World {
     fn elect(&mut self) {
         self.term += 1;
         self.tell(format!("leader of term {}", self.term));
-        let mut leader = Leader::new(self.term, Arc::clone(&self.state), self.now);
+        let mut leader = Leader::new(self.term, Arc::clone(&self.state), self.now, explain_failure);
         leader.handle_clock(self.wall(), self.now);
         // Agents follow every control node.
         for node in self.nodes.values() {

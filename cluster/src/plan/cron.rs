@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Step;
+use super::cause::{Explain, FailureCause};
 use crate::attempts;
 use crate::cron::{last_before, next_after};
 use crate::goal::RUN_WITHIN;
@@ -23,10 +24,15 @@ use crate::replica::{Phase, RunState};
 use crate::state::{Deployed, PlacementState, Run, RunEnding, ScheduleRecord};
 use crate::time::Timestamp;
 use crate::view::View;
-use crate::why;
 
 /// What is to be done about the schedules of one service; replicas in `leaving` are about to be drained.
-pub fn next(view: View<'_>, name: &ServiceName, deployed: &Deployed, leaving: &BTreeSet<ReplicaId>) -> Vec<Step> {
+pub fn next(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &Deployed,
+    leaving: &BTreeSet<ReplicaId>,
+    explain: Explain,
+) -> Vec<Step> {
     let wanted: BTreeSet<&str> = match deployed.is_scheduled() {
         false => BTreeSet::new(),
         true => deployed.spec().schedules.iter().map(|schedule| schedule.cron.as_str()).collect(),
@@ -40,7 +46,7 @@ pub fn next(view: View<'_>, name: &ServiceName, deployed: &Deployed, leaving: &B
         let next = wanted.into_iter().map(|cron| (cron.to_owned(), next_after(cron, view.wall()))).collect();
         return vec![Step::Schedule { service: name.clone(), next }];
     }
-    let pass = Pass { view, name, deployed, leaving };
+    let pass = Pass { view, name, deployed, leaving, explain };
     deployed.schedules.iter().flat_map(|(cron, record)| pass.decide(cron, record)).collect()
 }
 
@@ -49,6 +55,7 @@ struct Pass<'a> {
     name: &'a ServiceName,
     deployed: &'a Deployed,
     leaving: &'a BTreeSet<ReplicaId>,
+    explain: Explain,
 }
 
 impl Pass<'_> {
@@ -155,10 +162,7 @@ impl Pass<'_> {
         if clock.at(self.view.inventory.began()) >= due + RUN_WITHIN {
             return "the cluster had no leader at that time".to_owned();
         }
-        match why::unready(self.view, self.name, &[]) {
-            Some(diagnosis) => format!("no replica was ready: {}", diagnosis.cause),
-            None => "no replica was ready".to_owned(),
-        }
+        (self.explain)(self.view, self.name, FailureCause::NoReadyReplica).cause
     }
 }
 
@@ -308,7 +312,7 @@ mod tests {
 
         /// What the leader decides now, which is applied, of schedules alone.
         fn decide(&mut self) -> Vec<String> {
-            let made = self.look(|view| plan(view, &route::tables(view)));
+            let made = self.look(|view| plan(view, &route::tables(view), crate::plan::cause::explain_by_debug));
             let told = made.steps.iter().filter_map(|step| match step {
                 Step::Schedule { next, .. } => Some(format!("schedules {next:?}")),
                 Step::Run { due, replica, .. } => Some(format!("{replica} runs that of {}", due.0 / 60_000)),
@@ -409,7 +413,7 @@ mod tests {
         world.at(minute(30)).say(Phase::Unready, &[]);
         assert_eq!(world.decide(), [""; 0]);
         world.at(minute(35)).say(Phase::Unready, &[]);
-        assert_eq!(world.decide(), ["from 30 skipped: no replica was ready: app/job/r1 is unready"]);
+        assert_eq!(world.decide(), ["from 30 skipped: NoReadyReplica"]);
         world.say(Phase::Ready, &[]);
         assert_eq!(world.decide(), [""; 0]);
         assert_eq!(world.last().map(|last| last.due), Some(minute(30)));

@@ -10,7 +10,8 @@
 use std::time::Duration;
 
 use super::Step;
-use super::rollout::{Next, ready_from};
+use super::cause::{Explain, FailureCause};
+use super::next::{Next, ready_from};
 use super::schedule::Room;
 use super::volume::is_unscanned;
 use crate::attempts::next_try;
@@ -23,11 +24,16 @@ use crate::state::{Deployed, Direction, Placement, PlacementState};
 use crate::time::Timestamp;
 use crate::view::View;
 use crate::waiting::Waiting;
-use crate::why;
 
 /// What is to be done next about what runs once of this service.
-pub fn next<'a>(view: View<'a>, name: &'a ServiceName, deployed: &'a Deployed, room: &mut Room<'a>) -> Next {
-    let mut pass = Pass { view, name, deployed, next: Next::default() };
+pub fn next<'a>(
+    view: View<'a>,
+    name: &'a ServiceName,
+    deployed: &'a Deployed,
+    room: &mut Room<'a>,
+    explain: Explain,
+) -> Next {
+    let mut pass = Pass { view, explain, name, deployed, next: Next::default() };
     for attempt in deployed.attempts.going() {
         match attempt.replica {
             None => pass.place(attempt, room),
@@ -45,6 +51,7 @@ struct Pass<'a> {
     view: View<'a>,
     name: &'a ServiceName,
     deployed: &'a Deployed,
+    explain: Explain,
     next: Next,
 }
 
@@ -126,7 +133,7 @@ impl<'a> Pass<'a> {
 
     fn in_words(&self, attempt: &Attempt, report: &ReplicaReport, trouble: &Trouble) -> String {
         let spec = self.deployed.revisions.get(&attempt.revision).map_or(self.deployed.spec(), |record| &record.spec);
-        why::cause_in_words(self.view, self.name, spec, report, &trouble.cause)
+        (self.explain)(self.view, self.name, FailureCause::Start { spec, report, cause: &trouble.cause }).cause
     }
 
     /// When an attempt is to have ended. The time that its image takes to come does not count.

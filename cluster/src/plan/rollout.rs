@@ -20,9 +20,12 @@ mod capacity;
 mod moves;
 mod volumes;
 
+use super::cause::{Explain, FailureCause};
+use super::next::{Next, ready_from};
 use super::schedule::Room;
 use super::{Step, job, route, volume};
 use crate::attempts;
+use crate::human::succeeded;
 use crate::id::{Label, ReplicaId, Revision, ServiceName};
 use crate::replica::{Phase, ReplicaReport};
 use crate::route::Tables;
@@ -34,11 +37,9 @@ use crate::state::{
     Window,
 };
 use crate::time::Timestamp;
-use crate::traffic::Counters;
 use crate::version::ClusterVersion;
 use crate::view::View;
 use crate::waiting::Waiting;
-use crate::why;
 use std::cmp::Reverse;
 use std::time::Duration;
 
@@ -52,12 +53,6 @@ pub const AFTER_WINDOW: Duration = Duration::from_secs(10);
 const TRIAL_REQUESTS_MIN: u64 = 20;
 /// So many failures are no accident: a canary that has them, and too many for its rate, is given up before its time.
 const TRIAL_FAILURES_MIN: u64 = 20;
-
-#[derive(Debug, Default)]
-pub struct Next {
-    pub steps: Vec<Step>,
-    pub waiting: Vec<Waiting>,
-}
 
 /// One replica with what its node says of it.
 #[derive(Debug, Clone, Copy)]
@@ -127,6 +122,7 @@ struct Pass<'a> {
     is_pinned: bool,
     /// Two of its containers may not run at the same time.
     is_exclusive: bool,
+    explain: Explain,
     next: Next,
 }
 
@@ -137,6 +133,7 @@ pub fn next<'a>(
     deployed: &'a Deployed,
     tables: &Tables,
     room: &mut Room<'a>,
+    explain: Explain,
 ) -> Next {
     let mut pass = Pass {
         view,
@@ -151,6 +148,7 @@ pub fn next<'a>(
         is_exclusive: deployed.spec().is_exclusive()
             || view.state.has_exclusive_data(name)
             || volume::may_share_host_directory(view, name, deployed),
+        explain,
         next: Next::default(),
     };
     pass.sort();
@@ -336,7 +334,7 @@ impl<'a> Pass<'a> {
         let failing = self.fresh.iter().find(|standing| {
             standing.refuses_new_probe() || !self.is_elder(standing, rollout) && self.has_failed(standing)
         })?;
-        Some(why::failure(self.view, self.name, self.spec, failing.id, failing.report))
+        Some(self.explained(FailureCause::Replica { spec: self.spec, id: failing.id, report: failing.report }))
     }
 
     /// A canary cannot continue beside the old revision once the service has exclusive data. A stop-first replacement would
@@ -351,14 +349,7 @@ impl<'a> Pass<'a> {
             && self.deployed.wanted() > 0
             && serves(self.deployed.template())
             && serves(self.settled_template());
-        is_interrupted.then(|| Failure {
-            cause: "the service now has data that only one replica can use, so the canary cannot continue".to_owned(),
-            evidence: Vec::new(),
-            fix: Some(
-                "deploy again to replace the replica stop-first, or declare the path in `ephemeral_paths`".to_owned(),
-            ),
-            asked: false,
-        })
+        is_interrupted.then(|| self.explained(FailureCause::CanaryInterrupted))
     }
 
     /// Whether this replica was there before and is of the settled revision: how it is, is not the new one's doing.
@@ -421,22 +412,17 @@ impl<'a> Pass<'a> {
         self.next.waiting.iter().find_map(|waiting| match waiting {
             Waiting::ForRoom { .. } if stood >= deploy.ready_timeout + deploy.drain_timeout => {
                 let refused = Room::new(self.view).place(self.name, self.spec).err();
-                Some(why::no_room(self.view, refused.as_ref()))
+                Some(self.explained(FailureCause::NoRoom { refused: refused.as_ref() }))
             }
-            Waiting::ForDependency { service } if !self.is_on_its_way(service) => Some(self.unmet(service)),
+            Waiting::ForDependency { service } if !self.is_on_its_way(service) => {
+                Some(self.explained(FailureCause::DependencyNotReady { service }))
+            }
             _ => None,
         })
     }
 
-    fn unmet(&self, service: &Label) -> Failure {
-        let name = ServiceName::new(self.name.project.clone(), service.clone());
-        let other = self.view.state.services.get(&name);
-        other.and_then(|other| attempts::run_failure(&name, other)).unwrap_or_else(|| Failure {
-            cause: format!("it depends on `{service}`, which is not ready"),
-            evidence: Vec::new(),
-            fix: Some(format!("orca why {name}")),
-            asked: false,
-        })
+    fn explained(&self, cause: FailureCause<'_>) -> Failure {
+        (self.explain)(self.view, self.name, cause)
     }
 
     /// Whether another service of the project may get ready yet: it is being rolled out, or a replica of it was placed
@@ -482,12 +468,7 @@ impl<'a> Pass<'a> {
         let AwaitedRevision { service, revision, is_rolled_back } = awaited;
         self.wait(Waiting::ForDependency { service: service.clone() });
         let failure = match is_rolled_back {
-            true => Some(Failure {
-                cause: format!("it depends on `{service}`, whose {revision} was rolled back"),
-                evidence: Vec::new(),
-                fix: Some(format!("orca why {}/{service}", self.name.project)),
-                asked: false,
-            }),
+            true => Some(self.explained(FailureCause::DependencyRolledBack { service, revision })),
             false => self.obstacle(rollout),
         };
         if let Some(failure) = failure {
@@ -509,8 +490,11 @@ impl<'a> Pass<'a> {
         }
         match self.deployed.attempts.release_of(self.deployed.template()) {
             Some(attempt) if attempt.asked >= rollout.started => {
-                if let Some(failure) = attempts::release_failure(self.name, self.deployed, attempt) {
-                    self.give_up(rollout, failure);
+                if attempt.ended.is_some() {
+                    self.give_up(
+                        rollout,
+                        self.explained(FailureCause::ReleaseFailed { deployed: self.deployed, attempt }),
+                    );
                 }
             }
             Some(_) | None => match self.missing_dependency() {
@@ -659,18 +643,9 @@ impl<'a> Pass<'a> {
                 self.step(Step::Promote { service, because });
             }
             false if failures >= TRIAL_FAILURES_MIN || self.view.now >= until && requests >= TRIAL_REQUESTS_MIN => {
-                let wanted = per_cent(auto.success_per_10_000.into(), 10_000);
-                let failure = Failure {
-                    cause: format!(
-                        "the canary failed {failures} of {requests} requests (5xx or no answer); `auto_promote` \
-                         requires {wanted} to succeed"
-                    ),
-                    evidence: vec![
-                        format!("{} at the same time: {}", self.word_for_settled(), succeeded(&stable)).into(),
-                    ],
-                    fix: Some(format!("read its log: orca logs {} --since 10m", self.name)),
-                    asked: false,
-                };
+                let success_per_10_000 = auto.success_per_10_000.into();
+                let failure =
+                    self.explained(FailureCause::CanaryErrors { canary: &canary, stable: &stable, success_per_10_000 });
                 self.give_up(rollout, failure);
             }
             true | false => self.wait(Waiting::ForMeasurement {
@@ -685,10 +660,6 @@ impl<'a> Pass<'a> {
 
     fn settled_template(&self) -> Revision {
         self.deployed.settled_record().map_or_else(Revision::default, |record| record.template)
-    }
-
-    fn word_for_settled(&self) -> String {
-        self.deployed.settled.map_or_else(|| "the old replicas".to_owned(), |settled| settled.to_string())
     }
 
     /// No rollout runs: as many as wanted, of the target, and none on a node that is drained.
@@ -991,37 +962,6 @@ impl Step {
             | Step::Remove { .. } => false,
         }
     }
-}
-
-/// From when on the time counts that a replica may take to get ready: since it was placed, without the time that its
-/// image took, or takes, to come. How long that is, is no property of the revision. A pull in which nothing comes is ended
-/// by the node; one that failed counts like everything else that keeps a replica from being started.
-pub(super) fn ready_from(placement: &Placement, report: Option<&ReplicaReport>, now: Timestamp) -> Timestamp {
-    match report {
-        Some(report) if report.phase == Phase::Pulling => now,
-        // Of what was prepared, the pull had ended before it was to start: it cannot have come after that.
-        Some(ReplicaReport { pulled: Some(pulled), since, .. })
-            if *since >= placement.since + Duration::from_millis(pulled.millis / 2) =>
-        {
-            placement.since + Duration::from_millis(pulled.millis)
-        }
-        Some(_) | None => placement.since,
-    }
-}
-
-/// `99.93% of 1500 requests succeeded`.
-fn succeeded(counters: &Counters) -> String {
-    let (requests, failures) = (counters.requests, counters.failures());
-    match requests {
-        0 => "no requests".to_owned(),
-        _ => format!("{} of {requests} requests succeeded", per_cent(requests - failures, requests)),
-    }
-}
-
-/// To a hundredth, rounded down, so that nothing that is less than all reads as 100%.
-fn per_cent(part: u64, whole: u64) -> String {
-    let hundredths = part.saturating_mul(10_000) / whole.max(1);
-    format!("{}%", hundredths as f64 / 100.0)
 }
 
 /// When the passing of time alone would change what [`next`] says, and why.

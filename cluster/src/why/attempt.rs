@@ -1,10 +1,10 @@
 //! What runs once: why it is not over, and how it failed.
 
 use super::{Code, Diagnosis};
-use crate::attempts::{next_try, release_failure, run_failure};
+use crate::attempts::next_try;
 use crate::id::ServiceName;
-use crate::state::attempt::{Attempt, Purpose};
-use crate::state::{Deployed, Failure};
+use crate::state::attempt::{Attempt, AttemptResult, Purpose};
+use crate::state::{Deployed, Evidence, Failure};
 use crate::view::View;
 
 fn failed(code: Code, failure: Failure) -> Diagnosis {
@@ -47,4 +47,33 @@ pub fn last_run(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     let is_over = !deployed.attempts.going().any(Attempt::is_run) && next_try(deployed).is_none();
     let failure = run_failure(name, deployed).filter(|_| is_over)?;
     Some(failed(Code::JobFailed, failure))
+}
+
+/// Why a release command makes its deploy fail.
+pub(super) fn release_failure(name: &ServiceName, deployed: &Deployed, attempt: &Attempt) -> Option<Failure> {
+    let result = &attempt.ended.as_ref()?.result;
+    let spec = &deployed.revisions.get(&attempt.revision)?.spec;
+    let command = spec.release.as_ref().map(|release| release.command.join(" ")).unwrap_or_default();
+    let logs = attempt.replica.map(|replica| format!("read its log: orca logs {name}/{replica}"));
+    Some(Failure {
+        cause: format!("the release command `{command}` {result}"),
+        evidence: evidence(result),
+        fix: logs,
+        asked: false,
+    })
+}
+
+fn evidence(result: &AttemptResult) -> Vec<Evidence> {
+    match result {
+        AttemptResult::Exited { last_lines, .. } => last_lines.iter().cloned().map(Evidence::Printed).collect(),
+        AttemptResult::Cancelled(_) | AttemptResult::NotBegun { .. } | AttemptResult::Unknown { .. } => Vec::new(),
+    }
+}
+
+/// Why a job on which something depends has not ended well.
+pub(super) fn run_failure(name: &ServiceName, deployed: &Deployed) -> Option<Failure> {
+    let last = deployed.attempts.last_run().filter(|last| last.revision == deployed.template() && last.has_failed())?;
+    let result = &last.ended.as_ref()?.result;
+    let fix = Some(format!("correct it and deploy it, or run it again: orca job run {name}"));
+    Some(Failure { cause: format!("the job `{name}` {result}"), evidence: evidence(result), fix, asked: false })
 }

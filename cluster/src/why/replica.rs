@@ -1,8 +1,9 @@
 //! What is wrong with one replica: every [`Cause`] as a sentence, and how an exit is told.
 
 use super::output::telling;
-use super::{CRASH_LOOP_AFTER, Code, Diagnosis, Evidence, phase_word, probe, saw_words};
+use super::{Code, Diagnosis, Evidence, phase_word, probe, saw_words};
 use crate::id::{ReplicaId, ServiceName};
+use crate::replica::CRASH_LOOP_AFTER;
 use crate::replica::{Cause, Ending, Engine, Exit, Phase, Pulling, ReplicaReport, Saw, Trouble};
 use crate::spec::Service;
 use crate::spec::image::short_digest;

@@ -1350,7 +1350,7 @@ fn what_exits_before_it_is_ready_is_given_up_for_its_exit() {
     report.trouble = Some(Trouble { at: NOW, cause: probe(Saw::Refused, None), retry_at: None });
     let failure = world.with(|view| {
         let spec = view.state.services[&name("api")].spec();
-        failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
+        replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
     });
     assert_eq!(failure.cause, "it exited with code 9 after 0.3 s");
 }
@@ -1361,7 +1361,7 @@ fn that_it_is_under_way_is_no_reason_to_give_it_up() {
     world.report("api", R7, Phase::Starting);
     let late = world.with(|view| {
         let spec = view.state.services[&name("api")].spec();
-        failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
+        replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
     });
     assert_eq!(late.cause, "it was not ready after 120 s");
     assert_eq!(lines(&late), "r7 has been starting for 8 s");
@@ -1379,7 +1379,7 @@ fn a_revision_is_given_up_for_the_cause_and_how_long_it_took() {
     report.trouble = Some(Trouble { at: NOW, cause: probe(Saw::Status(500), None), retry_at: None });
     let failure = world.with(|view| {
         let (id, spec) = (name("api"), view.state.services[&name("api")].spec());
-        failure(view, &id, spec, R7, view.inventory.replica(N1, R7))
+        replica_failure(view, &id, spec, R7, view.inventory.replica(N1, R7))
     });
     expect![[r#"
         its readiness probe fails: GET /healthz -> status 500
@@ -1483,7 +1483,8 @@ fn a_node_that_does_not_do_what_it_was_told_is_named() {
           no space left on device
           fix: free space on the disk of n1's data directory, or correct the directory's permissions
     "#]]);
-    let late = world.with(|view| failure(view, &name("api"), view.state.services[&name("api")].spec(), R7, None));
+    let late =
+        world.with(|view| replica_failure(view, &name("api"), view.state.services[&name("api")].spec(), R7, None));
     expect!["it was not ready after 120 s: n1 starts nothing new, because it cannot save its instructions to disk"]
         .assert_eq(&late.cause);
 }

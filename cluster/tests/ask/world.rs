@@ -20,6 +20,7 @@ use orca_cluster::state::{PlacementState, State};
 use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::{Counters, ServiceTraffic};
 use orca_cluster::view::View;
+use orca_cluster::why::explain_failure;
 
 /// 2026-12-18 21:00 UTC.
 const START: Timestamp = Timestamp(1_797_627_600_000);
@@ -76,7 +77,7 @@ pub fn out_of_memory() -> Exit {
 impl World {
     pub fn new(nodes: &[&str]) -> World {
         let state = Arc::new(State::default());
-        let leader = Leader::new(1, Arc::clone(&state), START);
+        let leader = Leader::new(1, Arc::clone(&state), START, explain_failure);
         let (ways, load, counted, away, seen, lines) = Default::default();
         let mut world = World { state, leader, index: 0, now: START, ways, load, counted, away, seen, lines };
         for name in nodes {

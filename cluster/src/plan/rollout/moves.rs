@@ -4,9 +4,9 @@
 
 use super::{Pass, Room, Standing, Step};
 use crate::id::{NodeId, ReplicaId};
+use crate::plan::cause::FailureCause;
 use crate::state::moves::{Move, MovePhase};
 use crate::waiting::Waiting;
-use crate::why;
 
 impl<'a> Pass<'a> {
     /// Leaves in `fresh` only the replicas that count towards the desired number.
@@ -64,7 +64,7 @@ impl<'a> Pass<'a> {
         } else if successor.is_ready() {
             None
         } else if self.has_failed(&successor) {
-            let cause = why::failure(self.view, self.name, self.spec, id, successor.report).cause;
+            let cause = self.explained(FailureCause::Replica { spec: self.spec, id, report: successor.report }).cause;
             Some(format!("its successor {id} did not become ready: {cause}"))
         } else {
             let trouble = successor.report.and_then(|report| report.trouble.clone());

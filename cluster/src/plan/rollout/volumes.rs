@@ -2,12 +2,12 @@
 //! deletion.
 
 use super::{Pass, Step};
+use crate::plan::cause::FailureCause;
 use crate::plan::volume::{awaited_scan, erased_with};
 use crate::state::{Direction, Outcome};
 use crate::volume::VolumeStatus;
 use crate::volume::step::VolumeStep;
 use crate::waiting::Waiting;
-use crate::why;
 
 impl Pass<'_> {
     /// Whether nothing may be started because a volume is unavailable. Replicas that are not ready are removed, since a
@@ -19,7 +19,9 @@ impl Pass<'_> {
         let is_deleting = record.status == VolumeStatus::Deleting;
         match &self.deployed.rollout {
             Some(rollout) if !is_deleting => match rollout.direction {
-                Direction::Forward => self.give_up(rollout, why::volume_failure(self.view, self.name, volume, record)),
+                Direction::Forward => {
+                    self.give_up(rollout, self.explained(FailureCause::VolumeUnavailable { volume, record }))
+                }
                 Direction::Back { .. } => self.settle(rollout, Outcome::Failed),
             },
             Some(_) | None => {
