@@ -69,7 +69,8 @@ impl Attachments {
             (Some(relay), _) => relay,
             (None, None) => self.start(docker, replica, node),
             (None, Some(_)) => {
-                let reason = "Orca restarted on its node, or the connection was lost for too long".to_owned();
+                let reason =
+                    "Orca restarted on the container's node, or the connection was lost for too long".to_owned();
                 return stream.answer(&AttachOutput::Failed { reason }).await;
             }
         };
@@ -130,7 +131,7 @@ impl Relay<'_> {
     async fn deliver(&mut self, client: Client) -> Result<(), StreamError> {
         let Client { mut stream, offset } = client;
         let Some(missed) = self.history.after(offset) else {
-            let reason = "the container wrote too much while the connection was lost".to_owned();
+            let reason = "the container wrote too much output while the connection was lost".to_owned();
             return stream.answer(&AttachOutput::Failed { reason }).await;
         };
         let attached = AttachOutput::Attached { replica: self.replica, node: self.node };

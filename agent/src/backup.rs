@@ -225,7 +225,7 @@ impl Backups<'_> {
                 (Told::Pause, _) => {
                     if guard.is_none() {
                         let started = self.docker.start_guard(Path::new(PROGRAM));
-                        guard = started.inspect_err(|error| warn!(%error, "cannot start the guard of a pause")).ok();
+                        guard = started.inspect_err(|error| warn!(%error, "cannot start the process that unpauses containers if the server crashes")).ok();
                     }
                     let writers =
                         self.docker.pause_writers(locations, limit).await.map(|writers| paused = Some(writers));
@@ -259,14 +259,14 @@ impl Backups<'_> {
                 Ok(docker::Ended { code: 0, .. }) => {}
                 Ok(docker::Ended { code, output }) => {
                     let output = docker::ending(&output);
-                    return Err(format!("`{program}`, which runs before the backup, exited with {code}: {output}"));
+                    return Err(format!("the pre-backup command `{program}` exited with {code}: {output}"));
                 }
                 Err(Saw::Error(why)) => {
-                    return Err(format!("`{program}`, which runs before the backup, did not run: {why}"));
+                    return Err(format!("the pre-backup command `{program}` did not run: {why}"));
                 }
                 Err(_late) => {
                     let limit = BEFORE_MAX.as_secs() / 60;
-                    return Err(format!("`{program}`, which runs before the backup, took longer than {limit} minutes"));
+                    return Err(format!("the pre-backup command `{program}` took longer than {limit} minutes"));
                 }
             }
         }
@@ -365,7 +365,7 @@ impl Backups<'_> {
             let directory = self.directory(volume).await?;
             let staged = beside_of(&directory, STAGE).join(volume.volume.hyphenated());
             if !staged.is_dir() {
-                return Err(format!("nothing of {volume} is ready to take its place"));
+                return Err(format!("no restored data is staged for {volume}"));
             }
             places.push(Rename { from: staged, to: directory, is_exchange: true });
         }
@@ -417,7 +417,7 @@ pub async fn resume_left(docker: Docker) {
         };
         drop(turn);
         if !is_said {
-            warn!(why, "containers that a backup paused before this start may stand still; Orca tries again");
+            warn!(why, "containers paused by an earlier backup may still be paused; retrying");
         }
         is_said = true;
         sleep(AGAIN).await;
@@ -425,7 +425,7 @@ pub async fn resume_left(docker: Docker) {
 }
 
 fn unexpected(outcome: &Outcome) -> String {
-    format!("the process for backups answered something else: {outcome:?}")
+    format!("unexpected response from the backup process: {outcome:?}")
 }
 
 /// A directory beside a volume's own, below what Docker has of the volume.
@@ -437,11 +437,11 @@ fn beside_of(directory: &Path, name: &str) -> PathBuf {
 async fn tidy(docker: &Docker) {
     // Until then, a staging directory may have the only copy of a volume's data.
     if let Err(why) = renames::undo(docker.restore_journal()) {
-        return warn!(why, "the temporary data of restores is not deleted");
+        return warn!(why, "cannot delete temporary restore data");
     }
     let directories = match docker.volume_directories().await {
         Ok(directories) => directories,
-        Err(error) => return warn!(error = chain(&error), "what restores have left cannot be looked for"),
+        Err(error) => return warn!(error = chain(&error), "cannot scan volumes for temporary restore data"),
     };
     copies::discard(docker, &directories).await;
     let beside = |directory: &PathBuf| [STAGE, DRILL].map(|name| beside_of(directory, name));
@@ -454,7 +454,7 @@ async fn tidy(docker: &Docker) {
             removed = remove(left).await;
         }
         if let Err(error) = removed {
-            warn!(error, "what a restore has left takes up space");
+            warn!(error, "cannot delete temporary restore data; it still uses disk space");
         }
     }
 }

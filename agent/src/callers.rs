@@ -108,8 +108,8 @@ impl Callers {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         match found {
             Ok(Ok(networks)) => known.networks = networks,
-            Ok(Err(error)) => tracing::debug!(?error, "the networks of projects are not known"),
-            Err(_) => tracing::debug!("the engine does not say which networks there are"),
+            Ok(Err(error)) => tracing::debug!(?error, "cannot list the project networks"),
+            Err(_) => tracing::debug!("timed out listing Docker networks"),
         }
         known.looked = Some((Instant::now(), changes));
     }

@@ -77,7 +77,7 @@ pub struct Config {
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("the certificate in {} is not a node's", .0.display())]
+    #[error("the certificate in {} is not a node certificate", .0.display())]
     NotANode(PathBuf),
     #[error("the directory {} cannot be used", path.display())]
     Directory {
@@ -155,7 +155,10 @@ impl Agent {
     /// The goal in the ledger: what belongs on this node without asking anyone.
     pub fn recall(directory: &Path) -> Option<Goal> {
         Ledger::in_directory(directory).read().unwrap_or_else(|fault| {
-            error!(error = chain(&fault), "the ledger cannot be used; a control node will send the goal of this node");
+            error!(
+                error = chain(&fault),
+                "cannot load the local state file; waiting for a control node to send the desired state"
+            );
             None
         })
     }
@@ -189,7 +192,7 @@ impl Agent {
             // What is on this node is served all the same.
             error!(
                 error = chain(&fault),
-                "the proxies of other nodes cannot reach replicas on this one, nor this one theirs"
+                "cannot start the mesh; requests cannot be proxied between this node and other nodes"
             );
         }
         let logs = Logs::open(directory.join("logs"));
@@ -351,7 +354,7 @@ async fn keep_renewed(session: Session, identity: watch::Sender<Identity>, keys:
                 identity.send_replace(renewed);
             }
             Err(error) => {
-                warn!(error = chain(&error), "the node's certificate could not be renewed; Orca tries again");
+                warn!(error = chain(&error), "the node's certificate could not be renewed; retrying");
                 tokio::time::sleep(RENEWAL_PAUSE).await;
             }
         }

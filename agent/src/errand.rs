@@ -58,7 +58,7 @@ impl Errands {
             Errand::Backup(errand) => backup::run(&self.docker, *errand, stream).await,
         };
         if let Err(error) = result {
-            debug!(error = chain(&error), "an errand ended early");
+            debug!(error = chain(&error), "a request from a control node was interrupted");
         }
     }
 
@@ -240,7 +240,7 @@ impl Errands {
         let connected = match self.docker.ip(replica).await {
             Ok(address) => match timeout(PATIENCE, TcpStream::connect((address, port))).await {
                 Ok(connected) => connected.map_err(|error| format!("port {port} of {replica}: {error}")),
-                Err(_late) => Err(format!("port {port} of {replica} does not answer")),
+                Err(_late) => Err(format!("timed out connecting to port {port} of {replica}")),
             },
             Err(error) => Err(chain(&error)),
         };

@@ -175,7 +175,7 @@ async fn follow(
             };
             match listen(port, forward, &config, now.service_cidr).await {
                 Ok(listening) => {
-                    info!(%port, "an exposed port is open");
+                    info!(%port, "opened an exposed port");
                     open.insert(port, Open { _listening: listening, forwarded });
                 }
                 Err(why) => {
@@ -196,7 +196,7 @@ async fn follow(
             std::mem::replace(&mut seen.closed, failed.clone())
         };
         for (port, why) in failed.iter().filter(|(port, why)| before.get(*port) != Some(*why)) {
-            warn!(%port, why, "an exposed port is not open on this node");
+            warn!(%port, why, "cannot open an exposed port on this node");
         }
         if let Some(done) = done {
             let _ = done.send(());
@@ -224,13 +224,13 @@ async fn listen(
     names: Option<Ipv4Net>,
 ) -> Result<JoinSet<()>, String> {
     if port.transport == Transport::Tcp && config.own.contains(&port.number.get()) {
-        return Err("Orca's own proxy listens there".to_owned());
+        return Err("the port is in use by Orca's proxy".to_owned());
     }
     // Others let every process of the same user share their port, and would lose their clients to us.
     if !config.is_successor
         && let Some(holder) = holder_of(port, names).await
     {
-        return Err(format!("{holder} listens there"));
+        return Err(format!("the port is in use by {holder}"));
     }
     let mut tasks = JoinSet::new();
     // With the process before this one, and with our listeners at the virtual addresses.
@@ -246,7 +246,7 @@ async fn listen(
         Ok(()) => Ok(tasks),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let holder = holder_of(port, names).await;
-            Err(format!("{} listens there", holder.unwrap_or_else(|| "another program".to_owned())))
+            Err(format!("the port is in use by {}", holder.unwrap_or_else(|| "another process".to_owned())))
         }
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             Err("permission denied; a port below 1024 requires the capability CAP_NET_BIND_SERVICE".to_owned())
@@ -396,6 +396,6 @@ mod tests {
         let node = Node::new(([127, 0, 0, 1], 9).into());
         node.expose(port, &[], false).await;
         let why = &node.ports.seen().closed[&port];
-        assert!(why.ends_with(&format!("(process {}) listens there", std::process::id())), "{why}");
+        assert!(why.ends_with(&format!("(process {})", std::process::id())), "{why}");
     }
 }

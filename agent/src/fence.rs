@@ -59,7 +59,7 @@ impl Fence {
 
     fn close(&self, reason: &str) {
         if !self.is_fenced.send_replace(true) {
-            error!(reason, "this node stops all of its replicas; their volumes are kept");
+            error!(reason, "stopping all replicas on this node; their volumes are kept");
         }
     }
 

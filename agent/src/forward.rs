@@ -108,7 +108,7 @@ impl Forwarded {
         self.connections.close();
         if timeout(grace, self.connections.wait()).await.is_err() {
             let count = self.connections.len();
-            warn!(count, "connections to services are cut off: they did not end within {} s", grace.as_secs());
+            warn!(count, "closing service connections that did not finish within {} s", grace.as_secs());
         }
         self.is_over.store(true, Ordering::Relaxed);
     }
@@ -170,7 +170,7 @@ impl Forward {
     async fn forward(self, caller: TcpStream, from: SocketAddr, choosing: TaskTrackerToken) {
         let Ok(to) = caller.local_addr() else { return reset(&caller) };
         let Some(led) = self.admit(from, to).await else {
-            debug!(door = ?self.door, %from, "refused: it is not open to this caller");
+            debug!(door = ?self.door, %from, "refused a connection: the client is not allowed to use this port");
             return reset(&caller);
         };
         if matches!(self.door, Door::Name(_)) && self.services.measure(&led.service, &caller).await {
@@ -193,7 +193,7 @@ impl Forward {
             Way::Here(..) => return reset(&caller),
         };
         if let Err(error) = ended {
-            debug!(service = %led.service, %from, %error, "a connection broke off");
+            debug!(service = %led.service, %from, %error, "a connection was interrupted");
         }
     }
 }
@@ -290,7 +290,7 @@ impl Forward {
                     continue;
                 }
                 Err(error) => {
-                    debug!(%service, replica = %passage.replica(), %error, "a replica takes no connection");
+                    debug!(%service, replica = %passage.replica(), %error, "cannot connect to a replica");
                     passage.refused(&error);
                 }
             }

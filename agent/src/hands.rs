@@ -151,10 +151,14 @@ impl Hands {
         let header = |(name, value): (&String, &Template)| {
             let open = |name: &str| Some(self.open_text(&goal.secrets, secrets.get(name)?).ok()?.to_string());
             let value = value.resolve(open).map_err(|missing| {
-                format!("secret {missing}, which its headers need, is not set: `orca secrets set {missing} --settings`")
+                format!(
+                    "secret {missing} is required by the collector's headers but is not set: `orca secrets set \
+                     {missing} --settings`"
+                )
             })?;
             let name = HeaderName::from_bytes(name.as_bytes()).map_err(|error| error.to_string())?;
-            let mut value = HeaderValue::from_str(&value).map_err(|_| format!("the header {name} has an odd value"))?;
+            let mut value =
+                HeaderValue::from_str(&value).map_err(|_| format!("the header {name} has an invalid value"))?;
             value.set_sensitive(true);
             Ok((name, value))
         };
@@ -331,7 +335,7 @@ impl Hands {
         let question = match question {
             Ok(question) => question,
             Err(Cause::SecretMissing { name }) => {
-                return Finished::Probed(Err(Saw::Error(format!("secret {name}, which it needs, is not set"))));
+                return Finished::Probed(Err(Saw::Error(format!("the required secret {name} is not set"))));
             }
             Err(cause) => return Finished::Probed(Err(Saw::Error(docker::words(&cause)))),
         };
@@ -374,7 +378,8 @@ impl Hands {
 
     fn open_text(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, Unopened> {
         let bytes = self.open(secrets, name)?;
-        let text = std::str::from_utf8(&bytes).map_err(|_| Unopened::Damaged(format!("secret {name} is not text")))?;
+        let text =
+            std::str::from_utf8(&bytes).map_err(|_| Unopened::Damaged(format!("secret {name} is not valid UTF-8")))?;
         Ok(Zeroizing::new(text.to_owned()))
     }
 
@@ -385,7 +390,7 @@ impl Hands {
         let secret = |name: &SecretName| match self.open_text(secrets, name) {
             Ok(value) => Some((name.clone(), value)),
             Err(why) => {
-                warn!(secret = %name, ?why, "a secret that the proxy needs cannot be opened");
+                warn!(secret = %name, ?why, "cannot decrypt a secret that the proxy needs");
                 None
             }
         };
@@ -394,7 +399,7 @@ impl Hands {
             match self.tools.sealing_key.open(context.as_bytes(), sealed) {
                 Ok(key) => Some((name.clone(), key)),
                 Err(error) => {
-                    warn!(key = %name, error = chain(&error), "a private key that the proxy needs cannot be opened");
+                    warn!(key = %name, error = chain(&error), "cannot decrypt a private key that the proxy needs");
                     None
                 }
             }
@@ -449,7 +454,7 @@ impl Hands {
             Err(error @ (LoadError::Read(_) | LoadError::Digest { .. } | LoadError::TooLarge { .. })) => {
                 warn!(
                     path = %path.display(), error = chain(&error),
-                    "the local copy of a module is not the deployed one; fetching it again"
+                    "the local copy of a module does not match the deployed digest; fetching it again"
                 );
                 None
             }
@@ -560,7 +565,7 @@ impl Hands {
                     module.stop();
                 }
                 if let Err(error) = self.tools.logs.retire(service, replica) {
-                    warn!(%replica, %error, "its log lines could not be saved");
+                    warn!(%replica, %error, "cannot save the replica's log");
                 }
                 Finished::Removed
             }
@@ -601,16 +606,16 @@ impl Hands {
         let why = match timeout(KEEPING_TIME_MAX, keeping).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error,
-            Err(_) => format!("it took longer than {} s", KEEPING_TIME_MAX.as_secs()),
+            Err(_) => format!("timed out after {} s", KEEPING_TIME_MAX.as_secs()),
         };
-        warn!(%replica, %service, why, "its log lines could not be saved");
+        warn!(%replica, %service, why, "cannot save the replica's log");
     }
 
     async fn run_scheduled(&self, replica: ReplicaId, cron: &str, due: Timestamp, until: Timestamp) -> Finished {
         let Some(module) = self.tools.replicas.get(replica) else {
             return Finished::Ran(RunState::NotBegun { reason: "it is not running".to_owned() });
         };
-        info!(%replica, cron, due = due.to_minute(), "a scheduled run starts");
+        info!(%replica, cron, due = due.to_minute(), "starting a scheduled run");
         Finished::Ran(match module.run(until.since(steady())).await {
             Ok(()) => RunState::Done,
             Err(error) if error.precedes_run() => RunState::NotBegun { reason: chain(&error) },
@@ -626,7 +631,7 @@ fn invalid(error: &LoadError) -> Cause {
 /// What is said of an action that panicked: one replica fails then, and not the node. Tables count as not applied, since
 /// it is not known which of the proxy's threads use them.
 fn after_panic(task: &Task) -> Finished {
-    let reason = "the agent failed while handling it; see its log".to_owned();
+    let reason = "an internal error occurred in the agent; see the node's log".to_owned();
     match task {
         Task::Fetch { .. }
         | Task::Create { .. }
@@ -759,7 +764,7 @@ mod tests {
         let digest = wasm::module_digest(&task());
         let failed = world.fetch(1, &digest).await;
         let Finished::Failed(Cause::ModuleInvalid { reason, passing: false }) = failed else { panic!("{failed:?}") };
-        assert!(reason.contains("is not the deployed one"), "{reason}");
+        assert!(reason.contains("does not match the deployed version"), "{reason}");
         assert_eq!((world.asked(), world.file(&digest).exists()), (1, false));
     }
 }

@@ -71,9 +71,9 @@ struct Last {
 pub enum LedgerError {
     #[error(transparent)]
     File(#[from] file::PrivateFileError),
-    #[error("the ledger {} is damaged ({reason}); it was saved as {}", path.display(), aside.display())]
+    #[error("the local state file {} is corrupt ({reason}); it was saved as {}", path.display(), aside.display())]
     Damaged { path: PathBuf, reason: &'static str, aside: PathBuf },
-    #[error("the damaged ledger {} cannot be moved aside", path.display())]
+    #[error("cannot rename the corrupt local state file {}", path.display())]
     Aside {
         path: PathBuf,
         #[source]
@@ -176,11 +176,11 @@ fn decode(bytes: &[u8]) -> Result<Goal, &'static str> {
     if let Some(first) = bytes.strip_prefix(FIRST_FORMAT.as_bytes()) {
         return decode_first(first);
     }
-    let mut rest = bytes.strip_prefix(FORMAT.as_bytes()).ok_or("it has another format")?;
-    let mut goal: Goal = take_record(&mut rest)?.ok_or("it ends before its goal does")?;
+    let mut rest = bytes.strip_prefix(FORMAT.as_bytes()).ok_or("unknown format")?;
+    let mut goal: Goal = take_record(&mut rest)?.ok_or("the desired state record is truncated")?;
     while let Some(changes) = take_record::<GoalChanges>(&mut rest)? {
         if !changes.apply_to(&mut goal) {
-            return Err("it has changes to another goal");
+            return Err("a change record does not match the stored desired state");
         }
     }
     Ok(goal)
@@ -189,15 +189,15 @@ fn decode(bytes: &[u8]) -> Result<Goal, &'static str> {
 /// The next record; nothing if there is none, or not all of it.
 fn take_record<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<Option<T>, &'static str> {
     let Some((head, after)) = rest.split_at_checked(HEAD_LENGTH) else { return Ok(None) };
-    let head = std::str::from_utf8(head).map_err(|_| "a record has a head that is not text")?;
+    let head = std::str::from_utf8(head).map_err(|_| "a record header is not valid UTF-8")?;
     let number = |at: usize| {
         let digits = head.get(at..at + 8).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
-        digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).ok_or("a record has a head without numbers")
+        digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).ok_or("a record header is malformed")
     };
     let checked = head.get(..HEAD_CHECKED).unwrap_or_default();
     // Without this a record that was damaged could be taken for one that is not all there, and the goal before it for the last.
     if number(18)? != crc32c::crc32c(checked.as_bytes()) || !head.ends_with('\n') {
-        return Err("the checksum of a record's head is wrong");
+        return Err("a record header has a wrong checksum");
     }
     let length = number(0)? as usize;
     let Some((json, after)) = after.split_at_checked(length) else { return Ok(None) };
@@ -206,7 +206,7 @@ fn take_record<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<Option<T>, &'sta
         return Err("its checksum is wrong");
     }
     *rest = after;
-    serde_json::from_slice(json).map(Some).map_err(|_| "it is not a goal")
+    serde_json::from_slice(json).map(Some).map_err(|_| "a record cannot be decoded")
 }
 
 fn decode_first(bytes: &[u8]) -> Result<Goal, &'static str> {
@@ -217,7 +217,7 @@ fn decode_first(bytes: &[u8]) -> Result<Goal, &'static str> {
     if crc32c::crc32c(json) != sum {
         return Err("its checksum is wrong");
     }
-    serde_json::from_slice(json).map_err(|_| "it does not contain a goal")
+    serde_json::from_slice(json).map_err(|_| "the desired state cannot be decoded")
 }
 
 #[cfg(test)]

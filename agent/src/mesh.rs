@@ -32,7 +32,7 @@ mod carry;
 mod neighbour;
 
 /// What a node is told that the tables do not name any more.
-const NO_MEMBER: &str = "your node is not, or no longer, a member of the cluster, or it was taken for dead";
+const NO_MEMBER: &str = "the connecting node is not a member of the cluster, or was removed or declared dead";
 const RESTARTS: &str = "Orca is restarting on that node";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct MeshConfig {
 
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("no thread is available for the mesh")]
+    #[error("cannot start the mesh thread")]
     Thread(#[source] io::Error),
     #[error("the mesh cannot use {address}")]
     Endpoint {
@@ -124,7 +124,7 @@ impl Mesh {
             endpoint.local_address().map_err(|source| OpenError::Endpoint { address: config.listen, source })?;
         let advertised = SocketAddr::new(config.advertise.ip(), advertised_port(&config, local.port()));
         *self.running.lock().unwrap_or_else(PoisonError::into_inner) = Some(running);
-        info!(address = %local, advertised = %advertised, "the mesh listens");
+        info!(address = %local, advertised = %advertised, "the mesh is listening");
         let open = Arc::new(Open { endpoint, advertised, runtime });
         *self.shared.open.write().unwrap_or_else(PoisonError::into_inner) = Some(open);
         Ok(advertised)
@@ -246,13 +246,13 @@ impl Shared {
     async fn open_stream(&self, node: NodeId, connect: Connect) -> io::Result<Box<dyn Duplex>> {
         let replica = connect.replica;
         let unreachable = |why: &str| {
-            let error = format!("replica {replica} on node {node} cannot be reached: {why}");
+            let error = format!("replica {replica} on a peer node cannot be reached: {why}");
             io::Error::new(io::ErrorKind::HostUnreachable, error)
         };
-        let open = self.open().ok_or_else(|| unreachable("the mesh of this node is not open"))?;
+        let open = self.open().ok_or_else(|| unreachable("the mesh is not running on this node"))?;
         let neighbour = self
             .neighbour(node)
-            .ok_or_else(|| unreachable("this node does not know where that node is, or it is gone"))?;
+            .ok_or_else(|| unreachable("the peer's address is unknown, or the peer has left the cluster"))?;
         let connection = neighbour.connection(&open).await.map_err(|why| unreachable(&why))?;
         let asked = async {
             let mut stream = connection.open(&connect).await?;
@@ -264,14 +264,14 @@ impl Shared {
         match answer {
             Some(Connected::Here) => Ok(Box::new(stream.into_pipe())),
             Some(Connected::Gone) => {
-                let error = format!("replica {replica} is not, or no longer, on node {node}");
+                let error = format!("replica {replica} was not found on the peer node");
                 Err(io::Error::new(io::ErrorKind::NotFound, error))
             }
             Some(Connected::Refused { why }) => {
-                let error = format!("replica {replica} on node {node} takes no connection: {why}");
+                let error = format!("replica {replica} on a peer node refused the connection: {why}");
                 Err(io::Error::new(io::ErrorKind::ConnectionRefused, error))
             }
-            None => Err(unreachable("that node ended the stream without an answer")),
+            None => Err(unreachable("the peer closed the stream without a response")),
         }
     }
 
@@ -280,7 +280,9 @@ impl Shared {
         match caller.peer {
             Peer::Node { node, .. } if self.members.borrow().contains(node) => Ok(()),
             // It may have joined a moment ago.
-            _ => Err(Rejection::Unavailable("this node does not know you as a member of the cluster yet".to_owned())),
+            _ => {
+                Err(Rejection::Unavailable("the peer does not recognize this node as a cluster member yet".to_owned()))
+            }
         }
     }
 }
@@ -295,7 +297,7 @@ fn listen(
         let shared = Weak::clone(shared);
         let admit = move |caller: &Caller<'_>| match shared.upgrade() {
             Some(shared) => shared.admit(caller),
-            None => Err(Rejection::Unavailable("this node is stopping".to_owned())),
+            None => Err(Rejection::Unavailable("the peer is stopping".to_owned())),
         };
         Endpoint::mesh(address, resets, identity.clone(), admit)
             .map_err(|source| OpenError::Endpoint { address, source })
@@ -341,7 +343,7 @@ async fn serve(mut listener: Listener, services: Services, shared: Weak<Shared>)
             },
             Some(ended) = neighbours.join_next() => {
                 if let Err(failed) = ended && failed.is_panic() {
-                    error!(%failed, "serving a neighbour panicked");
+                    error!(%failed, "a mesh connection handler panicked");
                 }
             }
         }
@@ -349,7 +351,7 @@ async fn serve(mut listener: Listener, services: Services, shared: Weak<Shared>)
 }
 
 async fn serve_one(connection: Connection, services: Services, shared: Weak<Shared>) {
-    debug!(peer = %connection.peer(), source = %connection.remote_address(), "a neighbour connected to the mesh");
+    debug!(peer = %connection.peer(), source = %connection.remote_address(), "a peer connected to the mesh");
     let subscribe = |shared: Arc<Shared>| (shared.members.subscribe(), shared.is_draining.subscribe());
     let (Some((mut members, mut is_draining)), Peer::Node { node, .. }) =
         (shared.upgrade().map(subscribe), connection.peer().clone())
@@ -391,5 +393,5 @@ async fn serve_one(connection: Connection, services: Services, shared: Weak<Shar
             connection.closed().await
         }
     };
-    debug!(peer = %connection.peer(), reason = chain(&end), "a neighbour's connection to the mesh ended");
+    debug!(peer = %connection.peer(), reason = chain(&end), "a peer's mesh connection closed");
 }

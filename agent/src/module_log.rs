@@ -242,7 +242,7 @@ impl Log {
             return Ok(());
         }
         if inner.again.is_some_and(|again| now < again) {
-            return Err(io::Error::other("it could not be opened a moment ago"));
+            return Err(io::Error::other("a recent attempt to open the file failed"));
         }
         inner.again = Some(now + OPEN_PAUSE);
         if let Some(directory) = self.paths.current.parent() {
@@ -263,11 +263,11 @@ impl Log {
         match written {
             Ok(()) if std::mem::take(&mut inner.is_failing) => {
                 lock(&self.faults).remove(&self.paths.current);
-                tracing::info!(%log, "lines can be logged again");
+                tracing::info!(%log, "the log file is writable again");
             }
             Err(error) if !std::mem::replace(&mut inner.is_failing, true) => {
                 lock(&self.faults).insert(self.paths.current.clone(), error.to_string());
-                tracing::warn!(%log, %error, "lines cannot be logged; they are dropped and counted until they can");
+                tracing::warn!(%log, %error, "cannot write the log file; lines are dropped and counted until it is writable");
             }
             Ok(()) | Err(_) => {}
         }
@@ -409,7 +409,10 @@ impl fmt::Display for Dropped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Dropped { lines, bytes } = self;
         let most = BYTES_PER_SECOND_MAX >> 10;
-        write!(f, "{lines} lines ({bytes} bytes) were dropped: more than {most} KiB in a second, or a failing disk")
+        write!(
+            f,
+            "{lines} lines ({bytes} bytes) were dropped: output exceeded {most} KiB per second, or the disk failed"
+        )
     }
 }
 
@@ -578,7 +581,7 @@ impl Tail {
         let end = *self.ends.borrow_and_update();
         self.current = self.paths.open_written()?;
         if end.file > self.read_to.file + 1 {
-            let text = "lines were written faster than they were read here; some are missing".to_owned();
+            let text = "some lines were skipped because they were written faster than they could be read".to_owned();
             lines.push_back(Line { at: now(), source: Source::Orca, text });
         }
         self.read_to = End { file: end.file, bytes: 0 };
@@ -771,7 +774,7 @@ mod tests {
         fill(&writer, 4, &mut Instant::now());
         drop(writer);
         let lines: Vec<Line> = follower.map(Result::unwrap).collect().await;
-        assert!(lines.iter().any(|line| line.text.contains("some are missing")));
+        assert!(lines.iter().any(|line| line.text.contains("some lines were skipped")));
     }
 
     /// Counts what is worth waking someone for.

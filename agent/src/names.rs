@@ -98,17 +98,21 @@ impl World {
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
     #[error(
-        "the server may not answer on {0}; it needs CAP_NET_ADMIN and CAP_NET_BIND_SERVICE, which `orca install-service` grants"
+        "the server is not permitted to listen on {0}; it needs CAP_NET_ADMIN and CAP_NET_BIND_SERVICE, which `orca \
+         install-service` grants"
     )]
     NotPrivileged(Ipv4Net),
     #[error(
-        "the service addresses {range} overlap {taken}, which this node has a route to; choose other ones with \
-         `service_cidr` under [network] in cluster.toml, and deploy it"
+        "the service addresses {range} overlap {taken}, which this node has a route to; set `service_cidr` under \
+         [network] in cluster.toml to another range, and deploy it"
     )]
     Overlap { range: Ipv4Net, taken: String },
-    #[error("another program answers on {0}; if it is another Orca server, give one of them another `service_cidr`")]
+    #[error(
+        "another process is listening on {0}; if it is another Orca server, give one of them a different \
+         `service_cidr`"
+    )]
     Taken(Ipv4Addr),
-    #[error("names cannot be served on {range}")]
+    #[error("cannot serve DNS on {range}")]
     Failed {
         range: Ipv4Net,
         #[source]
@@ -219,13 +223,15 @@ async fn follow(world: Arc<World>, docker: Docker, status: Arc<Mutex<Status>>, h
                 let mut status = status.lock().unwrap_or_else(PoisonError::into_inner);
                 let not_steered = not_steered.map(|why| orca_wire::cause::chain(&why));
                 if let Some(why) = not_steered.as_ref().filter(|_| status.not_steered != not_steered) {
-                    info!(why, "the ports of services are bound on the host");
+                    info!(why, "service ports are bound on the host");
                 }
                 status.not_steered = not_steered;
                 if status.fault != problem {
                     match &problem {
-                        Some(problem) => info!(error = problem, "containers find services of this node only"),
-                        None => info!(%range, "containers find services of every node"),
+                        Some(problem) => {
+                            info!(error = problem, "containers can resolve only the services on this node")
+                        }
+                        None => info!(%range, "containers can resolve services on all nodes"),
                     }
                     status.fault = problem;
                 }

@@ -51,7 +51,7 @@ impl Once {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             // An empty file that is never looked at again.
-            Err(error) => warn!(%replica, %error, "a note about a container that ran once could not be removed"),
+            Err(error) => warn!(%replica, %error, "cannot remove the marker file of a run-once container"),
         }
     }
 }

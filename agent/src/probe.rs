@@ -133,11 +133,11 @@ async fn asked(
 async fn asked_in_h2c(stream: TcpStream, mut request: Request<Empty<Bytes>>, host: &str) -> Result<(), Saw> {
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
     let target = Uri::builder().scheme("http").authority(host).path_and_query(path).build();
-    *request.uri_mut() = target.map_err(|error| Saw::Error(format!("`{host}` cannot be asked for: {error}")))?;
+    *request.uri_mut() = target.map_err(|error| Saw::Error(format!("`{host}` is not a valid host name: {error}")))?;
     request.headers_mut().remove(header::HOST);
     request.headers_mut().remove(header::CONNECTION);
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(saw)?;
-    let foreign = |error| foreign(error, "it does not speak HTTP/2, as `protocol = \"h2c\"` says of it");
+    let foreign = |error| foreign(error, "it does not speak HTTP/2, which `protocol = \"h2c\"` requires");
     let answer = async { sender.send_request(request).await.map_err(foreign) };
     passed(driven(connection, answer).await?.status())
 }
@@ -174,7 +174,7 @@ async fn tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsSt
         Err(_) => ServerName::from(address.ip()),
     };
     let secured = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-    secured.map_err(|error| Saw::Error(format!("no TLS: {error}")))
+    secured.map_err(|error| Saw::Error(format!("TLS handshake failed: {error}")))
 }
 
 /// Takes any certificate: a replica's is its own, for a name that this connection does not go by, and what a probe wants
@@ -241,7 +241,7 @@ async fn grpc(address: SocketAddr) -> Result<(), Saw> {
             let frame = frame.map_err(saw)?;
             match frame.into_data() {
                 Ok(data) if message.len() + data.len() <= GRPC_ANSWER_MAX => message.extend_from_slice(&data),
-                Ok(_) => return Err(Saw::Error("the answer is too long".to_owned())),
+                Ok(_) => return Err(Saw::Error("the response is too long".to_owned())),
                 Err(frame) => status = frame.trailers_ref().map_or(status, grpc_status),
             }
         }
@@ -249,7 +249,7 @@ async fn grpc(address: SocketAddr) -> Result<(), Saw> {
             Some(0) => grpc_answer(&message),
             Some(12) => Err(Saw::Error("gRPC status 12: it has no grpc.health.v1.Health service".to_owned())),
             Some(code) => Err(Saw::Error(format!("gRPC status {code}"))),
-            None => Err(Saw::Error("the answer has no gRPC status".to_owned())),
+            None => Err(Saw::Error("the response has no gRPC status".to_owned())),
         }
     };
     driven(connection, answer).await
@@ -275,7 +275,7 @@ fn grpc_status(headers: &http::HeaderMap) -> Option<u32> {
 fn grpc_answer(bytes: &[u8]) -> Result<(), Saw> {
     let message = match bytes.split_at_checked(5) {
         Some(([0, length @ ..], message)) if *length == (message.len() as u32).to_be_bytes() => message,
-        _ => return Err(Saw::Error("the answer is not a gRPC message".to_owned())),
+        _ => return Err(Saw::Error("the response is not a gRPC message".to_owned())),
     };
     match grpc_serving_status(message) {
         Some(GRPC_SERVING) => Ok(()),
@@ -283,7 +283,7 @@ fn grpc_answer(bytes: &[u8]) -> Result<(), Saw> {
         Some(2) => Err(Saw::Error("its health is NOT_SERVING".to_owned())),
         Some(3) => Err(Saw::Error("its health is SERVICE_UNKNOWN".to_owned())),
         Some(other) => Err(Saw::Error(format!("its health is {other}"))),
-        None => Err(Saw::Error("the answer is not a HealthCheckResponse".to_owned())),
+        None => Err(Saw::Error("the response is not a HealthCheckResponse".to_owned())),
     }
 }
 
@@ -330,7 +330,7 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
 /// An error of a connection in as many words as say what happened.
 fn saw(error: hyper::Error) -> Saw {
     if error.is_incomplete_message() || error.is_canceled() {
-        return Saw::Error("it closed the connection without an answer".to_owned());
+        return Saw::Error("it closed the connection without a response".to_owned());
     }
     let mut text = error.to_string();
     if let Some(source) = std::error::Error::source(&error) {
@@ -397,7 +397,7 @@ mod tests {
             (b"HTTP/1.1 302 Found\r\nlocation: /login\r\ncontent-length: 0\r\n\r\n", Ok(())),
             (b"HTTP/1.1 404 Not Found\r\n\r\n", Err(Saw::Status(404))),
             (b"HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n", Err(Saw::Status(503))),
-            (b"", Err(Saw::Error("it closed the connection without an answer".to_owned()))),
+            (b"", Err(Saw::Error("it closed the connection without a response".to_owned()))),
         ] {
             let address = answering(answer).await;
             assert_eq!(check(get(), address, SECOND).await, expect);
@@ -489,7 +489,7 @@ mod tests {
 
         let plain = answering(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
         let saw = check(get(), plain, SECOND * 20).await;
-        assert!(matches!(&saw, Err(Saw::Error(reason)) if reason.starts_with("no TLS: ")), "{saw:?}");
+        assert!(matches!(&saw, Err(Saw::Error(reason)) if reason.starts_with("TLS handshake failed: ")), "{saw:?}");
     }
 
     #[tokio::test]
@@ -576,7 +576,7 @@ mod tests {
             (&[8, 1][..], "0", Ok(())),
             (&[8, 2], "0", Err("its health is NOT_SERVING")),
             (&[], "0", Err("its health is UNKNOWN")),
-            (&[255], "0", Err("the answer is not a HealthCheckResponse")),
+            (&[255], "0", Err("the response is not a HealthCheckResponse")),
             (&[], "12", Err("gRPC status 12: it has no grpc.health.v1.Health service")),
         ] {
             let address = grpc_server(message, status).await;

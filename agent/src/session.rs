@@ -57,7 +57,7 @@ impl Servers {
         let kept = std::fs::read(&file).ok();
         let addresses = kept.and_then(|text| {
             let parsed = serde_json::from_slice(&text);
-            parsed.inspect_err(|error| warn!(%error, file = %file.display(), "the list of servers is damaged")).ok()
+            parsed.inspect_err(|error| warn!(%error, file = %file.display(), "the server list file is corrupt")).ok()
         });
         let mut servers = Servers { addresses: addresses.unwrap_or_default(), own, file };
         servers.put_own();
@@ -81,8 +81,7 @@ impl Servers {
             return;
         }
         if let Err(error) = Servers::keep(&self.file, &addresses) {
-            warn!(%error, file = %self.file.display(), "the list of servers cannot be saved: after a restart, this node \
-                                                       may not find servers that were added since");
+            warn!(%error, file = %self.file.display(), "cannot save the server list; after a restart, this node may not find recently added servers");
         }
         self.addresses = addresses;
         self.put_own();
@@ -121,11 +120,11 @@ pub struct Session {
 pub enum FetchError {
     #[error("no server could be reached within {} s", .0.as_secs())]
     NoServer(Duration),
-    #[error("the transfer broke off")]
+    #[error("the transfer was interrupted")]
     Stream(#[from] StreamError),
-    #[error("it has {0} bytes; at most {MODULE_BYTES_MAX} are accepted")]
+    #[error("the module has {0} bytes; at most {MODULE_BYTES_MAX} are accepted")]
     TooLarge(u64),
-    #[error("it ended after {got} of {size} bytes")]
+    #[error("the transfer stopped after {got} of {size} bytes")]
     Short { got: u64, size: u64 },
 }
 
@@ -133,7 +132,7 @@ pub enum FetchError {
 pub enum RenewalError {
     #[error(transparent)]
     Fetch(#[from] FetchError),
-    #[error("the server refused: {0}")]
+    #[error("the server refused the request: {0}")]
     Refused(String),
     #[error("the new certificate cannot be used")]
     Identity(#[from] IdentityError),
@@ -292,11 +291,11 @@ impl Session {
                     if connection.is_closed() {
                         self.fence.handle_refusal(&chain(&connection.closed().await));
                     }
-                    connection.close("the session has ended");
+                    connection.close("the session was closed");
                     info!(%server, address, reason = lost, "the connection to a server was lost");
                 }
                 Err(error) => {
-                    debug!(%server, address, error, "a server does not answer");
+                    debug!(%server, address, error, "a server is not responding");
                     self.fence.handle_refusal(&error);
                     pause = (pause * 2).min(PAUSE_MAX);
                 }
@@ -307,7 +306,7 @@ impl Session {
 
     async fn dial(&self, server: NodeId, address: &str) -> Result<Connection, String> {
         let found = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
-        let found = found.ok_or_else(|| format!("the name in {address} has no address"))?;
+        let found = found.ok_or_else(|| format!("the host name in {address} does not resolve"))?;
         let dialed = self.endpoint.dial(found, Plane::Agent, Wanted::Raft(server.0)).await;
         dialed.map_err(|error: DialError| chain(&error))
     }
@@ -353,7 +352,7 @@ impl Session {
                     }
                     changed = reports.changed(), if is_asked => {
                         if changed.is_err() {
-                            return "the agent ends".to_owned();
+                            return "the agent is stopping".to_owned();
                         }
                         let Some(report) = reports.borrow_and_update().clone() else { continue };
                         let message = match &sent {
@@ -382,7 +381,7 @@ impl Session {
                         match known {
                             Some(goal) => goal,
                             // The next session begins with a whole one.
-                            None => return "it sent changes of a goal that it had not sent".to_owned(),
+                            None => return "the server sent changes to an unknown desired state".to_owned(),
                         }
                     }
                     Ok(Some(ToAgent::Leads)) => {
@@ -399,15 +398,15 @@ impl Session {
                     Ok(Some(ToAgent::Servers(servers))) => {
                         let by_leader = leads.borrow().is_some();
                         if learned.send(Learned { servers, by_leader }).await.is_err() {
-                            return "the agent ends".to_owned();
+                            return "the agent is stopping".to_owned();
                         }
                         continue;
                     }
-                    Ok(None) => return "it closed the session".to_owned(),
+                    Ok(None) => return "the server closed the session".to_owned(),
                     Err(error) => return chain(&error),
                 };
                 if goals.send(goal.clone()).await.is_err() {
-                    return "the agent ends".to_owned();
+                    return "the agent is stopping".to_owned();
                 }
                 last = Some(goal);
             }

@@ -224,7 +224,7 @@ impl Shipper {
         let is_wanted = |queue: &Arc<Queue>| wanted.collectors.iter().any(|one| queue.is(one));
         queues.retain(|queue| {
             if !is_wanted(queue) {
-                info!(to = queue.address, "log lines are not sent there any more");
+                info!(to = queue.address, "stopped exporting logs to a collector");
                 queue.sooner.notify_one();
             }
             is_wanted(queue)
@@ -326,7 +326,7 @@ impl Queue {
     async fn send(self: Arc<Self>) {
         let client = match tokio::task::spawn_blocking(|| Client::new(None)).await {
             Ok(client) => client,
-            Err(error) => return warn!(%error, "log lines cannot be sent"),
+            Err(error) => return warn!(%error, "cannot export logs"),
         };
         while Arc::strong_count(&self) > 1 {
             let (parcel, due, node, headers) = {
@@ -347,8 +347,11 @@ impl Queue {
             };
             let (answer, fault) = match delivery {
                 Delivery::Accepted { rejected, why } => {
-                    let why = why.unwrap_or_else(|| "it does not say why".to_owned());
-                    (Answer::Accepted { rejected }, (rejected > 0).then(|| format!("it rejected some lines: {why}")))
+                    let why = why.unwrap_or_else(|| "no reason given".to_owned());
+                    (
+                        Answer::Accepted { rejected },
+                        (rejected > 0).then(|| format!("the collector rejected some lines: {why}")),
+                    )
                 }
                 Delivery::Refused { why } => (Answer::Refused, Some(why)),
                 Delivery::Later { after, why } => (Answer::Later { after }, Some(why)),
@@ -356,8 +359,8 @@ impl Queue {
             let mut inner = lock(&self.inner);
             inner.outbox.handle_answer(answer, steady());
             match (&inner.fault, &fault) {
-                (None, Some(why)) => warn!(to = self.address, why, "log lines cannot be sent"),
-                (Some(_), None) => info!(to = self.address, "log lines are sent again"),
+                (None, Some(why)) => warn!(to = self.address, why, "cannot export logs"),
+                (Some(_), None) => info!(to = self.address, "log export has resumed"),
                 (None, None) | (Some(_), Some(_)) => {}
             }
             inner.fault = fault;

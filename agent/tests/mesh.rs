@@ -349,7 +349,7 @@ async fn a_replica_that_is_not_there_any_more_is_refused_and_another_is_taken() 
     let refused = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None).await;
     let error = refused.err().unwrap();
     assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
-    assert!(error.to_string().contains("not, or no longer, on node n2"), "{error}");
+    assert!(error.to_string().contains("was not found on the peer node"), "{error}");
 }
 
 #[tokio::test]

@@ -50,7 +50,7 @@ impl Docker {
             Some(HealthStatusEnum::UNHEALTHY) => Some(Err(health.map_or(Saw::TimedOut, last_result))),
             Some(HealthStatusEnum::STARTING) => Some(self.run_check(replica, &inspected).await),
             Some(HealthStatusEnum::NONE | HealthStatusEnum::EMPTY) | None => {
-                Some(Err(Saw::Error("the engine does not run it".to_owned())))
+                Some(Err(Saw::Error("Docker does not run the image's health check".to_owned())))
             }
         }
     }

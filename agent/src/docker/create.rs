@@ -105,7 +105,7 @@ impl Docker {
         match created {
             Ok(created) => {
                 for warning in created.warnings {
-                    tracing::debug!(%replica, warning, "the engine created the container with a warning");
+                    tracing::debug!(%replica, warning, "Docker created the container with a warning");
                 }
                 Ok(Finished::Created)
             }

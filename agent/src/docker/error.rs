@@ -16,9 +16,9 @@ pub enum Error {
     NoReplica(ReplicaId),
     #[error("{0} is not running")]
     NotRunning(ReplicaId),
-    #[error("no Docker engine: {0}")]
+    #[error("Docker is unavailable: {0}")]
     NoEngine(String),
-    #[error("the Docker engine refused: {0}")]
+    #[error("Docker rejected the request: {0}")]
     Refused(String),
     #[error("cannot read the container's log file: {0}")]
     LogUnreadable(String),
@@ -70,7 +70,7 @@ pub fn cause(error: EngineError, socket: &Path) -> Cause {
     let reason = message(&error);
     if reason.contains("no space left on device") {
         return Cause::DiskFull {
-            reason: format!("{reason}; free some space: docker image prune --all, or a larger disk"),
+            reason: format!("{reason}; free disk space with `docker image prune --all`, or use a larger disk"),
         };
     }
     Cause::Refused { reason }
@@ -96,20 +96,20 @@ fn unreachable(error: &EngineError, socket: &Path) -> Option<String> {
     };
     Some(match kind {
         io::ErrorKind::NotFound => format!(
-            "{socket} does not exist; install Docker (sudo apt-get install docker.io), start it (sudo systemctl start \
-             docker), or name its socket in DOCKER_HOST"
+            "{socket} does not exist; install Docker (sudo apt-get install docker.io), start it (sudo systemctl \
+             start docker), or set DOCKER_HOST to its socket"
         ),
         io::ErrorKind::PermissionDenied => format!(
-            "permission denied on {socket}; add Orca's user to the group docker (sudo usermod -aG docker USER) and log \
-             in again"
+            "permission denied on {socket}; add Orca's user to the docker group (sudo usermod -aG docker USER) and \
+             log in again"
         ),
         io::ErrorKind::ConnectionRefused => {
-            format!("nothing listens on {socket}; start the engine: sudo systemctl start docker")
+            format!("no process is listening on {socket}; start Docker: sudo systemctl start docker")
         }
         io::ErrorKind::TimedOut => {
-            format!("the engine on {socket} does not answer; check `journalctl --unit docker`, or restart it")
+            format!("Docker is not responding on {socket}; check `journalctl --unit docker`, or restart it")
         }
-        other => format!("the connection to {socket} broke: {other}"),
+        other => format!("the connection to {socket} failed: {other}"),
     })
 }
 
@@ -149,7 +149,7 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert!(of(io::ErrorKind::NotFound).contains("apt-get install docker.io"));
-        assert!(of(io::ErrorKind::PermissionDenied).contains("group docker"));
+        assert!(of(io::ErrorKind::PermissionDenied).contains("docker group"));
         assert!(of(io::ErrorKind::ConnectionRefused).contains("systemctl start docker"));
         let missing = EngineError::SocketNotFoundError("/s".to_owned());
         assert!(

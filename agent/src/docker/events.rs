@@ -143,10 +143,13 @@ impl Watch {
                     Err(Gap::Engine(cause)) if said.is_none_or(|said| said.elapsed() >= GAPS_SAID) => {
                         said = Some(Instant::now());
                         let cause = error::words(&cause);
-                        tracing::warn!(cause, "the engine's event stream broke; Orca catches up when it is back");
+                        tracing::warn!(
+                            cause,
+                            "the Docker event stream was interrupted; Orca will resynchronize after reconnecting"
+                        );
                     }
                     Err(Gap::Engine(cause)) => {
-                        tracing::debug!(cause = error::words(&cause), "the engine's event stream broke again");
+                        tracing::debug!(cause = error::words(&cause), "the Docker event stream was interrupted again");
                     }
                 }
             }
@@ -340,7 +343,7 @@ impl Watch {
                     tracing::warn!(
                         container = id,
                         cause,
-                        "the engine cannot inspect a container; Orca keeps asking; if this does not change, remove it: \
+                        "Docker cannot inspect a container; retrying; if this persists, remove the container: \
                          docker rm --force"
                     );
                 }

@@ -179,7 +179,7 @@ impl Docker {
             Ok(()) => {}
             Err(error) if matches!(error::status(&error), Some(304 | 404)) => {}
             Err(error) => {
-                tracing::warn!(%replica, error = error::message(&error), "the engine did not stop it; killing it");
+                tracing::warn!(%replica, error = error::message(&error), "Docker failed to stop the container; killing it");
                 let options = KillContainerOptionsBuilder::default().signal("SIGKILL").build();
                 match client.kill_container(&id, Some(options)).await {
                     Ok(()) => {}

@@ -45,7 +45,7 @@ fn check(path: &str, read_only: bool, socket: &Path, state: &[PathBuf]) -> Resul
     if real != Path::new(path) {
         let real = real.display();
         return refuse(format!(
-            "the host path {path} is a link to {real}; if you want that, write `host = \"{real}\"`, and ask an \
+            "the host path {path} is a link to {real}; to mount the target, set `host = \"{real}\"` and ask an \
              administrator to allow it in `[policy] allow_host`"
         ));
     }
@@ -92,7 +92,7 @@ mod tests {
         };
         assert_eq!(check(&path("ok")), Ok(()));
         let Err(Cause::Refused { reason }) = check(&path("to-ok")) else { panic!("a link was mounted") };
-        assert!(reason.contains(&format!("write `host = \"{}\"`", path("ok").display())), "{reason}");
+        assert!(reason.contains(&format!("set `host = \"{}\"`", path("ok").display())), "{reason}");
         for bad in [
             "to-etc",
             "to-root",

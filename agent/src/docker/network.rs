@@ -64,8 +64,8 @@ impl Docker {
             Err(error) if error::status(&error) == Some(409) => Ok(name),
             Err(error) if error::message(&error).contains("non-overlapping IPv4 address pool") => Err(Cause::Refused {
                 reason: format!(
-                    "no addresses are left for the network {name}; remove unused ones (docker network prune) or widen \
-                     default-address-pools in /etc/docker/daemon.json"
+                    "no addresses are left for the network {name}; remove unused networks (docker network prune) or \
+                     extend default-address-pools in /etc/docker/daemon.json"
                 ),
             }),
             Err(error) => Err(self.cause(error)),

@@ -92,7 +92,7 @@ impl Docker {
         let mut paused = Paused { docker: self.clone(), locations: locations.to_vec(), quiet, until: Instant::now() };
         let started = try_join_all(containers.keys().map(|id| self.wait_for_starting_execs(id)));
         let started = timeout(EXEC_START_MAX, started).await;
-        let started = started.map_err(|_| "a command in the container is slow to start".to_owned());
+        let started = started.map_err(|_| "timed out waiting for a command in the container to start".to_owned());
         if let Err(why) = started.and_then(|started| started.map_err(|cause| words(&cause))) {
             // No container was paused.
             self.resumed(Ok(()));
@@ -154,14 +154,14 @@ impl Docker {
             // It has ended in the meantime, and writes nothing more.
             Ok(None) => Ok(()),
             Ok(Some(inspected)) if !is_running(&inspected) => Ok(()),
-            Ok(Some(_)) | Err(_) => Err(format!("the engine cannot pause {name}: {why}")),
+            Ok(Some(_)) | Err(_) => Err(format!("Docker cannot pause {name}: {why}")),
         }
     }
 
     /// Whether no container, running or not, can write to these locations.
     pub async fn check_no_writers(&self, locations: &[Location]) -> Result<(), String> {
         let writers = self.writers(locations, true).await.map_err(|cause| words(&cause))?;
-        writers.first().map_or(Ok(()), |writer| Err(format!("the container {} still has the volume", writer.name)))
+        writers.first().map_or(Ok(()), |writer| Err(format!("the container {} still mounts the volume", writer.name)))
     }
 
     async fn writers(&self, locations: &[Location], also_stopped: bool) -> Result<Vec<Writer>, Cause> {
@@ -249,7 +249,7 @@ impl Docker {
     async fn unpause<'a>(&self, ids: impl Iterator<Item = &'a str>) -> Result<Vec<&'a str>, String> {
         let resumed = join_all(ids.map(async |id| match self.unpause_one(id).await {
             Ok(was_paused) => Ok((!was_paused).then_some(id)),
-            Err(cause) => Err(format!("`docker unpause {id}` fails: {}", words(&cause))),
+            Err(cause) => Err(format!("`docker unpause {id}` failed: {}", words(&cause))),
         }));
         Ok(resumed.await.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
@@ -284,9 +284,9 @@ impl Docker {
             match runtime.block_on(resumed) {
                 Ok(Ok(moved)) if moved.is_empty() => Ok(()),
                 // The engine may have yet to pause them, and this process may end now: the next one looks again.
-                Ok(Ok(_)) => Err("a container was not paused yet".to_owned()),
+                Ok(Ok(_)) => Err("a pause request may still be pending".to_owned()),
                 Ok(Err(why)) => Err(why),
-                Err(_late) => Err("the engine does not answer".to_owned()),
+                Err(_late) => Err("Docker is not responding".to_owned()),
             }
         });
         self.resumed(resuming.join().unwrap_or_else(|_| Err("unpausing panicked".to_owned())));
@@ -302,7 +302,7 @@ impl Docker {
 
     /// Tries until it works, or until this process ends: then the next one does.
     fn resume_later(&self, why: String) {
-        error!(why, "a container may stay paused; Orca tries again");
+        error!(why, "a container may still be paused; retrying");
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let docker = self.clone();
         runtime.spawn(async move {
@@ -327,14 +327,14 @@ impl Paused {
         self.docker.resumed(late);
         let moved = moved?;
         if let Some(name) = moved.first().and_then(|id| containers.get(*id)) {
-            return Err(format!("{name} did not stand still"));
+            return Err(format!("{name} did not remain paused"));
         }
         let now = self.docker.writers(&self.locations, false).await.map_err(|cause| words(&cause))?;
         let is_new = |writer: &&Writer| match self.quiet.contains(&writer.id) {
             true => !writer.is_paused,
             false => !containers.contains_key(&writer.id),
         };
-        now.iter().find(is_new).map_or(Ok(()), |writer| Err(format!("{} was started meanwhile", writer.name)))
+        now.iter().find(is_new).map_or(Ok(()), |writer| Err(format!("{} was started during the pause", writer.name)))
     }
 }
 

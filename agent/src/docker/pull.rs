@@ -151,7 +151,8 @@ impl Docker {
                 Ok(image) => return Ok(Some(image)),
                 Err(error) if error::status(&error) == Some(404) => {}
                 Err(error) if error::status(&error) == Some(400) => {
-                    let reason = format!("`{}` is not an image: {}", container.image, error::message(&error));
+                    let reason =
+                        format!("`{}` is not a valid image reference: {}", container.image, error::message(&error));
                     return Err(Cause::Refused { reason });
                 }
                 Err(error) => return Err(self.cause(error)),
@@ -194,7 +195,7 @@ impl Docker {
                 // The engine begins to answer with the registry's first word.
                 Err(_) | Ok(Some(Err(bollard::errors::Error::RequestTimeoutError))) => {
                     let seconds = SILENCE_MAX.as_secs();
-                    let reason = format!("the registry sent nothing for {seconds} s; check that the node can reach it");
+                    let reason = format!("the registry sent no data for {seconds} s; check that the node can reach it");
                     let image = container.image.clone();
                     return Err(Cause::PullFailed { image, reason, present: false });
                 }
@@ -319,7 +320,7 @@ fn leaves_what_is_here(cause: &Cause, container: &Container) -> bool {
 fn unasked_reason(cause: Cause) -> String {
     match cause {
         Cause::PullFailed { reason, .. } => reason,
-        _ => "no registry has it".to_owned(),
+        _ => "it was not found in any registry".to_owned(),
     }
 }
 

@@ -59,7 +59,7 @@ impl Leftovers {
 
     fn forget(&self, volume: &str) {
         if let Err(error) = fs::remove_file(self.directory.join(volume)) {
-            warn!(volume, %error, "cannot remove the note about an anonymous volume");
+            warn!(volume, %error, "cannot remove the record of an anonymous volume");
         }
     }
 }
@@ -116,7 +116,7 @@ impl Docker {
         };
         for volume in disposable.iter().filter(|_| removed == Finished::Removed) {
             if let Err(cause) = self.erase_volume(volume).await {
-                warn!(%replica, volume, error = words(&cause), "cannot delete an anonymous volume without data");
+                warn!(%replica, volume, error = words(&cause), "cannot delete an empty anonymous volume");
             }
         }
         removed

@@ -34,7 +34,7 @@ pub type Open<'a> = &'a (dyn Fn(&SecretName) -> Result<Zeroizing<Vec<u8>>, Unope
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unopened {
-    #[error("it is not in the goal")]
+    #[error("it is not in the node's desired state")]
     Absent,
     #[error("{0}")]
     Damaged(String),
@@ -68,7 +68,7 @@ impl Environment {
             let is_secret = template.secrets().next().is_some();
             if is_secret && container.secrets_as == SecretsAs::Files {
                 if name.contains('/') || name.starts_with('.') {
-                    return Err(Cause::Refused { reason: format!("`{name}` cannot be the name of a secret file") });
+                    return Err(Cause::Refused { reason: format!("`{name}` is not a valid name for a secret file") });
                 }
                 let pointer = format!("{name}_FILE={SECRETS_PATH}/{name}");
                 environment.variables.push(pointer.into());
@@ -167,7 +167,7 @@ impl Docker {
         if secrets.is_empty() && files.is_empty() {
             return Ok(Vec::new());
         }
-        let refused = |error: io::Error| Cause::Refused { reason: format!("cannot write files in memory: {error}") };
+        let refused = |error: io::Error| Cause::Refused { reason: format!("cannot write files to tmpfs: {error}") };
         let all = self.secrets_below(&self.own_memory()?);
         create_directory(&all, 0o700).map_err(refused)?;
         let mut mounts = Vec::new();
@@ -199,7 +199,7 @@ impl Docker {
             for directory in [replica.to_string(), files_of(replica)] {
                 match fs::remove_dir_all(self.secrets_below(&root).join(directory)) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                        return Err(Cause::Refused { reason: format!("cannot remove files in memory: {error}") });
+                        return Err(Cause::Refused { reason: format!("cannot remove files from tmpfs: {error}") });
                     }
                     _ => {}
                 }
@@ -218,11 +218,11 @@ impl Docker {
             }
         }
         let reason = if problems.is_empty() {
-            "secrets as files need a tmpfs, but neither the runtime directory nor /dev/shm is one; mount a tmpfs on \
+            "secret files require a tmpfs, but neither the runtime directory nor /dev/shm is one; mount a tmpfs on \
              /run, or set secrets_as = \"env\""
                 .to_owned()
         } else {
-            format!("no directory can be protected for secret files: {}", problems.join("; "))
+            format!("cannot create a private directory for secret files: {}", problems.join("; "))
         };
         Err(Cause::Refused { reason })
     }

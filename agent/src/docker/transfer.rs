@@ -77,7 +77,7 @@ impl Docker {
     pub async fn volumes_root(&self) -> Result<PathBuf, Error> {
         let info = self.client()?.info().await.map_err(|error| self.cause(error))?;
         let root =
-            info.docker_root_dir.ok_or_else(|| Error::Refused("the engine reports no data directory".to_owned()));
+            info.docker_root_dir.ok_or_else(|| Error::Refused("Docker did not report its data directory".to_owned()));
         Ok(PathBuf::from(root?).join("volumes"))
     }
 }

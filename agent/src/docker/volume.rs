@@ -95,7 +95,7 @@ impl Docker {
     /// Fails if a container has the volume, running or not.
     pub async fn check_volume_free(&self, volume: &VolumeName) -> Result<(), Error> {
         match self.volume_user(&name(&volume.project, &volume.volume)).await? {
-            Some(replica) => Err(Error::Refused(format!("the container of {replica} still has {volume}"))),
+            Some(replica) => Err(Error::Refused(format!("the container of {replica} still mounts {volume}"))),
             None => Ok(()),
         }
     }

@@ -51,7 +51,7 @@ impl Intake {
     /// Why goals cannot be written at the moment: it failed, or it has not returned.
     pub fn fault(&self) -> Option<String> {
         let late = self.writing.as_ref().map(|writing| writing.begun.elapsed()).filter(|late| *late >= LEDGER_LATE);
-        let hangs = late.map(|late| format!("the disk of its ledger has not answered for {} s", late.as_secs()));
+        let hangs = late.map(|late| format!("writing the local state file has been blocked for {} s", late.as_secs()));
         hangs.or_else(|| self.fault.as_ref().map(|(fault, _)| fault.clone()))
     }
 
@@ -85,7 +85,7 @@ impl Intake {
             let fault = match result {
                 Ok(Ok(())) => {
                     if self.fault.take().is_some() {
-                        info!("the ledger can be written again");
+                        info!("the local state file is writable again");
                     }
                     return goal;
                 }
@@ -95,8 +95,8 @@ impl Intake {
             if self.fault.is_none() {
                 error!(
                     error = fault,
-                    "the ledger cannot be written: running services are not affected, but nothing new starts here \
-                     until it can"
+                    "cannot write the local state file; running services are not affected, but no new replicas \
+                     start on this node until it is writable"
                 );
             }
             self.fault = Some((fault, Instant::now() + LEDGER_PAUSE));
@@ -127,7 +127,7 @@ mod tests {
             tokio::time::pause();
             tokio::time::advance(LEDGER_LATE).await;
             tokio::time::resume();
-            assert_eq!(intake.fault().as_deref(), Some("the disk of its ledger has not answered for 3 s"));
+            assert_eq!(intake.fault().as_deref(), Some("writing the local state file has been blocked for 3 s"));
             drop(release);
             intake.written().await;
             assert_eq!(intake.fault(), None);

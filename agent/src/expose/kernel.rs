@@ -94,7 +94,8 @@ impl InKernel {
     /// What came to the ports by the kernel.
     pub fn traffic(&self) -> PortsTraffic {
         let counters = self.kernel.as_ref().map(Kernel::counters);
-        let counters = counters.and_then(|read| read.map_err(|error| debug!(%error, "nothing was counted")).ok());
+        let counters = counters
+            .and_then(|read| read.map_err(|error| debug!(%error, "cannot read the eBPF traffic counters")).ok());
         counters
             .into_iter()
             .flatten()
@@ -105,8 +106,7 @@ impl InKernel {
     /// Leaves everything to the sockets, as the node's operator wants it. Connections that the kernel has carried end.
     pub async fn switch_off(&mut self) {
         self.remove().await;
-        self.told =
-            Some("passes connections on in Orca's own process: switched off by `orca dataplane off`".to_owned());
+        self.told = Some("forwards connections in userspace: eBPF is switched off by `orca dataplane off`".to_owned());
     }
 
     /// Follows new tables. Only ports in `open` are ours: another program may have the rest.
@@ -190,18 +190,21 @@ impl InKernel {
         match applied.await {
             Ok((kernel, Ok(unreached))) => {
                 for container in unreached {
-                    debug!(id = container.id, why = container.why, "the kernel does not reach a container");
+                    debug!(id = container.id, why = container.why, "eBPF forwarding cannot reach a container");
                 }
                 self.report(kernel.summary());
                 self.kernel = Some(kernel);
             }
             // Old tables would send clients to containers that are about to be stopped. The sockets serve everybody.
             Ok((_, Err(fault))) => {
-                warn!(error = chain(&fault), "the kernel does not follow the exposed ports, and gives them up");
+                warn!(
+                    error = chain(&fault),
+                    "cannot update eBPF forwarding for exposed ports; falling back to userspace"
+                );
                 self.fall_back(&chain(&fault)).await;
             }
             Err(panicked) => {
-                warn!(%panicked, "the kernel does not follow the exposed ports, and gives them up");
+                warn!(%panicked, "cannot update eBPF forwarding for exposed ports; falling back to userspace");
                 self.fall_back(&panicked.to_string()).await;
             }
         }
@@ -258,15 +261,15 @@ impl InKernel {
         // By which the others know whom this node sends on.
         let addresses = self.mesh.advertised().map(|mesh| mesh.ip().to_canonical()).into_iter().collect();
         let config = l4::Config { pins: self.pins.clone(), devices, addresses, xdp: tables.xdp };
-        let opened =
-            match config.devices.is_empty() {
-                true => Err("this node has no default route, so it is not known which network device clients come by"
-                    .to_owned()),
-                false => match spawn_blocking(move || Kernel::open(&config)).await {
-                    Ok(opened) => opened.map_err(|why| chain(&why)),
-                    Err(panicked) => Err(panicked.to_string()),
-                },
-            };
+        let opened = match config.devices.is_empty() {
+            true => {
+                Err("this node has no default route, so the network interface for client traffic is unknown".to_owned())
+            }
+            false => match spawn_blocking(move || Kernel::open(&config)).await {
+                Ok(opened) => opened.map_err(|why| chain(&why)),
+                Err(panicked) => Err(panicked.to_string()),
+            },
+        };
         let kernel = match opened {
             Ok(kernel) => kernel,
             Err(why) => {
@@ -292,7 +295,7 @@ impl InKernel {
         let before = self.told.take();
         self.remove().await;
         self.told = before;
-        self.report(format!("passes connections on in Orca's own process: {why}"));
+        self.report(format!("forwards connections in userspace: {why}"));
     }
 
     /// Records how the ports are served, and logs a change.

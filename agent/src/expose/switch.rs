@@ -17,7 +17,7 @@ const PINS: &str = "/sys/fs/bpf/orca";
 pub const PINS_OF_SERVICE: &str = "/run/orca/bpf";
 /// It is there while the kernel is not to be used. What it says is for people.
 const FILE: &str = "dataplane-off";
-const TEXT: &str = "`orca dataplane off` made this file, and `orca dataplane on` removes it.\n";
+const TEXT: &str = "`orca dataplane off` created this file, and `orca dataplane on` removes it.\n";
 
 #[derive(Debug, Clone)]
 pub struct Switch {
@@ -89,7 +89,7 @@ pub async fn take_out<K: Send + 'static>(kernel: Option<K>, pins: PathBuf, remov
         remove(&pins)
     });
     if let Ok(Err(error)) = removed.await {
-        warn!(%error, pins = %place.display(), "programs of Orca are still in the kernel");
+        warn!(%error, pins = %place.display(), "cannot remove Orca's eBPF programs from the kernel");
     }
 }
 

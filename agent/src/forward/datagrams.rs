@@ -130,7 +130,7 @@ impl Conversation {
                 Ok(Ended::Moved(datagram)) => next = Some(datagram),
                 Ok(Ended::Over) => return,
                 Err(error) => {
-                    debug!(service = %led.service, from = %self.from, %error, "a replica does not take datagrams")
+                    debug!(service = %led.service, from = %self.from, %error, "cannot send datagrams to a replica")
                 }
             }
         }

@@ -42,7 +42,7 @@ async fn answer(request: Request<Incoming>, service: &ServiceName, services: &Se
         };
         if !passage.is_module() {
             // The last one here has left. The next connection leads to the others.
-            return refusal(StatusCode::SERVICE_UNAVAILABLE, "the module is on another node now; connect again");
+            return refusal(StatusCode::SERVICE_UNAVAILABLE, "the module has moved to another node; reconnect");
         }
         // All were busy: it waits for a place at one of them.
         let is_again = refused.contains(&passage.replica());

@@ -44,12 +44,12 @@ pub async fn carry(
             if stream.send(&Connected::Here).await.is_ok()
                 && let Err(error) = services.serve(replica, stream.into_pipe()).await
             {
-                debug!(%replica, %error, "a connection from another node to a module broke");
+                debug!(%replica, %error, "a connection from another node to a module failed");
             }
             return;
         }
         (Some(Here::Module), Carries::Datagrams) => {
-            Connected::Refused { why: "a module takes no datagrams".to_owned() }
+            Connected::Refused { why: "modules do not accept datagrams".to_owned() }
         }
         (Some(Here::Address(address)), Carries::Stream) => match connect(at_port(address)).await {
             // Another container may have got the address meanwhile.
@@ -68,7 +68,7 @@ pub async fn carry(
                     && let Err(error) =
                         relay_datagrams(stream.into_pipe(), &socket, || services.here(replica) == here).await
                 {
-                    debug!(%replica, error = chain(&error), "datagrams from another node broke off");
+                    debug!(%replica, error = chain(&error), "a datagram stream from another node was interrupted");
                 }
                 return;
             }
@@ -76,7 +76,7 @@ pub async fn carry(
         },
     };
     if let Err(error) = stream.answer(&refused).await {
-        debug!(%replica, error = chain(&error), "a neighbour did not wait for the answer");
+        debug!(%replica, error = chain(&error), "a peer closed the stream before the response was sent");
     }
 }
 
@@ -120,7 +120,7 @@ async fn relay(pipe: Pipe, socket: TcpStream, active: &Active) {
             (end, _from) = &mut down => if end == End::Broken { end } else { up.await.0 },
         }
     };
-    debug!(?end, "a connection from another node ended");
+    debug!(?end, "a connection from another node closed");
 }
 
 /// From the other node to the replica.

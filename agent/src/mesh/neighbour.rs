@@ -157,7 +157,7 @@ impl Neighbour {
         let needs_time = dialed.is_err() && !is_slow;
         let dialed = match dialed {
             Ok(dialed) => dialed.map_err(|error| chain(&error)),
-            Err(_) => Err(format!("{address} does not answer")),
+            Err(_) => Err(format!("{address} is not responding")),
         };
         let mut state = self.state();
         // It has moved meanwhile.
@@ -167,7 +167,7 @@ impl Neighbour {
         state.is_dialing = false;
         match dialed {
             Ok(connection) => {
-                info!(node = %self.node, %address, "connected to a neighbour");
+                info!(node = %self.node, %address, "connected to a peer");
                 (state.connection, state.is_silent, state.failed) = (Some(connection.clone()), false, None);
                 // A process that still drains repeats its notice on this connection.
                 state.draining_since = None;
@@ -177,7 +177,7 @@ impl Neighbour {
                 open.runtime.spawn(watch(Arc::clone(&self), connection));
             }
             Err(why) => {
-                debug!(node = %self.node, %address, why, "a neighbour cannot be reached");
+                debug!(node = %self.node, %address, why, "a peer is unreachable");
                 state.failed = Some(Failed { again: Instant::now() + pause, why, needs_time });
             }
         }
@@ -215,12 +215,12 @@ impl Neighbour {
         }
         match (state.is_silent, is_silent) {
             (false, true) => {
-                warn!(node = %self.node, "a neighbour does not answer; requests go to other nodes");
-                let why = format!("{} does not answer any more", state.address);
+                warn!(node = %self.node, "a peer is not responding; routing requests to other nodes");
+                let why = format!("{} has stopped responding", state.address);
                 state.failed = Some(Failed { again: Instant::now(), why, needs_time: false });
             }
             (true, false) => {
-                info!(node = %self.node, "a neighbour answers again");
+                info!(node = %self.node, "a peer is responding again");
                 state.failed = None;
             }
             _ => {}
@@ -246,7 +246,7 @@ impl State {
             && !self.is_serving
             && let Some(connection) = self.connection.take()
         {
-            connection.close("your node does not answer");
+            connection.close("the mesh connection timed out");
         }
     }
 }
@@ -257,7 +257,7 @@ async fn watch(neighbour: Arc<Neighbour>, connection: Connection) {
     loop {
         tokio::select! {
             why = connection.closed() => {
-                debug!(node = %neighbour.node, why = chain(&why), "the connection to a neighbour ended");
+                debug!(node = %neighbour.node, why = chain(&why), "the connection to a peer closed");
                 neighbour.closed(&connection);
                 return;
             }

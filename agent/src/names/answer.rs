@@ -108,7 +108,7 @@ fn meaning<'a>(question: &Query, tables: &'a Tables, caller: &Caller) -> Meaning
     match service {
         Some((name, upstream)) if caller.may_use(name, &upstream.endpoint) => Meaning::Service(upstream),
         Some((name, _)) => {
-            tracing::debug!(%name, ?caller, "a service of another project was asked for, and is not `internal`");
+            tracing::debug!(%name, ?caller, "a DNS query names a service of another project that is not `internal`");
             Meaning::Nobody
         }
         None if is_ours => Meaning::Nobody,

@@ -259,7 +259,7 @@ impl Follower {
             opened.map_err(|panicked| panicked.to_string()).and_then(|opened| opened.map_err(|why| chain(&why)));
         match opened {
             Ok(kernel) => {
-                let told = "the kernel connects containers of one project on this node";
+                let told = "eBPF connects containers of the same project directly on this node";
                 info!(how = told, "connections between services");
                 self.seen.write().unwrap_or_else(PoisonError::into_inner).told = Some(told.to_owned());
                 self.kernel = Some(kernel);
@@ -298,7 +298,7 @@ impl Follower {
                 // It has ended, or nobody knows.
                 Ok(_) => {}
                 Err(_) => {
-                    warn!(%replica, "the engine does not say where it runs, so nobody waits for its connections");
+                    warn!(%replica, "Docker did not report the replica's network namespace; its connections will not be drained");
                     break;
                 }
             }
@@ -319,7 +319,7 @@ impl Follower {
             Err(panicked) => panicked.to_string(),
         };
         // Old tables would lead containers to replicas that are about to be stopped. The forwarder serves everybody.
-        warn!(why, "the kernel does not follow where services are, and no longer connects containers");
+        warn!(why, "cannot update the eBPF service table; direct connections between containers are disabled");
         self.remove().await;
         self.is_unavailable = true;
         self.tell(&why);
@@ -368,11 +368,14 @@ impl Follower {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 self.remove().await;
                 self.is_unavailable = true;
-                self.tell("this process may not enter the networks of containers; it needs CAP_SYS_ADMIN and CAP_SYS_PTRACE, which `orca install-service` grants");
+                self.tell(
+                    "this process is not permitted to enter container network namespaces; it needs CAP_SYS_ADMIN \
+                     and CAP_SYS_PTRACE, which `orca install-service` grants",
+                );
                 None
             }
             Err(error) => {
-                debug!(%replica, %error, "the kernel does not lead a container");
+                debug!(%replica, %error, "cannot enable eBPF load balancing for a container");
                 None
             }
         }
@@ -380,7 +383,7 @@ impl Follower {
 
     /// Says why the kernel does not do it.
     fn tell(&self, why: &str) {
-        let told = format!("containers find replicas by their own addresses, and not through the kernel: {why}");
+        let told = format!("containers connect to replica addresses without eBPF load balancing: {why}");
         let mut seen = self.seen.write().unwrap_or_else(PoisonError::into_inner);
         if seen.told.as_ref() != Some(&told) {
             info!(how = told, "connections between services");

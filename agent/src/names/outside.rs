@@ -194,8 +194,8 @@ async fn ask_all(servers: &[SocketAddr], query: &[u8], transport: Transport, hea
         match timeout(share, asked).await {
             Ok(Ok(answer)) if !is_failure(&answer) => return Some(answer),
             Ok(Ok(_)) => heard.store(true, Ordering::Relaxed),
-            Ok(Err(error)) => tracing::debug!(%server, %error, "a resolver does not answer"),
-            Err(_) => tracing::debug!(%server, "a resolver does not answer in time"),
+            Ok(Err(error)) => tracing::debug!(%server, %error, "an upstream DNS query failed"),
+            Err(_) => tracing::debug!(%server, "an upstream DNS query timed out"),
         }
     }
     None

@@ -41,7 +41,7 @@ pub(super) fn make_local(range: Ipv4Net) -> io::Result<()> {
     match outcome(&answer[..length.min(answer.len())]) {
         Some(0) => Ok(()),
         Some(error) => Err(io::Error::from_raw_os_error(-error)),
-        None => Err(io::Error::other("the kernel's answer about a route is not understood")),
+        None => Err(io::Error::other("cannot parse the kernel's response to a route request")),
     }
 }
 

@@ -45,7 +45,10 @@ pub enum NotSteered {
     Disabled,
     #[error("`service_cidr` contains {0}, an address of this host; choose another range in cluster.toml")]
     HostAddress(Ipv4Addr),
-    #[error("this process may not open raw sockets; it needs CAP_NET_RAW, which `orca install-service` grants")]
+    #[error(
+        "this process is not permitted to open raw sockets; it needs CAP_NET_RAW, which `orca install-service` \
+         grants"
+    )]
     NoRawSockets,
     #[error("cannot open the sockets")]
     Sockets(#[from] io::Error),
@@ -143,8 +146,8 @@ fn bind_services(
             Err(error) => {
                 warn!(
                     %service, port = at.port(), %error,
-                    "a service is reached by name only where a replica is on the same node: another program listens on its \
-                     port on all addresses of this one"
+                    "a service is reachable by name only from nodes that run one of its replicas: another process \
+                     listens on its port on all addresses of this node"
                 );
                 taken.insert(*at.ip());
             }

@@ -69,7 +69,7 @@ impl Follower {
             Ok(lines) => lines,
             Err(docker::Error::NoReplica(_)) => return End::Absent,
             Err(error) => {
-                debug!(replica = %self.replica, error = chain(&error), "its log cannot be read");
+                debug!(replica = %self.replica, error = chain(&error), "cannot read the replica's log");
                 return End::Rests;
             }
         };
@@ -98,7 +98,7 @@ impl Follower {
         let lines = match self.logs.follow(self.replica, Query { since: Some(self.read.at), tail: None }) {
             Ok(lines) => lines,
             Err(error) => {
-                debug!(replica = %self.replica, %error, "its log cannot be read");
+                debug!(replica = %self.replica, %error, "cannot read the replica's log");
                 return End::Rests;
             }
         };
@@ -119,8 +119,8 @@ impl Follower {
                     self.pass(&mut place, line.at, stream(line.source), &line.text);
                 }
             }
-            Ok(Err(error)) => debug!(%replica, %error, "its last lines cannot be read"),
-            Err(error) => debug!(%replica, %error, "its last lines cannot be read"),
+            Ok(Err(error)) => debug!(%replica, %error, "cannot read the last lines of the replica's log"),
+            Err(error) => debug!(%replica, %error, "cannot read the last lines of the replica's log"),
         }
     }
 

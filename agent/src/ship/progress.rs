@@ -64,7 +64,7 @@ impl Store {
         };
         match tokio::fs::read(&self.0).await {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
-                warn!(%error, file = %self.0.display(), "how far log lines were sent is not known; it goes on from now");
+                warn!(%error, file = %self.0.display(), "log export position is unknown; resuming from the current time");
                 new()
             }),
             Err(_) => new(),
@@ -79,14 +79,14 @@ impl Store {
             tokio::fs::rename(&part, &self.0).await
         };
         if let Err(error) = written.await {
-            warn!(%error, file = %self.0.display(), "after a restart, log lines may be sent twice");
+            warn!(%error, file = %self.0.display(), "cannot save the log export position; lines may be sent twice after a restart");
         }
     }
 
     pub async fn forget(&self) {
         match tokio::fs::remove_file(&self.0).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                warn!(%error, file = %self.0.display(), "this file cannot be removed");
+                warn!(%error, file = %self.0.display(), "cannot remove the log export position file");
             }
             Ok(()) | Err(_) => {}
         }

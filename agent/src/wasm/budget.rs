@@ -89,7 +89,7 @@ impl Budget {
         };
         tracing::warn!(
             %service, %total, most_of_one_service = %most,
-            "requests are refused because the modules of this node have used up their shared memory; raise `orca \
+            "requests are refused because the modules on this node have used up their shared memory; raise `orca \
              server --module-memory`, or lower `max_concurrent` or the memory of a service"
         );
     }

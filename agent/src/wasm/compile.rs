@@ -80,16 +80,17 @@ pub enum CompileError {
     )]
     Time,
     #[error(
-        "compiling the module took longer than {} minutes; Orca tries again: reduce the load on this node to make it \
-         faster",
+        "compiling the module took longer than {} minutes and will be retried; reduce the load on this node",
         TIME_MAX.as_secs() / 60
     )]
     Slow,
-    #[error("the compiler was killed, probably because memory ran out; Orca tries again: give this node more memory")]
+    #[error(
+        "the compiler was killed, probably because memory ran out, and will be retried; give this node more memory"
+    )]
     Killed,
     #[error("the compiler failed on the module ({0}); this is a bug in Orca: please report it and attach the module")]
     Crashed(String),
-    #[error("the compiler process cannot be started; check the node's memory and its limit of processes")]
+    #[error("the compiler process cannot be started; check the node's memory and process limit")]
     NoCompiler(#[source] io::Error),
 }
 
@@ -243,7 +244,7 @@ impl Process {
             Err(error) => {
                 let (status, said) = process.end().await;
                 let status = status.map_or_else(String::new, |status| format!(", it exited with {status}"));
-                Err(io::Error::other(format!("it does not start: {error}{status}{said}")))
+                Err(io::Error::other(format!("it failed to start: {error}{status}{said}")))
             }
         }
     }
@@ -271,7 +272,7 @@ impl Process {
         self.from.read_exact(&mut length).await?;
         let length = u32::from_le_bytes(length) as usize;
         if length > FRAME_BYTES_MAX {
-            return Err(io::Error::other("its answer is invalid"));
+            return Err(io::Error::other("its response is invalid"));
         }
         let mut outcome = vec![0; length];
         self.from.read_exact(&mut outcome).await?;

@@ -60,15 +60,15 @@ pub enum EngineError {
         #[source]
         source: io::Error,
     },
-    #[error("the thread for the clock of modules cannot be started")]
+    #[error("cannot start the Wasm timer thread")]
     Ticker(#[source] io::Error),
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    #[error("the module's bytes cannot be read")]
+    #[error("the module file cannot be read")]
     Read(#[source] io::Error),
-    #[error("the module is not the deployed one: its digest is {found}, not {wanted}")]
+    #[error("the module does not match the deployed version: its digest is {found}, not {wanted}")]
     Digest { wanted: String, found: String },
     #[error("the module has {bytes} bytes; at most {MODULE_BYTES_MAX} are accepted")]
     TooLarge { bytes: usize },
@@ -76,7 +76,7 @@ pub enum LoadError {
     Compile(#[from] CompileError),
     #[error("the compiled module cannot be loaded")]
     Unfit(#[source] wasmtime::Error),
-    #[error("the module exports neither `{SERVES}` (to answer requests) nor `{RUNS}` (to run on a schedule)")]
+    #[error("the module exports neither `{SERVES}` (to serve requests) nor `{RUNS}` (to run on a schedule)")]
     MissingExport,
     #[error("the module imports {}, which Orca does not provide; {fix}", inspect::listed(.names))]
     MissingImport { names: Vec<String>, fix: &'static str },

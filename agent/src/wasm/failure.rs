@@ -18,18 +18,18 @@ const FUNCTION_NAME_MAX: usize = 120;
 pub enum CallError {
     #[error("all {concurrency} instances of the module are busy; raise `max_concurrent` or `replicas`")]
     Busy { concurrency: u32 },
-    #[error("the node has no room for another instance of any module")]
+    #[error("the node has reached its limit of module instances")]
     NodeBusy,
     /// Before it began.
     #[error(
-        "there is no memory for an instance, which needs {wanted} to start: the modules of this node share {total}, of \
-         which one service can use at most {most}"
+        "not enough memory for an instance, which needs {wanted} to start: the modules on this node share {total}, \
+         of which one service can use at most {most}"
     )]
     NoMemory { wanted: Memory, most: Memory, total: Memory },
     /// While it ran.
     #[error(
-        "the module asked for more memory than is left: the modules of this node share {total}, of which one service \
-         can use at most {most}{}", at(.place)
+        "the module requested more memory than is available: the modules on this node share {total}, of which one \
+         service can use at most {most}{}", at(.place)
     )]
     MemoryShort { most: Memory, total: Memory, place: Option<String> },
     #[error("the replica is stopping")]
@@ -40,11 +40,11 @@ pub enum CallError {
     OutOfMemory { limit: Memory, place: Option<String> },
     #[error("trap: {trap}{}", at(.place))]
     Trapped { trap: String, place: Option<String> },
-    #[error("the module ended without an answer")]
+    #[error("the module exited without a response")]
     NoAnswer,
-    #[error("the module answered with an error: {code}")]
+    #[error("the module responded with an error: {code}")]
     Refused { code: String },
-    #[error("the module ended with exit code {code}")]
+    #[error("the module exited with code {code}")]
     Exited { code: i32 },
     #[error("the module does not export {wanted}")]
     NotExported { wanted: &'static str },
@@ -58,7 +58,7 @@ fn at(place: &Option<String>) -> String {
 
 /// What the callback that looks at the clock raises inside a running module.
 #[derive(Debug, thiserror::Error)]
-#[error("out of time")]
+#[error("deadline exceeded")]
 pub(super) struct OutOfTime;
 
 /// What of a call's circumstances decides how its error is read.

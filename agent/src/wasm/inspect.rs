@@ -45,13 +45,13 @@ pub enum Flaw {
     #[error("the module is {what}; {fix}")]
     NotAComponent { what: String, fix: String },
     #[error(
-        "the module needs {}, which Orca does not provide; build it without: for Rust, remove the `-C target-feature` \
-         flags", listed(.0)
+        "the module needs {}, which Orca does not provide; rebuild it without these features (for Rust, remove the \
+         `-C target-feature` flags)", listed(.0)
     )]
     Needs(Vec<String>),
     #[error(
-        "the module's file is cut off after {bytes} bytes; build or download it again, and compare its size with the \
-         original"
+        "the module file is truncated after {bytes} bytes; build or download it again, and compare its size with \
+         the original"
     )]
     CutShort { bytes: usize },
     #[error("the module is not a valid component: {0}; build it again with current tools")]
@@ -86,16 +86,17 @@ pub fn not_a_component(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
         _ if bytes.starts_with(MODULE) => return Some(core_module(bytes)),
         _ if bytes.starts_with(b"\0asm") => ("a component in a non-standard format", BUILD),
         [] => ("an empty file", "build or download it again"),
-        _ if bytes.starts_with(b"\x7fELF") => ("a program for Linux, not WebAssembly", BUILD),
+        _ if bytes.starts_with(b"\x7fELF") => ("a Linux executable, not WebAssembly", BUILD),
         _ if bytes.starts_with(b"\x1f\x8b") || bytes.starts_with(b"PK") => {
-            ("an archive, not WebAssembly", "unpack it, and name the .wasm file in it")
+            ("an archive, not WebAssembly", "unpack it, and specify the .wasm file that it contains")
         }
         _ if bytes.starts_with(b"\x28\xb5\x2f\xfd") || bytes.starts_with(b"\xfd7zXZ") || bytes.starts_with(b"BZh") => {
             ("compressed, not WebAssembly", "unpack it first")
         }
-        _ if text.starts_with(b"(component") || text.starts_with(b"(module") => {
-            ("WebAssembly as text, not binary", "convert it to binary: `wasm-tools parse in.wat -o out.wasm`")
-        }
+        _ if text.starts_with(b"(component") || text.starts_with(b"(module") => (
+            "in the WebAssembly text format, not binary",
+            "convert it to binary: `wasm-tools parse in.wat -o out.wasm`",
+        ),
         _ if starts("<!doctype html") || starts("<html") || starts("<?xml") || starts("<head") => (
             "a web page, not WebAssembly",
             "the download failed and saved an error page: download it again, with `curl --fail`",
@@ -107,9 +108,9 @@ pub fn not_a_component(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
             ("a Git LFS pointer, not the file itself", "fetch the file: `git lfs pull`")
         }
         _ if std::str::from_utf8(&bytes[..bytes.len().min(512)]).map_or_else(|e| e.valid_up_to() > 64, |_| true) => {
-            ("text, not WebAssembly", "name the .wasm file that your build makes")
+            ("text, not WebAssembly", "specify the .wasm file that your build produces")
         }
-        _ => ("not WebAssembly", "name the .wasm file that your build makes"),
+        _ => ("not WebAssembly", "specify the .wasm file that your build produces"),
     })
 }
 
@@ -177,7 +178,7 @@ pub(super) fn fix_of_imports(names: &[String]) -> &'static str {
     } else if names.iter().any(|name| name.starts_with("`wasi:") && name.contains("@0.2.0-rc")) {
         "it is built for a draft of WASI 0.2: build it again with current tools"
     } else {
-        "build it without: Orca provides WASI 0.2 and wasi:http"
+        "rebuild it without these imports: Orca provides WASI 0.2 and wasi:http"
     }
 }
 

@@ -314,8 +314,8 @@ async fn permitted_address(target: &Target, allowed: &AllowedNetworks) -> Result
         .map_err(|error| format!("its name does not resolve ({error})"))?;
     let allowed = allowed.read().unwrap_or_else(PoisonError::into_inner);
     addresses.find(|address| is_permitted(&allowed, address.ip())).ok_or_else(|| {
-        "its name resolves to no public address; an admin can open a private network with `[policy] allow_outbound` in \
-         cluster.toml"
+        "its name does not resolve to a public address; an admin can allow a private network with `[policy] \
+         allow_outbound` in cluster.toml"
             .to_owned()
     })
 }

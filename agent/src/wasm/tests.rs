@@ -379,7 +379,7 @@ async fn all_instances_share_the_memory_of_the_node_and_a_hog_takes_none_of_anot
             other => panic!("{other:?}"),
         }
         if let CallError::MemoryShort { .. } = error {
-            assert!(error.to_string().contains("the modules of this node share 96Mi"), "{error}");
+            assert!(error.to_string().contains("the modules on this node share 96Mi"), "{error}");
         }
     }
     assert!(was_short > 0, "all of them had what they wanted");
@@ -806,7 +806,7 @@ async fn a_module_reaches_nobody_else() {
     // Listed, and still this host: a list is no way around the border.
     let (status, said) = answer(&module, &format!("/fetch?http://localhost:{}/stock", address.port())).await;
     assert_eq!((status, said.contains("DestinationIpProhibited")), (StatusCode::BAD_GATEWAY, true), "{said}");
-    bench.logged("refused: its name resolves to no public address").await;
+    bench.logged("refused: its name does not resolve to a public address").await;
 }
 
 #[tokio::test]
@@ -865,8 +865,8 @@ async fn what_is_no_component_is_called_by_its_name() {
     for (bytes, said) in [
         (core, "a core module"),
         (Bytes::new(), "an empty file"),
-        (Bytes::from_static(b"\x7fELF\x02"), "a program for Linux"),
-        (Bytes::from_static(b"(component)"), "as text"),
+        (Bytes::from_static(b"\x7fELF\x02"), "a Linux executable"),
+        (Bytes::from_static(b"(component)"), "text format"),
         (Bytes::from_static(b"<!doctype html>"), "a web page"),
     ] {
         let error = bench.load(bytes).await.expect_err("no component").to_string();

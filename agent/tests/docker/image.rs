@@ -158,7 +158,7 @@ async fn a_pull_that_falls_silent_fails_and_says_so() {
     };
     let Finished::Failed(Cause::PullFailed { image, reason, .. }) = failed else { panic!("{failed:?}") };
     assert_eq!(image, "127.0.0.1:1/silent:1");
-    assert!(reason.contains("the registry sent nothing"), "{reason}");
+    assert!(reason.contains("the registry sent no data"), "{reason}");
 }
 
 #[tokio::test]

@@ -424,7 +424,7 @@ async fn the_host_is_not_mounted_whatever_it_is_called() {
     std::fs::remove_file(path("ok")).unwrap();
     std::os::unix::fs::symlink(path("was-ok"), path("ok")).unwrap();
     let refused = bed.start(R1, &with(&path("ok"))).await;
-    let told = format!("write `host = \"{}\"`", path("was-ok"));
+    let told = format!("set `host = \"{}\"`", path("was-ok"));
     assert!(matches!(&refused, Finished::Failed(Cause::Refused { reason }) if reason.contains(&told)), "{refused:?}");
 }
 

@@ -243,7 +243,7 @@ fn list(path: &Path, limits: Limits, known: Option<u64>) -> io::Result<(Vec<Open
             return Ok((files, is_connected));
         }
     }
-    Err(io::Error::other("the files are rotated faster than they can be listed"))
+    Err(io::Error::other("the log files are rotated faster than they can be listed"))
 }
 
 /// The file and the offset at which the last `lines` lines start; `None` if there are no more than that.
