@@ -46,8 +46,6 @@ const BEFORE_MAX: Duration = Duration::from_secs(60 * 60);
 const STAGE: &str = ".orca-restore";
 /// Beside a volume: what is restored only to see that it can be.
 const DRILL: &str = ".orca-drill";
-/// Between two tries to find out from the engine what was left paused.
-const AGAIN: Duration = Duration::from_secs(1);
 
 /// While nothing else is said, the control node hears this often that the work goes on.
 const WORKING_EVERY: Duration = Duration::from_secs(60);
@@ -402,26 +400,15 @@ fn answer(done: Result<(), String>) -> Answer {
     done.map_or_else(Answer::Failed, |()| Answer::Done)
 }
 
-/// Lets containers go on that stand still because this program was killed while a backup had them do so.
+/// Resumes the containers that a backup left paused when the previous server process was killed.
 pub async fn resume_left(docker: Docker) {
-    let mut is_said = false;
     let noted = docker.noted_pauses();
-    loop {
-        // A new backup may pause others.
-        let turn = BESIDE.lock().await;
-        let Err(why) = docker.resume_left().await else {
-            // The next backup tries again.
-            let _ = docker.remove_checks().await;
-            drop(turn);
-            return docker.resume_when_paused(noted, || true).await;
-        };
-        drop(turn);
-        if !is_said {
-            warn!(why, "containers paused by an earlier backup may still be paused; retrying");
-        }
-        is_said = true;
-        sleep(AGAIN).await;
-    }
+    // A new backup may pause other containers, or run a check container.
+    let guard = docker.resume_with_retries(Some(&BESIDE)).await;
+    // The next backup tries again.
+    let _ = docker.remove_checks().await;
+    drop(guard);
+    docker.resume_when_paused(noted, || true).await;
 }
 
 fn unexpected(outcome: &Outcome) -> String {

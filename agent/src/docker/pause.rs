@@ -18,9 +18,9 @@ use orca_cluster::replica::Cause;
 use orca_cluster::volume::Location;
 use orca_wire::cause::chain;
 use orca_wire::identity::file;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::error;
+use tracing::{error, warn};
 
 use super::{Docker, LABEL_CLUSTER, error, is_running, words};
 pub use guard::{GUARD_ARGUMENT, guard};
@@ -35,7 +35,7 @@ const RESUME_TRIES: u32 = 20;
 const RESUME_PAUSE: Duration = Duration::from_millis(100);
 /// Who drops [`Paused`] waits no longer than this for the engine. Later tries follow by themselves.
 const RESUME_MAX: Duration = Duration::from_secs(4);
-const RESUME_AGAIN: Duration = Duration::from_secs(5);
+const RESUME_AGAIN: Duration = Duration::from_secs(1);
 /// The engine completes a pause request although its sender was killed. Under load that takes seconds.
 const LATE_PAUSE_MAX: Duration = Duration::from_secs(30);
 const LATE_PAUSE_POLL: Duration = Duration::from_millis(200);
@@ -218,6 +218,25 @@ impl Docker {
         Ok(())
     }
 
+    /// Repeats [`resume_left`](Docker::resume_left) until it succeeds. Each attempt holds `lock`, and the guard of the
+    /// successful attempt is returned.
+    pub(crate) async fn resume_with_retries<'a>(&self, lock: Option<&'a Mutex<()>>) -> Option<MutexGuard<'a, ()>> {
+        let mut is_logged = false;
+        loop {
+            let guard = match lock {
+                Some(lock) => Some(lock.lock().await),
+                None => None,
+            };
+            let Err(why) = self.resume_left().await else { return guard };
+            drop(guard);
+            if !is_logged {
+                warn!(why, "containers paused by an earlier backup may still be paused; retrying");
+                is_logged = true;
+            }
+            sleep(RESUME_AGAIN).await;
+        }
+    }
+
     /// The IDs of the containers that a backup may have paused.
     pub fn noted_pauses(&self) -> Vec<String> {
         std::fs::read_to_string(self.note()).unwrap_or_default().lines().map(str::to_owned).collect()
@@ -306,9 +325,7 @@ impl Docker {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let docker = self.clone();
         runtime.spawn(async move {
-            while docker.resume_left().await.is_err() {
-                sleep(RESUME_AGAIN).await;
-            }
+            docker.resume_with_retries(None).await;
         });
     }
 }
