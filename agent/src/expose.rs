@@ -278,8 +278,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::names::upstream;
-    use crate::testing::no_engine;
+    use crate::testing::{no_engine, upstream};
 
     const PATIENCE: Duration = Duration::from_secs(20);
 

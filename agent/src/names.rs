@@ -35,9 +35,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::info;
 
-#[cfg(test)]
-pub use answer::tests::upstream;
-
 pub use self::direct::Direct;
 use self::open::Open;
 use crate::callers::Callers;

@@ -1,8 +1,12 @@
 //! What several tests of this crate begin with.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use orca_cluster::id::{ClusterId, NodeId};
+use orca_cluster::id::{ClusterId, NodeId, ReplicaId, Revision};
+use orca_cluster::route::{self, Absence, Backend, Reach, Upstream};
 use orca_wire::identity::{Authority, KeyRequest};
 use orca_wire::{Access, Endpoint, Listener};
 
@@ -30,5 +34,30 @@ pub fn no_engine() -> Docker {
         runtime_directory: "/run".into(),
         state_directories: Vec::new(),
         restore_journal: Default::default(),
+    })
+}
+
+/// A service with one ready replica for each of `reaches`.
+pub fn upstream(endpoint: route::Endpoint, reaches: &[Reach]) -> Arc<Upstream> {
+    let backend = |(at, reach): (u64, &Reach)| Backend {
+        replica: ReplicaId(at),
+        revision: Revision(1),
+        reach: *reach,
+        weight: 1,
+        protocol: Default::default(),
+    };
+    Arc::new(Upstream {
+        backends: (1..).zip(reaches).map(backend).collect(),
+        absence: Absence::Failing,
+        response_timeout: Duration::from_secs(5),
+        response_head_max: None,
+        measured: false,
+        rewrites: Default::default(),
+        module: false,
+        hold: None,
+        leaving: BTreeMap::new(),
+        edge: Default::default(),
+        secrets: BTreeMap::new(),
+        endpoint,
     })
 }

@@ -18,6 +18,7 @@
 mod budget;
 mod cache;
 mod compile;
+mod config;
 mod engine;
 mod failure;
 mod guest;

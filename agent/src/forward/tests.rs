@@ -4,7 +4,7 @@ use orca_dataplane::neighbours::{Connecting, Neighbours};
 use orca_dataplane::{Config, DataPlane, NoModules};
 
 use super::*;
-use crate::names::upstream;
+use crate::testing::upstream;
 
 /// Another node, whose tables have the replica only from the sixth attempt on.
 #[derive(Debug, Default)]

@@ -170,41 +170,16 @@ pub(super) fn failure(packet: &[u8]) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::collections::BTreeMap;
     use std::net::SocketAddr;
     use std::sync::Arc;
-    use std::time::Duration;
 
     use hickory_proto::rr::Name;
-    use orca_cluster::id::{NodeId, ReplicaId, Revision};
-    use orca_cluster::route::{Absence, Backend, Endpoint, Reach};
+    use orca_cluster::id::NodeId;
+    use orca_cluster::route::{Endpoint, Reach};
     use proptest::prelude::*;
 
     use super::*;
-
-    pub fn upstream(endpoint: Endpoint, reaches: &[Reach]) -> Arc<Upstream> {
-        let backend = |(at, reach): (u64, &Reach)| Backend {
-            replica: ReplicaId(at),
-            revision: Revision(1),
-            reach: *reach,
-            weight: 1,
-            protocol: Default::default(),
-        };
-        Arc::new(Upstream {
-            backends: (1..).zip(reaches).map(backend).collect(),
-            absence: Absence::Failing,
-            response_timeout: Duration::from_secs(5),
-            response_head_max: None,
-            measured: false,
-            rewrites: Default::default(),
-            module: false,
-            hold: None,
-            leaving: BTreeMap::new(),
-            edge: Default::default(),
-            secrets: BTreeMap::new(),
-            endpoint,
-        })
-    }
+    use crate::testing::upstream;
 
     fn here(address: &str) -> Reach {
         Reach::Here(address.parse::<SocketAddr>().unwrap())

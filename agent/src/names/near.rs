@@ -68,7 +68,7 @@ mod tests {
     use orca_cluster::route::{Endpoint, Reach};
 
     use super::*;
-    use crate::names::upstream;
+    use crate::testing::upstream;
 
     fn here(address: &str) -> Reach {
         Reach::Here(address.parse().unwrap())

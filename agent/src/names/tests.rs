@@ -17,9 +17,9 @@ use orca_dataplane::{DataPlane, NoModules};
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::answer::tests::{query, upstream, words};
+use super::answer::tests::{query, words};
 use super::*;
-use crate::testing::no_engine;
+use crate::testing::{no_engine, upstream};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const NODE: &str = "172.30.0.1";

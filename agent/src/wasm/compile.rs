@@ -27,7 +27,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::cache::CODE_BYTES_MAX;
-use super::engine::config;
+use super::config::config;
 use super::inspect::{self, Flaw};
 use crate::facts::Machine;
 

@@ -17,35 +17,25 @@ use orca_cluster::module_memory::ModuleMemoryUse;
 use orca_cluster::resource::Memory;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wasmtime::component::{InstancePre, Linker};
-use wasmtime::{Config, Enabled, InstanceAllocationStrategy, PoolingAllocationConfig};
 use wasmtime_wasi::p2::bindings::CommandPre;
 use wasmtime_wasi_http::p2::bindings::ProxyPre;
 
 use super::budget::Budget;
 use super::cache::{self, Cache, Trusted};
 use super::compile::{CompileError, Compiler, Compilers};
-use super::guest::{CORE_INSTANCES_MAX, Guest, TABLE_ENTRIES_MAX};
+use super::config::{MEMORIES_MAX, TICK, config};
+use super::guest::Guest;
 use super::inspect;
 use super::outbound::AllowedNetworks;
 
-/// How long a running instance may go on before it lets others have a turn, and how exact a deadline is.
-pub(super) const TICK: Duration = Duration::from_millis(2);
 /// Modules that are linked at once.
 const LINKED_AT_ONCE: usize = 4;
-/// Instances on one node at once, of all services: each reserves 4 GiB of addresses (not of memory).
-const INSTANCES_MAX: u32 = 1_000;
-/// Those of them that may wait for a request.
+/// Instances on one node that may be created ahead of a request.
 const SPARES_MAX: usize = 250;
-/// Linear memories at once, of all of them.
-const MEMORIES_MAX: u32 = INSTANCES_MAX * 2;
 /// Memory of an ended instance that is cleared and kept for the next of its kind, instead of given back.
 const KEPT_BYTES_MAX: usize = 128 << 10;
 /// All that is kept so has this share of the memory of modules, at most: it is not charged to anybody.
 const KEPT_SHARE: u64 = 8;
-/// Stack of an ended instance that is kept in the same way.
-const KEPT_STACK_BYTES: usize = 16 << 10;
-/// Idle instances' worth of such memory.
-const KEPT_INSTANCES_MAX: u32 = 32;
 
 pub(super) const SERVES: &str = "wasi:http/incoming-handler@0.2";
 pub(super) const RUNS: &str = "wasi:cli/run@0.2";
@@ -392,35 +382,6 @@ fn initial_memory(component: &wasmtime::component::Component) -> Memory {
     let pages = needs
         .map_or(0, |needs| needs.max_initial_memory_size.unwrap_or(0).saturating_mul(u64::from(needs.num_memories)));
     Memory(pages.saturating_mul(PAGE_BYTES))
-}
-
-/// Everything but how much is kept decides what code looks like.
-pub(super) fn config(kept_bytes: usize) -> Config {
-    let mut pool = PoolingAllocationConfig::new();
-    pool.total_component_instances(INSTANCES_MAX)
-        .total_stacks(INSTANCES_MAX)
-        .total_memories(MEMORIES_MAX)
-        .total_tables(INSTANCES_MAX * 4)
-        .total_core_instances(INSTANCES_MAX * 8)
-        .max_core_instances_per_component(CORE_INSTANCES_MAX as u32)
-        .max_memories_per_component(CORE_INSTANCES_MAX as u32)
-        .max_tables_per_component(CORE_INSTANCES_MAX as u32)
-        .table_elements(TABLE_ENTRIES_MAX)
-        .linear_memory_keep_resident(kept_bytes)
-        .table_keep_resident(16 << 10)
-        // Else what the deepest recursion ever took of each stack would stay.
-        .async_stack_keep_resident(KEPT_STACK_BYTES)
-        // Where the kernel can say which pages an instance wrote, only those are cleared.
-        .pagemap_scan(Enabled::Auto)
-        .max_unused_warm_slots(KEPT_INSTANCES_MAX);
-    let mut config = Config::new();
-    inspect::restrict(&mut config);
-    config
-        .wasm_component_model(true)
-        .epoch_interruption(true)
-        .async_stack_zeroing(true)
-        .allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
-    config
 }
 
 impl Component {

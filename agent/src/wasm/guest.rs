@@ -20,16 +20,12 @@ use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
 use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
 use super::budget::Charge;
+use super::config::{CORE_INSTANCES_MAX, TABLE_ENTRIES_MAX};
 use super::failure::OutOfTime;
 use super::outbound::{Outbound, Policy};
 use super::pace::Pace;
 use crate::module_log::{LINE_BYTES_MAX, Source, Writer};
 
-/// Entries of all of an instance's tables together: its functions that are called through pointers. Large
-/// interpreters have some ten thousand.
-pub(super) const TABLE_ENTRIES_MAX: usize = 20_000;
-/// Modules inside one component: it and the shims of its tool chain; the pieces of an interpreter.
-pub(super) const CORE_INSTANCES_MAX: usize = 64;
 /// What an instance has of the node's memory besides its linear memory: its stack, its tables, and the host's side of it.
 pub(super) const OVERHEAD_BYTES: u64 = 256 << 10;
 /// Bytes of output that are taken in one write.

@@ -191,11 +191,11 @@ pub(super) fn listed(names: &[String]) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     /// A core module of these sections, each with its number.
-    fn core(sections: &[(u8, &[u8])]) -> Vec<u8> {
+    pub fn core(sections: &[(u8, &[u8])]) -> Vec<u8> {
         sectioned(b"\0asm\x01\0\0\0", sections)
     }
 
@@ -215,7 +215,7 @@ mod tests {
         bytes
     }
 
-    fn with_module(module: &[u8]) -> Vec<u8> {
+    pub fn with_module(module: &[u8]) -> Vec<u8> {
         component(&[(1, module)])
     }
 
@@ -255,23 +255,6 @@ mod tests {
             assert!(flaw.to_string().contains("which Orca does not provide; "), "{flaw}");
         }
         compile(&with_module(&core(&[(5, &[1, 0, 1])]))).expect("one memory of 32 bits is what all have");
-    }
-
-    #[test]
-    fn the_engine_that_runs_modules_has_off_what_is_not_offered() {
-        let bytes = with_module(&core(&[(5, &[1, 4, 1])]));
-        let engine = wasmtime::Engine::new(&crate::wasm::engine::config(0)).expect("an engine");
-        assert!(engine.precompile_component(&bytes).is_err());
-        // And code that was made with it on is another engine's: its files are not found.
-        let mut config = crate::wasm::engine::config(0);
-        config.wasm_memory64(true);
-        let other = wasmtime::Engine::new(&config).expect("an engine");
-        let key = crate::wasm::cache::compiler_key;
-        assert_ne!(key(&engine), key(&other));
-        assert_eq!(
-            key(&engine),
-            key(&wasmtime::Engine::new(&crate::wasm::engine::config(64 << 10)).expect("an engine"))
-        );
     }
 
     #[test]

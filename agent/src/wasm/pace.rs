@@ -50,6 +50,7 @@ impl Pace {
 
 #[cfg(test)]
 mod tests {
+    use super::super::config::TICK;
     use super::*;
 
     const QUICK_TURN: Duration = Duration::from_micros(20);
@@ -78,7 +79,7 @@ mod tests {
             assert!(pace.is_quick());
             take_quick_turns(&pace, 50);
         }
-        pace.took_turn(crate::wasm::engine::TICK, false);
+        pace.took_turn(TICK, false);
         assert!(!pace.is_quick());
     }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -207,14 +207,14 @@ impl Module {
 pub struct Place(OwnedSemaphorePermit);
 
 /// How an instance's first turn went.
-pub(super) enum Turn<T> {
+enum Turn<T> {
     Unfinished,
     Last(T),
     Panicked,
 }
 
 /// Takes an instance's first turn on this thread, as if on the runtime.
-pub(super) fn take_turn<T>(instance: Pin<&mut impl Future<Output = T>>, runtime: &tokio::runtime::Handle) -> Turn<T> {
+fn take_turn<T>(instance: Pin<&mut impl Future<Output = T>>, runtime: &tokio::runtime::Handle) -> Turn<T> {
     // What it waits for belongs to the runtime, which asks for it anew as soon as the instance has moved there.
     let _entered = runtime.enter();
     let mut context = Context::from_waker(Waker::noop());
@@ -417,18 +417,37 @@ impl Replica {
         }
     }
 
-    pub(super) fn is_stopping(&self) -> bool {
+    /// Creates the instance for the next request, if the module is quick and the node has room.
+    pub(super) fn make_spare(&self) {
+        if !self.pace.is_quick() || self.is_stopping() || self.spare.is_there() {
+            return;
+        }
+        let (Some(handler), Some(place)) = (self.component.handler(), self.engine.place_for_spare()) else { return };
+        // None where memory is short.
+        let Some(charge) = self.part.charge_spare(self.instance_bytes()) else { return };
+        // While it counts as running, the ticker ends a turn that is too long.
+        let _running = self.engine.running();
+        let deadline = Deadline::after(self.limits.timeout);
+        let mut store = self.store(deadline.clone(), charge.charge());
+        let made = take_turn(pin!(handler.instantiate_async(&mut store)), self.engine.runtime());
+        match made {
+            Turn::Last(Ok(instance)) => self.spare.put(Ready { store, instance, deadline, charge, _place: place }),
+            Turn::Last(Err(_)) | Turn::Unfinished | Turn::Panicked => {}
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
         self.stopping.is_cancelled()
     }
 
-    pub(super) fn store(&self, deadline: Deadline, charge: &Arc<Charge>) -> Store<Guest> {
+    fn store(&self, deadline: Deadline, charge: &Arc<Charge>) -> Store<Guest> {
         let Replica { env, limits, log, outbound, pace, .. } = self;
         let (memory, host) = (limits.memory, limits.host);
         Guest::store(self.engine.wasmtime(), Allotment { env, memory, host, charge, log, outbound, pace, deadline })
     }
 
     /// What an instance is charged before it is made.
-    pub(super) fn instance_bytes(&self) -> u64 {
+    fn instance_bytes(&self) -> u64 {
         OVERHEAD_BYTES + self.component.initial(self.limits.memory).0
     }
 

@@ -5,7 +5,6 @@
 //! instance. What cannot be made in one turn is not made, and what goes wrong is told to nobody: the next request makes
 //! its own, and has the error.
 
-use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,7 +14,6 @@ use wasmtime_wasi_http::p2::bindings::Proxy;
 
 use super::budget::SpareCharge;
 use super::guest::{Deadline, Guest};
-use super::replica::{Replica, Turn, take_turn};
 
 /// A replica's place for one.
 #[derive(Default)]
@@ -28,10 +26,14 @@ pub(super) struct Ready {
     /// After the store, whose memory it stands for.
     pub(super) charge: SpareCharge,
     /// One of those there may be on this node.
-    _place: OwnedSemaphorePermit,
+    pub(super) _place: OwnedSemaphorePermit,
 }
 
 impl Spare {
+    pub(super) fn put(&self, ready: Ready) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(ready);
+    }
+
     /// What is there, for a request that may take so long from now.
     pub(super) fn take(&self, timeout: Duration) -> Option<Ready> {
         let mut ready = self.0.lock().unwrap_or_else(PoisonError::into_inner).take()?;
@@ -46,28 +48,5 @@ impl Spare {
 
     pub(super) fn is_there(&self) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
-    }
-}
-
-impl Replica {
-    pub(super) fn make_spare(&self) {
-        if !self.pace.is_quick() || self.is_stopping() || self.spare.is_there() {
-            return;
-        }
-        let (Some(handler), Some(place)) = (self.component.handler(), self.engine.place_for_spare()) else { return };
-        // None where memory is short.
-        let Some(charge) = self.part.charge_spare(self.instance_bytes()) else { return };
-        // While it counts as running, the ticker ends a turn that is too long.
-        let _running = self.engine.running();
-        let deadline = Deadline::after(self.limits.timeout);
-        let mut store = self.store(deadline.clone(), charge.charge());
-        let made = take_turn(pin!(handler.instantiate_async(&mut store)), self.engine.runtime());
-        match made {
-            Turn::Last(Ok(instance)) => {
-                let ready = Ready { store, instance, deadline, charge, _place: place };
-                *self.spare.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(ready);
-            }
-            Turn::Last(Err(_)) | Turn::Unfinished | Turn::Panicked => {}
-        }
     }
 }

@@ -23,7 +23,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use super::engine::TICK;
+use super::config::TICK;
 use super::replica::ADMISSION_WAIT_MAX;
 use super::*;
 use crate::module_log::{Line, Logs, Query, Source};

@@ -1,0 +1,74 @@
+//! The wasmtime configuration and its limits. The server and the compiler process must use the same settings, or the
+//! server cannot load the compiled code.
+
+use std::time::Duration;
+
+use wasmtime::{Config, Enabled, InstanceAllocationStrategy, PoolingAllocationConfig};
+
+use super::inspect;
+
+/// How long a running instance may go on before it lets others have a turn, and how exact a deadline is.
+pub(super) const TICK: Duration = Duration::from_millis(2);
+/// Instances on one node at once, of all services: each reserves 4 GiB of addresses (not of memory).
+const INSTANCES_MAX: u32 = 1_000;
+/// Linear memories at once, of all of them.
+pub(super) const MEMORIES_MAX: u32 = INSTANCES_MAX * 2;
+/// Entries of all of an instance's tables together: its functions that are called through pointers. Large
+/// interpreters have some ten thousand.
+pub(super) const TABLE_ENTRIES_MAX: usize = 20_000;
+/// Modules inside one component: it and the shims of its tool chain; the pieces of an interpreter.
+pub(super) const CORE_INSTANCES_MAX: usize = 64;
+/// Stack of an ended instance that is kept in the same way.
+const KEPT_STACK_BYTES: usize = 16 << 10;
+/// Idle instances' worth of such memory.
+const KEPT_INSTANCES_MAX: u32 = 32;
+
+/// Everything but how much is kept decides what code looks like.
+pub(super) fn config(kept_bytes: usize) -> Config {
+    let mut pool = PoolingAllocationConfig::new();
+    pool.total_component_instances(INSTANCES_MAX)
+        .total_stacks(INSTANCES_MAX)
+        .total_memories(MEMORIES_MAX)
+        .total_tables(INSTANCES_MAX * 4)
+        .total_core_instances(INSTANCES_MAX * 8)
+        .max_core_instances_per_component(CORE_INSTANCES_MAX as u32)
+        .max_memories_per_component(CORE_INSTANCES_MAX as u32)
+        .max_tables_per_component(CORE_INSTANCES_MAX as u32)
+        .table_elements(TABLE_ENTRIES_MAX)
+        .linear_memory_keep_resident(kept_bytes)
+        .table_keep_resident(16 << 10)
+        // Else what the deepest recursion ever took of each stack would stay.
+        .async_stack_keep_resident(KEPT_STACK_BYTES)
+        // Where the kernel can say which pages an instance wrote, only those are cleared.
+        .pagemap_scan(Enabled::Auto)
+        .max_unused_warm_slots(KEPT_INSTANCES_MAX);
+    let mut config = Config::new();
+    inspect::restrict(&mut config);
+    config
+        .wasm_component_model(true)
+        .epoch_interruption(true)
+        .async_stack_zeroing(true)
+        .allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
+    config
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::cache::compiler_key;
+    use super::inspect::tests::{core, with_module};
+    use super::*;
+
+    #[test]
+    fn the_engine_that_runs_modules_has_off_what_is_not_offered() {
+        let bytes = with_module(&core(&[(5, &[1, 4, 1])]));
+        let engine = wasmtime::Engine::new(&config(0)).expect("an engine");
+        assert!(engine.precompile_component(&bytes).is_err());
+        // And code that was made with it on is another engine's: its files are not found.
+        let mut wider = config(0);
+        wider.wasm_memory64(true);
+        let other = wasmtime::Engine::new(&wider).expect("an engine");
+        let key = compiler_key;
+        assert_ne!(key(&engine), key(&other));
+        assert_eq!(key(&engine), key(&wasmtime::Engine::new(&config(64 << 10)).expect("an engine")));
+    }
+}
