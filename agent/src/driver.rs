@@ -26,7 +26,7 @@ use crate::fence::{Fence, empty_goal};
 use crate::hands::Hands;
 use crate::ledger::Ledger;
 use crate::mesh::Mesh;
-use crate::module_files;
+use crate::wasm::module_files;
 
 /// How often what replicas use is measured.
 pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);

@@ -35,9 +35,7 @@ use zeroize::Zeroizing;
 use crate::clock::steady;
 use crate::docker::{self, Docker, LogRequest, Unopened, arguments, concealed, resolve};
 use crate::expose::ExposedPorts;
-use crate::keyed::Keyed;
 use crate::mesh::Mesh;
-use crate::module_files;
 use crate::module_log::{Line, Logs, Newest, PAST_LINES_MAX, Source};
 use crate::names::Names;
 use crate::once::Once;
@@ -45,7 +43,7 @@ use crate::probe::{Get, Question, probe};
 use crate::secret_sets::SecretSets;
 use crate::session::Session;
 use crate::ship::Shipper;
-use crate::wasm::{self, LoadError};
+use crate::wasm::{self, Keyed, LoadError, module_files};
 
 /// A file with a module's bytes is its digest and this.
 const MODULE_SUFFIX: &str = ".wasm";

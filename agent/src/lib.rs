@@ -9,7 +9,6 @@
 
 pub mod clock;
 pub mod config;
-mod keyed;
 
 pub mod driver;
 pub mod hands;
@@ -38,7 +37,6 @@ mod resolv;
 mod routes;
 mod socket;
 
-pub mod module_files;
 pub mod module_log;
 pub mod ship;
 pub mod wasm;

@@ -22,9 +22,8 @@ use std::time::{Duration, Instant};
 use futures_util::Stream;
 use orca_cluster::id::ReplicaId;
 use orca_cluster::time::Timestamp;
+use orca_wire::clock::wall as now;
 use tokio::sync::watch;
-
-use crate::clock::now;
 
 pub use past::{Newest, TAIL as PAST_LINES_MAX};
 

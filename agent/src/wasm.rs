@@ -23,6 +23,8 @@ mod engine;
 mod failure;
 mod guest;
 mod inspect;
+mod keyed;
+pub mod module_files;
 mod outbound;
 mod pace;
 mod replica;
@@ -37,6 +39,7 @@ pub use compile::{ARGUMENT as COMPILER_ARGUMENT, CompileError, Compiler, work as
 pub use engine::{Component, Engine, EngineError, LoadError};
 pub use failure::CallError;
 pub use inspect::{Flaw, not_a_component};
+pub use keyed::Keyed;
 pub use replica::{Module, Start};
 pub use replicas::Replicas;
 

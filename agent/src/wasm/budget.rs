@@ -80,7 +80,7 @@ impl Budget {
             let mut account = self.lock();
             let refused = account.refused.entry(service.clone()).or_default();
             refused.count += 1;
-            refused.last = crate::clock::steady();
+            refused.last = orca_wire::clock::steady();
             if account.told.is_some_and(|told| told.elapsed() < TOLD_EVERY) {
                 return;
             }

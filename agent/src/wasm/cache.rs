@@ -15,7 +15,7 @@ use std::time::SystemTime;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
 
-use crate::module_files;
+use super::module_files;
 
 /// The first bytes of a file, with the version of its layout.
 const MAGIC: &[u8; 16] = b"orca compiled 1\n";

@@ -29,7 +29,6 @@ use tokio::time::{Instant, timeout};
 use super::cache::CODE_BYTES_MAX;
 use super::config::config;
 use super::inspect::{self, Flaw};
-use crate::facts::Machine;
 
 /// The argument that makes the program a compiler.
 pub const ARGUMENT: &str = "compile-modules";
@@ -61,8 +60,8 @@ const COMPLAINT_BYTES_MAX: u64 = 4 << 10;
 pub enum Compiler {
     /// In this process, without limits: for tests and measurements.
     Here,
-    /// By this program, with [`ARGUMENT`], on so many threads.
-    Apart { program: PathBuf, threads: usize },
+    /// In a child process: `program` with [`ARGUMENT`]. `available_memory` is read before each module to set the limit.
+    Apart { program: PathBuf, threads: usize, available_memory: fn() -> Memory },
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -159,7 +158,7 @@ impl Compilers {
     }
 
     async fn compile_in(&self, lane: &Lane, bytes: &Bytes) -> Result<Vec<u8>, CompileError> {
-        let (program, threads) = match &self.compiler {
+        let (program, threads, available) = match &self.compiler {
             Compiler::Here => {
                 let (engine, bytes) = (self.engine.clone(), bytes.clone());
                 let compiling = self.runtime.spawn_blocking(move || compile(&engine, &bytes));
@@ -169,9 +168,9 @@ impl Compilers {
                     Err(Failed::OutOfMemory) => Err(CompileError::Memory(Memory(0))),
                 };
             }
-            Compiler::Apart { program, threads } => (program, *threads),
+            Compiler::Apart { program, threads, available_memory } => (program, *threads, available_memory()),
         };
-        let memory = compile_memory(Machine::now().memory_available, bytes.len() as u64);
+        let memory = compile_memory(available, bytes.len() as u64);
         let mut process = match lane.take_idle() {
             Some(process) => process,
             None => Process::start(program, threads, key(&self.engine)).await.map_err(CompileError::NoCompiler)?,

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::Thread;
 use std::time::Duration;
 
-use crate::keyed::Keyed;
 use bytes::Bytes;
 use ipnet::IpNet;
 use orca_cluster::limit::MODULE_BYTES_MAX;
@@ -26,6 +25,7 @@ use super::compile::{CompileError, Compiler, Compilers};
 use super::config::{MEMORIES_MAX, TICK, config};
 use super::guest::Guest;
 use super::inspect;
+use super::keyed::Keyed;
 use super::outbound::AllowedNetworks;
 
 /// Modules that are linked at once.

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::OwnedMutexGuard;
 
 #[derive(Debug, Default)]
-pub(crate) struct Keyed(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
+pub struct Keyed(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
 impl Keyed {
-    pub(crate) async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
+    pub async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(lock) = locks.get(key).and_then(Weak::upgrade) {
