@@ -175,6 +175,12 @@ impl Writer {
     pub fn bytes(&self, source: Source, text: &[u8]) {
         self.0.line(source, text, Instant::now(), now());
     }
+
+    /// Extends the current rate limit window by a day, so that all lines of a test count against one second.
+    #[cfg(test)]
+    pub(crate) fn freeze_rate_window(&self) {
+        lock(&self.0.inner).allowance.since = Some(Instant::now() + Duration::from_secs(24 * 60 * 60));
+    }
 }
 
 #[derive(Debug, Clone)]

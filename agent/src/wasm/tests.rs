@@ -213,12 +213,23 @@ async fn a_line_without_an_end_is_a_line_when_its_request_is_over() {
 
 #[tokio::test]
 async fn a_flood_of_lines_is_cut_and_the_module_does_not_notice() {
+    // About 800 KB, which exceeds one second's limit.
+    const LINES: usize = 10_000;
     let bench = Bench::new();
-    let module = bench.probe(|_| {}).await;
-    let (status, _) = answer(&module, "/flood?20000").await;
-    assert_eq!(status, StatusCode::OK);
+    let module = bench
+        .probe(|start| {
+            // On a slow machine the module would print less than the limit in each real second.
+            start.log.freeze_rate_window();
+            start.limits.timeout = Duration::from_secs(600);
+        })
+        .await;
+    assert_eq!(answer(&module, &format!("/flood?{LINES}")).await, (StatusCode::OK, "flooded\n".to_owned()));
     drop(module);
     bench.logged("were dropped").await;
+    let mut lines = bench.lines();
+    let notice = lines.pop().expect("the notice").text;
+    assert!(!lines.is_empty() && lines.iter().all(|line| line.source == Source::Stdout));
+    assert!(notice.starts_with(&format!("{} lines (", LINES - lines.len())), "{notice}");
 }
 
 /// While `path` is being called, everyone else is served: so many of them, at least, before the first of these ends.
