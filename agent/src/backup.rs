@@ -1,8 +1,8 @@
-//! Backups of the volumes on this node, as a control node asks for them. The process of [`orca_backup`] reads and writes
-//! the repository; here are the volumes.
+//! Runs backup and restore tasks for this node's volumes at the request of a control node. The [`orca_backup`] process
+//! reads and writes the repository; this module manages the volumes.
 //!
-//! A restore never touches a volume before all of it is there: the backup is written beside the volume, on the same file
-//! system, and the two directories change places in one step.
+//! A restore does not modify a volume until all data is available: it writes the backup next to the volume, on the same
+//! file system, and then exchanges the two directories atomically.
 
 mod copies;
 mod state;

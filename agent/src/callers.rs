@@ -1,5 +1,5 @@
-//! Who asks, by the address it asks from: each project has a network of its own on a node, and containers cannot choose
-//! their address or pretend to have another.
+//! Identifies a client's project by its source address. Each project has its own network on a node, and containers
+//! cannot choose or spoof their address.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{PoisonError, RwLock};
@@ -19,6 +19,7 @@ const LOOK_PAUSE: Duration = Duration::from_secs(1);
 /// An engine that says nothing for so long leaves us with what we know.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// The origin of a connection or DNS query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Caller {
     /// A container in the network of this project.
@@ -41,6 +42,7 @@ impl Caller {
     }
 }
 
+/// Maps source addresses to projects.
 #[derive(Debug)]
 pub struct Callers {
     engine: Option<Docker>,

@@ -1,4 +1,4 @@
-//! What time it is, for this crate: the brain is given the steady time, and people the other.
+//! The agent's clocks: steady time for the reconciler, and wall-clock time for timestamps shown to users.
 
 use orca_cluster::time::Timestamp;
 pub use orca_wire::clock::{steady, wall as now};

@@ -1,4 +1,4 @@
-//! Starting an agent: what it needs, in the order in which it is needed.
+//! Agent configuration and start-up.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -102,7 +102,7 @@ pub struct Modules {
     pub mesh: Arc<Mesh>,
 }
 
-/// A running agent; dropped, it stops where it is. What it runs in containers goes on.
+/// A running agent. Dropping it stops the agent immediately; its containers keep running.
 #[derive(Debug)]
 pub struct Agent {
     tasks: JoinSet<()>,
@@ -112,7 +112,7 @@ pub struct Agent {
     resuming: docker::Resuming,
 }
 
-/// Answers what service names mean, by the last tables.
+/// Serves DNS for service names from the latest routing tables.
 #[derive(Debug)]
 pub struct Resolver {
     /// As long as somebody could tell of others.
@@ -130,7 +130,7 @@ impl Resolver {
     }
 }
 
-/// Without the agent a node would look alive and do nothing it is told, so that the process must end.
+/// The agent has stopped. The process must exit, or the node would appear healthy while ignoring its desired state.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentEnded {
     #[error("the agent stopped unexpectedly")]

@@ -1,9 +1,9 @@
-//! Containers, through a Docker engine. One function for each thing the [`Reconciler`](orca_cluster::node) can want,
-//! and no decision: what is asked for twice is done once, what is already gone is a success, and what the engine
-//! refuses comes back as a typed [`Cause`].
+//! The Docker client. It has one function for each action of the [`Reconciler`](orca_cluster::node) and makes no
+//! decisions. Operations are idempotent, removing a missing object succeeds, and Docker's errors are returned as a
+//! typed [`Cause`].
 //!
-//! What is ours is known by labels, never by a list kept here, so that a restarted agent finds everything again.
-//! Docker's restart policies are not used: the node's brain alone decides when something is started again.
+//! Orca's objects are identified by labels, not by a local list, so a restarted agent finds them all. Docker's restart
+//! policies are not used: only the reconciler decides when to restart a container.
 
 mod attach;
 mod check;
@@ -92,7 +92,7 @@ pub fn socket_from_environment() -> PathBuf {
     host.strip_prefix("unix://").unwrap_or(SOCKET_DEFAULT).into()
 }
 
-/// A handle on the engine; cheap to clone, and made without asking whether one is there.
+/// A Docker client; cheap to clone. Creating it does not connect to Docker.
 #[derive(Debug, Clone)]
 pub struct Docker {
     inner: Arc<Inner>,
@@ -212,7 +212,7 @@ impl Docker {
     }
 }
 
-/// Who a container is: its labels.
+/// The labels that identify a container.
 struct Identity {
     cluster: String,
     replica: ReplicaId,

@@ -1,5 +1,5 @@
-//! Runs [`Reconciler`]: the only loop of a node. It holds no opinion about any of what passes through, and waits for
-//! nothing but the next thing to happen: a node that stands still for seconds is taken for one that is gone.
+//! The node's event loop, which runs the [`Reconciler`]. It makes no decisions and never blocks, because a node that
+//! stalls for a few seconds is considered unreachable.
 
 mod intake;
 

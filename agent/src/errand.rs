@@ -1,5 +1,5 @@
-//! What a control node asks on behalf of a person: a replica's log lines, a command in it. One stream each; the
-//! person's going away ends the stream, and with it the work.
+//! Serves the requests that a control node makes for a user, such as logs and exec. Each request has its own stream,
+//! and the work is cancelled when the user disconnects.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::transfer;
 /// Read from a replica at a time.
 const CHUNK: usize = 32 * 1024;
 
-/// Whoever runs errands; cheap to clone.
+/// Handles requests from control nodes; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Errands {
     pub docker: Docker,

@@ -1,5 +1,5 @@
-//! The ports of this node that lead to services (`expose`): a socket for each, on all addresses, and behind it a
-//! [forwarder](crate::forward). Where the kernel can do it, it [takes most of them over](kernel).
+//! Exposed ports (`expose`). Each has a socket on all addresses, served by a [forwarder](crate::forward). Where the
+//! kernel supports it, [eBPF](kernel) handles most of the traffic.
 
 mod kernel;
 mod switch;
@@ -51,7 +51,7 @@ pub struct Config {
     pub switch: Option<Switch>,
 }
 
-/// A handle: the tables that are applied here say which ports are open.
+/// A handle that opens and closes ports according to the routing tables.
 #[derive(Debug, Clone, Default)]
 pub struct ExposedPorts {
     orders: Option<mpsc::Sender<Order>>,
@@ -59,7 +59,7 @@ pub struct ExposedPorts {
     switch: Option<Switch>,
 }
 
-/// What is to be reported.
+/// The port status to report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen {
     /// Ports that are not open, though they should be, and why.
@@ -70,7 +70,7 @@ pub struct Seen {
     pub traffic: PortsTraffic,
 }
 
-/// New tables to follow, or the same once more, and whom to tell when that is done.
+/// A request to apply routing tables, with a channel for the acknowledgement.
 type Order = (Option<Arc<Tables>>, oneshot::Sender<()>);
 
 /// A port that is open, until this is dropped.

@@ -1,6 +1,6 @@
-//! What this node is and has, from the kernel. What cannot be read is zero or empty: a report with a gap is better than
-//! none. Memory and processors are those that the process may use, which its control groups may make fewer than the
-//! machine has.
+//! Reads the node's properties and resources from the kernel. A value that cannot be read is zero or empty, because an
+//! incomplete report is better than none. Memory and CPU are the amounts available to this process, which cgroups may
+//! limit.
 
 mod cgroup;
 
@@ -34,7 +34,7 @@ pub fn host(data: &Path) -> Facts {
     }
 }
 
-/// What of the machine this process may use.
+/// The CPU and memory available to this process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Machine {
     pub cpu: Cpu,

@@ -1,9 +1,9 @@
-//! From a listening socket of this node to a ready replica, for bytes and datagrams of any protocol. One of this node comes
-//! first. The data plane chooses the replica, by the same tables as for requests, and counts the connection as in flight
-//! there: while another replica serves, one that leaves is stopped when its connections have closed or its drain time is over.
+//! Forwards TCP and UDP from a listening socket to a ready replica, preferably a local one. The data plane selects the
+//! replica from the same tables as for HTTP requests, and counts the connection as in flight. While another replica is
+//! serving, a draining replica is stopped when its connections have closed or its drain timeout expires.
 //!
-//! If no replica is ready, a connection is held for a limited time and then reset. While the only replica is being replaced,
-//! it is held until the successor is ready.
+//! If no replica is ready, a connection is held for a limited time and then reset. While the only replica is being
+//! replaced, it is held until the successor is ready.
 //!
 //! While a canary with `auto_promote` runs, HTTP connections to the service's name are handed to the proxy instead.
 
@@ -56,7 +56,7 @@ const KEEPALIVE: Duration = Duration::from_secs(60);
 /// After a fault of the listener itself, such as no more files.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Who is let in, and to which service.
+/// Determines the allowed clients and the target service of a listener.
 #[derive(Debug, Clone)]
 pub enum Door {
     /// The virtual addresses of services, for those who may use them by name. The destination identifies the service.
@@ -65,7 +65,7 @@ pub enum Door {
     Port(ExposedPort),
 }
 
-/// What goes through this process and is no request of its proxy. A process that hands over waits for it.
+/// Tracks forwarded connections other than proxy requests, so that a handover can wait for them.
 #[derive(Debug, Clone, Default)]
 pub struct Forwarded {
     connections: TaskTracker,
@@ -75,7 +75,7 @@ pub struct Forwarded {
     is_over: Arc<AtomicBool>,
 }
 
-/// What is behind a listening socket. The tables are looked at for each caller: what they say may change while it listens.
+/// The forwarder of one listening socket. It reads the tables for each client, because they can change at any time.
 #[derive(Debug, Clone)]
 pub struct Forward {
     pub door: Door,
@@ -92,7 +92,7 @@ struct Listening<'a> {
     forward: &'a Forward,
 }
 
-/// Where a caller is led.
+/// The destination of a client's connection.
 #[derive(Debug)]
 struct Led {
     service: ServiceName,
@@ -198,7 +198,7 @@ impl Forward {
     }
 }
 
-/// How a replica is reached. In flight there while this lives.
+/// The path to a replica. The connection counts as in flight until this is dropped.
 enum Way {
     /// Where it takes datagrams.
     Here(SocketAddr, Passage),

@@ -1,5 +1,5 @@
-//! Carries out the reconciler's actions: a `match`, and a task for each. Every action ends in exactly one result,
-//! also when it fails, so that nothing stays under way for ever.
+//! Executes the reconciler's actions, each in its own task. Every action produces exactly one result, even on failure,
+//! so none stays pending forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -55,7 +55,7 @@ const KEEPING_TIME_MAX: Duration = Duration::from_secs(3);
 /// Modules that are fetched at once.
 const TRANSFERS_MAX: usize = 2;
 
-/// What the node has to work with, as its owner gives it.
+/// The executor's dependencies.
 #[expect(missing_debug_implementations, reason = "most of it is handles, and keys are among them")]
 pub struct Tools {
     pub docker: Docker,
@@ -78,6 +78,7 @@ pub struct Tools {
     pub shipper: Shipper,
 }
 
+/// Runs actions and reports their results.
 pub struct Hands {
     tools: Tools,
     /// What is compiled, by digest, as long as a replica of it is wanted.

@@ -1,21 +1,20 @@
-//! The last goal, on disk: what lets a node bring everything back after a reboot without asking anyone. Secrets in
-//! it are sealed to the node's own key.
+//! The checkpoint: the last desired state on disk, from which a node restores its replicas after a reboot without
+//! contacting a control node. Its secrets are sealed to the node's key. Messages call it the local state file.
 //!
 //! ```text
 //!   orca-ledger 2
-//!   LENGTH CRC CRC-OF-BOTH     one record: a goal, as JSON
+//!   LENGTH CRC CRC-OF-BOTH     one record: the desired state, as JSON
 //!   {…}
-//!   LENGTH CRC CRC-OF-BOTH     any number of records: changes of the goal so far, as JSON
+//!   LENGTH CRC CRC-OF-BOTH     any number of records: changes to that state, as JSON
 //!   {…}
 //! ```
 //!
-//! A goal of hundreds of replicas changes in one of them, several times in a row. So changes are appended, until they are
-//! as long as the goal; then the file is replaced as a whole, as it is by every process that starts and after every failure.
-//! Each record is on disk before its writing returns.
+//! A state with hundreds of replicas often changes in only one of them. Changes are therefore appended until they are
+//! as large as the state. The file is then rewritten, as it is at every start and after every failure. Each write
+//! returns only when its record is on disk.
 //!
-//! A last record that is not all there was never returned from, and nothing was done about it: it does not count. A file
-//! that does not check otherwise is set aside and named in the log; the node then waits for a control node to tell it what
-//! it should be doing, and touches nothing that runs until it does.
+//! A truncated last record was never acknowledged or applied, and is ignored. A file that is corrupt in any other way
+//! is renamed and logged. The node then leaves running replicas untouched until a control node sends its desired state.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -44,12 +43,13 @@ const CHANGES_LENGTH_MIN: u64 = 64 << 10;
 /// A goal that came in one message, as many bytes of changes, and what is around them.
 const LENGTH_MAX: u64 = 2 * MESSAGE_LENGTH_MAX as u64 + 1024;
 
+/// The file that stores the node's last desired state.
 #[derive(Debug, Clone)]
 pub struct Ledger {
     path: PathBuf,
 }
 
-/// Writes goals, one after another. There is one at a time.
+/// Writes desired states in sequence. Only one writer exists at a time.
 #[derive(Debug)]
 pub struct Writer {
     ledger: Ledger,
@@ -57,7 +57,7 @@ pub struct Writer {
     last: Option<Last>,
 }
 
-/// What was written last, and the file that it is in.
+/// The last state written, and its file.
 #[derive(Debug)]
 struct Last {
     goal: Goal,

@@ -1,11 +1,12 @@
-//! A node: does what it is told, and says what it sees. Decisions are [`orca_cluster::node`]'s; here are its hands.
+//! The node agent: it applies the node's desired state and reports the observed state. [`orca_cluster::node`] makes the
+//! decisions; this crate performs the I/O.
 //!
 //! ```text
-//!   control node ──goal──▶ session ──▶ driver ──▶ Reconciler ──action──▶ hands ──▶ docker, wasm, probe, data plane
-//!                ◀─report─         ◀──         ◀──  finished, seen  ──
+//!   control node ──desired state──▶ session ──▶ driver ──▶ Reconciler ──action──▶ executor ──▶ Docker, Wasm, probes, data plane
+//!                ◀─────report──────         ◀──        ◀──  results, observations  ──
 //! ```
 //!
-//! Beside that runs the [`mesh`], over which proxies reach replicas on other nodes.
+//! The agent also runs the [`mesh`], over which proxies reach replicas on other nodes.
 
 pub mod clock;
 pub mod config;

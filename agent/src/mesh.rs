@@ -1,10 +1,10 @@
-//! The mesh: connections between the proxy of any node and replicas on any other, over QUIC.
+//! The mesh: QUIC connections between the proxy of any node and replicas on any other.
 //!
-//! Each node keeps one connection to each neighbour that it has asked for something, and opens a stream on it for each
-//! connection to a replica ([`neighbour`]). The neighbour knows where the replica is and connects to it ([`carry`]); nobody
-//! else is told its address. Who is a neighbour, and where, is in the tables.
+//! A node connects to a peer on first use and opens one stream for each connection to a replica ([`neighbour`]). The
+//! peer resolves the replica's address, which no other node knows, and connects to it ([`carry`]). The routing tables
+//! list the peers and their addresses.
 //!
-//! It has a thread of its own: what a packet wakes is then done in one go, instead of being handed from thread to thread.
+//! The mesh has its own thread, so a packet is processed without handoffs between threads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -59,7 +59,7 @@ pub enum OpenError {
 /// Ports that are tried, one after the other.
 const PORTS: u16 = 4;
 
-/// Made before the proxy, which needs it, and [opened](Mesh::open) by the agent.
+/// This node's mesh endpoint. It is created before the proxy, which needs it, and [opened](Mesh::open) by the agent.
 #[derive(Debug, Default)]
 pub struct Mesh {
     shared: Arc<Shared>,

@@ -1,12 +1,10 @@
-//! What modules print. A container's output is kept by its engine; a module runs in this process and has nobody
-//! else to keep it.
+//! Stores the output of modules. Docker stores the output of containers, but modules run in this process.
 //!
-//! Each replica has one append-only text file, a line per line: `1771942113021 out text`. It is written at once
-//! (a crash of ours loses nothing that was printed) and read back from the file, never from memory. When it is
-//! full it becomes the *previous* file and a new one begins, so a replica holds at most two. A line that a crash
-//! cut short is dropped when the file is opened again.
+//! Each replica has one append-only text file with one record per line: `1771942113021 out text`. Writes are
+//! unbuffered, so a crash of this process loses no output, and reads always use the file. A full file is renamed to the
+//! *previous* file, so a replica has at most two. A line truncated by a crash is dropped when the file is reopened.
 //!
-//! Nothing here waits for a reader: one that is slower than two whole files misses lines and is told so.
+//! Writers never wait for readers. A reader that falls more than two files behind misses lines and receives a notice.
 
 mod past;
 
@@ -59,7 +57,7 @@ pub struct Line {
     pub text: String,
 }
 
-/// Which lines a reader wants. The default is all.
+/// Selects log lines. The default selects all.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Query {
     /// Only lines from then on.
@@ -79,7 +77,7 @@ pub struct Logs {
 /// Why logs cannot be written at the moment, by their files.
 type Faults = Arc<Mutex<BTreeMap<PathBuf, String>>>;
 
-/// Appends to the log of one replica. Cheap to clone; the log ends, for those who follow it, with the last clone.
+/// Appends to the log of one replica; cheap to clone. Followers see the end of the log when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Writer(Arc<Log>);
 
@@ -366,7 +364,7 @@ impl Drop for Log {
     }
 }
 
-/// How much may be printed now.
+/// The rate limit state of one log.
 #[derive(Debug, Default)]
 struct Allowance {
     /// When the second that is being counted began.

@@ -1,14 +1,13 @@
-//! Names of services: `cache:6379` and `cache.shop:6379`, from every container of the node.
+//! Service discovery: resolves `cache:6379` and `cache.shop:6379` for every container on the node.
 //!
-//! Containers ask a resolver of ours, on the first address of the cluster's `service_cidr`. It answers with the service's
-//! virtual address. Where ready replicas of the service are in the caller's own network, the kernel [connects](direct) the two,
-//! and nothing of ours is between them; if the kernel cannot do that, the answer is the replicas' own addresses. Everybody
-//! else comes to a [forwarder](crate::forward) behind the virtual address, which gives the connection to a replica wherever
-//! that is.
+//! Containers query Orca's resolver on the first address of the cluster's `service_cidr`, which returns the service's
+//! virtual address. If the service has ready replicas in the client's network, eBPF [connects](direct) the two
+//! directly; without eBPF, the resolver returns the replicas' addresses. All other clients reach a
+//! [forwarder](crate::forward) at the virtual address, which connects to a replica on any node.
 //!
-//! One route makes the whole range local to this node, so no address is ever added or removed. That, and port 53, need
-//! privileges: without them containers know each other by Docker's aliases, as in version 0.1, and on their own node only.
-//! Modules need none of this: they ask the [data plane](orca_dataplane::Services) by name.
+//! One route makes the whole range local, so no address is ever added or removed. The route and port 53 require
+//! privileges. Without them, containers resolve only Docker's aliases on their own node. Modules do not use DNS: they
+//! look up services in the [data plane](orca_dataplane::Services).
 
 mod answer;
 mod direct;
@@ -48,7 +47,7 @@ const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two looks for containers that were made before names were answered.
 const LOOK_PAUSE: Duration = Duration::from_secs(30);
 
-/// A handle: what is applied here is what names mean.
+/// A handle that applies routing tables to service discovery.
 #[derive(Debug, Clone, Default)]
 pub struct Names {
     tables: watch::Sender<Arc<Tables>>,
@@ -67,7 +66,7 @@ struct Status {
     not_steered: Option<String>,
 }
 
-/// What all parts share.
+/// The state shared by the resolver and the listeners.
 #[derive(Debug)]
 struct World {
     tables: watch::Receiver<Arc<Tables>>,
@@ -91,7 +90,7 @@ impl World {
     }
 }
 
-/// Why names do not lead to other nodes.
+/// The reason services on other nodes cannot be resolved.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
     #[error(

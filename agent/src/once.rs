@@ -1,6 +1,6 @@
-//! Which containers that run once have been made here. The engine forgets one that somebody removes (`docker system prune`
-//! does it to all that have ended), and what it forgot would look like what was never begun. So each is noted on disk before
-//! it is made, and is not made a second time.
+//! Records which run-once containers were created on this node. Docker forgets a removed container (`docker system
+//! prune` removes all that have exited), which would then appear never to have run. Each is therefore recorded on disk
+//! before it is created, and is never created twice.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use tracing::warn;
 
 use crate::docker::Docker;
 
-/// A file for each, named after its replica.
+/// One marker file for each container, named after its replica.
 #[derive(Debug, Clone)]
 pub struct Once {
     directory: PathBuf,

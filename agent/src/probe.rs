@@ -1,5 +1,5 @@
-//! One look at one replica: is it well? What a failure leads to is decided elsewhere; here it is only said what was
-//! seen, so that a person can be told.
+//! Runs one health probe against one replica and describes the result for the user. The reconciler decides how to
+//! handle a failure.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -34,7 +34,7 @@ const GRPC_SERVING: u64 = 1;
 /// Longest answer to a gRPC check that is read; the one expected has seven bytes.
 const GRPC_ANSWER_MAX: usize = 4096;
 
-/// What is asked of a replica, with secrets filled in.
+/// A probe with its secrets resolved.
 #[expect(missing_debug_implementations, reason = "it has secrets in it")]
 pub enum Question {
     Http(Get),
@@ -177,8 +177,8 @@ async fn tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsSt
     secured.map_err(|error| Saw::Error(format!("TLS handshake failed: {error}")))
 }
 
-/// Takes any certificate: a replica's is its own, for a name that this connection does not go by, and what a probe wants
-/// to know is whether it answers. Kubernetes does the same. That it has the key of the certificate is checked all the same.
+/// Accepts any certificate, as Kubernetes does: a replica's certificate is not issued for the probed address, and a
+/// probe checks only that the replica responds. The handshake signature is still verified.
 #[derive(Debug)]
 struct Anyone(WebPkiSupportedAlgorithms);
 

@@ -1,4 +1,4 @@
-//! The host's own resolvers, from `resolv.conf`.
+//! Reads the host's resolvers from `resolv.conf`.
 
 use std::fs;
 use std::net::IpAddr;

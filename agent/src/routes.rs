@@ -1,4 +1,4 @@
-//! The kernel's table of IPv4 routes; those of its own addresses are in another one.
+//! Reads the kernel's main IPv4 routing table. Routes to local addresses are in a separate table.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};

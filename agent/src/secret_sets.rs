@@ -1,6 +1,7 @@
-//! The secrets that each replica was created with. A container's variables are fixed when it is created, but its files are
-//! written at every start, its probes are resolved at every run, and a goal has only the newest values. The node therefore
-//! stores each replica's set until the replica is removed. The values stay sealed to the node's key, as in the ledger.
+//! Stores the secrets that each replica was created with. A container's variables are fixed at creation, but its files
+//! are written at every start, its probes are resolved at every run, and the desired state has only the newest values.
+//! The node therefore stores each replica's set until the replica is removed. The values stay sealed to the node's key,
+//! as in the checkpoint.
 
 use std::io;
 use std::path::{Path, PathBuf};

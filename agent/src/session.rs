@@ -1,5 +1,6 @@
-//! The agent's sessions with the servers: goals come down, reports go up, errands are run. It keeps one with every
-//! server, so that a new leader need not wait for any agent. What runs goes on while there is none.
+//! The agent's sessions with the servers, which carry desired state, status reports and requests. The agent keeps a
+//! session with every server, so a new leader does not wait for agents to connect. Replicas keep running without a
+//! session.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -42,7 +43,7 @@ const HERE_EVERY: Duration = Duration::from_secs(1);
 /// How long a server may take to confirm a restart notice. One that is unreachable must not delay the restart much.
 const NOTICE_MAX: Duration = Duration::from_secs(1);
 
-/// Where the servers are: told by any of them, and kept on disk for the next start.
+/// The servers' addresses, received from any server and stored on disk for the next start.
 #[derive(Debug)]
 pub struct Servers {
     addresses: BTreeMap<NodeId, String>,
@@ -138,7 +139,7 @@ pub enum RenewalError {
     Identity(#[from] IdentityError),
 }
 
-/// Where servers are, as one of them says.
+/// The server addresses that one server reported.
 #[derive(Debug)]
 struct Learned {
     servers: BTreeMap<NodeId, String>,
@@ -146,7 +147,7 @@ struct Learned {
     by_leader: bool,
 }
 
-/// What a session needs from the rest of the agent.
+/// The channels and handles that a session needs from the rest of the agent.
 #[derive(Debug, Clone)]
 struct Ends {
     reports: watch::Receiver<Option<Arc<Observed>>>,

@@ -1,9 +1,9 @@
-//! Sends what replicas write to collectors outside the cluster, as `[observability]` says: one follower for each replica,
-//! one queue and one sender for each collector. What is dropped, counted and tried again is decided by [`Outbox`]; nothing
-//! here is waited for by a replica or by the proxy.
+//! Exports replica logs to the external collectors in `[observability]`. Each replica has one reader, and each
+//! collector has one queue and one sender. [`Outbox`] decides which lines are dropped, counted or retried. Replicas and
+//! the proxy never wait for the export.
 //!
-//! How far each collector is, is on disk. After a restart the lines that follow are read again, from the engine or from our
-//! own files: the last second may arrive twice.
+//! Each collector's position is stored on disk. After a restart, the export resumes from Docker's logs or Orca's own
+//! files, so the last second may be delivered twice.
 
 mod follow;
 mod progress;
@@ -40,7 +40,7 @@ const HELD_BYTES_MAX: usize = BYTES_MAX / 8 * 5;
 /// Between two notes of how far collectors are.
 const NOTE_EVERY: Duration = Duration::from_secs(1);
 
-/// What a node is to send, and where.
+/// The replicas to export and their collectors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Wanted {
     /// What the node is called.
@@ -64,7 +64,7 @@ struct Source {
     is_module: bool,
 }
 
-/// Cheap to clone. Without [`run`](Shipper::run) nothing is sent.
+/// The log exporter; cheap to clone. It sends nothing until [`run`](Shipper::run) is called.
 #[derive(Debug, Clone, Default)]
 pub struct Shipper(Arc<Shared>);
 

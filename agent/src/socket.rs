@@ -1,5 +1,5 @@
-//! Sockets that a successor can share: this process takes a port that nobody has, and then lets its own successor, and
-//! nobody who does not say that it is one, listen on it too. So there is no moment at which nobody does.
+//! Listening sockets that can be shared during a handover. This process binds a free port and then allows only a
+//! process that declares itself the successor to bind it too, so the port always has a listener.
 
 mod steered;
 
@@ -19,7 +19,7 @@ const BACKLOG: i32 = 1024;
 /// The largest datagram, and the most that the kernel joins.
 const BATCH_BYTES: usize = 64 << 10;
 
-/// Who else may have the port already.
+/// Specifies whether another process may already have bound the port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Share {
     Nobody,
@@ -50,7 +50,7 @@ pub fn on_all<T>(port: u16, open: impl Fn(SocketAddr) -> io::Result<T>) -> io::R
     }
 }
 
-/// A UDP socket for others to ask: it knows at which address of the node each question came, and answers from there.
+/// A UDP server socket that replies from the local address at which each datagram arrived.
 #[derive(Debug)]
 pub struct Datagrams {
     socket: UdpSocket,

@@ -1,4 +1,4 @@
-//! What several tests of this crate begin with.
+//! Fixtures shared by the tests of this crate.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

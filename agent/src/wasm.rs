@@ -1,19 +1,17 @@
-//! Wasm services: components that answer requests, inside this process, without a socket in between.
+//! The Wasm runtime: runs components that serve requests inside this process, without a socket.
 //!
-//! A component is compiled once, in a process of its own ([`compile`]), and kept on disk as machine code. Each request gets an instance of its own, made from a
-//! pool in microseconds (of a quick module before the request comes: [`spare`]) and thrown away after; so a module cannot
-//! leak from one request into the next, and one that loops, traps or eats memory spoils its own request and no other.
-//! Three things hold that up:
+//! A component is compiled once in a separate process ([`compile`]) and cached on disk as machine code. Each request
+//! gets a new instance from a pool, which takes microseconds; for a fast module it is created in advance ([`spare`]).
+//! No state leaks between requests, and a module that loops, traps or exhausts its memory fails only its own request.
+//! Three mechanisms enforce this:
 //!
-//! - **Time.** A ticker raises the engine's epoch every 2 ms. A running instance that notices lets others have a
-//!   turn, and ends when its time is up. Waits end at the same deadline. Guest code runs on a runtime of its own
-//!   ([`runtime`]). Only of a module that has been quick ([`pace`]) the first turn is taken by whoever calls it, which
-//!   is a thread of the proxy; what is not through then moves.
-//! - **Memory.** Every byte of linear memory is counted against the instance's limit, all memories together, and against
-//!   what all instances of the node share ([`budget`]).
-//! - **Reach.** What an instance can see is what [`guest`] hands it; whom it can call is decided in [`outbound`].
+//! - **Time.** A ticker increments the engine's epoch every 2 ms. A running instance then yields, or is stopped if its
+//!   deadline has passed. Host calls have the same deadline. Guest code runs on a dedicated [`runtime`], except that
+//!   the calling proxy thread runs the first time slice of a fast module ([`pace`]).
+//! - **Memory.** All linear memory counts against the instance's limit and against the node's shared [`budget`].
+//! - **Access.** An instance can use only the capabilities in [`guest`], and [`outbound`] restricts its requests.
 //!
-//! Not here: who starts and stops replicas (the driver), and what to do with a failed call (the proxy).
+//! The agent starts and stops replicas, and the proxy handles failed calls.
 
 mod budget;
 mod cache;

@@ -1,5 +1,4 @@
-//! The cluster's own state on its way into a repository and back. Its bytes only pass through: nothing of it is kept on
-//! this node.
+//! Streams cluster state snapshots to and from a backup repository. The data is not stored on this node.
 
 use std::path::Path;
 

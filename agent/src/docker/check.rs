@@ -1,10 +1,9 @@
-//! The check that an image brings, `HEALTHCHECK`. The engine runs it in every container of the image, and tells when its
-//! verdict changes; that verdict is what counts here.
+//! Probes a container with its image's `HEALTHCHECK`. Docker runs the check in every container of the image and reports
+//! status changes; Orca uses that status.
 //!
-//! The engine's first run comes one interval after the start, which is half a minute by default and five minutes in some
-//! images, and until then its verdict is `starting`. A rollout cannot wait for that. So as long as the engine says
-//! `starting` we run the very same command ourselves, and the container counts as ready when it passes: exactly what the
-//! engine would have said, had it looked.
+//! Docker first runs the check one interval after the start (30 seconds by default, five minutes in some images) and
+//! reports `starting` until then. That is too slow for a rollout, so while the status is `starting`, Orca runs the same
+//! command itself and considers the container ready when it passes.
 
 use std::time::Duration;
 

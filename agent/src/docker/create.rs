@@ -1,4 +1,4 @@
-//! From a goal to a container: everything is said here once, and nothing of it changes in the container's life.
+//! Creates a container from a replica's desired state. The configuration is fixed for the lifetime of the container.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! What the engine answers, as causes that someone can act on. The engine has one status for many troubles, so some
-//! are told apart by its words; each set of words was seen from a real engine or registry.
+//! Translates Docker errors into actionable causes. Docker uses one status code for many failures, so some are
+//! distinguished by their message. Each pattern was observed from a real daemon or registry.
 
 use std::error::Error as _;
 use std::io;
@@ -9,7 +9,7 @@ use bollard::errors::Error as EngineError;
 use orca_cluster::id::ReplicaId;
 use orca_cluster::replica::Cause;
 
-/// Why something someone asked of a running replica cannot be had.
+/// The failure of an operation on a replica's container or volume.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("{0} has no container on this node")]

@@ -1,9 +1,12 @@
-//! What happens to our containers, as it happens. A stream of events says what changed and never what is, so on
-//! connecting, and after every gap, everything is listed first; the events from just before the list follow, and an
-//! exit that both show is told once. A container that joins or leaves a network is looked into again: its address may
-//! be another one, or none, and the one it had may be given to the next container that comes. A container that the engine cannot look into, for a moment or because it was half
-//! removed when the disk was full, hides no other: that it is there is told, and it is asked about until it is known how
-//! it is or that it is gone.
+//! Watches the state of Orca's containers.
+//!
+//! Docker's event stream reports only changes, so all containers are listed on connection and after every gap. Events
+//! from just before the listing are then replayed, and an exit that appears in both is reported once. A container that
+//! joins or leaves a network is inspected again, because its address may have changed and the old one may be
+//! reassigned.
+//!
+//! A container that Docker cannot inspect, temporarily or because a full disk interrupted its removal, does not hide
+//! the others. It is reported as present, and inspected again until its state is known or it is gone.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -47,7 +50,7 @@ pub enum Notice {
     Engine(Engine),
 }
 
-/// What happens, until it is dropped. It connects again by itself.
+/// A stream of container events that reconnects automatically until it is dropped.
 #[derive(Debug)]
 pub struct Events {
     notices: mpsc::Receiver<Notice>,
@@ -115,7 +118,7 @@ struct Watch {
     pause: Duration,
 }
 
-/// What the engine says when it is asked about one container.
+/// The result of inspecting one container.
 enum Look {
     Here(Box<ContainerInspectResponse>),
     Gone,
@@ -361,7 +364,7 @@ impl Watch {
     }
 }
 
-/// Why following ended.
+/// The reason the event stream ended.
 enum Gap {
     Closed,
     Engine(Cause),

@@ -1,4 +1,4 @@
-//! Starting, stopping and removing a container that exists.
+//! Starts, stops and removes existing containers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

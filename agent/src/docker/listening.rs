@@ -1,5 +1,5 @@
-//! Which sockets a replica's processes listen on: the evidence when a probe cannot reach it. Read from the kernel's
-//! tables of the container's network namespace, which an agent that is not root may not see.
+//! Lists the sockets on which a replica's processes listen, as evidence when a probe cannot connect. They are read from
+//! the kernel tables of the container's network namespace, which may require root.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

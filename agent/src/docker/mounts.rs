@@ -1,8 +1,8 @@
-//! Paths of the host that no container may mount, whoever asks: those that would hand it the host itself or Orca's
-//! secrets.
-//! [`mountable`] is the rule, which a plan has asked as well; here it is asked of what is really there, with what only a
-//! node knows. A path that leads through a link is not mounted: what a policy allows is the path as it is written, and a
-//! link may be put there by anybody who may write above it, a container among them.
+//! Refuses host paths that would give a container control of the host or access to Orca's secrets.
+//!
+//! The planner has already applied [`mountable`] to the configured path; this module applies it to the real path, with
+//! information that only the node has. A path that contains a symbolic link is refused: a policy allows the path as
+//! written, and any process with write access to a parent directory, including a container, can create a link.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,8 @@
-//! One bridge for each project: its containers reach each other, and no others. Made when its first container is, gone
-//! with its last: an engine has addresses for some thirty networks and no more.
+//! One bridge network for each project, which isolates its containers from other projects. It is created with the first
+//! container and removed with the last, because Docker has addresses for only about thirty networks.
 //!
-//! Service names are answered by our resolver, whom Docker's own asks for what it does not know. What
-//! Docker knows besides is a second name of each container, below a search domain: resolvers that look there find the
-//! containers of their node even while we are away.
+//! Docker's embedded DNS server forwards unknown names to Orca's resolver, which serves service names. Each container
+//! also has a Docker alias under a search domain, so containers on the same node resolve while Orca is not running.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::Ipv4Addr;

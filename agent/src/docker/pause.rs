@@ -1,9 +1,9 @@
-//! Containers that stand still while a volume is copied. Whatever becomes of this process, none is left so: they go on when
-//! [`Paused`] is dropped, and which they are is on disk before the first is paused, for the [`guard()`] process and the next
-//! start. One that a person has paused stays so.
+//! Pauses containers while a volume is copied, and guarantees that they are resumed. They resume when [`Paused`] is
+//! dropped, and their IDs are written to disk before the first pause, for the [`guard()`] process and the next start. A
+//! container that a user paused stays paused.
 //!
-//! A container is never paused while a command, such as an exec probe, is starting in it. The runtime's process would be
-//! frozen while Docker holds the container's locks, and `docker unpause` would block forever.
+//! A container is never paused while a command, such as an exec probe, is starting in it. The runtime's process would
+//! be frozen while Docker holds the container's locks, and `docker unpause` would block forever.
 
 mod guard;
 
@@ -40,7 +40,7 @@ const RESUME_AGAIN: Duration = Duration::from_secs(1);
 const LATE_PAUSE_MAX: Duration = Duration::from_secs(30);
 const LATE_PAUSE_POLL: Duration = Duration::from_millis(200);
 
-/// By their ids, with their names: the containers that stand still because this process wants it.
+/// The containers that this process has paused, with their names by ID.
 #[derive(Debug, Default)]
 pub(super) struct Standing {
     containers: BTreeMap<String, String>,
@@ -361,7 +361,7 @@ impl Drop for Paused {
     }
 }
 
-/// Kept by who ends the process: when it is dropped, nothing stands still, and nothing will.
+/// A shutdown guard. Dropping it resumes all containers and prevents further pauses.
 #[derive(Debug)]
 pub struct Resuming(pub Docker);
 
@@ -372,7 +372,7 @@ impl Drop for Resuming {
     }
 }
 
-/// For those who judge containers by how they answer.
+/// Lets health checks detect that a pause overlapped a probe.
 #[derive(Debug)]
 pub struct Pauses(watch::Receiver<Standing>);
 

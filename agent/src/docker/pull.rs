@@ -1,5 +1,5 @@
-//! Having an image on this node. What is here already is used, unless the goal says to ask the registry; a digest, once
-//! known, decides which bytes run.
+//! Pulls images. A local copy is used unless the desired state requires a registry check. Once a digest is known, it
+//! determines the image that runs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::PoisonError;
@@ -236,7 +236,7 @@ impl Docker {
     }
 }
 
-/// What the engine has said of each layer of an image.
+/// The pull progress of each layer of an image.
 #[derive(Debug, Default)]
 struct Layers(HashMap<String, Layer>);
 
@@ -345,7 +345,7 @@ pub(super) fn url_safe_credentials<B>(mut request: Request<B>) -> Request<B> {
     request
 }
 
-/// An image's name taken apart: `registry/path/name:tag@digest`.
+/// A parsed image reference: `registry/path/name:tag@digest`.
 #[derive(Debug, PartialEq, Eq)]
 struct Reference<'a> {
     name: &'a str,

@@ -1,8 +1,8 @@
-//! Scans the node's volumes for the leader, deletes the copies that the goal names, and keeps the anonymous volumes of
-//! removed containers.
+//! Scans the node's volumes for the leader, deletes the copies listed in the desired state, and retains the anonymous
+//! volumes of removed containers.
 //!
-//! An anonymous volume has no labels, so a note on disk records its service and path before its container is removed. The
-//! note is deleted when a record names the volume.
+//! An anonymous volume has no labels, so a note on disk records its service and path before its container is removed.
+//! The note is deleted when a cluster record refers to the volume.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};

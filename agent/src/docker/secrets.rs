@@ -1,10 +1,10 @@
-//! The environment of a replica with its secrets in place: as variables, or as files on tmpfs that the container
-//! mounts. Docker keeps variables in its own configuration on disk and shows them in `inspect`; files it never sees.
+//! Provides secrets to a container as environment variables or as files on tmpfs. Docker stores variables on disk and
+//! shows them in `inspect`; it never reads the files.
 //!
-//! The files lie in a directory of the host, one for each replica, because a tmpfs of the container's own is empty
-//! until it runs. The directory above lets only its owner in; below it everyone may read, since the process in the
-//! container may be any user. Nothing is ever written to a disk: where there is no tmpfs, it is refused. Which tmpfs
-//! it is depends on who we are: `/run` is root's, and an ordinary user has one of its own or shares memory with all.
+//! The files are in a host directory for each replica, because a container's own tmpfs is empty until it runs. Only the
+//! owner can enter the parent directory. The files are world-readable, because the container's process may run as any
+//! user. Secrets are never written to disk: without a tmpfs, the operation fails. Root uses `/run`; other users use
+//! their runtime directory or `/dev/shm`.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -29,7 +29,7 @@ pub const SECRETS_PATH: &str = "/run/secrets";
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
 const MEMORY_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// Opens one sealed secret of the goal.
+/// Decrypts one sealed secret of the desired state.
 pub type Open<'a> = &'a (dyn Fn(&SecretName) -> Result<Zeroizing<Vec<u8>>, Unopened> + Send + Sync);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +40,7 @@ pub enum Unopened {
     Damaged(String),
 }
 
-/// What a container is given: `NAME=value` each, the files that hold the rest, and the arguments of its command.
+/// A container's `NAME=value` variables, secret files and command arguments.
 pub struct Environment {
     pub variables: Vec<Zeroizing<String>>,
     /// One for each variable that is a secret.

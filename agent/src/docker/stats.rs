@@ -1,4 +1,5 @@
-//! How much memory and CPU replicas use. CPU is the difference between two readings, so a replica's first has none.
+//! Measures the memory and CPU usage of replicas. CPU usage is the difference between two samples, so the first sample
+//! has none.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,14 +21,14 @@ const AT_ONCE: usize = 8;
 /// One reading of all of them; what an engine says later than this is given up.
 const READ_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// What replicas use, read again and again until this is dropped.
+/// The resource usage of replicas, sampled periodically until this is dropped.
 #[derive(Debug)]
 pub struct Measurements {
     taken: mpsc::Receiver<BTreeMap<ReplicaId, Usage>>,
     task: JoinHandle<()>,
 }
 
-/// Remembers the readings before: there is one for as long as anybody measures.
+/// Stores the previous samples while any client is measuring.
 struct Meter {
     docker: Docker,
     before: BTreeMap<ReplicaId, Reading>,

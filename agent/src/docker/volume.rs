@@ -1,4 +1,5 @@
-//! The directory of a named volume, for backups: read while containers have it, replaced only when none has.
+//! Locates the directories of named volumes for backups. A volume can be read while it is mounted, but replaced only
+//! when no container mounts it.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

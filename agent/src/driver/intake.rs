@@ -1,7 +1,8 @@
-//! Goals on their way into effect: each is in the ledger before anything is done about it, since whoever starts here next
-//! goes by the ledger, and would undo what it does not know, or do it twice. A disk may take seconds for that, and the
-//! node has other things to see to: one goal is written at a time, beside everything else, and of those that come
-//! meanwhile the newest is next.
+//! Persists each desired state before it is applied. The next process starts from the checkpoint, and would undo or
+//! repeat any action that is not recorded there.
+//!
+//! A write can take seconds, so it runs in the background. One state is written at a time; of those that arrive
+//! meanwhile, only the newest is written next.
 
 use orca_cluster::goal::Goal;
 use orca_wire::cause::chain;

@@ -1,7 +1,9 @@
-//! Exposed ports in the kernel, where it can do that: a client's packets go straight to a container of this node, which
-//! sees the client's address, and go on when this process does not. Without a container here they go to a node that has one,
-//! which then sees this node's address. The sockets of the same ports stay open. They take what the kernel leaves to them:
-//! clients of nodes that cannot be reached in this way, and those who must be announced to the service.
+//! eBPF forwarding for exposed ports.
+//!
+//! Packets go directly to a local container, which sees the client's address, and forwarding continues while this
+//! process is not running. Without a local container they go to a node that has one, and the container sees this node's
+//! address. The userspace sockets stay open for the remaining traffic: connections to nodes that eBPF cannot reach, and
+//! connections that need a PROXY header.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -32,7 +34,7 @@ use crate::routes;
 /// A busy engine answers in a fraction of it. Until then no new tables are applied.
 const ENGINE_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The kernel's half of the exposed ports of one node.
+/// The eBPF forwarding state of this node's exposed ports.
 #[derive(Debug)]
 pub struct InKernel {
     pins: PathBuf,

@@ -1,6 +1,5 @@
-//! Whether this node may balance in the kernel. Its operator says so with `orca dataplane off`, and that is a file of the
-//! node, not of the cluster: it holds after a restart, it can be written where no server runs and nobody leads, and a node
-//! that is cut off follows it too.
+//! The setting of `orca dataplane on|off`, which enables eBPF on this node. It is a local file, not cluster state, so
+//! it survives a restart and can be changed without a running server, a leader or a connection to the cluster.
 
 use std::fs;
 use std::io;

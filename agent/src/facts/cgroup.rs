@@ -1,8 +1,8 @@
-//! What the control groups of this process leave it. A service manager or a container gives it less than the machine
-//! has, and the kernel ends what takes more.
+//! Reads the cgroup limits of this process. A service manager or container may allow less than the machine has, and the
+//! kernel kills a process that exceeds its memory limit.
 //!
-//! A limit holds for everything below it, so the smallest from the own group up to the root counts. Version 1 has a
-//! hierarchy for each kind of resource, version 2 one for all; a machine may have both.
+//! A limit applies to all descendants, so the effective limit is the smallest between the process's cgroup and the
+//! root. Version 1 has one hierarchy for each resource and version 2 a unified one; a machine may have both.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ pub(super) struct Limits {
     pub(super) cpu: Option<Cpu>,
 }
 
-/// The own groups and those above them, as directories.
+/// The directories of this process's cgroups and their ancestors.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Groups {
     /// Version 1.

@@ -1,5 +1,5 @@
-//! UDP. What comes from one address and port is one conversation with one replica, as long as that is in the tables.
-//! Datagrams are not connections: when the replica leaves, the next one goes to another.
+//! UDP forwarding. Datagrams from one address and port form a flow to one replica. When that replica leaves the tables,
+//! the next datagram goes to another.
 
 use std::collections::HashMap;
 use std::io;
@@ -29,7 +29,7 @@ const WAITING_MAX: usize = 64;
 const DATAGRAM_MAX: usize = 65_535;
 
 type Datagram = Vec<u8>;
-/// By client, with when it last said something.
+/// The flows by client address, with the time of their last datagram.
 type Conversations = HashMap<SocketAddr, (mpsc::Sender<Datagram>, Instant)>;
 
 impl Forward {
@@ -102,7 +102,7 @@ struct Conversation {
     tables: watch::Receiver<Arc<Tables>>,
 }
 
-/// How a conversation with one replica ends.
+/// The reason a flow to one replica ended.
 enum Ended {
     Over,
     /// This one is for another replica.

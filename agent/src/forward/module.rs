@@ -1,4 +1,4 @@
-//! A module has no port: a container that calls one by name speaks HTTP with us.
+//! Serves HTTP for a module that a container calls by name, because a module has no port of its own.
 
 use std::io;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
-//! The PROXY header, version 2, by which a replica learns who its client is: "The PROXY protocol", section 2.2, in HAProxy's
-//! documentation.
+//! Encodes the version 2 PROXY header, which gives a replica the client's address. See "The PROXY protocol", section
+//! 2.2, in HAProxy's documentation.
 
 use std::net::{IpAddr, SocketAddr};
 

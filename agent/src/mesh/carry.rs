@@ -1,6 +1,6 @@
-//! A connection from another node to a replica of this one: resolved here, since addresses of containers mean nothing
-//! elsewhere, and then carried until both sides have ended it. What the tables become meanwhile does not concern it: a
-//! replica that drains ends what it has begun.
+//! Relays a connection from another node to a local replica until both sides have closed it. The replica is resolved
+//! here, because container addresses are local to a node. Later table changes do not affect the connection, so a
+//! draining replica can finish its work.
 
 use std::cell::RefCell;
 use std::future::poll_fn;

@@ -1,8 +1,8 @@
-//! The connection to one other node: made when it is first needed, kept, and made anew when it is dead.
+//! The connection to one peer: opened on first use, reused, and reopened after a failure.
 //!
-//! That a node is gone is learned from the cluster, which takes its replicas out of the tables: a network that pauses for
-//! seconds must not cut every WebSocket between two nodes. But nothing new goes to a neighbour that is silent meanwhile: a
-//! new connection is tried instead, and whoever asks is told at once that it fails, so that the proxy takes another replica.
+//! Only the cluster declares a node gone, by removing its replicas from the tables, because a network stall of a few
+//! seconds must not close every WebSocket between two nodes. An unresponsive peer receives no new streams, however. A
+//! new connection is attempted instead, and callers fail immediately so that the proxy selects another replica.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -61,7 +61,7 @@ struct State {
     draining_since: Option<Instant>,
 }
 
-/// It did not answer last time.
+/// The last failed connection attempt.
 #[derive(Debug)]
 struct Failed {
     /// From when on it is tried again.

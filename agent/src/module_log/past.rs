@@ -1,9 +1,9 @@
-//! The logs of replicas that are gone: replaced, rolled back, removed. What happened before a rollout is most often
-//! asked about after it.
+//! Retains the logs of replicas that were replaced, rolled back or removed, since they are often needed after a
+//! rollout.
 //!
-//! A module's files are given another name. Of a container the newest lines are written down before it is removed, since
-//! its engine removes them with it. All of it is bounded, by age and in bytes, for each service and for the node, and the
-//! oldest goes first. Nothing here may keep a replica from being removed: what cannot be kept is lost, and said to be.
+//! A module's files are renamed. A container's newest lines are copied before it is removed, because Docker deletes its
+//! log. Retention is limited by age and size, per service and per node, and the oldest logs are deleted first. A
+//! failure never blocks the removal of a replica: the lines are lost, and the loss is reported.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -34,7 +34,7 @@ const DIRECTORY: &str = "past";
 const PART: &str = "part";
 const PART_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The newest lines of a container, as they come.
+/// Collects the newest lines of a container.
 #[derive(Debug, Default)]
 pub struct Newest {
     lines: VecDeque<(Timestamp, Vec<u8>)>,
@@ -67,7 +67,7 @@ impl Newest {
     }
 }
 
-/// What is kept of one replica.
+/// The retained log of one replica.
 struct Kept {
     service: ServiceName,
     replica: ReplicaId,

@@ -1,4 +1,4 @@
-//! What a name means to who asks, and how that is written. Nothing here waits.
+//! Builds the DNS response for a name and a client. This module performs no I/O.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -21,7 +21,7 @@ const ADDRESSES_MAX: usize = 12;
 const PAYLOAD_MAX: u16 = 1232;
 const HEADER_LENGTH: usize = 12;
 
-/// What becomes of a query.
+/// The outcome of a query.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply {
     Answer(Vec<u8>),

@@ -1,12 +1,11 @@
-//! Connections from container to container without this process: where the kernel can do it, it leads a container that
-//! connects to the virtual address of a service to a ready replica in the container's own network. What it does not lead
-//! comes to the [forwarder](crate::forward), as it does where there is no such replica.
+//! Direct connections between containers. eBPF redirects a connection to a service's virtual address to a ready replica
+//! in the client's own network. All other connections reach the [forwarder](crate::forward).
 //!
-//! The kernel is first asked for this when a container asks for a name. A container that is led is told the virtual address,
-//! which means the same for as long as the service exists; all others are told the replicas' own.
+//! The program is first attached when a container resolves a name. A container with the program receives the virtual
+//! address, which is stable for the lifetime of the service; other containers receive the replicas' addresses.
 //!
-//! Connections of replicas that leave are counted in their own networks, as requests in flight, before the new tables are
-//! acknowledged. Those that a container made to a replica's own address count too.
+//! Before new tables are acknowledged, the connections of draining replicas are counted in their network namespaces as
+//! requests in flight. This includes connections to a replica's own address.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -46,7 +45,7 @@ const SWITCH_LOOK: Duration = Duration::from_secs(1);
 /// Between two looks at the connections of replicas that leave.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// A handle: what is applied here is where the kernel leads containers.
+/// A handle that applies routing tables to the eBPF program.
 #[derive(Debug, Clone, Default)]
 pub struct Direct {
     orders: Option<mpsc::Sender<Order>>,
@@ -61,7 +60,7 @@ struct Seen {
     told: Option<String>,
 }
 
-/// A namespace, by a process in it and its number. Both may be given to others, but not to the same one.
+/// A network namespace, identified by a process in it and its inode. Either can be reused, but not both together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Namespace {
     process: u32,
@@ -160,7 +159,7 @@ impl Namespace {
     }
 }
 
-/// The one who speaks to the kernel.
+/// The task that updates the kernel.
 struct Follower {
     pins: PathBuf,
     switch: Switch,

@@ -1,5 +1,5 @@
-//! Which replicas a container reaches by itself: those in the network of its own project. Docker's rules keep networks
-//! apart, so all others are reached through a forwarder. Nothing here waits.
+//! Selects the replicas that a container can reach directly: those in its project's network. Docker isolates networks,
+//! so all other replicas are reached through a forwarder. This module performs no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};

@@ -1,5 +1,5 @@
-//! Names that are not ours: the host's own resolvers are asked, and what they say is kept for as long as they say. When
-//! none of them answers, an old answer is better than none (RFC 8767).
+//! Forwards queries for external names to the host's resolvers, and caches the responses for their TTL. If no resolver
+//! responds, a stale response is served (RFC 8767).
 
 use std::collections::HashMap;
 use std::io;

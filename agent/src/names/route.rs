@@ -1,6 +1,6 @@
-//! One route for all virtual addresses. As `ip route replace local 10.212.0.0/16 dev lo` does, it makes every address of the
-//! range this node's own: one can listen on each, and none has to be added. It stays when the process ends, so that
-//! whoever calls a service meanwhile is refused at once instead of waiting for an answer.
+//! The route for all virtual addresses. Like `ip route replace local 10.212.0.0/16 dev lo`, it makes the whole range
+//! local, so a socket can listen on any address without adding it. The route remains after the process exits, so
+//! connections to a service are refused immediately instead of timing out.
 //!
 //! Its source address is 127.0.0.1. Otherwise a host process would send from the virtual address that it calls, and the
 //! `sk_lookup` program would refuse the replies to its unconnected UDP sockets.

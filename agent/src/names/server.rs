@@ -1,4 +1,4 @@
-//! The resolver's sockets. A packet is answered as soon as it can be; one that has to go outside waits on its own.
+//! The resolver's sockets. Local queries are served immediately, and forwarded queries do not block them.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, PoisonError};

@@ -1,4 +1,4 @@
-//! Names with real sockets, in network namespaces of the test's own: one is the node, another one a container.
+//! Tests service discovery with real sockets in two private network namespaces: the node and a container.
 
 mod steered;
 

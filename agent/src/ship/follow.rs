@@ -1,4 +1,4 @@
-//! Reads what one replica writes, from where it was read last, for as long as the replica is there.
+//! Follows one replica's log from its last position until the replica is removed.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -149,7 +149,7 @@ fn stream(source: module_log::Source) -> LogStream {
     }
 }
 
-/// Where a log that is read once more goes on. It begins with lines that were read before, those of the same millisecond.
+/// The position at which a reopened log resumes. Lines of the same millisecond are read again and must be skipped.
 struct Place {
     mark: Mark,
     /// Until a line is newer than this. After that all are: two streams of one container may be a little out of order.

@@ -1,4 +1,4 @@
-//! How far each collector is with each replica, on disk.
+//! Stores the export position of each collector and replica on disk.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,10 +1,10 @@
-//! The memory that all instances of the node share. What an instance takes is charged before it has it, and given back
-//! after the memory was, so that what modules have together is never more than the budget. Whether something fits is
-//! decided in [`module_memory`](orca_cluster::module_memory); here is who waits, and in which order.
+//! The memory budget that all instances on the node share. Memory is charged before it is allocated and released after
+//! it is freed, so the total never exceeds the budget. [`module_memory`](orca_cluster::module_memory) decides whether
+//! an allocation fits; this module queues the waiting requests.
 //!
-//! An instance is charged what its module begins with before it is made. If that is not there, its request waits, first
-//! come first served. What a running instance asks for beyond that is given or refused at once: one that waited would
-//! keep what it has from others that wait.
+//! An instance is charged its initial memory before it is created. If that is not available, its request waits in FIFO
+//! order. Growth of a running instance is granted or refused immediately, because a waiting instance would hold memory
+//! that other waiters need.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 /// How often a node says in its log that its modules' memory does not suffice.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// Cheap to clone; there is one on a node.
+/// The node's memory budget; cheap to clone.
 #[derive(Clone)]
 pub(super) struct Budget(Arc<Mutex<Account>>);
 
@@ -40,13 +40,13 @@ struct Waiting {
     give: oneshot::Sender<Charge>,
 }
 
-/// One replica's access to its service's part.
+/// One replica's access to its service's share of the budget.
 pub(super) struct Part {
     budget: Budget,
     id: PartId,
 }
 
-/// What one instance has been charged; given back when it is dropped, which must be after its memory is.
+/// The memory charged to one instance. Dropping it releases the charge, so it must outlive the memory.
 pub(super) struct Charge {
     budget: Budget,
     part: PartId,
@@ -231,7 +231,7 @@ impl Drop for Charge {
     }
 }
 
-/// What an instance that waits for its request was charged.
+/// The memory charged to an instance that was created ahead of its request.
 pub(super) struct SpareCharge {
     budget: Budget,
     bytes: u64,

@@ -1,8 +1,9 @@
-//! Compiled modules on disk. Compiling takes a second or so; reading the result back takes less than a request.
+//! The disk cache of compiled modules. Compiling takes about a second; loading the result takes less time than a
+//! request.
 //!
-//! A file is found by what it was compiled from and by what: the module's digest in its name, and a key made of
-//! wasmtime's version and every setting that changes the code. It carries a checksum over both and over the code.
-//! A file that is not exactly what this process would have written is not there: it is compiled again.
+//! A file is identified by the module's digest and by a key derived from wasmtime's version and every setting that
+//! affects the code. A checksum covers both and the code. A file that fails any check is a cache miss, and the module
+//! is compiled again.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};

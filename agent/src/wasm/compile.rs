@@ -1,14 +1,13 @@
-//! Compiling, in a process of its own: it takes memory and time by the size of the module, and the server must outlive
-//! both. The process is this very program, started again as [`work`], with limits: for its memory, beyond which it ends
-//! by itself; for its time; the lowest of priorities when the kernel has to choose whom to end; and a low one for
-//! processors.
+//! Compiles modules in a child process, because the required memory and time grow with the module and must not endanger
+//! the server. The child is this binary running [`work`]. It has memory and time limits and a low CPU priority, and is
+//! the first choice of the OOM killer.
 //!
-//! A compiler that has done its work waits for more for a moment, since services are often deployed together and a start
-//! costs as much as a small module does. Small modules and large ones have compilers of their own, so that no deploy of a
-//! small one waits behind a large one.
+//! An idle compiler waits briefly for more work, because services are often deployed together and starting a process
+//! costs as much as compiling a small module. Small and large modules use separate compilers, so a small module never
+//! waits for a large one.
 //!
-//! What comes back becomes machine code in the server. It comes through a pipe that only our own child has the other end
-//! of, and its first word says that it is set up like this process.
+//! The server executes the output as machine code. It arrives through a pipe that only the child can write to, and the
+//! child first sends a key that shows that its settings match the server's.
 
 use std::io::{self, Read as _, Write as _};
 use std::path::PathBuf;
@@ -103,7 +102,7 @@ impl CompileError {
     }
 }
 
-/// Both kinds of compilers.
+/// The compiler pools for small and large modules.
 pub(super) struct Compilers {
     compiler: Compiler,
     engine: wasmtime::Engine,
@@ -118,14 +117,14 @@ struct Lane {
     idle: Arc<Mutex<Vec<(Instant, Process)>>>,
 }
 
-/// Before a module's bytes.
+/// The header that precedes a module's bytes.
 #[derive(Serialize, Deserialize)]
 struct Job {
     memory: u64,
     bytes: u64,
 }
 
-/// Before the code, or instead of it.
+/// The header that precedes the compiled code, or the error that replaces it.
 #[derive(Serialize, Deserialize)]
 enum Outcome {
     Compiled { bytes: u64 },
@@ -212,7 +211,7 @@ impl Lane {
     }
 }
 
-/// A compiler that runs.
+/// A running compiler process.
 struct Process {
     child: Child,
     to: ChildStdin,

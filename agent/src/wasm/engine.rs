@@ -1,4 +1,4 @@
-//! Compiles modules, keeps what it compiled, and sets the pace and the bounds of all instances.
+//! Loads and caches modules, and enforces the time slices and limits of all instances.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;

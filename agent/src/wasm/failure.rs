@@ -1,5 +1,5 @@
-//! Why a call failed. Each reason exists because a caller treats it differently: the proxy by its status, a
-//! person reading the log by its text.
+//! The errors of a module call. Each variant is handled differently: the proxy selects a status code, and the log shows
+//! the message.
 
 use std::time::Duration;
 
@@ -56,12 +56,12 @@ fn at(place: &Option<String>) -> String {
     place.as_ref().map(|place| format!(" at {place}")).unwrap_or_default()
 }
 
-/// What the callback that looks at the clock raises inside a running module.
+/// The error that the epoch callback raises in a module that has passed its deadline.
 #[derive(Debug, thiserror::Error)]
 #[error("deadline exceeded")]
 pub(super) struct OutOfTime;
 
-/// What of a call's circumstances decides how its error is read.
+/// The context needed to classify a call's error.
 pub(super) struct Circumstances {
     pub(super) timeout: Duration,
     pub(super) memory: Memory,

@@ -1,8 +1,8 @@
-//! What one instance may see and use: everything the host hands to a module, in one place.
+//! All capabilities that the host gives to an instance.
 //!
-//! An instance has its environment, two clocks, randomness, two streams into its log and the requests it was
-//! allowed. It has no files, sockets, arguments or standard input: the interfaces are there, as the libraries of
-//! many languages import them whether they are used or not, and answer that there is nothing.
+//! An instance has its environment, two clocks, randomness, two log streams and its permitted outbound requests. It has
+//! no files, sockets, arguments or standard input. Those interfaces are linked but empty, because the standard
+//! libraries of many languages import them unconditionally.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -41,7 +41,7 @@ pub(super) struct Guest {
     deadline: Deadline,
 }
 
-/// What an instance is made with.
+/// The parameters of a new instance.
 pub(super) struct Allotment<'a> {
     pub(super) env: &'a [(String, zeroize::Zeroizing<String>)],
     pub(super) memory: Memory,
@@ -120,7 +120,7 @@ impl WasiHttpView for Guest {
     }
 }
 
-/// When an instance has to be done. It moves once, when the response begins.
+/// An instance's deadline. It is reset once, when the response starts.
 #[derive(Debug, Clone)]
 pub(super) struct Deadline {
     start: Instant,

@@ -1,6 +1,5 @@
-//! Why a file is refused as a module, in words that its owner can act on. Nothing here decides what runs: that is
-//! wasmtime's validation. A file that it refuses, or that is no component at all, is looked at once more, to tell what it
-//! is or needs.
+//! Explains why a file is rejected as a module. wasmtime's validation decides whether a module runs; this module
+//! inspects a rejected file to report its format or the features that it needs.
 
 use serde::{Deserialize, Serialize};
 use wasmparser::{Parser, Payload, Validator, WasmFeatures};
@@ -38,7 +37,7 @@ const FEATURES: [(WasmFeatures, &str); 18] = [
     (WasmFeatures::CM64, "64-bit components"),
 ];
 
-/// What is wrong with a file.
+/// The reason a file is not a usable module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Flaw {

@@ -1,4 +1,4 @@
-//! A lock for each name: what belongs together goes one after the other, and all else at once.
+//! A lock for each key: operations on the same key are serialized, and all others run concurrently.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};

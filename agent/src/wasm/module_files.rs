@@ -1,6 +1,6 @@
-//! What a node keeps of modules on disk, one file for each: their bytes, and what they compile to. Those that the goal
-//! names are needed to start without asking anyone, and stay. Of the others the most recently needed stay, as many as
-//! fit: a rollback needs one of them soon or not at all, and what is not here is fetched and compiled again.
+//! Garbage collection of module files and compiled code. Files in the desired state are always kept, so that the node
+//! can start without a control node. The most recently used other files are kept up to a size limit, for rollbacks. A
+//! missing file is fetched and compiled again.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

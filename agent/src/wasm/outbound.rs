@@ -1,13 +1,12 @@
-//! Requests that a module sends. A module reaches the services of its project, by name, and the hosts its service
-//! lists; everything else is refused before a name is looked up.
+//! Outbound requests of modules. A module can reach the services of its project by name, and the hosts that its service
+//! lists. All other requests are refused before any DNS lookup.
 //!
-//! A host on the list is reached only at a public address or in a network of `[policy] allow_outbound`. The address that
-//! was checked is the one connected to, so a DNS change cannot bypass the check.
+//! A listed host is reached only at a public address or in a network of `[policy] allow_outbound`. The connection uses
+//! the address that was checked, so a DNS change cannot bypass the check.
 //!
-//! Which replica of a service a request goes to is the data plane's choice ([`Services`]), by the same tables and the
-//! same rule as for clients. It is in flight there until its response is read, so that a drain waits for it too. Another
-//! module is called in this process; one that calls itself, over whatever detour, comes to the end of its
-//! `max_concurrent` or of what it may have open.
+//! The data plane ([`Services`]) selects the replica of a service in the same way as for clients. The request is in
+//! flight until its response is read, so a drain waits for it. Other modules are called in this process. Recursive
+//! calls are bounded by `max_concurrent` and by the limit of open requests.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -54,7 +53,7 @@ const REPLICAS_TRIED_MAX: usize = 3;
 /// `[policy] allow_outbound`. All replicas of a node share it, so a change applies to their next requests.
 pub(super) type AllowedNetworks = Arc<RwLock<BTreeSet<IpNet>>>;
 
-/// What the requests of one replica share.
+/// The outbound rules and state shared by the requests of one replica.
 pub(super) struct Policy {
     listed: BTreeSet<String>,
     allowed: AllowedNetworks,

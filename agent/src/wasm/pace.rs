@@ -1,8 +1,8 @@
-//! Whether a module is quick: then the thread that calls it runs it at once. Waking a thread of the modules' runtime
-//! and being woken by it costs more than most requests do.
+//! Classifies a module as fast, in which case the calling thread runs it directly. Handing a request to the module
+//! runtime and back costs more than most requests.
 //!
-//! A module earns credit with turns that are quick and pays for those that are not, so what it takes of its callers'
-//! time beyond that is bounded: [`EARNED`] for each quick turn.
+//! A module earns credit for short time slices and spends it on long ones, so its extra use of the caller's thread is
+//! bounded by [`EARNED`] for each short slice.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -18,7 +18,7 @@ const CREDIT_MAX: u32 = 2 * QUICK;
 /// The least that a turn costs which was not the last: it was taken here for nothing.
 const UNFINISHED: Duration = Duration::from_millis(1);
 
-/// What the latest calls of one replica were like.
+/// The credit from one replica's recent calls.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     credit: AtomicU32,

@@ -1,4 +1,4 @@
-//! One replica: an instance for each request, from its admission until what is left of it is cleared away.
+//! One module replica. It creates an instance for each request and manages it from admission to cleanup.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -41,8 +41,8 @@ pub(super) const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(2);
 /// A deadline inside a running instance names the function it was in. Waits are cut only after that had its chance.
 const DEADLINE_GRACE: Duration = Duration::from_millis(30);
 
-/// What a replica is started with. Has no `Debug`: the values of `env` may be secrets. Ours are wiped when the replica
-/// ends; an instance's copy lives until its request has ended.
+/// The configuration of a replica. It has no `Debug`, because `env` may contain secrets. These values are zeroed when
+/// the replica stops; an instance's copy exists until its request finishes.
 #[expect(missing_debug_implementations, reason = "holds secrets")]
 pub struct Start {
     pub replica: ReplicaId,
@@ -202,7 +202,7 @@ impl Module {
     }
 }
 
-/// The right to one instance of a module.
+/// A permit for one instance of a module.
 #[derive(Debug)]
 pub struct Place(OwnedSemaphorePermit);
 
@@ -238,7 +238,7 @@ enum Begins {
     WithMemory(Arc<Charge>),
 }
 
-/// What is left of an instance that is through. It still takes the place of one.
+/// A finished instance that awaits cleanup. It still holds its permit.
 struct Remains {
     _store: Store<Guest>,
     /// After the store, whose memory it stands for.
@@ -510,8 +510,7 @@ enum Ending {
     Stopped,
 }
 
-/// A response's body. When the instance ended badly what there is of it is not the whole, and that has to be seen:
-/// a cut body must not look like a short one.
+/// A response body. It returns an error if the instance failed, so that a truncated body does not appear complete.
 struct Answer {
     body: HyperOutgoingBody,
     end: End,

@@ -1,4 +1,4 @@
-//! The modules that run on this node, as the proxy finds them.
+//! The registry in which the proxy looks up this node's module replicas.
 
 use std::collections::HashMap;
 use std::fmt;

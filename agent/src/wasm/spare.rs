@@ -1,9 +1,8 @@
-//! An instance that is made before its request comes: making one is half of what a quick module's request costs.
+//! An instance that is created before its request arrives. Instantiation is half the cost of a fast module's request.
 //!
-//! Whoever has cleared away the instance before makes the next, when the response is on its way. There is one for each
-//! replica at most, and only of modules that are quick ([`pace`](super::pace)); it serves one request, like any other
-//! instance. What cannot be made in one turn is not made, and what goes wrong is told to nobody: the next request makes
-//! its own, and has the error.
+//! The task that cleans up an instance creates the next one after the response has been sent. Each replica of a fast
+//! module ([`pace`](super::pace)) has at most one, and it serves a single request. If instantiation fails or exceeds
+//! one time slice, it is abandoned without a report: the next request creates its own instance and gets the error.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use wasmtime_wasi_http::p2::bindings::Proxy;
 use super::budget::SpareCharge;
 use super::guest::{Deadline, Guest};
 
-/// A replica's place for one.
+/// A replica's slot for a spare instance.
 #[derive(Default)]
 pub(super) struct Spare(Mutex<Option<Ready>>);
 
