@@ -18,12 +18,12 @@ pub(super) const MEMORIES_MAX: u32 = INSTANCES_MAX * 2;
 pub(super) const TABLE_ENTRIES_MAX: usize = 20_000;
 /// Modules inside one component: it and the shims of its tool chain; the pieces of an interpreter.
 pub(super) const CORE_INSTANCES_MAX: usize = 64;
-/// Stack of an ended instance that is kept in the same way.
+/// Stack of a finished instance that stays resident for reuse.
 const KEPT_STACK_BYTES: usize = 16 << 10;
-/// Idle instances' worth of such memory.
+/// Idle pool slots that keep resident memory.
 const KEPT_INSTANCES_MAX: u32 = 32;
 
-/// Everything but how much is kept decides what code looks like.
+/// The engine's settings. `kept_bytes` does not affect the compiled code.
 pub(super) fn config(kept_bytes: usize) -> Config {
     let mut pool = PoolingAllocationConfig::new();
     pool.total_component_instances(INSTANCES_MAX)

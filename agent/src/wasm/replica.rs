@@ -336,7 +336,7 @@ impl Replica {
         };
         // The response is passed on when the guest's turn is over, a tick later at most. Most are through by then, and
         // whoever waits wakes up once for all of it instead of for the head, for the body and for its end.
-        let mut guest = std::pin::pin!(guest);
+        let mut guest = pin!(guest);
         let mut first_turn = Some(Instant::now());
         poll_fn(|context| {
             let polled = guest.as_mut().poll(context);
@@ -384,10 +384,10 @@ impl Replica {
         guest: impl Future<Output = wasmtime::Result<T>>,
         deadline: &Deadline,
     ) -> Result<T, Ending> {
-        let mut guest = std::pin::pin!(guest);
-        let mut stopping = std::pin::pin!(self.stopping.cancelled());
+        let mut guest = pin!(guest);
+        let mut stopping = pin!(self.stopping.cancelled());
         let until = || (deadline.at() + DEADLINE_GRACE).into();
-        let mut clock = std::pin::pin!(tokio::time::sleep_until(until()));
+        let mut clock = pin!(tokio::time::sleep_until(until()));
         loop {
             tokio::select! {
                 // The guest first: one that is through in its first turn costs no timer.
