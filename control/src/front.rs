@@ -17,10 +17,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio_rustls::TlsAcceptor;
 
-use crate::StartError;
 use crate::auth::{self, Refusals};
 use crate::clock::now;
 use crate::config::{Config, Layout};
+use crate::error::StartError;
 use crate::raft::Raft;
 use crate::session::REMOVED;
 

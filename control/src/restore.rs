@@ -17,12 +17,12 @@ use orca_wire::identity::{IdentityError, KeyRequest, SealError, SealingKey};
 
 use crate::archive::Archive;
 use crate::blob::{BlobError, Blobs};
+use crate::cluster_ca::{CaError, open_authority};
 use crate::config::{Config, Layout};
 use crate::found::{FoundError, begin, empty, let_in, put_in_place};
 use crate::raft::codec::CodecError;
 use crate::raft::{Member, RaftId, RestoreStoreError};
 use crate::vault::{UnsealKey, Vault, VaultError};
-use crate::{StartError, open_authority};
 
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
@@ -35,7 +35,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Vault(#[from] VaultError),
     #[error("the certificate authority in the snapshot could not be opened")]
-    Authority(#[source] Box<StartError>),
+    Authority(#[source] Box<CaError>),
     #[error("the administrator's access could not be made")]
     Access(#[from] FoundError),
     #[error("the identity of this server could not be made")]

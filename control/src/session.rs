@@ -29,8 +29,8 @@ use tracing::{debug, error, info, warn};
 
 use crate::blob::Blobs;
 use crate::clock::{now, steady};
+use crate::cluster_ca::open_authority;
 use crate::inbox::Inbox;
-use crate::open_authority;
 use crate::raft::Raft;
 use crate::vault::Vault;
 

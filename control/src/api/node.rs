@@ -19,7 +19,7 @@ use tracing::info;
 use super::{Answer, Core, failed, invalid, not_found, plain};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
-use crate::open_authority;
+use crate::cluster_ca::open_authority;
 use crate::session::servers_of;
 
 /// The most that the clock of a machine may differ from ours: certificates and schedules go by it.

@@ -1,0 +1,99 @@
+//! Errors that prevent a control node from starting, or that stop it.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use orca_cluster::time::Timestamp;
+use orca_wire::Peer;
+use orca_wire::endpoint::LocalError;
+use orca_wire::identity::{IdentityError, SealError};
+use orca_wire::message::agent::CLONED;
+
+use crate::blob::BlobError;
+use crate::cluster_ca::CaError;
+use crate::found::FoundError;
+use crate::raft::{self, Fatal};
+use crate::vault::VaultError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("the cluster could not be founded")]
+    Found(#[from] FoundError),
+    #[error("cannot find out whether there is a store at {}", path.display())]
+    Store {
+        path: PathBuf,
+        #[source]
+        source: std::io::Error,
+    },
+    #[error("the store {} is missing; mount its disk, or restore it from a backup", path.display())]
+    NoStore { path: PathBuf },
+    #[error("{} has the store of a control node, but not its identity", path.display())]
+    Identity {
+        path: PathBuf,
+        #[source]
+        source: IdentityError,
+    },
+    #[error("the identity in {} is {peer}, which is not a control node", path.display())]
+    NoVoter { path: PathBuf, peer: Peer },
+    #[error("cannot listen on {address}/udp for nodes and the CLI")]
+    Quic {
+        address: SocketAddr,
+        #[source]
+        source: LocalError,
+    },
+    #[error("cannot listen on {address}/tcp for the HTTP API")]
+    Http {
+        address: SocketAddr,
+        #[source]
+        source: std::io::Error,
+    },
+    #[error(
+        "without TLS the HTTP API would send tokens unencrypted over the network; instead of {address}, listen on a \
+         loopback address such as 127.0.0.1:{}", address.port()
+    )]
+    PlainHttp { address: SocketAddr },
+    #[error(
+        "this machine's clock says {}, but the certificate of this node is valid from {}; set the clock",
+        .clock.to_minute(), .from.to_minute()
+    )]
+    TooEarly { clock: Timestamp, from: Timestamp },
+    #[error(transparent)]
+    Raft(#[from] raft::StartError),
+    #[error(transparent)]
+    Vault(#[from] VaultError),
+    #[error("{CLONED}")]
+    Cloned,
+    #[error("the sealing key of this server cannot be used")]
+    SealingKey(#[source] SealError),
+    #[error(transparent)]
+    Ca(#[from] CaError),
+    #[error("the node's new certificate could not be saved")]
+    Renewal(#[source] IdentityError),
+    #[error("the node's new certificate cannot be used")]
+    Local(#[source] LocalError),
+    #[error(transparent)]
+    Modules(#[from] BlobError),
+    #[error("the store contains no cluster after {} s; are the other control nodes running?", .0.as_secs())]
+    NoState(Duration),
+    #[error(transparent)]
+    Fatal(#[from] Fatal),
+}
+
+impl StartError {
+    /// Whether the unseal key is another one than the cluster's, which only a person can have brought about.
+    pub fn is_wrong_key(&self) -> bool {
+        matches!(self, StartError::Vault(VaultError::WrongUnsealKey { .. } | VaultError::UnsealKeyForm { .. }))
+    }
+}
+
+/// Why a control node cannot go on. Opening it again says what can be done.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    #[error(transparent)]
+    Raft(#[from] Fatal),
+    #[error("the QUIC endpoint on {0} can no longer be used")]
+    Endpoint(SocketAddr),
+    #[error("{CLONED}")]
+    Cloned,
+}

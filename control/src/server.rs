@@ -1,0 +1,222 @@
+//! The lifecycle of a control node: start-up, the tasks that run alongside each other, and shutdown.
+
+mod accept;
+mod renewal;
+mod start;
+mod unseal;
+
+use std::convert::Infallible;
+use std::future::Future;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use orca_cluster::command::{Command, Entry};
+use orca_cluster::id::ClusterId;
+use orca_cluster::state::State;
+use orca_wire::Listener;
+use orca_wire::cause::chain;
+use orca_wire::message::agent::CLONE_MARKER;
+use tokio::sync::{OwnedMutexGuard, mpsc, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, error, warn};
+
+use crate::acme::Certifier;
+use crate::api::{self, Core};
+use crate::auth::Refusal;
+use crate::config::Layout;
+use crate::driver::{Driver, Overview};
+use crate::error::RunError;
+use crate::found::Founded;
+use crate::front::Front;
+use crate::notify::Notifier;
+use crate::raft::Fatal;
+use crate::session::AgentPlane;
+use crate::{clock, http, members};
+use accept::accept;
+use renewal::keep_certified;
+
+/// How long requests that are under way may take to be answered when the control plane ends. One whose write has
+/// failed is answered at once.
+const LAST_ANSWERS_MAX: Duration = Duration::from_secs(2);
+
+/// How long connections may take to hear that it has ended.
+const GOODBYES_MAX: Duration = Duration::from_secs(1);
+
+/// A control node that listens and is ready to [`run`](Control::run).
+#[derive(Debug)]
+pub struct Control {
+    core: Arc<Core>,
+    driver: Driver,
+    certifier: Certifier,
+    notifier: Notifier,
+    plane: AgentPlane,
+    front: Front,
+    listener: OwnedMutexGuard<Listener>,
+    refused: mpsc::Receiver<Refusal>,
+    layout: Layout,
+    names: Vec<String>,
+    founded: Option<Founded>,
+    stop: CancellationToken,
+}
+
+/// The way in to a control node; cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Handle {
+    core: Arc<Core>,
+    front: Front,
+    stop: CancellationToken,
+}
+
+impl Control {
+    /// What is to be told once, if this start founded the cluster, or an earlier one that did not come to tell it.
+    pub fn founded(&mut self) -> Option<Founded> {
+        self.founded.take()
+    }
+
+    /// Works until [`Handle::shutdown`], then hands leadership over and closes; or until Raft can do no more. Then the
+    /// ports stay open, and another can be [opened](Control::open) behind them.
+    pub async fn run(self) -> Result<(), RunError> {
+        let Control {
+            core,
+            driver,
+            certifier,
+            notifier,
+            plane,
+            front,
+            mut listener,
+            refused,
+            layout,
+            names,
+            founded: _,
+            stop,
+        } = self;
+        let raft = core.raft.clone();
+        let (end, ending) = watch::channel(None);
+        let mut connections = std::pin::pin!(accept(core.clone(), plane, &mut listener, ending.clone()).fuse());
+        let mut http = std::pin::pin!(http::serve(http::router(core.clone()), front.http(), ending).fuse());
+        let ended = tokio::select! {
+            () = stop.cancelled() => Ok(()),
+            fatal = raft.fatal() => Err(fatal.into()),
+            // It ends when Raft has; that knows why.
+            () = driver.run() => Err(raft.fatal().await.into()),
+            // Nothing was told to end, so that only their ports can have failed.
+            () = &mut connections => Err(RunError::Endpoint(front.quic_address())),
+            () = &mut http => Err(RunError::Endpoint(front.http_address())),
+            never = certifier.run() => match never {},
+            never = api::backup::keep(core.clone()) => match never {},
+            never = api::volume::recover(core.clone()) => match never {},
+            () = marked_as_clone(layout.node().join(CLONE_MARKER)) => Err(RunError::Cloned),
+            never = notifier.run() => match never {},
+            never = announce(core.clone(), refused) => match never {},
+            never = members::look_after(raft.clone()) => match never {},
+            never = api::modules::complete(core.clone()) => match never {},
+            never = api::webhook::carry_out(core.clone()) => match never {},
+            never = keep_certified(core.clone(), front.clone(), layout, names) => match never {},
+        };
+        let why = match &ended {
+            Ok(()) => "the control node is stopping".to_owned(),
+            Err(error) => {
+                let error = chain(error);
+                error!(error, "the control node cannot continue");
+                error
+            }
+        };
+        front.say(why.clone());
+        if !matches!(ended, Err(RunError::Endpoint(_))) {
+            // Whoever has asked is answered: that it was done, or why not.
+            core.under_way.close();
+            let answered = async {
+                tokio::select! {
+                    () = core.under_way.wait() => {}
+                    ((), ()) = async { tokio::join!(&mut connections, &mut http) } => {}
+                }
+            };
+            if timeout(LAST_ANSWERS_MAX, answered).await.is_err() {
+                debug!("some requests are cut off");
+            }
+            if ended.is_ok() {
+                // While the connections to the other servers are open; otherwise they wait for an election timeout.
+                tokio::select! {
+                    transferred = raft.transfer_leader() => debug!(?transferred, "leadership was offered"),
+                    ((), ()) = async { tokio::join!(&mut connections, &mut http) } => {}
+                }
+            }
+            end.send_replace(Some(why));
+            if timeout(GOODBYES_MAX, async { tokio::join!(connections, http) }).await.is_err() {
+                debug!("some connections were not closed cleanly");
+            }
+        }
+        if ended.is_ok() {
+            front.close().await;
+        }
+        raft.shutdown().await;
+        ended
+    }
+}
+
+impl Handle {
+    /// The state as applied here.
+    pub fn state(&self) -> watch::Receiver<Arc<State>> {
+        self.core.raft.watch()
+    }
+
+    /// What is known beside the state, renewed at every decision while this node leads.
+    pub fn overview(&self) -> watch::Receiver<Arc<Overview>> {
+        self.core.overview.clone()
+    }
+
+    pub fn cluster(&self) -> ClusterId {
+        self.core.cluster
+    }
+
+    /// The ports, which stay open when the control plane cannot go on.
+    pub fn front(&self) -> &Front {
+        &self.front
+    }
+
+    pub fn quic_address(&self) -> SocketAddr {
+        self.front.quic_address()
+    }
+
+    pub fn http_address(&self) -> SocketAddr {
+        self.front.http_address()
+    }
+
+    /// Resolves when Raft can do no more.
+    pub fn fatal(&self) -> impl Future<Output = Fatal> + Send + 'static {
+        self.core.raft.fatal()
+    }
+
+    /// Makes [`Control::run`] end.
+    pub fn shutdown(&self) {
+        self.stop.cancel();
+    }
+}
+
+/// Completes when the agent of this process has learned that the machine is a clone, which must not vote or lead.
+async fn marked_as_clone(marker: PathBuf) {
+    while !tokio::fs::try_exists(&marker).await.unwrap_or(false) {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Writes refusals into the audit trail.
+async fn announce(core: Arc<Core>, mut refused: mpsc::Receiver<Refusal>) -> Infallible {
+    while let Some(Refusal { actor, source, announcement }) = refused.recv().await {
+        warn!(%source, actor = %actor, what = announcement.text, "refused");
+        let command = Command::Announce(vec![announcement]);
+        let entry = Entry { at: clock::steady(), actor, source: Some(source.to_string()), command };
+        // Where nobody leads it is in our own log at least.
+        if core.led().await.is_ok()
+            && let Err(error) = core.raft.propose(entry).await
+        {
+            debug!(error = chain(&error), "a refusal could not be logged as an event");
+        }
+    }
+    // Its sender lives as long as the node.
+    std::future::pending().await
+}

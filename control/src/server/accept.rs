@@ -1,0 +1,116 @@
+//! Accepts QUIC connections, enforces the connection limits, and dispatches each connection to its plane.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use orca_wire::{Connection, Listener, Plane};
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinSet};
+use tracing::{debug, error, warn};
+
+use crate::api::{self, Core};
+use crate::session::AgentPlane;
+use crate::slots::{Places, Slots};
+use crate::{http, peer_plane};
+
+/// Connections of people and programs that are served at the same time. All have shown who they are at the handshake.
+const CLIENTS: Places = Places { strangers: 0, holders: 800, each: 200, bodies: 0, bodies_each: 0 };
+
+/// And of nodes, so that no client can keep an agent or a peer out; 20 of them need a tenth of it.
+const NODES_MAX: usize = 200;
+
+/// Serves every connection, each in its own task, until the control plane ends; then the others are told why.
+pub(super) async fn accept(
+    core: Arc<Core>,
+    plane: AgentPlane,
+    listener: &mut Listener,
+    mut ending: watch::Receiver<Option<String>>,
+) {
+    let (mut clients, mut nodes) = (JoinSet::new(), JoinSet::new());
+    let told = ending.clone();
+    let slots = Slots::new(CLIENTS);
+    let forwarded = http::Forwarded::new(core.clone());
+    loop {
+        tokio::select! {
+            connection = listener.accept() => {
+                let Some(connection) = connection else {
+                    error!("the QUIC endpoint is closed");
+                    return;
+                };
+                if connection.plane() != Plane::Client && nodes.len() >= NODES_MAX {
+                    warn!(source = %connection.remote_address(), "too many connections of nodes");
+                    connection.close("too many connections; try again");
+                    continue;
+                }
+                debug!(source = %connection.remote_address(), peer = %connection.peer(), plane = %connection.plane(), "connected");
+                let told = told.clone();
+                match connection.plane() {
+                    Plane::Peer => {
+                        let serving = peer_plane::serve(core.raft.clone(), Some(forwarded.clone()), connection.clone());
+                        nodes.spawn(until(told, connection, serving))
+                    }
+                    Plane::Agent => nodes.spawn(until(told, connection.clone(), plane.clone().serve(connection))),
+                    Plane::Client => {
+                        let serving = client(core.clone(), slots.clone(), connection.clone());
+                        clients.spawn(until(told, connection, serving))
+                    }
+                    // It has an endpoint of its own.
+                    Plane::Mesh => continue,
+                };
+            }
+            Some(ended) = clients.join_next() => served(&ended),
+            Some(ended) = nodes.join_next() => served(&ended),
+            _ = ending.wait_for(Option::is_some) => break,
+        }
+    }
+    listener.turn_away("the control plane has stopped; try again");
+    while let Some(ended) = clients.join_next().await {
+        served(&ended);
+    }
+    while let Some(ended) = nodes.join_next().await {
+        served(&ended);
+    }
+}
+
+/// Serves one connection of somebody who has shown a token or a certificate for one, while there is a place for it.
+async fn client(core: Arc<Core>, slots: Slots, connection: Connection) {
+    let Some(token) = api::shown(&connection).cloned() else {
+        // The endpoint lets nobody else open this plane.
+        connection.close("a user's certificate or a token is needed");
+        return;
+    };
+    let slot = match slots.enter_as(connection.remote_address(), &token) {
+        Ok(slot) => slot,
+        Err(crowded) => {
+            warn!(source = %connection.remote_address(), %token, %crowded, "a connection is refused");
+            connection.close(&format!("{crowded}; close some, or give each program its own token"));
+            return;
+        }
+    };
+    tokio::select! {
+        () = api::serve(core, token, connection.clone()) => {}
+        () = slot.evicted() => {
+            connection.close("all connections were in use, and the token of this one had the most; try again");
+        }
+    }
+}
+
+/// Serves a connection to its end, or to the end of the control plane.
+async fn until(mut ending: watch::Receiver<Option<String>>, connection: Connection, serving: impl Future<Output = ()>) {
+    tokio::select! {
+        () = serving => {}
+        why = ending.wait_for(Option::is_some) => {
+            // Who ended it without a word has panicked.
+            let why = why.ok().and_then(|why| why.clone()).unwrap_or_default();
+            connection.close(&why);
+        }
+    }
+}
+
+fn served(ended: &Result<(), JoinError>) {
+    if let Err(failed) = ended
+        && failed.is_panic()
+    {
+        error!(%failed, "serving a connection panicked");
+    }
+}

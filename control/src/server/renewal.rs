@@ -1,0 +1,69 @@
+//! Renews the node certificate and the HTTP API certificate of this server.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_wire::cause::chain;
+use orca_wire::identity::{Authority, Identity, KeyRequest};
+use orca_wire::{Endpoint, Peer};
+use tracing::{info, warn};
+
+use crate::api::Core;
+use crate::clock::now;
+use crate::cluster_ca::{CaError, open_authority};
+use crate::config::Layout;
+use crate::error::StartError;
+use crate::front::Front;
+
+/// A certificate that could not be renewed is tried again after this; a third of its life is left then.
+const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
+
+/// The longest sleep before a renewal: a clock that is set meanwhile is noticed within it.
+const RENEWAL_CHECK: Duration = Duration::from_secs(60 * 60);
+
+/// Renews the node's certificate when two thirds of its life are over.
+pub(super) async fn keep_certified(core: Arc<Core>, front: Front, layout: Layout, names: Vec<String>) -> Infallible {
+    loop {
+        let current = front.identity().borrow().clone();
+        let now = now();
+        if now < current.renew_at() {
+            tokio::time::sleep(current.renew_at().since(now).min(RENEWAL_CHECK)).await;
+            continue;
+        }
+        let renewal = open_authority(&core.raft.state(), &core.vault).map_err(StartError::Ca).and_then(|authority| {
+            let identity = renewed(&authority, &current, &layout, front.endpoint())?;
+            Ok((identity, authority.issue_server(&names, now)))
+        });
+        match renewal {
+            Ok((new, server)) => {
+                // It lasts as long.
+                front.certified(server);
+                info!(not_after = ?new.not_after(), "the node's certificate was renewed");
+                front.renewed(new);
+            }
+            Err(error) => {
+                warn!(error = chain(&error), "the node's certificate could not be renewed; Orca tries again");
+                tokio::time::sleep(RENEWAL_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// A new key and certificate for the same node, kept and in use.
+pub(super) fn renewed(
+    authority: &Authority,
+    identity: &Identity,
+    layout: &Layout,
+    endpoint: &Endpoint,
+) -> Result<Identity, StartError> {
+    let &Peer::Node { node, raft } = identity.peer() else {
+        return Err(StartError::NoVoter { path: layout.node(), peer: identity.peer().clone() });
+    };
+    let request = KeyRequest::generate();
+    let issued = authority.issue_node(&request.request(), node, raft, now()).map_err(CaError::Unusable)?;
+    let identity = request.into_identity(&issued).map_err(StartError::Renewal)?;
+    identity.save(&layout.node()).map_err(StartError::Renewal)?;
+    endpoint.renew(identity.clone()).map_err(StartError::Local)?;
+    Ok(identity)
+}

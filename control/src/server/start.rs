@@ -1,0 +1,221 @@
+//! Start-up: bootstraps a cluster if the data directory is empty, opens Raft, and assembles the control plane.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use orca_cluster::id::NodeId;
+use orca_cluster::state::Cluster;
+use orca_wire::cause::chain;
+use orca_wire::endpoint::LocalError;
+use orca_wire::message::agent::CLONE_MARKER;
+use orca_wire::{Listener, Peer, Plane};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::info;
+
+use super::unseal::{Opened, unsealed};
+use super::{Control, Handle};
+use crate::acme::Certifier;
+use crate::api::Core;
+use crate::auth::Refusals;
+use crate::clock::{self, now};
+use crate::config::{Config, Layout};
+use crate::driver::Driver;
+use crate::error::StartError;
+use crate::front::{Front, HttpPorts};
+use crate::inbox::Inbox;
+use crate::notify::Notifier;
+use crate::peer::Peers;
+use crate::raft::{Raft, RaftConfig, RaftId};
+use crate::session::{AgentPlane, Sessions};
+use crate::{disk, found, peer_plane, store};
+
+/// How long a start waits for the state of a cluster whose store this node has: replaying takes milliseconds, and
+/// with several control nodes, an election.
+const STATE_DEADLINE: Duration = Duration::from_secs(30);
+
+impl Control {
+    /// Opens the data directory, or founds a cluster in it if it is empty, and listens.
+    pub async fn start(config: Config) -> Result<(Control, Handle), StartError> {
+        let http = HttpPorts::bind(&config).await?;
+        let layout = Layout::new(&config.data_dir);
+        // One that cannot be looked at is not absent: founding anew would write over its node's identity.
+        let exists = layout.raft().try_exists().map(|exists| exists || layout.joining().exists());
+        let founded = match exists.map_err(|source| StartError::Store { path: layout.raft(), source })? {
+            true => found::untold(&layout),
+            false => {
+                // A port that is taken is better known before there is a cluster. Those who listen need its identity.
+                let taken = |source| StartError::Quic { address: config.listen_quic, source: LocalError::Bind(source) };
+                std::net::UdpSocket::bind(config.listen_quic).map_err(taken)?;
+                Some(found::found(&config, &layout, now()).await?)
+            }
+        };
+        let front = Front::with(&config, http)?;
+        let (mut control, handle) = Control::open(&config, &front).await?;
+        control.founded = founded;
+        Ok((control, handle))
+    }
+
+    /// Opens the control plane of a cluster that was founded, behind ports that are open.
+    pub async fn open(config: &Config, front: &Front) -> Result<(Control, Handle), StartError> {
+        let layout = Layout::new(&config.data_dir);
+        if layout.node().join(CLONE_MARKER).exists() {
+            return Err(StartError::Cloned);
+        }
+        // Opening would make an empty one where the disk with the right one is away. A server that has just joined has
+        // none yet: the others send it what is in theirs.
+        let exists =
+            layout.raft().join(store::FILE_NAME).try_exists().map(|exists| exists || layout.joining().exists());
+        if !exists.map_err(|source| StartError::Store { path: layout.raft(), source })? {
+            return Err(StartError::NoStore { path: layout.raft() });
+        }
+        let identity = front.identity().borrow().clone();
+        let &Peer::Node { raft: Some(raft_id), .. } = identity.peer() else {
+            return Err(StartError::NoVoter { path: layout.node(), peer: identity.peer().clone() });
+        };
+        // Nobody would take it for whom it is, its own agent included.
+        let (clock, from) = (now(), identity.not_before());
+        if clock < from {
+            return Err(StartError::TooEarly { clock, from });
+        }
+        let cluster = identity.cluster();
+        let mut listener = front.listener().await;
+        let raft_config = RaftConfig::new(RaftId(raft_id), cluster.to_string(), layout.raft());
+        let peers = Peers::new(front.endpoint().clone());
+        let raft = Raft::start(raft_config, peers.clone()).await?;
+        let (refusals, refused) = Refusals::new();
+        let refusals = Arc::new(refusals);
+        front.let_in(&raft, refusals.clone());
+        let opened = async {
+            let joins = layout.joining().exists().then_some(NodeId(raft_id));
+            let record = cluster_record(&raft, joins, &mut listener).await?;
+            joined(&layout)?;
+            unsealed(config, &layout, &raft, &record, identity, front.endpoint())
+        };
+        let Opened { vault, unseal, authority, identity, blobs } = match opened.await {
+            Ok(opened) => opened,
+            Err(error) => {
+                let why = chain(&error);
+                listener.turn_away(&why);
+                front.say(why);
+                // So that the store is closed when the caller hears of it.
+                raft.shutdown().await;
+                return Err(error);
+            }
+        };
+        front.renewed(identity);
+        front.certified(authority.issue_server(&config.names, now()));
+        // The state may be of a time when the clock was ahead; and a machine without a battery learns what time it is
+        // only after this process was started.
+        clock::advance(raft.state().newest().max(now()));
+
+        let published = Driver::overview(&raft);
+        let (vault, sessions, inbox) = (Arc::new(vault), Sessions::default(), Arc::new(Inbox::default()));
+        // This server has missed any restart notice, and nodes need a moment to notice that it is back.
+        raft.state().nodes.keys().for_each(|node| inbox.restarting(*node, clock::steady()));
+        let core = Arc::new(Core {
+            raft: raft.clone(),
+            peers,
+            vault: vault.clone(),
+            cluster,
+            authority: authority.fingerprint(),
+            blobs: blobs.clone(),
+            sessions: sessions.clone(),
+            inbox: inbox.clone(),
+            overview: published.subscribe(),
+            refusals,
+            disk: disk::Disk::of(&config.data_dir),
+            data_dir: config.data_dir.clone(),
+            unseal,
+            proposals: AtomicU64::new(0),
+            backups: tokio::sync::Mutex::default(),
+            backup_work: std::sync::Mutex::default(),
+            volume_move: tokio::sync::Mutex::default(),
+            under_way: TaskTracker::new(),
+        });
+        let plane = AgentPlane {
+            raft: raft.clone(),
+            vault: vault.clone(),
+            sessions: sessions.clone(),
+            inbox: inbox.clone(),
+            blobs,
+        };
+        let overview = published.subscribe();
+        let certifier =
+            Certifier { raft: raft.clone(), vault: vault.clone(), overview, root: config.acme_root.clone() };
+        let notifier = Notifier { raft: raft.clone(), vault: vault.clone(), overview: published.subscribe() };
+        let driver = Driver { raft, vault, cluster, inbox, sessions, published };
+        let stop = CancellationToken::new();
+        let handle = Handle { core: core.clone(), front: front.clone(), stop: stop.clone() };
+        info!(quic = %front.quic_address(), http = %front.http_address(), %cluster, "control node started");
+        let front = front.clone();
+        let names = config.names.clone();
+        let founded = None;
+        let control = Control {
+            core,
+            driver,
+            certifier,
+            notifier,
+            plane,
+            front,
+            listener,
+            refused,
+            layout,
+            names,
+            founded,
+            stop,
+        };
+        Ok((control, handle))
+    }
+}
+
+/// Waits until the state has the cluster in it, and answers peers meanwhile: with several control nodes, they need
+/// each other's votes first. A server that `joins` needs what the others have written down for it as well, which is
+/// newer.
+async fn cluster_record(raft: &Raft, joins: Option<NodeId>, listener: &mut Listener) -> Result<Cluster, StartError> {
+    let mut states = raft.watch();
+    let fatal = raft.fatal();
+    let mut fatal = std::pin::pin!(fatal);
+    let deadline = tokio::time::sleep(STATE_DEADLINE);
+    let mut deadline = std::pin::pin!(deadline);
+    loop {
+        {
+            let state = states.borrow_and_update();
+            if let Some(cluster) = &state.cluster
+                && joins.is_none_or(|node| state.nodes.contains_key(&node))
+            {
+                return Ok(cluster.clone());
+            }
+        }
+        tokio::select! {
+            _ = states.changed() => {}
+            fatal = &mut fatal => return Err(fatal.into()),
+            () = &mut deadline => return Err(StartError::NoState(STATE_DEADLINE)),
+            Some(connection) = listener.accept() => match connection.plane() {
+                Plane::Peer => {
+                    let (raft, over) = (raft.clone(), raft.fatal());
+                    tokio::spawn(async move {
+                        tokio::select! {
+                            () = peer_plane::serve(raft, None, connection.clone()) => {}
+                            _ = over => connection.close("the control plane has stopped; try again"),
+                        }
+                    });
+                }
+                Plane::Agent | Plane::Client | Plane::Mesh => {
+                    connection.close("this control node is starting; try again");
+                }
+            },
+        }
+    }
+}
+
+/// From now on the store of this server must be there.
+fn joined(layout: &Layout) -> Result<(), StartError> {
+    match std::fs::remove_file(layout.joining()) {
+        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
+            Err(StartError::Store { path: layout.joining(), source })
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}

@@ -1,0 +1,69 @@
+//! Unseals the vault and the cluster CA at start-up, after Raft has replayed the state.
+
+use orca_cluster::state::{Cluster, State};
+use orca_wire::cause::chain;
+use orca_wire::identity::{Authority, Identity, SealingKey};
+use orca_wire::{Endpoint, Peer};
+use tracing::warn;
+
+use super::renewal::renewed;
+use crate::blob::Blobs;
+use crate::clock::now;
+use crate::cluster_ca::open_authority;
+use crate::config::{Config, Layout};
+use crate::error::StartError;
+use crate::raft::Raft;
+use crate::vault::{Origin, UnsealKey, Vault, VaultError};
+use crate::{api, local_admin};
+
+/// The resources that need both the cluster state and the unseal key.
+pub(super) struct Opened {
+    pub vault: Vault,
+    pub unseal: Origin,
+    pub authority: Authority,
+    pub identity: Identity,
+    pub blobs: Blobs,
+}
+
+pub(super) fn unsealed(
+    config: &Config,
+    layout: &Layout,
+    raft: &Raft,
+    record: &Cluster,
+    identity: Identity,
+    endpoint: &Endpoint,
+) -> Result<Opened, StartError> {
+    let (vault, unseal) = open_vault(config, layout, &raft.state(), record, &identity)?;
+    let authority = open_authority(&raft.state(), &vault)?;
+    let identity = match now() >= identity.renew_at() {
+        true => renewed(&authority, &identity, layout, endpoint)?,
+        false => identity,
+    };
+    if let Err(error) = local_admin::ensure(&authority, &raft.state(), layout, now()) {
+        warn!(error = chain(&*error), "cannot save the local admin identity; `orca` needs a context on this server");
+    }
+    let blobs = Blobs::open(layout.modules())?;
+    blobs.sweep(&api::deploy::modules(&raft.state()))?;
+    Ok(Opened { vault, unseal, authority, identity, blobs })
+}
+
+/// With the unseal key where there is one, else with what this server was given when it joined.
+fn open_vault(
+    config: &Config,
+    layout: &Layout,
+    state: &State,
+    record: &Cluster,
+    identity: &Identity,
+) -> Result<(Vault, Origin), StartError> {
+    let cluster = identity.cluster();
+    let unseal = match UnsealKey::of(&config.unseal) {
+        Err(missing @ VaultError::UnsealKeyMissing { .. }) => {
+            let Peer::Node { node, .. } = identity.peer() else { return Err(missing.into()) };
+            let root = state.nodes.get(node).and_then(|node| node.root.as_ref()).ok_or(missing)?;
+            let key = SealingKey::load_or_create(&layout.node()).map_err(StartError::SealingKey)?;
+            return Ok((Vault::open_with(cluster, &key, record.root.version, root)?, Origin::Server));
+        }
+        loaded => loaded?,
+    };
+    Ok((Vault::open(cluster, &unseal, &record.root)?, unseal.origin().clone()))
+}
