@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use orca_cluster::limit::MODULE_BYTES_MAX;
+use orca_cluster::state::State;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
 
@@ -265,6 +266,12 @@ fn hexadecimal(bytes: &[u8]) -> String {
         let _ = write!(text, "{byte:02x}");
         text
     })
+}
+
+/// The digests of all modules that a retained revision references.
+pub fn referenced_modules(state: &State) -> BTreeSet<&str> {
+    let revisions = state.services.values().flat_map(|deployed| deployed.revisions.values());
+    revisions.filter_map(|record| record.spec.source.module_digest()).collect()
 }
 
 #[cfg(test)]

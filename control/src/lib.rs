@@ -47,6 +47,7 @@ mod cluster_ca;
 mod disk;
 mod edge_authority;
 mod git;
+mod gitops;
 mod local_admin;
 
 pub use cluster_ca::CaError;

@@ -3,10 +3,9 @@
 //!
 //! Everything ends with the term. The next leader finds in the state how far each of them is.
 
+mod dispatch;
 mod mail;
 
-use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,35 +13,27 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, StatusCode};
-use orca_cluster::command::{Announcement, Command, Entry};
 use orca_cluster::event::{Actor, Event, Kind};
 use orca_cluster::human::count;
-use orca_cluster::notice::{Delivery, Losses, Target, targets};
+use orca_cluster::notice::{Target, targets};
 use orca_cluster::outbox::Answer;
 use orca_cluster::spec::observability::Collector as Protocol;
 use orca_cluster::spec::template::Template;
 use orca_cluster::spec::{Notify, Receiver};
 use orca_cluster::state::State;
-use orca_cluster::time::Timestamp;
 use orca_outbound::collector::{self, Collector, Group, Label};
 use orca_outbound::{Client, Limits};
 use orca_wire::cause::chain;
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::task::{JoinError, JoinSet};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tracing::{debug, error, warn};
+use tokio::time::timeout;
 
-use crate::clock::{now, steady};
+use crate::clock::now;
 use crate::driver::Overview;
 use crate::raft::Raft;
 use crate::vault::{Place, Vault};
 use mail::Letter;
 
-/// Before something that could not be written is proposed again.
-const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
-/// How far others are is written down at most this often: a leader that is lost in between leaves repeats.
-const NOTE_EVERY: Duration = Duration::from_secs(2);
 const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 64 << 10 };
 /// For each receiver of a test: whoever asked for it waits, and not for much longer.
 const TEST_MAX: Duration = Duration::from_secs(10);
@@ -55,108 +46,11 @@ pub struct Notifier {
 }
 
 /// What came of one request, and why it failed in words.
-type Outcome = (Answer, Option<String>);
+pub(crate) type Outcome = (Answer, Option<String>);
 
 const LATER: Answer = Answer::Later { after: None };
 
 impl Notifier {
-    /// Works whenever this node is the leader, until it is dropped.
-    pub async fn run(self) -> Infallible {
-        self.raft.while_leading(|| self.lead()).await
-    }
-
-    /// One term. Ends by being dropped, or when Raft is over.
-    async fn lead(&self) {
-        let mut states = self.raft.watch();
-        let mut deliveries: BTreeMap<String, Delivery> = BTreeMap::new();
-        let mut sending: JoinSet<(String, Outcome)> = JoinSet::new();
-        let (mut client, mut note_at) = (None, Instant::now());
-        let (mut overviews, mut losses) = (self.overview.clone(), Losses::default());
-        loop {
-            let state = states.borrow_and_update().clone();
-            deliveries.retain(|key, _| state.notified.contains_key(key));
-            for target in targets(&state.settings) {
-                let key = target.key();
-                let Some(done) = state.notified.get(&key) else { continue };
-                let delivery = deliveries.entry(key.clone()).or_insert_with(|| Delivery::after(*done));
-                let events = delivery.poll(&state, target, steady(), now());
-                if events.is_empty() {
-                    continue;
-                }
-                let client = match &client {
-                    Some(client) => Client::clone(client),
-                    None => client.insert(new_client().await).clone(),
-                };
-                let (notifier, state) = (self.clone(), state.clone());
-                sending.spawn(Box::pin(async move {
-                    let target = targets(&state.settings).find(|target| target.key() == key);
-                    let sent = match target {
-                        Some(target) => notifier.send(&state, target, &events, &client).await,
-                        None => (Answer::Refused, None),
-                    };
-                    (key, sent)
-                }));
-            }
-
-            let is_noted = |(key, delivery): (&String, &Delivery)| state.notified.get(key) == Some(&delivery.done());
-            let has_news = !deliveries.iter().all(is_noted);
-            if has_news && Instant::now() >= note_at {
-                note_at = Instant::now() + NOTE_EVERY;
-                let progress = deliveries.iter().map(|(key, delivery)| (key.clone(), delivery.done())).collect();
-                self.put(Command::Notified(progress)).await;
-                continue;
-            }
-            let again = deliveries.values().filter_map(Delivery::poll_timeout).min();
-            tokio::select! {
-                changed = states.changed() => if changed.is_err() {
-                    return;
-                },
-                Some(sent) = sending.join_next() => self.sent(&state, &mut deliveries, sent).await,
-                Ok(()) = overviews.changed() => {
-                    let overview = overviews.borrow_and_update().clone();
-                    let news = losses.news(&state, &overview.inventory, steady());
-                    let announce = |text| Announcement { kind: Kind::LogsLost, service: None, replica: None, text };
-                    if !news.is_empty() {
-                        self.put(Command::Announce(news.into_iter().map(announce).collect())).await;
-                    }
-                }
-                () = until(again) => {}
-                () = sleep_until(note_at), if has_news => {}
-            }
-        }
-    }
-
-    async fn sent(
-        &self,
-        state: &State,
-        deliveries: &mut BTreeMap<String, Delivery>,
-        sent: Result<(String, Outcome), JoinError>,
-    ) {
-        let (key, (answer, why)) = match sent {
-            Ok(sent) => sent,
-            Err(failed) => return error!(%failed, "sending a notification panicked"),
-        };
-        let Some(delivery) = deliveries.get_mut(&key) else { return };
-        let is_news = delivery.handle_answer(answer, steady());
-        let Some(why) = why else { return };
-        let target = targets(&state.settings).find(|target| target.key() == key);
-        let name = target.map_or_else(String::new, |target| target.to_string());
-        warn!(to = name, why, "events cannot be sent");
-        if is_news {
-            let text = format!("events cannot be sent to {name}: {why}");
-            let announcement = Announcement { kind: Kind::NotifyFailed, service: None, replica: None, text };
-            self.put(Command::Announce(vec![announcement])).await;
-        }
-    }
-
-    async fn put(&self, command: Command) {
-        let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
-        if let Err(error) = self.raft.propose(entry).await {
-            debug!(error = chain(&error), "how far notifications are could not be written");
-            sleep(PROPOSAL_PAUSE).await;
-        }
-    }
-
     /// Sends a message to everybody who is notified, and says what came of each.
     pub async fn test(&self) -> Vec<(String, Option<String>)> {
         let state = self.raft.state();
@@ -186,7 +80,13 @@ impl Notifier {
         join_all(tests).await
     }
 
-    async fn send(&self, state: &State, target: Target<'_>, events: &[Arc<Event>], client: &Client) -> Outcome {
+    pub(crate) async fn send(
+        &self,
+        state: &State,
+        target: Target<'_>,
+        events: &[Arc<Event>],
+        client: &Client,
+    ) -> Outcome {
         let sent = match target {
             Target::Collector(protocol, address) => self.collect(state, protocol, address, events, client).await,
             Target::Notify(Notify { to: Receiver::Webhook(address), .. }) => {
@@ -284,15 +184,7 @@ impl Notifier {
     }
 }
 
-/// Waits for a steady time; without one, for ever.
-async fn until(time: Option<Timestamp>) {
-    match time {
-        Some(time) => sleep(time.since(steady())).await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn new_client() -> Client {
+pub(crate) async fn new_client() -> Client {
     // It reads the certificates of this machine.
     tokio::task::spawn_blocking(|| Client::new(None)).await.expect("reading files does not panic")
 }

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 
 use crate::acme::Certifier;
+use crate::api::backup::keeper::schedule;
 use crate::api::{self, Core};
 use crate::auth::Refusal;
 use crate::config::Layout;
@@ -35,7 +36,7 @@ use crate::front::Front;
 use crate::notify::Notifier;
 use crate::raft::Fatal;
 use crate::session::AgentPlane;
-use crate::{clock, http, members};
+use crate::{clock, gitops, http, members};
 use accept::accept;
 use renewal::keep_certified;
 
@@ -107,14 +108,14 @@ impl Control {
             () = &mut connections => Err(RunError::Endpoint(front.quic_address())),
             () = &mut http => Err(RunError::Endpoint(front.http_address())),
             never = certifier.run() => match never {},
-            never = api::backup::keep(core.clone()) => match never {},
+            never = schedule::keep(core.clone()) => match never {},
             never = api::volume::recover(core.clone()) => match never {},
             () = marked_as_clone(layout.node().join(CLONE_MARKER)) => Err(RunError::Cloned),
             never = notifier.run() => match never {},
             never = announce(core.clone(), refused) => match never {},
             never = members::look_after(raft.clone()) => match never {},
             never = api::modules::complete(core.clone()) => match never {},
-            never = api::webhook::carry_out(core.clone()) => match never {},
+            never = gitops::carry_out(core.clone()) => match never {},
             never = keep_certified(core.clone(), front.clone(), layout, names) => match never {},
         };
         let why = match &ended {

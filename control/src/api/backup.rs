@@ -1,7 +1,7 @@
 //! Requests about backups. Whoever may stop a service may back it up; whoever may remove it with its data may replace
 //! them; the key of the repository is for administrators.
 
-mod keeper;
+pub(crate) mod keeper;
 
 use std::sync::Arc;
 
@@ -19,8 +19,7 @@ use zeroize::Zeroizing;
 
 use super::{Answer, Core, Items, STREAM_QUEUE, conflict, invalid};
 use crate::auth::{Caller, Object, Verb};
-pub use keeper::schedule::keep;
-pub use keeper::state::fetch as state;
+pub use keeper::state::{fetch as state, unseal_key};
 use keeper::{Listed, Tell};
 
 /// A password that somebody could guess is none.

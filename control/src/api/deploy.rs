@@ -21,7 +21,7 @@ use tracing::warn;
 
 use super::{Answer, Core, blob, certificate, failed, invalid, not_found, refused, secret, version};
 use crate::auth::{Caller, Object, Verb};
-use crate::blob::Upload;
+use crate::blob::{Upload, referenced_modules};
 use crate::clock::steady;
 
 /// Digests one may ask about at once: more than any project has modules.
@@ -77,7 +77,7 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
     // Those that a revision names already were copied before that was acknowledged.
     let new_modules = {
         let state = core.raft.state();
-        let kept = modules(&state);
+        let kept = referenced_modules(&state);
         let named = put.services.values().filter_map(|service| service.source.module_digest());
         named.filter(|digest| !kept.contains(digest)).map(str::to_owned).collect()
     };
@@ -353,7 +353,7 @@ pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> An
 pub async fn receive_module(core: &Core, caller: &Caller, digest: &str, size: u64) -> Result<Upload, Refused> {
     core.authorise(caller, Verb::UploadModule, Object::Cluster)?;
     let state = core.raft.state();
-    core.blobs.receive(digest, size, &modules(&state)).await.map_err(blob)
+    core.blobs.receive(digest, size, &referenced_modules(&state)).await.map_err(blob)
 }
 
 /// Keeps a module that has been taken in, and lets go of those that nothing refers to.
@@ -361,17 +361,11 @@ pub async fn keep_module(core: &Core, upload: Upload) -> Answer {
     upload.finish().await.map_err(blob)?;
     let state = core.raft.state();
     let (blobs, swept) = (core.blobs.clone(), state.clone());
-    let sweep = tokio::task::spawn_blocking(move || blobs.sweep(&modules(&swept)));
+    let sweep = tokio::task::spawn_blocking(move || blobs.sweep(&referenced_modules(&swept)));
     match sweep.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => warn!(error = chain(&error), "old modules could not be removed"),
         Err(error) => warn!(%error, "old modules could not be removed"),
     }
     Ok(Response::Done { generation: state.generation })
-}
-
-/// The digests of all modules that a kept revision names.
-pub fn modules(state: &State) -> BTreeSet<&str> {
-    let revisions = state.services.values().flat_map(|deployed| deployed.revisions.values());
-    revisions.filter_map(|record| record.spec.source.module_digest()).collect()
 }

@@ -16,7 +16,8 @@ use orca_wire::stream::StreamError;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use super::{Core, deploy, failed};
+use super::{Core, failed};
+use crate::blob::referenced_modules;
 use crate::raft::{Member, RaftId};
 
 /// For one module from one server to another.
@@ -110,7 +111,7 @@ pub async fn complete(core: Arc<Core>) -> Infallible {
         let others: Vec<Member> = core.raft.members().into_iter().filter(|m| m.id != core.raft.id()).collect();
         let mut lacks = false;
         if !others.is_empty() {
-            for digest in deploy::modules(&state) {
+            for digest in referenced_modules(&state) {
                 if core.blobs.has(digest).unwrap_or(true) {
                     continue;
                 }

@@ -1,7 +1,7 @@
 //! Webhooks: made, listed, removed and tried out; and the deliveries of Git hosts, each of which proves by its signature that
 //! it comes from somebody who knows the hook's secret.
 
-mod follower;
+pub(crate) mod follower;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -22,7 +22,6 @@ use crate::auth::{Caller, Verb};
 use crate::clock::now;
 use crate::session::servers_of;
 use crate::vault::{Place, Secret, VaultError};
-pub use follower::carry_out;
 
 /// Characters of a secret that is made here: 160 bits.
 const SECRET_LENGTH: usize = 32;

@@ -13,6 +13,10 @@ use super::problem::{Problem, json, origin};
 use super::{Origin, Patience};
 use crate::api::invalid;
 
+pub const JSON: &str = "application/json";
+pub const LINES: &str = "application/x-ndjson";
+pub const TEXT: &str = "text/plain; charset=utf-8";
+
 /// Largest body, but for modules ([`MODULE_BYTES_MAX`](orca_cluster::limit::MODULE_BYTES_MAX)).
 const BODY_BYTES_MAX: u64 = 4 << 20;
 

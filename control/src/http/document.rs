@@ -1,5 +1,7 @@
 //! The OpenAPI document, made from the routes.
 
+use axum::Json;
+use serde_json::Value;
 use utoipa::openapi::path::{OperationBuilder, Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::security::{
@@ -18,6 +20,11 @@ const DESCRIPTION: &str = "The cluster's HTTP API. It does all that the command 
 
 const TOKEN: &str = "token";
 const SIGNATURE: &str = "signature";
+
+/// Serves the document.
+pub async fn openapi() -> Json<Value> {
+    Json(serde_json::to_value(document()).expect("a document of fixed form can be written"))
+}
 
 /// The OpenAPI document of [`routes`].
 pub fn document() -> OpenApi {

@@ -27,10 +27,8 @@ use orca_wire::message::client::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::body::{Pieces, Sent, Whole};
-use super::document::document;
+use super::body::{JSON, LINES, Pieces, Sent, TEXT, Whole};
 use super::problem::{Asked, At, Authenticated, Problem, json};
-use super::route::{JSON, LINES, TEXT};
 use crate::api::{
     self, Core, Items, ask, certificate, deploy, doctor, events, invalid, logs, notify, preview, secret, service,
     status, token, webhook,
@@ -110,10 +108,6 @@ pub async fn health(State(core): State<Arc<Core>>) -> Response {
         },
     };
     (status, Json(serde_json::json!({ "status": text }))).into_response()
-}
-
-pub async fn openapi() -> Json<Value> {
-    Json(serde_json::to_value(document()).expect("a document of fixed form can be written"))
 }
 
 pub async fn show_metrics(

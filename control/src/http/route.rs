@@ -6,6 +6,8 @@ use axum::handler::Handler;
 use axum::routing::{self, MethodRouter};
 use utoipa::openapi::HttpMethod;
 
+use super::body::{JSON, LINES, TEXT};
+use super::document::openapi;
 use super::{handler, webhook};
 use crate::api::Core;
 
@@ -28,10 +30,7 @@ pub struct Route {
     pub signed: bool,
 }
 
-pub const JSON: &str = "application/json";
-pub const LINES: &str = "application/x-ndjson";
 const TOML: &str = "application/toml";
-pub const TEXT: &str = "text/plain; charset=utf-8";
 
 impl Route {
     fn new(method: HttpMethod, path: &'static str, summary: &'static str, handler: MethodRouter<Arc<Core>>) -> Route {
@@ -98,7 +97,7 @@ pub fn routes() -> Vec<Route> {
         Route::get("/api/v1/health", "Whether the store works and a leader is known.", handler::health)
             .answers("Health")
             .open(),
-        Route::get("/api/v1/openapi.json", "This document.", handler::openapi).answers("any").open(),
+        Route::get("/api/v1/openapi.json", "This document.", openapi).answers("any").open(),
         Route::get("/metrics", "Prometheus metrics.", handler::show_metrics).in_text(),
         Route::get("/api/v1/whoami", "Whose token this is and what it may do.", handler::whoami).answers("Whoami"),
         Route::get("/api/v1/status", "The current state of everything.", handler::all_status).answers("Status"),

@@ -7,14 +7,14 @@ use orca_wire::{Endpoint, Peer};
 use tracing::warn;
 
 use super::renewal::renewed;
-use crate::blob::Blobs;
+use crate::blob::{Blobs, referenced_modules};
 use crate::clock::now;
 use crate::cluster_ca::open_authority;
 use crate::config::{Config, Layout};
 use crate::error::StartError;
+use crate::local_admin;
 use crate::raft::Raft;
 use crate::vault::{Origin, UnsealKey, Vault, VaultError};
-use crate::{api, local_admin};
 
 /// The resources that need both the cluster state and the unseal key.
 pub(super) struct Opened {
@@ -43,7 +43,7 @@ pub(super) fn unsealed(
         warn!(error = chain(&*error), "cannot save the local admin identity; `orca` needs a context on this server");
     }
     let blobs = Blobs::open(layout.modules())?;
-    blobs.sweep(&api::deploy::modules(&raft.state()))?;
+    blobs.sweep(&referenced_modules(&raft.state()))?;
     Ok(Opened { vault, unseal, authority, identity, blobs })
 }
 

@@ -40,7 +40,7 @@ const KEY_NAME: &str = "@backup-repository";
 /// 160 bits.
 const KEY_BYTES: usize = 20;
 /// After something that was due failed as a whole: the next due time brings the next try.
-const PAUSE: Duration = Duration::from_secs(10);
+pub const PAUSE: Duration = Duration::from_secs(10);
 
 /// A node at work says so more often than this. One that does not hangs, and the others wait for it.
 const SILENCE_MAX: Duration = Duration::from_secs(30 * 60);
@@ -90,7 +90,7 @@ async fn remember(core: &Core, node: NodeId, access: &Access) {
 }
 
 /// Tells the state; whether it knows now.
-async fn note(core: &Core, update: Update) -> bool {
+pub async fn note(core: &Core, update: Update) -> bool {
     propose(core, Command::Backup(Box::new(update))).await
 }
 
@@ -149,7 +149,7 @@ fn obstacle(obstacle: Obstacle) -> Refused {
     }
 }
 
-async fn batches(core: &Core, only: Option<&ServiceName>) -> Result<Vec<Batch>, Refused> {
+pub async fn batches(core: &Core, only: Option<&ServiceName>) -> Result<Vec<Batch>, Refused> {
     let overview = core.overview().await?;
     backup::batches(overview.view(steady()), only).map_err(obstacle)
 }

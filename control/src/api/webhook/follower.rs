@@ -3,10 +3,8 @@
 //! role allows it. What is pending stays in the state until it is done: the next leader begins it again, and a push whose
 //! repository cannot be read is tried until it can.
 
-use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,20 +20,16 @@ use orca_cluster::spec::gitops::GitOps;
 use orca_cluster::state::{Role, State};
 use orca_cluster::time::Timestamp;
 use orca_cluster::webhook::delivery::Commit;
-use orca_cluster::webhook::{
-    Begun, Cause, Ending, Handled, POLLED, Pending, Relation, Target, Update, Webhook, is_due,
-};
+use orca_cluster::webhook::{Cause, Ending, Handled, POLLED, Pending, Relation, Target, Update, Webhook, is_due};
 use orca_files::{Fault, Rules, Written};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tracing::{debug, error, info, warn};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, info, warn};
 
 use super::caller;
 use crate::api::{Answer, Core, deploy, service};
 use crate::auth::Caller;
-use crate::clock::steady;
 use crate::git::{GitError, Mirror, Tree, Wanted};
 use crate::vault::{Place, Secret};
 
@@ -63,81 +57,6 @@ struct Source {
     cause: Cause,
 }
 
-/// Works whenever this node is the leader, until it is dropped.
-pub async fn carry_out(core: Arc<Core>) -> Infallible {
-    core.raft.while_leading(|| lead(&core)).await
-}
-
-/// One term. Ends by being dropped, or when Raft is over.
-async fn lead(core: &Arc<Core>) {
-    if let Err(error) = remove_copies(&directory(core)).await {
-        debug!(%error, "there are no copies of repositories to remove");
-    }
-    let mut states = core.raft.watch();
-    let mut tasks = JoinSet::new();
-    let mut busy: BTreeMap<tokio::task::Id, Option<TokenId>> = BTreeMap::new();
-    let mut begun: BTreeMap<TokenId, Begun> = BTreeMap::new();
-    let mut poll_at = Instant::now();
-    loop {
-        let state = states.borrow_and_update().clone();
-        begun.retain(|id, _| state.webhooks.hooks.contains_key(id));
-        // Until the first of those that were begun too often may be begun again.
-        let mut held: Option<Duration> = None;
-        for (id, webhook) in &state.webhooks.hooks {
-            let Some(pending) = webhook.progress.pending.clone() else { continue };
-            if busy.values().any(|of| of.as_ref() == Some(id)) {
-                continue;
-            }
-            let (begun, now) = (begun.entry(id.clone()).or_default(), steady());
-            let wait = begun.wait(now);
-            if !wait.is_zero() {
-                held = Some(held.map_or(wait, |held| held.min(wait)));
-                continue;
-            }
-            begun.begin(now);
-            let task = push(core.clone(), id.clone(), webhook.clone(), pending);
-            busy.insert(tasks.spawn(task).id(), Some(id.clone()));
-        }
-        let polls = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.repo.is_some());
-        let is_asked = state.polled().is_some_and(|polled| polled.progress.pending.is_some());
-        let is_polling = busy.values().any(Option::is_none);
-        if polls && !is_polling && (is_asked || poll_at <= Instant::now()) {
-            busy.insert(tasks.spawn(poll(core.clone())).id(), None);
-            continue;
-        }
-        tokio::select! {
-            changed = states.changed() => if changed.is_err() {
-                return;
-            },
-            Some(ended) = tasks.join_next_with_id() => {
-                let id = match ended {
-                    Ok((id, ())) => id,
-                    Err(failed) => {
-                        error!(%failed, "carrying a push out panicked");
-                        failed.id()
-                    }
-                };
-                if busy.remove(&id) == Some(None) {
-                    poll_at = Instant::now() + state.settings.gitops.clone().unwrap_or_default().interval();
-                }
-            }
-            () = sleep_until(poll_at), if polls && !is_polling => {}
-            () = sleep(held.unwrap_or_default()), if held.is_some() => {}
-        }
-    }
-}
-
-/// Those of hooks that are gone, and what an earlier process had not finished. Beside them are the keys of hosts, which stay.
-async fn remove_copies(directory: &Path) -> std::io::Result<()> {
-    let mut entries = tokio::fs::read_dir(directory).await?;
-    while let Some(entry) = entries.next_entry().await? {
-        if entry.file_type().await?.is_dir() {
-            tokio::fs::remove_dir_all(entry.path()).await?;
-        }
-    }
-    Ok(())
-}
-
 /// A directory that goes with whoever needed it.
 struct Scratch(PathBuf);
 
@@ -149,12 +68,12 @@ impl Drop for Scratch {
     }
 }
 
-fn directory(core: &Core) -> PathBuf {
+pub fn directory(core: &Core) -> PathBuf {
     core.data_dir.join("git")
 }
 
 /// One push that a hook has taken.
-async fn push(core: Arc<Core>, id: TokenId, hook: Webhook, pending: Pending) {
+pub async fn push(core: Arc<Core>, id: TokenId, hook: Webhook, pending: Pending) {
     let cause = if pending.commit.is_some() { Cause::Push } else { Cause::Person };
     let handled = match &hook.target {
         Target::Redeploy(service) => redeploy(&core, &id, &hook, service, pending.commit.as_ref()).await,
@@ -170,7 +89,7 @@ async fn push(core: Arc<Core>, id: TokenId, hook: Webhook, pending: Pending) {
 }
 
 /// What `[gitops]` names, if there is anything new or somebody asks for it.
-async fn poll(core: Arc<Core>) {
+pub async fn poll(core: Arc<Core>) {
     let Some(hook) = core.raft.state().polled() else { return };
     let (last, pending) = (hook.progress.last.clone(), hook.progress.pending.clone());
     let cause = if pending.is_some() { Cause::Person } else { Cause::Poll };

@@ -19,9 +19,10 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::{Asked, SILENCE_MAX, Tell, access, ask, host, list, note, remember, say, snapshots_on};
-use crate::api::{Core, conflict, failed, not_found, snapshot, volume};
+use crate::api::{Core, conflict, failed, not_found, volume};
 use crate::archive::{self, Archive, Exported};
 use crate::clock::now;
+use crate::vault::Origin;
 
 /// Backs the state up. Returns the nodes whose repository has it now.
 pub async fn create(core: &Core, access: &Access, tell: &Tell) -> BTreeSet<NodeId> {
@@ -265,6 +266,18 @@ pub fn keys(core: &Core) -> String {
     format!(
         "To restore the cluster when all servers are gone, you need two keys. Keep both where the cluster is not: the \
          repository's, which `orca backup key` displays, and the cluster's unseal key, which is {}.",
-        snapshot::unseal_key(core)
+        unseal_key(core)
     )
+}
+
+/// The location of the unseal key, as a phrase that follows "it is".
+pub fn unseal_key(core: &Core) -> String {
+    let server = core.raft.state().node_name(NodeId(core.raft.id().0));
+    match &core.unseal {
+        Origin::File(path) => format!("in {} on {server}", path.display()),
+        Origin::Variable => format!("in the environment of `orca server` on {server}"),
+        Origin::Server => {
+            "in a file on the server that the cluster was created on: `orca doctor` there shows which".into()
+        }
+    }
 }

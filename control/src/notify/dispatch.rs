@@ -1,0 +1,135 @@
+//! Dispatches events to notification targets while this node is the leader. [`notice`](orca_cluster::notice) decides
+//! which target receives an event and when to retry.
+//!
+//! Dispatching stops when the term ends. The next leader resumes from the positions recorded in the cluster state.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use orca_cluster::command::{Announcement, Command, Entry};
+use orca_cluster::event::{Actor, Kind};
+use orca_cluster::notice::{Delivery, Losses, targets};
+use orca_cluster::outbox::Answer;
+use orca_cluster::state::State;
+use orca_cluster::time::Timestamp;
+use orca_outbound::Client;
+use orca_wire::cause::chain;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{debug, error, warn};
+
+use crate::clock::{now, steady};
+use crate::notify::{Notifier, Outcome, new_client};
+
+/// Before something that could not be written is proposed again.
+const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
+/// How far others are is written down at most this often: a leader that is lost in between leaves repeats.
+const NOTE_EVERY: Duration = Duration::from_secs(2);
+
+impl Notifier {
+    /// Works whenever this node is the leader, until it is dropped.
+    pub async fn run(self) -> Infallible {
+        self.raft.while_leading(|| self.lead()).await
+    }
+
+    /// One term. Ends by being dropped, or when Raft is over.
+    async fn lead(&self) {
+        let mut states = self.raft.watch();
+        let mut deliveries: BTreeMap<String, Delivery> = BTreeMap::new();
+        let mut sending: JoinSet<(String, Outcome)> = JoinSet::new();
+        let (mut client, mut note_at) = (None, Instant::now());
+        let (mut overviews, mut losses) = (self.overview.clone(), Losses::default());
+        loop {
+            let state = states.borrow_and_update().clone();
+            deliveries.retain(|key, _| state.notified.contains_key(key));
+            for target in targets(&state.settings) {
+                let key = target.key();
+                let Some(done) = state.notified.get(&key) else { continue };
+                let delivery = deliveries.entry(key.clone()).or_insert_with(|| Delivery::after(*done));
+                let events = delivery.poll(&state, target, steady(), now());
+                if events.is_empty() {
+                    continue;
+                }
+                let client = match &client {
+                    Some(client) => Client::clone(client),
+                    None => client.insert(new_client().await).clone(),
+                };
+                let (notifier, state) = (self.clone(), state.clone());
+                sending.spawn(Box::pin(async move {
+                    let target = targets(&state.settings).find(|target| target.key() == key);
+                    let sent = match target {
+                        Some(target) => notifier.send(&state, target, &events, &client).await,
+                        None => (Answer::Refused, None),
+                    };
+                    (key, sent)
+                }));
+            }
+
+            let is_noted = |(key, delivery): (&String, &Delivery)| state.notified.get(key) == Some(&delivery.done());
+            let has_news = !deliveries.iter().all(is_noted);
+            if has_news && Instant::now() >= note_at {
+                note_at = Instant::now() + NOTE_EVERY;
+                let progress = deliveries.iter().map(|(key, delivery)| (key.clone(), delivery.done())).collect();
+                self.put(Command::Notified(progress)).await;
+                continue;
+            }
+            let again = deliveries.values().filter_map(Delivery::poll_timeout).min();
+            tokio::select! {
+                changed = states.changed() => if changed.is_err() {
+                    return;
+                },
+                Some(sent) = sending.join_next() => self.sent(&state, &mut deliveries, sent).await,
+                Ok(()) = overviews.changed() => {
+                    let overview = overviews.borrow_and_update().clone();
+                    let news = losses.news(&state, &overview.inventory, steady());
+                    let announce = |text| Announcement { kind: Kind::LogsLost, service: None, replica: None, text };
+                    if !news.is_empty() {
+                        self.put(Command::Announce(news.into_iter().map(announce).collect())).await;
+                    }
+                }
+                () = until(again) => {}
+                () = sleep_until(note_at), if has_news => {}
+            }
+        }
+    }
+
+    async fn sent(
+        &self,
+        state: &State,
+        deliveries: &mut BTreeMap<String, Delivery>,
+        sent: Result<(String, Outcome), JoinError>,
+    ) {
+        let (key, (answer, why)) = match sent {
+            Ok(sent) => sent,
+            Err(failed) => return error!(%failed, "sending a notification panicked"),
+        };
+        let Some(delivery) = deliveries.get_mut(&key) else { return };
+        let is_news = delivery.handle_answer(answer, steady());
+        let Some(why) = why else { return };
+        let target = targets(&state.settings).find(|target| target.key() == key);
+        let name = target.map_or_else(String::new, |target| target.to_string());
+        warn!(to = name, why, "events cannot be sent");
+        if is_news {
+            let text = format!("events cannot be sent to {name}: {why}");
+            let announcement = Announcement { kind: Kind::NotifyFailed, service: None, replica: None, text };
+            self.put(Command::Announce(vec![announcement])).await;
+        }
+    }
+
+    async fn put(&self, command: Command) {
+        let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
+        if let Err(error) = self.raft.propose(entry).await {
+            debug!(error = chain(&error), "how far notifications are could not be written");
+            sleep(PROPOSAL_PAUSE).await;
+        }
+    }
+}
+
+/// Waits for a steady time; without one, for ever.
+async fn until(time: Option<Timestamp>) {
+    match time {
+        Some(time) => sleep(time.since(steady())).await,
+        None => std::future::pending().await,
+    }
+}
