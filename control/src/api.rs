@@ -38,7 +38,7 @@ use orca_cluster::command::put::{allow, misfits};
 use orca_cluster::command::volume::VolumeRefusal;
 use orca_cluster::command::{Applied, Command, Detail, Entry, Refusal};
 use orca_cluster::event::Actor;
-use orca_cluster::id::{ClusterId, Generation, ServiceName};
+use orca_cluster::id::{ClusterId, Generation, NodeId, ServiceName};
 use orca_cluster::limit::Limits;
 use orca_cluster::preview::Unable;
 use orca_cluster::secret::TokenId;
@@ -46,6 +46,7 @@ use orca_cluster::state::State;
 use orca_cluster::version::ClusterVersion;
 use orca_wire::cause::chain;
 use orca_wire::identity::Fingerprint;
+use orca_wire::message::agent::Errand;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
 use orca_wire::message::downgrade::Downgrade;
 use orca_wire::message::volume::VolumeRequest;
@@ -65,7 +66,7 @@ use crate::driver::Overview;
 use crate::inbox::Inbox;
 use crate::peer::Peers;
 use crate::raft::{Doubt, Fatal, Leads, ProposeError, Raft, ReadError};
-use crate::session::Sessions;
+use crate::session::{ErrandError, Sessions};
 use crate::vault::{Origin, Vault};
 
 /// How long a request waits for this node to lead: the time right after a start, or an election.
@@ -138,6 +139,12 @@ impl Changed {
 }
 
 impl Core {
+    /// Opens an RPC stream to the agent of a node.
+    pub async fn call_agent(&self, node: NodeId, request: &Errand) -> Result<Stream, ErrandError> {
+        let name = self.raft.state().node_name(node);
+        self.sessions.errand(node, &name, request).await
+    }
+
     /// Whether the caller may; if not, that is told to others too.
     pub fn authorise(&self, caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Refused> {
         let state = self.raft.state();

@@ -233,7 +233,9 @@ impl Driver {
             match same.map_or_else(|| self.sealed(state, node, name), Ok) {
                 Ok(sealed) => drop(before.insert(name.clone(), sealed)),
                 // Left out, so that the node reports it missing and `orca why` names it.
-                Err(why) => error!(%node, secret = %name, why, "a secret cannot be sent to its replicas"),
+                Err(why) => {
+                    error!(node = %state.node_name(node), secret = %name, why, "a secret cannot be sent to its replicas")
+                }
             }
         }
         goal.secrets = before.iter().map(|(name, (_, sealed))| (name.clone(), sealed.clone())).collect();
@@ -247,7 +249,9 @@ impl Driver {
             let same = known.remove(&name).filter(|(of, _)| *of == value.value.nonce);
             match same.map_or_else(|| self.sealed_key(state, node, &name, value), Ok) {
                 Ok(sealed) => drop(before.insert(name, sealed)),
-                Err(why) => error!(%node, key = %name, why, "a private key cannot be sent to the proxy of a node"),
+                Err(why) => {
+                    error!(node = %state.node_name(node), key = %name, why, "a private key cannot be sent to the proxy of a node")
+                }
             }
         }
         goal.keys = before.iter().map(|(name, (_, sealed))| (name.clone(), sealed.clone())).collect();

@@ -35,8 +35,8 @@ pub async fn look_after(raft: Raft) -> Infallible {
         let members = members(&raft, led.1.elapsed());
         match voters::next(&state, &members, NodeId(raft.id().0)) {
             Some(step) => {
-                info!(?step, "the members of the control plane change");
-                let name = |node: NodeId| state.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone());
+                let name = |node: NodeId| state.node_name(node);
+                info!(step = describe(&step, name), "changing the control plane membership");
                 match timeout(STEP_MAX, carry_out(&raft, step, name)).await {
                     Ok(Ok(())) => continue,
                     Ok(Err(error)) => {
@@ -76,6 +76,19 @@ fn members(raft: &Raft, led: Duration) -> BTreeMap<NodeId, voters::Member> {
         (NodeId(id.0), member)
     };
     raft.members().into_iter().map(member).collect()
+}
+
+fn describe(step: &Step, name: impl Fn(NodeId) -> String) -> String {
+    match step {
+        Step::AddLearner { node, address } => format!("add {} at {address} as a learner", name(*node)),
+        Step::Move { node, address } => format!("change the address of {} to {address}", name(*node)),
+        Step::SetVoters(voters) => {
+            let names: Vec<String> = voters.iter().copied().map(name).collect();
+            format!("set the voters to {}", names.join(", "))
+        }
+        Step::HandOver { to } => format!("transfer leadership to {}", name(*to)),
+        Step::Remove(node) => format!("remove {}", name(*node)),
+    }
 }
 
 async fn carry_out(raft: &Raft, step: Step, name: impl Fn(NodeId) -> String) -> Result<(), MembershipError> {

@@ -60,7 +60,7 @@ impl Peers {
         let mut outcome = self.dial(to, address, purpose);
         let outcome = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
         let outcome = outcome.unwrap_or_else(|| Err("this server is stopping".to_owned()));
-        outcome.map_err(|why| CallError::Unreachable(format!("{to} at {address}: {why}")))
+        outcome.map_err(|why| CallError::Unreachable(format!("server at {address}: {why}")))
     }
 
     /// Joins a recent dial or begins one. It runs in a task of its own: a Raft call may allow less time than a handshake
@@ -132,7 +132,7 @@ impl PeerTransport for Peers {
                 let length = stream.next().await?.ok_or(StreamError::Ended)?;
                 receive(&mut stream, length).await
             };
-            answered.await.map_err(|error: StreamError| CallError::Unreachable(format!("{to}: {error}")))
+            answered.await.map_err(|error: StreamError| CallError::Unreachable(format!("server at {address}: {error}")))
         };
         timeout(deadline, call).await.unwrap_or(Err(CallError::TimedOut))
     }

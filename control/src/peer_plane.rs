@@ -22,6 +22,7 @@ pub async fn serve(raft: Raft, api: Option<http::Forwarded>, connection: Connect
         return;
     };
     let from = RaftId(from);
+    let name = raft.state().node_name(NodeId(from.0));
     let ours = connection.clone();
     let mut states = raft.watch();
     // One that joined a moment ago may not be known here yet.
@@ -52,12 +53,12 @@ pub async fn serve(raft: Raft, api: Option<http::Forwarded>, connection: Connect
                 }
             };
             if let Err(error) = answered {
-                debug!(%from, error = chain(&error), "a peer's request ended early");
+                debug!(from = %raft.state().node_name(NodeId(from.0)), error = chain(&error), "a peer's request ended early");
             }
         }
     });
     tokio::select! {
-        end = serving => debug!(%from, %end, "a peer's connection ended"),
+        end = serving => debug!(from = %name, %end, "a peer's connection ended"),
         () = removed => connection.close(REMOVED),
     }
 }

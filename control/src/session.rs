@@ -65,10 +65,10 @@ struct Session {
 #[derive(Debug, thiserror::Error)]
 pub enum ErrandError {
     #[error("node {0} is not connected")]
-    NotConnected(NodeId),
+    NotConnected(String),
     #[error("node {node} could not be asked")]
     Stream {
-        node: NodeId,
+        node: String,
         #[source]
         source: StreamError,
     },
@@ -89,11 +89,12 @@ impl Sessions {
         self.with(|held| held.sessions.keys().copied().collect())
     }
 
-    /// Asks a node's agent for something on behalf of a person.
-    pub async fn errand(&self, node: NodeId, errand: &Errand) -> Result<Stream, ErrandError> {
+    /// Opens an RPC stream to the agent of a node. `name` identifies the node in errors.
+    pub async fn errand(&self, node: NodeId, name: &str, errand: &Errand) -> Result<Stream, ErrandError> {
         let connection = self.with(|held| held.sessions.get(&node).map(|session| session.connection.clone()));
-        let connection = connection.ok_or(ErrandError::NotConnected(node))?;
-        let opened = connection.open(errand).await.map_err(|source| ErrandError::Stream { node, source });
+        let connection = connection.ok_or_else(|| ErrandError::NotConnected(name.to_owned()))?;
+        let opened =
+            connection.open(errand).await.map_err(|source| ErrandError::Stream { node: name.to_owned(), source });
         opened.map(|mut stream| {
             // It is as fast as whoever reads it, and what that leaves unread keeps no report of the node from us.
             stream.may_rest();
@@ -152,8 +153,10 @@ impl AgentPlane {
         let mut states = self.raft.watch();
         let supported = connection.agreed().cluster_version();
         let current = states.borrow().version;
+        // Looked up now, because the node may have been removed when the connection closes.
+        let name = self.raft.state().node_name(node);
         if supported < current {
-            warn!(%node, %supported, %current, "a node is refused: its orca does not support the cluster version");
+            warn!(node = %name, %supported, %current, "a node is refused: its orca does not support the cluster version");
             tokio::time::sleep(REFUSAL_PAUSE).await;
             connection.close(&format!("{}; install the current orca", too_old(supported, current)));
             return;
@@ -163,30 +166,31 @@ impl AgentPlane {
         let serving = connection.serve(move |request: AgentRequest, stream| {
             let (plane, connection) = (plane.clone(), ours.clone());
             async move {
+                let name = plane.raft.state().node_name(node);
                 let served = match request {
                     AgentRequest::Attach(attach) if plane.is_clone(node, &attach).await => {
                         plane.refuse_clone(node, &attach, &connection).await;
                         Ok(())
                     }
                     AgentRequest::Attach(attach) => {
-                        info!(%node, version = attach.version, address = %connection.remote_address(), "agent connected");
+                        info!(node = %name, version = attach.version, address = %connection.remote_address(), "agent connected");
                         plane.attach(node, attach, connection, stream).await
                     }
                     AgentRequest::Module { digest } => send_module(&plane.blobs, &digest, stream).await,
                     AgentRequest::Renew { request } => stream.answer(&plane.renew(node, &request)).await,
                     AgentRequest::Restarting { is_handover } => {
-                        info!(%node, is_handover, "a node is restarting");
+                        info!(node = %name, is_handover, "a node is restarting");
                         plane.inbox.notice(node, Restart { announced: steady(), is_handover });
                         stream.answer(&Noted).await
                     }
                 };
                 if let Err(error) = served {
-                    debug!(%node, error = chain(&error), "a request of an agent ended early");
+                    debug!(node = %name, error = chain(&error), "a request of an agent ended early");
                 }
             }
         });
         tokio::select! {
-            end = serving => debug!(%node, %end, "an agent's connection ended"),
+            end = serving => debug!(node = %name, %end, "an agent's connection ended"),
             // Without a sender Raft has ended, which says nothing about the node.
             Ok(_) = states.wait_for(|state| !state.nodes.contains_key(&node)) => connection.close(REMOVED),
             // It was downgraded while the raise was being committed. Its next connection is told why it is refused.
@@ -209,7 +213,9 @@ impl AgentPlane {
             }
         });
         self.inbox.attached(node, steady());
-        let _session = Closing { sessions: self.sessions.clone(), inbox: self.inbox.clone(), node, serial };
+        let name = self.raft.state().node_name(node);
+        let _session =
+            Closing { sessions: self.sessions.clone(), inbox: self.inbox.clone(), node, name: name.clone(), serial };
         let Stream { mut sender, mut receiver } = stream;
         let (mut leadership, mut states) = (self.raft.leadership(), self.raft.watch());
         // In which reports were asked for last.
@@ -261,7 +267,7 @@ impl AgentPlane {
                         match sender.send(&message).await {
                             // Ending the session would bring the agent back for the same goal at once, for ever.
                             Err(StreamError::Encode(fault)) => {
-                                error!(%node, number = ?goal.number, fault = chain(&fault), "a goal is too large to send");
+                                error!(node = %name, number = ?goal.number, fault = chain(&fault), "a goal is too large to send");
                             }
                             sent => {
                                 sent?;
@@ -310,14 +316,15 @@ impl AgentPlane {
         let state = self.raft.state();
         let Some(record) = state.nodes.get(&node).filter(|record| record.role == NodeRole::Server) else { return };
         let Some(address) = address.filter(|address| *address != record.address) else { return };
-        info!(%node, from = record.address, to = address, "a server has another address");
+        let name = record.name.clone();
+        info!(node = %name, from = record.address, to = address, "a server has another address");
         let command = Command::MoveNode { node, address: address.to_owned() };
         let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
         let raft = self.raft.clone();
         tokio::spawn(async move {
             if let Err(error) = raft.propose(entry).await {
                 // It says so again with its next session.
-                warn!(%node, error = chain(&error), "the new address of a server could not be saved");
+                warn!(node = %name, error = chain(&error), "the new address of a server could not be saved");
             }
         });
     }
@@ -331,7 +338,7 @@ impl AgentPlane {
         });
         match issued {
             Ok(issued) => {
-                info!(%node, "the certificate of a node was renewed");
+                info!(node = %state.node_name(node), "the certificate of a node was renewed");
                 Renewed::Certificate(issued)
             }
             Err(error) => Renewed::Failed { failed: chain(&error) },
@@ -384,6 +391,7 @@ struct Closing {
     sessions: Sessions,
     inbox: Arc<Inbox>,
     node: NodeId,
+    name: String,
     serial: u64,
 }
 
@@ -391,7 +399,7 @@ impl Drop for Closing {
     fn drop(&mut self) {
         if self.sessions.close(self.node, self.serial) {
             self.inbox.gone(self.node);
-            info!(node = %self.node, "agent disconnected");
+            info!(node = %self.name, "agent disconnected");
         }
     }
 }
@@ -452,7 +460,7 @@ pub mod tests {
             let errand = Errand::Logs(LogsErrand { replica, service, module, since, tail, follow });
             let mut resting = Vec::new();
             for _ in 0..RESTING {
-                resting.push(sessions.errand(NODE, &errand).await.unwrap());
+                resting.push(sessions.errand(NODE, "worker", &errand).await.unwrap());
             }
             for _ in 0..RESTING {
                 timeout(SOON, told.recv()).await.expect("they hold each other up").unwrap();

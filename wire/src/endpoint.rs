@@ -93,7 +93,7 @@ impl fmt::Display for Wanted {
         match self {
             Wanted::Anyone => f.write_str("a node"),
             Wanted::Control => f.write_str("a control node"),
-            Wanted::Node(node) => write!(f, "node {node}"),
+            Wanted::Node(node) => write!(f, "node ID {}", node.0),
             Wanted::Raft(raft) => write!(f, "the voter with raft id {raft}"),
         }
     }

@@ -93,8 +93,8 @@ impl Peer {
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Peer::Node { node, raft: None } => write!(f, "node {node}"),
-            Peer::Node { node, raft: Some(raft) } => write!(f, "node {node} (raft {raft})"),
+            Peer::Node { node, raft: None } => write!(f, "node ID {}", node.0),
+            Peer::Node { node, raft: Some(raft) } => write!(f, "node ID {} (raft {raft})", node.0),
             Peer::User { token } => write!(f, "user {token}"),
             Peer::Anonymous => f.write_str("anonymous"),
         }

@@ -262,7 +262,7 @@ async fn the_node_that_answers_must_be_the_one_that_is_wanted() {
         assert!(matches!(&error, DialError::Stranger { stranger: Stranger::Other { .. }, .. }), "{error:?}");
     }
     let text = dial(own(), address, Plane::Peer, Wanted::Raft(20)).await.unwrap_err().to_string();
-    assert!(text.contains("it is node n1 (raft 10), not the voter with raft id 20"), "{text}");
+    assert!(text.contains("it is node ID 1 (raft 10), not the voter with raft id 20"), "{text}");
 }
 
 #[tokio::test]

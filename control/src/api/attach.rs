@@ -22,7 +22,7 @@ pub async fn attach(
     let opened = async {
         let (replica, node) = container(core, caller, service, attempt, resume).await?;
         let errand = Errand::Attach { replica, resume_at: resume.map(|resume| resume.offset) };
-        core.sessions.errand(node, &errand).await.map_err(|error| failed(chain(&error)))
+        core.call_agent(node, &errand).await.map_err(|error| failed(chain(&error)))
     };
     let mut agent = match opened.await {
         Ok(agent) => agent,

@@ -199,8 +199,8 @@ pub(super) async fn look_at_images(core: &Core, state: &State, put: &mut PutServ
     for (node, answer) in futures_util::future::join_all(asked).await {
         match answer {
             Ok(Ok(images)) => drop(put.images.insert(node, images)),
-            Ok(Err(reason)) => warn!(%node, reason, "the node's images are unknown"),
-            Err(_) => warn!(%node, "the node's images are unknown: it did not answer in time"),
+            Ok(Err(reason)) => warn!(node = %state.node_name(node), reason, "the node's images are unknown"),
+            Err(_) => warn!(node = %state.node_name(node), "the node's images are unknown: it did not answer in time"),
         }
     }
     put.note_built();
@@ -208,7 +208,7 @@ pub(super) async fn look_at_images(core: &Core, state: &State, put: &mut PutServ
 }
 
 async fn images_on(core: &Core, node: NodeId, names: BTreeSet<String>) -> Result<BTreeMap<String, LocalImage>, String> {
-    let mut stream = core.sessions.errand(node, &Errand::Images(names)).await.map_err(|error| chain(&error))?;
+    let mut stream = core.call_agent(node, &Errand::Images(names)).await.map_err(|error| chain(&error))?;
     match stream.next::<Images>().await {
         Ok(Some(Images::Here(images))) => Ok(images),
         Ok(Some(Images::Failed { failed })) => Err(failed),

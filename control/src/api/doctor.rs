@@ -4,6 +4,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use orca_cluster::doctor::{self, Finding};
+use orca_cluster::id::NodeId;
 use orca_cluster::resource::Memory;
 use orca_wire::message::client::Response;
 
@@ -43,7 +44,12 @@ fn raft(core: &Core) -> Finding {
     let finding = match metrics.leader {
         Some(leader) if behind == 0 => Finding::good(
             "raft",
-            format!("{leader} is the leader; term {}, voters: {}", metrics.term.0, metrics.voters.len()),
+            format!(
+                "{} is the leader; term {}, voters: {}",
+                core.raft.state().node_name(NodeId(leader.0)),
+                metrics.term.0,
+                metrics.voters.len()
+            ),
         ),
         Some(_) => Finding::bad("raft", format!("this node is {behind} entries behind"), "check the disk it writes to"),
         None => Finding::bad("raft", "the control nodes have no leader", "start the control nodes that are down"),

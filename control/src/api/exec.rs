@@ -32,7 +32,7 @@ pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream
     let Connect { service, replica, port } = connect;
     let opened = async {
         let (replica, node) = running(core, caller, &service, replica).await?;
-        core.sessions.errand(node, &Errand::Connect { replica, port }).await.map_err(|error| failed(chain(&error)))
+        core.call_agent(node, &Errand::Connect { replica, port }).await.map_err(|error| failed(chain(&error)))
     };
     match opened.await {
         Ok(errand) => bridge(stream, errand).await,
@@ -52,7 +52,7 @@ async fn open(core: &Arc<Core>, caller: &Caller, exec: Exec) -> Result<Stream, R
     let announcement = Announcement { kind: Kind::Executed, service: Some(service), replica: Some(id), text };
     core.propose(caller, Command::Announce(vec![announcement])).await?;
     let errand = Errand::Exec(ExecErrand { replica: id, command, terminal, stdin });
-    core.sessions.errand(node, &errand).await.map_err(|error| failed(chain(&error)))
+    core.call_agent(node, &errand).await.map_err(|error| failed(chain(&error)))
 }
 
 /// A replica that the caller may reach into, and its node: the one that is meant, or a ready one.

@@ -51,12 +51,13 @@ const FAILURES_UNTOLD: u32 = 1;
 struct Broken {
     replica: ReplicaId,
     node: NodeId,
+    node_name: String,
     reason: String,
 }
 
 impl fmt::Display for Broken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Broken { replica, node, reason } = self;
+        let Broken { replica, node_name: node, reason, .. } = self;
         write!(f, "the log of {replica} on {node} could not be read to its end: {reason}")
     }
 }
@@ -116,6 +117,7 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
         && let Some((_, node)) = sources.iter().find(|(_, node)| !connected.contains(node))
         && !sources.iter().any(|(_, node)| connected.contains(node))
     {
+        let node = core.raft.state().node_name(*node);
         return Err(failed(format!("the logs are on {node}, which is not connected")));
     }
 
@@ -155,11 +157,11 @@ fn sources(core: &Core, state: &State, query: &LogsQuery) -> BTreeSet<(ReplicaId
 async fn past(core: &Arc<Core>, query: &LogsQuery) -> BTreeSet<(ReplicaId, NodeId)> {
     let asked = core.sessions.connected().into_iter().map(|node| async move {
         let errand = Errand::PastLogs(query.service.clone());
-        let answer = async { core.sessions.errand(node, &errand).await.ok()?.next::<PastLogs>().await.ok()? };
+        let answer = async { core.call_agent(node, &errand).await.ok()?.next::<PastLogs>().await.ok()? };
         match timeout(PAST_WAIT_MAX, answer).await {
             Ok(Some(PastLogs::Here(replicas))) => replicas.into_iter().map(|replica| (replica, node)).collect(),
             Ok(Some(PastLogs::Failed { failed })) => {
-                warn!(%node, failed, "the logs of removed replicas cannot be read");
+                warn!(node = %core.raft.state().node_name(node), failed, "the logs of removed replicas cannot be read");
                 Vec::new()
             }
             Ok(None) | Err(_) => Vec::new(),
@@ -374,9 +376,9 @@ async fn pass_on(
     to: &mpsc::Sender<Read>,
 ) -> (Option<Timestamp>, Result<(), Broken>) {
     let replica = errand.replica;
-    let broken = |reason| Err(Broken { replica, node, reason });
+    let broken = |reason| Err(Broken { replica, node, node_name: core.raft.state().node_name(node), reason });
     let mut last = None;
-    let mut stream = match core.sessions.errand(node, &Errand::Logs(errand)).await {
+    let mut stream = match core.call_agent(node, &Errand::Logs(errand)).await {
         Ok(stream) => stream,
         Err(error) => return (last, broken(chain(&error))),
     };

@@ -90,7 +90,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     let raft = (role == NodeRole::Server).then_some(node.0);
     let authority = open_authority(&state, &core.vault).map_err(|error| failed(chain(&error)))?;
     let issued = authority.issue_node(&key.0, node, raft, now()).map_err(|error| invalid(chain(&error), None))?;
-    info!(%node, name, version, %source, ?role, "a machine has joined");
+    info!(node = %name, name, version, %source, ?role, "a machine has joined");
     let cluster = state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default();
     Ok(Response::Joined(Box::new(Joined { node, role, issued, cluster, servers: servers_of(&state) })))
 }
@@ -156,8 +156,7 @@ pub async fn turn_dataplane(core: &Core, caller: &Caller, node: &str, on: bool) 
     let state = core.read().await?;
     let id = named(&state, node)?;
     let turned = async {
-        let mut stream =
-            core.sessions.errand(id, &Errand::TurnDataPlane { on }).await.map_err(|error| chain(&error))?;
+        let mut stream = core.call_agent(id, &Errand::TurnDataPlane { on }).await.map_err(|error| chain(&error))?;
         stream.next_within::<Turned>(TURN_MAX).await.map_err(|error| chain(&error))
     };
     let why = match turned.await {

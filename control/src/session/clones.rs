@@ -41,13 +41,13 @@ impl AgentPlane {
             tokio::time::sleep(REFUSAL_PAUSE).await;
         }
         let (state, address) = (self.raft.state(), connection.remote_address().ip().to_canonical());
+        let name = state.node_name(node);
         connection.close(CLONED);
         let is_leader = self.raft.leadership().borrow().is_some();
         if !is_leader || !self.sessions.with(|held| held.reported_clones.insert((node, address))) {
-            debug!(%node, %address, "a clone of a node is refused");
+            debug!(node = %name, %address, "a clone of a node is refused");
             return;
         }
-        let name = state.node_name(node);
         warn!(node = name, %address, "a second machine uses the identity of a node, and is refused");
         let text = format!(
             "the machine at {address} is a clone of node {name} and was refused; stop Orca there, delete its data \

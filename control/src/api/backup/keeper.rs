@@ -268,9 +268,9 @@ async fn ask(core: &Core, node: NodeId, access: &Access, task: BackupTask) -> As
     let access = Access { expected: state.backups.expects(node, &access.repository), ..access.clone() };
     let errand = Errand::Backup(Box::new(BackupErrand { access, task }));
     let name = state.node_name(node);
-    match core.sessions.errand(node, &errand).await {
+    match core.call_agent(node, &errand).await {
         Ok(stream) => Asked { node: name, stream: Some(stream), ended: Ok(()) },
-        Err(error) => Asked { stream: None, ended: Err(format!("{name}: {}", chain(&error))), node: name },
+        Err(error) => Asked { stream: None, ended: Err(chain(&error)), node: name },
     }
 }
 

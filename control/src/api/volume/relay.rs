@@ -29,9 +29,9 @@ pub struct Transfer {
 impl Transfer {
     pub async fn open(core: &Core, node: NodeId, errand: TransferErrand) -> Result<Transfer, String> {
         let name = core.raft.state().node_name(node);
-        match core.sessions.errand(node, &Errand::Transfer(Box::new(errand))).await {
+        match core.call_agent(node, &Errand::Transfer(Box::new(errand))).await {
             Ok(stream) => Ok(Transfer { node: name, stream }),
-            Err(error) => Err(format!("{name}: {}", chain(&error))),
+            Err(error) => Err(chain(&error)),
         }
     }
 }
