@@ -55,7 +55,7 @@ impl Cipher {
     }
 
     fn decrypt(&self, message: &[u8]) -> io::Result<Vec<u8>> {
-        let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "its authentication tag is wrong");
+        let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "invalid authentication tag");
         let (nonce, rest) = message.split_first_chunk::<NONCE_BYTES>().ok_or_else(corrupt)?;
         let (ciphertext, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or_else(corrupt)?;
         let mut plain = ciphertext.to_vec();

@@ -190,7 +190,7 @@ impl Creation {
             (files, bytes) = (files + changed.0, bytes + changed.1);
         }
         Ok(Fault::Volume(format!(
-            "checking {files} files and copying {} of changed files does not fit in the pause limit of {:?}",
+            "checking {files} files and copying {} of changed files would exceed the pause limit of {:?}",
             Memory(bytes),
             self.pause
         )))
@@ -269,7 +269,7 @@ fn all_or_none<T>(
 
 /// `why` is the reason that the snapshots are not point-in-time.
 fn described(made: &[SnapshotFile], why: Option<&str>) -> Result<Vec<Snapshot>> {
-    let unnamed = || Fault::Volume("the repository lost the snapshot's name".to_owned());
+    let unnamed = || Fault::Volume("the repository did not store the snapshot's name".to_owned());
     made.iter().map(|made| Ok(Snapshot { why: why.map(str::to_owned), ..known(made).ok_or_else(unnamed)? })).collect()
 }
 

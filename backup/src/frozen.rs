@@ -40,7 +40,7 @@ pub fn changed(known: &Known, volume: &Volume) -> (usize, u64) {
 pub enum Fault {
     #[error("copying the changed files exceeded the pause limit")]
     Late,
-    #[error("there is too little free disk space for a copy of the changed files")]
+    #[error("there is not enough free disk space to copy the changed files")]
     Space,
     #[error("{0}")]
     Other(String),
@@ -345,7 +345,7 @@ impl Read for Reading {
             }
             Err(error) => {
                 if error.kind() != io::ErrorKind::Interrupted {
-                    self.seen.fault(format!("a copy of what changed cannot be read: {error}"));
+                    self.seen.fault(format!("cannot read the copy of the changed files: {error}"));
                 }
                 Err(error)
             }

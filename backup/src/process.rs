@@ -16,9 +16,9 @@ const WORDS_MAX: u64 = 4 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    #[error("the process for backups cannot be started")]
+    #[error("cannot start the backup process")]
     Start(#[source] io::Error),
-    #[error("the process for backups ended early{0}")]
+    #[error("the backup process exited unexpectedly{0}")]
     Died(String),
 }
 

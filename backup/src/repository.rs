@@ -45,21 +45,24 @@ pub enum Fault {
     S3(#[from] s3::Fault),
     #[error(transparent)]
     Lock(#[from] LockError),
-    #[error("there is no repository at {0}; the first backup makes one")]
+    #[error("there is no repository at {0}; the first backup creates it")]
     Missing(Place),
     #[error(
-        "there is no repository at {0} any more; is its disk mounted? To begin a new one there, deploy cluster.toml once \
-         without `[backup]`"
+        "there is no repository at {0} any more; check that its disk is mounted. To create a new repository there, \
+         deploy cluster.toml once without `[backup]`"
     )]
     Gone(Place),
-    #[error("there is no directory for the repository {0}; is its disk mounted? If so, make the directory above it")]
+    #[error(
+        "there is no directory for the repository {0}; check that its disk is mounted, then create the parent \
+         directory"
+    )]
     NoParent(Place),
     #[error(
-        "the repository {0} has lost its file `config`; bring it back from a copy of the repository, or set another \
-         `repository`"
+        "the `config` file of the repository {0} is missing; restore it from a copy of the repository, or set \
+         another `repository`"
     )]
     NoConfig(Place),
-    #[error("the key does not open the repository {0}; `orca backup key --set` takes the key that it was made with")]
+    #[error("the key does not open the repository {0}; set the repository's original key with `orca backup key --set`")]
     Locked(Place),
     #[error("{0}")]
     Volume(String),
@@ -257,7 +260,7 @@ impl Opened {
         let plan = repository.prepare_restore(&options, files, &destination, true)?;
         let differs = plan.stats.files.restore + plan.stats.files.modify + plan.stats.dirs.restore;
         if plan.restore_size > 0 || differs > 0 {
-            return Err(Fault::Volume(format!("{differs} files are not what the backup says after they were written")));
+            return Err(Fault::Volume(format!("{differs} restored files do not match the backup")));
         }
         let directory = fs::File::open(into).map_err(file)?;
         rustix::fs::syncfs(&directory).map_err(|error| file(error.into()))?;

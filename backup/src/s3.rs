@@ -55,9 +55,9 @@ pub struct S3 {
 pub enum Fault {
     #[error(transparent)]
     Unanswered(#[from] outbound::Fault),
-    #[error("the server answers {status}{words}")]
+    #[error("the server responded with {status}{words}")]
     Refused { status: StatusCode, code: String, words: String },
-    #[error("the server's answer cannot be understood: {0}")]
+    #[error("invalid response from the server: {0}")]
     Unclear(String),
     #[error("`{0}` is not the address of an S3 server")]
     Address(String),
@@ -152,7 +152,7 @@ impl S3 {
             found.extend(page.files);
             match page.continuation_token {
                 None => return Ok(found),
-                next if next == token => return Err(Fault::Unclear("it repeats a page of the listing".to_owned())),
+                next if next == token => return Err(Fault::Unclear("the listing repeats a page".to_owned())),
                 next => token = next,
             }
         }
@@ -197,7 +197,7 @@ impl S3 {
         let bytes = answer.into_body();
         match range {
             Some((_, length)) if bytes.len() != length as usize => {
-                Err(Fault::Unclear(format!("{} bytes came instead of {length}", bytes.len())))
+                Err(Fault::Unclear(format!("received {} bytes instead of {length}", bytes.len())))
             }
             _ => Ok(bytes),
         }

@@ -58,7 +58,7 @@ impl Seen {
         }
         let wanted = self.files.load(Ordering::Relaxed).saturating_sub(self.gone.load(Ordering::Relaxed));
         if files < wanted {
-            return Err(format!("only {files} of {wanted} files arrived in the repository"));
+            return Err(format!("only {files} of {wanted} files were stored in the repository"));
         }
         Ok(())
     }

@@ -35,7 +35,7 @@ impl Read for Input {
         }
         let read = io::stdin().lock().read(&mut buffer[..most])?;
         if read == 0 {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the state ended early"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the cluster state is truncated"));
         }
         self.left -= read as u64;
         Ok(read)
@@ -93,7 +93,8 @@ impl Opened {
         reader: impl Read + Send + 'static,
     ) -> Result<StateBackup> {
         let time = jiff::Timestamp::from_millisecond(i64::try_from(at.0).unwrap_or(i64::MAX));
-        let time = time.map_err(|error| Fault::Volume(format!("the state's time is none: {error}")))?;
+        let time =
+            time.map_err(|error| Fault::Volume(format!("the timestamp of the cluster state is invalid: {error}")))?;
         let mut options = SnapshotOptions::default();
         (options.host, options.command) = (Some(host.to_owned()), Some("orca backup create".to_owned()));
         options.time = Some(time.to_zoned(jiff::tz::TimeZone::UTC));
@@ -114,10 +115,10 @@ impl Opened {
         let draft = archiver.write(&source, &path(), &path(), snapshot, None)?;
         let arrived = draft.summary.total_bytes_processed;
         if arrived != bytes {
-            return Err(Fault::Volume(format!("only {arrived} of {bytes} bytes of the state arrived")));
+            return Err(Fault::Volume(format!("received only {arrived} of {bytes} bytes of the cluster state")));
         }
         known_state(&archiver.commit(draft)?)
-            .ok_or_else(|| Fault::Volume("the repository lost the snapshot's name".to_owned()))
+            .ok_or_else(|| Fault::Volume("the repository did not store the snapshot's name".to_owned()))
     }
 
     /// Writes the file of a backup, whose every piece is compared with the hash that it is known by.
@@ -125,7 +126,7 @@ impl Opened {
         let _lock = self.lock_for_reading()?;
         let mut found = self.states()?;
         found.retain(|snapshot| snapshot.id.to_hex().as_str() == id);
-        let gone = || Fault::Volume(format!("there is no backup {id} of the cluster's state any more"));
+        let gone = || Fault::Volume(format!("backup {id} of the cluster state no longer exists"));
         let snapshot = found.pop().ok_or_else(gone)?;
         let backup = known_state(&snapshot).ok_or_else(gone)?;
         let repository = self.repository.to_indexed()?;

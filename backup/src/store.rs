@@ -99,9 +99,7 @@ fn damaged(text: &str) -> Option<String> {
 }
 
 fn damage(what: &str) -> String {
-    format!(
-        "the repository is damaged: {what}; bring it back from a copy of the repository, or set another `repository`"
-    )
+    format!("the repository is corrupt: {what}; restore it from a copy of the repository, or set another `repository`")
 }
 
 /// What a check has found, of which there is something.
@@ -112,13 +110,13 @@ pub fn finding(texts: &[String]) -> String {
     }
     let lines = || texts.iter().flat_map(|text| text.lines()).filter(|line| !line.trim().is_empty());
     let line = lines().find(|line| line.contains(OF)).or_else(|| lines().next());
-    format!("the repository is damaged: {}{more}", line.unwrap_or("unknown"))
+    format!("the repository is corrupt: {}{more}", line.unwrap_or("unknown"))
 }
 
 /// In plain words, what the library panicked with while it restored a file.
 pub fn panicked(guidance: &str) -> String {
     match guidance.contains(UNREADABLE) {
-        true => damage("a file below data/, which `restic check --read-data` names"),
+        true => damage("a file in data/ (run `restic check --read-data` to identify it)"),
         false => guidance.to_owned(),
     }
 }

@@ -257,7 +257,7 @@ fn round_trip(world: &World) {
     let broken = world.restore(None, "broken").unwrap_err();
     assert!(!broken.contains("called `Result"), "{broken}");
     let damaged = world.job(Task::Check).unwrap_err();
-    assert!(damaged.contains("the repository is damaged"), "{damaged}");
+    assert!(damaged.contains("the repository is corrupt"), "{damaged}");
 }
 
 #[test]
@@ -325,7 +325,7 @@ fn a_repository_that_is_missing_is_made_only_where_none_was_before() {
     fs::rename(&world.files, world.path("elsewhere")).unwrap();
     fs::create_dir(&world.files).unwrap();
     for refused in [world.create(&[]).unwrap_err(), world.job(Task::List).unwrap_err()] {
-        assert!(refused.contains("is its disk mounted?"), "{refused}");
+        assert!(refused.contains("check that its disk is mounted"), "{refused}");
     }
     assert_eq!(fs::read_dir(&world.files).unwrap().count(), 0);
 }
@@ -338,7 +338,7 @@ fn a_repository_without_its_config_is_left_as_it_is() {
         fs::copy(&config, &aside).unwrap();
         fs::remove_file(&config).unwrap();
         for refused in [world.create(&[]).unwrap_err(), world.job(Task::List).unwrap_err()] {
-            assert!(refused.contains("has lost its file `config`"), "{refused}");
+            assert!(refused.contains("the `config` file of the repository"), "{refused}");
         }
         assert!(!config.exists());
         fs::copy(&aside, &config).unwrap();
@@ -363,7 +363,7 @@ fn damage_is_said_in_plain_words_with_the_file() {
             fs::write(&file, bytes).unwrap();
         }
         let why = world.restore(None, "back").unwrap_err();
-        assert!(why.starts_with(&format!("the repository is damaged: {says}")), "{why}");
+        assert!(why.starts_with(&format!("the repository is corrupt: {says}")), "{why}");
         assert!(!why.contains("rustic") && !why.contains("nonce") && why.lines().count() == 1, "{why}");
     }
 }

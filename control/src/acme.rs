@@ -123,7 +123,7 @@ impl Certifier {
                     let id = match ended {
                         Ok((id, ())) => id,
                         Err(failed) => {
-                            error!(%failed, "the order of a certificate panicked");
+                            error!(%failed, "a certificate order panicked");
                             failed.id()
                         }
                     };
@@ -143,11 +143,11 @@ impl Certifier {
         if certificate::own(state).is_none()
             && let Err(error) = self.put_own(state).await
         {
-            error!(error = chain(&error), "the edge's own certificate authority could not be created");
+            error!(error = chain(&error), "cannot create the edge CA");
             sleep(PROPOSAL_PAUSE).await;
         }
         for host in certificate::under_way(state).filter(|host| !ordered.values().any(|ordered| ordered == host)) {
-            let detail = "another node leads now, or the server was restarted".to_owned();
+            let detail = "the leader changed or the server restarted".to_owned();
             let failure = Failure { at: wall, problem: Problem::Interrupted, detail, retry_at: None };
             self.put(Update::Fail { host: host.to_owned(), failure }).await;
         }
@@ -177,11 +177,13 @@ impl Certifier {
 
     /// Carries one order out, and tells the state how it ended.
     async fn order(self: Arc<Self>, host: String) {
-        let late = || Failed::other(format!("it took longer than {} minutes", ORDER_MAX.as_secs() / 60));
+        let late = || Failed::other(format!("timed out after {} minutes", ORDER_MAX.as_secs() / 60));
         let orders = async {
             for _ in 1..ORDERS_MAX {
                 match self.ordered(&host).await {
-                    Err(Failed { is_nonce: true, detail, .. }) => debug!(host, detail, "the order begins anew"),
+                    Err(Failed { is_nonce: true, detail, .. }) => {
+                        debug!(host, detail, "restarting the certificate order")
+                    }
                     ended => return ended,
                 }
             }
@@ -190,11 +192,11 @@ impl Certifier {
         let ended = timeout(ORDER_MAX, Box::pin(orders)).await.unwrap_or_else(|_| Err(late()));
         let update = match ended {
             Ok(issued) => {
-                info!(host, issuer = issued.issuer, not_after = ?issued.not_after, "a certificate was issued");
+                info!(host, issuer = issued.issuer, not_after = ?issued.not_after, "certificate issued");
                 Update::Issue { host, issued }
             }
             Err(Failed { problem, detail, retry_at, .. }) => {
-                warn!(host, %problem, detail, "no certificate was issued");
+                warn!(host, %problem, detail, "certificate issuance failed");
                 Update::Fail { host, failure: Failure { at: now(), problem, detail, retry_at } }
             }
         };
@@ -220,7 +222,7 @@ impl Certifier {
         let secret = Zeroizing::new(key.serialize_der());
         order.finalize_csr(&request(host, &key)?).await?;
         let pem = order.poll_certificate(&POLLING).await?;
-        let unfit = |error| Failed::other(format!("the authority issued a certificate that cannot be used: {error}"));
+        let unfit = |error| Failed::other(format!("the CA issued an unusable certificate: {error}"));
         let issued = Chain::parse(&pem).map_err(unfit)?;
         issued.check(host, issued.not_before).map_err(unfit)?;
 
@@ -248,7 +250,7 @@ impl Certifier {
                 | AuthorizationStatus::Revoked
                 | AuthorizationStatus::Expired
                 | AuthorizationStatus::Deactivated => {
-                    return Err(Failed::other("the authority gave up the order before it began".to_owned()));
+                    return Err(Failed::other("the CA invalidated the order before validation started".to_owned()));
                 }
             }
             let ways = match proof {
@@ -257,7 +259,7 @@ impl Certifier {
             };
             let is_offered = |way: &ChallengeType| authorization.challenges.iter().any(|one| one.r#type == *way);
             let way = ways.into_iter().find(is_offered);
-            let none = || Failed::other("the authority offers neither HTTP-01 nor TLS-ALPN-01".to_owned());
+            let none = || Failed::other("the CA offers neither HTTP-01 nor TLS-ALPN-01".to_owned());
             let mut challenge = way.and_then(|way| authorization.challenge(way)).ok_or_else(none)?;
             let authorization = challenge.key_authorization().as_str().to_owned();
             let shown = Challenge { token: challenge.token.clone(), authorization };
@@ -271,7 +273,7 @@ impl Certifier {
             ended => Err(match (refusal(order).await, ended) {
                 (Some(why), _) => why,
                 (None, Err(error)) => error.into(),
-                (None, Ok(_)) => Failed::other("the authority refused the order without a reason".to_owned()),
+                (None, Ok(_)) => Failed::other("the CA rejected the order without a reason".to_owned()),
             }),
         }
     }
@@ -284,7 +286,7 @@ impl Certifier {
             Ok(true) => Ok(()),
             Ok(false) => std::future::pending().await,
             Err(_) => {
-                let message = format!("not every proxy has shown the challenge within {} s", SHOW_MAX.as_secs());
+                let message = format!("not all proxies served the challenge within {} s", SHOW_MAX.as_secs());
                 Err(Failed::other(message))
             }
         }
@@ -295,7 +297,7 @@ impl Certifier {
         let Some(account) = certificate::account(state) else { return self.new_account(state).await };
         let credentials = self.open(state, &KeyName::Account, &account.credentials)?;
         let credentials: AccountCredentials = serde_json::from_slice(credentials.expose())
-            .map_err(|_| Failed::other("the account's credentials are damaged".to_owned()))?;
+            .map_err(|_| Failed::other("the ACME account credentials are corrupt".to_owned()))?;
         Ok(Account::builder_with_http(Box::new(self.client().await)).from_credentials(credentials).await?)
     }
 
@@ -332,7 +334,7 @@ impl Certifier {
             return (host, RENEWAL_ASKED_MAX);
         };
         if at != issued.renew_at {
-            info!(host, renew_at = ?at, "the certificate authority suggests another time for the renewal");
+            info!(host, renew_at = ?at, "the CA suggested a different renewal time");
             self.put(Update::RenewAt { host: host.clone(), at }).await;
         }
         (host, again)
@@ -349,12 +351,12 @@ impl Certifier {
             match self.raft.propose(entry).await {
                 Ok(committed) => {
                     if let Applied::Refused(refusal) = &committed.applied {
-                        debug!(%refusal, "a change of the certificates was refused");
+                        debug!(%refusal, "a certificate update was rejected");
                     }
                     return committed.applied;
                 }
                 Err(error) => {
-                    warn!(error = chain(&error), "a change of the certificates could not be written");
+                    warn!(error = chain(&error), "cannot save a certificate update");
                     sleep(PROPOSAL_PAUSE).await;
                 }
             }
@@ -426,7 +428,7 @@ fn is_about_replacing(fault: Option<&Fault>) -> bool {
 }
 
 fn request(host: &str, key: &KeyPair) -> Result<Vec<u8>, Failed> {
-    let unfit = |error: rcgen::Error| Failed::other(format!("a certificate cannot have this name: {error}"));
+    let unfit = |error: rcgen::Error| Failed::other(format!("invalid name for a certificate: {error}"));
     let mut params = CertificateParams::new([host.to_owned()]).map_err(unfit)?;
     params.distinguished_name = DistinguishedName::new();
     Ok(params.serialize_request(key).map_err(unfit)?.der().to_vec())
@@ -439,7 +441,7 @@ async fn renewal(account: &Account, chain: &Chain, before: Option<Timestamp>) ->
     let (info, again) = match account.renewal_info(&id).await {
         Ok(answer) => answer,
         Err(error) => {
-            debug!(error = chain_of(&error), "the authority suggests no time for a renewal");
+            debug!(error = chain_of(&error), "the CA did not suggest a renewal time");
             return None;
         }
     };

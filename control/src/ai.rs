@@ -25,19 +25,19 @@ const QUOTED_MAX: usize = 300;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ModelError {
-    #[error("secret {0}, which is its key, is not set: orca secrets set {0} --settings")]
+    #[error("its API key, secret {0}, is not set: orca secrets set {0} --settings")]
     NoKey(String),
-    #[error("its key cannot be sent: it has characters that no header may have")]
+    #[error("its API key contains characters that are invalid in an HTTP header")]
     Key,
-    #[error("the log lines cannot be cleaned of secrets, so nothing was sent: {0}")]
+    #[error("cannot redact secrets from the log lines, so nothing was sent: {0}")]
     Sealed(#[from] VaultError),
     #[error("{}", chain(.0))]
     Unanswered(#[from] Fault),
-    #[error("{host} answers {status}: {said}")]
+    #[error("{host} responded with {status}: {said}")]
     Refused { host: String, status: StatusCode, said: String },
-    #[error("{host} answers something that is no chat completion: {said}")]
+    #[error("the response from {host} is not a chat completion: {said}")]
     Strange { host: String, said: String },
-    #[error("the endpoint `{0}` is no address")]
+    #[error("the endpoint `{0}` is not a valid URL")]
     Address(String),
 }
 

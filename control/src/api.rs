@@ -262,10 +262,11 @@ impl Core {
         let leader = self.raft.metrics().leader;
         let elsewhere = self.raft.members().into_iter().find(|member| Some(member.id) == leader);
         match elsewhere {
-            Some(leader) if leader.id != self.raft.id() => {
-                no_quorum(format!("this node is not the leader; ask {} at {}", leader.name, leader.address))
-            }
-            Some(_) | None => no_quorum("the control nodes have no leader at the moment; try again".to_owned()),
+            Some(leader) if leader.id != self.raft.id() => no_quorum(format!(
+                "this node is not the leader; send the request to {} at {}",
+                leader.name, leader.address
+            )),
+            Some(_) | None => no_quorum("the control nodes currently have no leader; try again".to_owned()),
         }
     }
 
@@ -315,12 +316,12 @@ pub async fn serve(core: Arc<Core>, token: TokenId, connection: Connection) {
                 Err(refused) => reply(stream, Err(refused)).await,
             };
             if let Err(error) = answered {
-                debug!(%source, error = chain(&error), "a request ended early");
+                debug!(%source, error = chain(&error), "request aborted");
             }
         }
     });
     tokio::select! {
-        end = serving => debug!(%source, %end, "a client's connection ended"),
+        end = serving => debug!(%source, %end, "client connection closed"),
         () = core.revoked(&token) => connection.close("the token was revoked or has expired"),
     }
 }
@@ -338,9 +339,11 @@ pub async fn answer_shown(
     if state.join_tokens.contains_key(token) {
         let answer = match request {
             Request::Join(join) => node::join(core, token, source, *join).await,
-            _ => {
-                Err(plain(Reason::Unauthorised, "a join token lets a machine join, and nothing else".to_owned(), None))
-            }
+            _ => Err(plain(
+                Reason::Unauthorised,
+                "a join token can only be used to join a machine to the cluster".to_owned(),
+                None,
+            )),
         };
         return reply(stream, answer).await;
     }
@@ -414,7 +417,7 @@ async fn answer(
         Request::CreateToken(create) => token::create(core, caller, create).await,
         Request::ListTokens => token::list(core, caller).await,
         Request::RevokeToken { id } => token::revoke(core, caller, id).await,
-        Request::Join(_) => Err(invalid("only a join token lets a machine join".to_owned(), None)),
+        Request::Join(_) => Err(invalid("joining a machine requires a join token".to_owned(), None)),
         Request::CreateJoinToken { role, expires } => node::create_join_token(core, caller, role, expires).await,
         Request::SetNodeDuty { node, duty } => node::set_duty(core, caller, &node, duty).await,
         Request::PlanRebalance => rebalance::plan(core, caller).await,
@@ -540,13 +543,13 @@ fn plain(reason: Reason, message: String, hint: Option<&str>) -> Refused {
 
 /// The control plane met its end on the way. What it says names the cause; a change may be in the log all the same.
 fn ended(fatal: &Fatal) -> Refused {
-    let hint = "the request was not acknowledged: when the server works again, check with `orca status` before you \
-                repeat it";
+    let hint = "the request was not acknowledged: when the server has recovered, check with `orca status` before you repeat \
+         it";
     plain(Reason::Failed, format!("the control plane has stopped: {fatal}"), Some(hint))
 }
 
 fn no_quorum(message: String) -> Refused {
-    plain(Reason::NoQuorum, message, Some("`orca doctor` shows which control nodes answer"))
+    plain(Reason::NoQuorum, message, Some("`orca doctor` shows which control nodes are reachable"))
 }
 
 pub fn unauthenticated(nobody: auth::Unauthenticated) -> Refused {
@@ -595,11 +598,12 @@ pub fn refused(refusal: Refusal) -> Refused {
         Refusal::NoWebhook(_) => (Reason::NotFound, Some("`orca webhooks list` lists all webhooks")),
         // Of a service: its webhook is called as it is.
         Refusal::WebhookTaken(name) if name.contains('/') => {
-            let hint = "a service has one; for another repository or branch, run `orca redeploy` in its pipeline";
+            let hint = "a service can have only one webhook; for another repository or branch, run `orca redeploy` in its \
+                 pipeline";
             (Reason::Conflict, Some(hint))
         }
         Refusal::WebhookTaken(_) => {
-            (Reason::Conflict, Some("or give the new one another name: orca webhooks add REPO NAME --infra"))
+            (Reason::Conflict, Some("or give the new webhook another name: orca webhooks add REPO NAME --infra"))
         }
         Refusal::TooManyWebhooks => (Reason::Conflict, None),
         Refusal::Volume(VolumeRefusal::NoVolume(_)) => (Reason::NotFound, None),
@@ -616,7 +620,7 @@ pub fn refused(refusal: Refusal) -> Refused {
         Refusal::Preview(_) => (Reason::Invalid, None),
         Refusal::NothingBefore(_) => (Reason::Conflict, Some("`orca history` shows its revisions")),
         Refusal::Moved { .. } => (Reason::Conflict, Some("plan again")),
-        Refusal::NothingToPromote(_) => (Reason::Conflict, Some("`orca status` shows what it is doing")),
+        Refusal::NothingToPromote(_) => (Reason::Conflict, Some("`orca status` shows its current state")),
         Refusal::Busy { .. }
         | Refusal::Removing(_)
         | Refusal::SecretMoved { .. }
@@ -633,7 +637,7 @@ pub fn refused(refusal: Refusal) -> Refused {
         | Refusal::Several(_)
         | Refusal::TooMuch(_) => (Reason::Invalid, None),
         Refusal::HostTaken { .. } | Refusal::HostOfCluster { .. } => {
-            (Reason::Invalid, Some("or have it deployed with a token that is not limited to a project"))
+            (Reason::Invalid, Some("or deploy it with a token that is not limited to a project"))
         }
         Refusal::TooLong { .. } | Refusal::NoCertificate { .. } => (Reason::Invalid, None),
         Refusal::NoDependency { .. } => (Reason::Invalid, Some("add it to the project, or correct `depends_on`")),

@@ -167,7 +167,7 @@ impl fmt::Display for Verb {
             Verb::ChangeSettings => "change settings of",
             Verb::ChangeNodes => "change nodes of",
             Verb::Diagnose => "examine",
-            Verb::Whoami => "be known to",
+            Verb::Whoami => "identify itself to",
         })
     }
 }
@@ -237,7 +237,7 @@ pub fn authorise(caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), 
 
 /// One answer for every kind of wrong token: it must not reveal which part was wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the token is invalid here: it is unknown, revoked or expired")]
+#[error("the token is invalid: it is unknown, revoked or expired")]
 pub struct Unauthenticated;
 
 /// The token that a caller's certificate, or its connection, names.

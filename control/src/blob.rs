@@ -33,10 +33,10 @@ pub enum BlobError {
     TooLarge(u64),
     #[error(
         "{0} bytes of uploaded modules are not deployed yet, and the limit is {UNUSED_BYTES_MAX}; deploy them, or \
-         wait: each is dropped an hour after its upload"
+         wait: unused modules are deleted one hour after upload"
     )]
     Full(u64),
-    #[error("the module ended after {got} of {size} bytes; send it again")]
+    #[error("the module upload stopped after {got} of {size} bytes; send it again")]
     Short { got: u64, size: u64 },
     #[error("the module has the digest {found}, not {wanted}; send it again")]
     Other { wanted: String, found: String },

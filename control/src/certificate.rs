@@ -19,19 +19,19 @@ const CERTIFICATES_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
-    #[error("the certificate is not in PEM format, which begins with -----BEGIN CERTIFICATE-----")]
+    #[error("the certificate is not in PEM format, which starts with -----BEGIN CERTIFICATE-----")]
     Form,
-    #[error("the certificate is damaged")]
+    #[error("the certificate is corrupt")]
     Damaged,
     #[error("the key is not a private key in PEM format without a password")]
     KeyForm,
     #[error("the key does not belong to the certificate; the first certificate of the chain must be the service's own")]
     OtherKey,
-    #[error("the certificate is not valid for {host}, but for {}", .names.join(", "))]
+    #[error("the certificate is not valid for {host}; it covers {}", .names.join(", "))]
     OtherHost { host: String, names: Vec<String> },
     #[error("the certificate expired on {}", .0.to_minute())]
     Expired(Timestamp),
-    #[error("the certificate is valid from {} only", .0.to_minute())]
+    #[error("the certificate is not valid until {}", .0.to_minute())]
     TooEarly(Timestamp),
 }
 
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(chain.check("shop.test", now), Ok(()));
         assert_eq!(chain.check("api.shop.test", now), Ok(()));
         let other = chain.check("a.api.shop.test", now).unwrap_err().to_string();
-        assert_eq!(other, "the certificate is not valid for a.api.shop.test, but for shop.test, *.shop.test");
+        assert_eq!(other, "the certificate is not valid for a.api.shop.test; it covers shop.test, *.shop.test");
         let expired = chain.check("shop.test", chain.not_after).unwrap_err().to_string();
         assert_eq!(expired, "the certificate expired on 2026-03-01 00:00 UTC");
         assert!(matches!(chain.check("shop.test", Timestamp(0)), Err(ChainError::TooEarly(_))));

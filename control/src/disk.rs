@@ -78,7 +78,7 @@ impl Disk {
         let look = Look { begun: Instant::now(), ended };
         // Without a thread nothing is known, which is not that it hangs.
         if let Err(error) = thread::Builder::new().name("orca-disk".to_owned()).spawn(write) {
-            tracing::warn!(%error, "no thread could be started to check the disk");
+            tracing::warn!(%error, "cannot start a thread to check the disk");
         }
         *last = Some(look.clone());
         look

@@ -307,11 +307,11 @@ async fn propose(raft: Raft, entry: Entry) {
     match raft.propose(entry).await {
         Ok(Committed { index, applied }) => debug!(index, ?applied, "decided"),
         Err(error @ (ProposeError::NotLeader { .. } | ProposeError::NoQuorum | ProposeError::Unknown(_))) => {
-            warn!(error = chain(&error), "a decision could not be written");
+            warn!(error = chain(&error), "cannot commit a leader decision");
             sleep(PROPOSAL_PAUSE).await;
         }
         Err(error @ (ProposeError::TooLarge { .. } | ProposeError::Unsupported(_) | ProposeError::Fatal(_))) => {
-            error!(error = chain(&error), "a decision could not be written");
+            error!(error = chain(&error), "cannot commit a leader decision");
             sleep(PROPOSAL_PAUSE).await;
         }
     }

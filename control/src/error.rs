@@ -18,9 +18,9 @@ use crate::vault::VaultError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("the cluster could not be founded")]
+    #[error("cannot bootstrap the cluster")]
     Found(#[from] FoundError),
-    #[error("cannot find out whether there is a store at {}", path.display())]
+    #[error("cannot check whether a store exists at {}", path.display())]
     Store {
         path: PathBuf,
         #[source]
@@ -54,7 +54,7 @@ pub enum StartError {
     )]
     PlainHttp { address: SocketAddr },
     #[error(
-        "this machine's clock says {}, but the certificate of this node is valid from {}; set the clock",
+        "this machine's clock shows {}, but the certificate of this node is valid from {}; set the clock",
         .clock.to_minute(), .from.to_minute()
     )]
     TooEarly { clock: Timestamp, from: Timestamp },

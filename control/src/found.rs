@@ -114,8 +114,8 @@ pub fn untold(layout: &Layout) -> Option<Founded> {
         .inspect_err(|error| {
             warn!(
                 path = %kept.display(), error,
-                "the message for the founder of the cluster cannot be read; `orca up` and `orca status` on this \
-                 machine use the identity next to it"
+                "cannot read the saved bootstrap message; `orca up` and `orca status` on this machine use the \
+                 identity stored next to it"
             );
         })
         .ok()
@@ -131,11 +131,11 @@ impl std::fmt::Debug for Founded {
 pub enum FoundError {
     #[error(transparent)]
     Vault(#[from] VaultError),
-    #[error("the first certificate could not be made")]
+    #[error("cannot issue the first certificate")]
     Authority(#[from] AuthorityError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("the node's sealing key could not be made")]
+    #[error("cannot generate the node's sealing key")]
     Sealing(#[from] SealError),
     #[error(transparent)]
     File(#[from] PrivateFileError),
@@ -146,12 +146,12 @@ pub enum FoundError {
         source: io::Error,
     },
     #[error(
-        "{} contains no cluster, but there is an unseal key {} of one; mount the disk with the cluster's data, or \
-         restore the data; if you want a new cluster, move that key away", data.display(), key.display()
+        "{} contains no cluster, but the unseal key {} exists; mount the disk with the cluster's data, or restore \
+         the data; to create a new cluster, move that key away", data.display(), key.display()
     )]
     OlderKey { data: PathBuf, key: PathBuf },
     #[error(
-        "this node has an identity in {}, but its store {} is missing; mount or restore the store; if you want a new \
+        "this node has an identity in {}, but its store {} is missing; mount or restore the store; to create a new \
          cluster, remove the identity", node.display(), store.display()
     )]
     OlderNode { node: PathBuf, store: PathBuf },
@@ -181,7 +181,7 @@ impl PeerTransport for Alone {
         _: bytes::Bytes,
         _: Duration,
     ) -> Result<bytes::Bytes, CallError> {
-        Err(CallError::Unreachable(format!("{to} is not possible: the cluster is being created")))
+        Err(CallError::Unreachable(format!("cannot reach {to}: the cluster is being created")))
     }
 }
 

@@ -257,7 +257,11 @@ impl Door {
 /// Without its state a node knows no tokens: who shows one from elsewhere may be anybody, and is told no details.
 fn told(dialer: &Dialer<'_>, why: &str) -> String {
     let is_known = !matches!(dialer.peer, Peer::Anonymous) || dialer.address.ip().to_canonical().is_loopback();
-    if is_known { why.to_owned() } else { "the control plane is not open there; see that server's log".to_owned() }
+    if is_known {
+        why.to_owned()
+    } else {
+        "the control plane is unavailable on that server; see that server's log".to_owned()
+    }
 }
 
 fn admit_user(

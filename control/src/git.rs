@@ -48,7 +48,7 @@ const REFERENCE: &str = "refs/heads/followed";
 pub enum GitError {
     #[error("`git` cannot be run on this server; install it (Debian: apt-get install git)")]
     Missing,
-    #[error("the git of this server is older than {}.{}; update it", VERSION_MIN.0, VERSION_MIN.1)]
+    #[error("git on this server is older than {}.{}; update it", VERSION_MIN.0, VERSION_MIN.1)]
     TooOld,
     #[error("{0}")]
     Refused(String),
@@ -59,27 +59,27 @@ pub enum GitError {
         source: io::Error,
     },
     #[error(
-        "{host} has no public address; if it is your own Git host, an administrator can add it to `allow_hosts` below \
-         [gitops] in cluster.toml"
+        "{host} has no public address; if it is your own Git host, an administrator can add it to `allow_hosts` \
+         under [gitops] in cluster.toml"
     )]
     Private { host: String },
     #[error("{repo} cannot be fetched: {why}")]
     Fetch { repo: Repo, why: String },
-    #[error("{repo} cannot be fetched: its host redirects to another address; use the one that it shows for cloning")]
+    #[error("{repo} cannot be fetched: its host redirects to another address; use the clone URL that the host shows")]
     Redirected { repo: Repo },
     #[error(
-        "the SSH host key of {host} has changed, so another machine may answer for it; if the key was changed on purpose, \
-         run this on each server: ssh-keygen -R {host} -f {}",
+        "the SSH host key of {host} has changed, so another machine may be impersonating it; if the key was changed \
+         on purpose, run this on each server: ssh-keygen -R {host} -f {}",
         .known_hosts.display()
     )]
     OtherKey { host: String, known_hosts: PathBuf },
     #[error("fetching {repo} took longer than {} s", FETCH_MAX.as_secs())]
     Slow { repo: Repo },
-    #[error("the repository has more than {FILES_MAX} files, or more than {} MiB of them", BYTES_MAX >> 20)]
+    #[error("the repository has more than {FILES_MAX} files or is larger than {} MiB", BYTES_MAX >> 20)]
     TooLarge,
     #[error("git failed: {0}")]
     Failed(String),
-    #[error("the copy of the repository cannot be written")]
+    #[error("cannot write the repository mirror")]
     Write(#[from] io::Error),
 }
 
@@ -300,7 +300,7 @@ impl Mirror {
 
     async fn output(&self, arguments: &[&str]) -> Result<Output, GitError> {
         let ended = timeout(LOCAL_MAX, self.command(&[]).args(arguments).output()).await;
-        let slow = |_| GitError::Failed(format!("it took longer than {} s", LOCAL_MAX.as_secs()));
+        let slow = |_| GitError::Failed(format!("timed out after {} s", LOCAL_MAX.as_secs()));
         Ok(ended.map_err(slow)??)
     }
 
@@ -364,8 +364,8 @@ async fn address(repo: &Repo, rules: &GitOps) -> Result<IpAddr, GitError> {
 
 /// What it means that a fetch has failed, by what Git and SSH wrote.
 fn refusal(repo: &Repo, said: &str, known_hosts: &Path) -> GitError {
-    const LOGIN: &str = "it does not exist, or its host asks for a login; for a private repository, name a secret with a \
-                         token or an SSH key as its `credential`";
+    const LOGIN: &str = "it does not exist, or its host requires authentication; for a private repository, set `credential` to a \
+         secret that contains a token or an SSH key";
     let says = |texts: &[&str]| texts.iter().any(|text| said.contains(text));
     if says(&["HOST IDENTIFICATION HAS CHANGED"]) {
         return GitError::OtherKey { host: repo.host().to_owned(), known_hosts: known_hosts.to_owned() };
@@ -383,7 +383,7 @@ fn complaint(text: &str) -> String {
     let fatal = lines().find_map(|line| line.strip_prefix("fatal: "));
     // Then SSH has said why.
     let fatal = fatal.filter(|line| !line.starts_with("Could not read from remote repository"));
-    let line = fatal.or_else(|| lines().next()).unwrap_or("it said nothing");
+    let line = fatal.or_else(|| lines().next()).unwrap_or("no error output");
     let timed = line.split_once(" after ").and_then(|(before, rest)| Some((before, rest.split_once(" ms")?)));
     let line = match timed {
         Some((before, (time, after))) if time.parse::<u64>().is_ok() => format!("{before}{after}"),
@@ -424,7 +424,7 @@ mod tests {
         let repo: Repo = url.parse().expect("an address");
         let told = |said: &str| refusal(&repo, said, Path::new("/git/known_hosts")).to_string();
         let unable = format!("fatal: unable to access '{url}/': ");
-        assert!(told(&format!("{unable}The requested URL returned error: 301")).contains("shows for cloning"));
+        assert!(told(&format!("{unable}The requested URL returned error: 301")).contains("use the clone URL"));
         let key = "@@@@@@@@@@\n@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @\n@@@@@@@@@@\n";
         assert!(told(key).ends_with("ssh-keygen -R git.example.com -f /git/known_hosts"), "{}", told(key));
         assert!(told("fatal: Authentication failed for 'x'").contains("`credential`"));

@@ -25,7 +25,7 @@ pub async fn carry_out(core: Arc<Core>) -> Infallible {
 /// One term. Ends by being dropped, or when Raft is over.
 async fn lead(core: &Arc<Core>) {
     if let Err(error) = remove_copies(&directory(core)).await {
-        debug!(%error, "there are no copies of repositories to remove");
+        debug!(%error, "no repository mirrors to remove");
     }
     let mut states = core.raft.watch();
     let mut tasks = JoinSet::new();
@@ -67,7 +67,7 @@ async fn lead(core: &Arc<Core>) {
                 let id = match ended {
                     Ok((id, ())) => id,
                     Err(failed) => {
-                        error!(%failed, "carrying a push out panicked");
+                        error!(%failed, "processing a push panicked");
                         failed.id()
                     }
                 };

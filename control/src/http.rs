@@ -170,8 +170,8 @@ async fn serve_within(
                 Ok(Ok(Greeted::Tls(stream))) => {
                     serve_one(service, *stream, Origin { is_local: false, ..origin }, told).await;
                 }
-                Ok(Err(error)) => debug!(%source, %error, "an HTTP connection did not begin"),
-                Err(_) => debug!(%source, "an HTTP connection said nothing"),
+                Ok(Err(error)) => debug!(%source, %error, "cannot establish an HTTP connection"),
+                Err(_) => debug!(%source, "an HTTP connection sent no data"),
             }
         });
     }
@@ -200,9 +200,9 @@ async fn greet(mut socket: TcpStream, tls: Option<TlsAcceptor>, is_local: bool) 
         socket.shutdown().await?;
         // What is unread when a socket is closed takes the answer with it.
         tokio::io::copy(&mut socket.take(HEAD_BYTES_MAX as u64), &mut tokio::io::sink()).await?;
-        return Err(io::Error::other("it was not encrypted"));
+        return Err(io::Error::other("the connection is not encrypted"));
     }
-    let tls = tls.ok_or_else(|| io::Error::other("there is no certificate before the control plane is open"))?;
+    let tls = tls.ok_or_else(|| io::Error::other("no certificate is available until the control plane has started"))?;
     Ok(Greeted::Tls(Box::new(tls.accept(socket).await?)))
 }
 
@@ -237,7 +237,7 @@ async fn serve_one(
                 Pin::new(&mut serving).graceful_shutdown();
             }
             () = &mut evicted, if !is_leaving => {
-                debug!(%source, "an HTTP connection gives up its place");
+                debug!(%source, "evicting an HTTP connection");
                 is_leaving = true;
                 // Somebody without a token has nothing under way that is worth the wait.
                 if !slot.is_held() {
@@ -252,18 +252,18 @@ async fn serve_one(
     let parts = serving.into_parts();
     let mut socket = parts.io.into_inner();
     if let Err(error) = &served {
-        debug!(%source, %error, "an HTTP connection ended early");
+        debug!(%source, %error, "an HTTP connection closed early");
         // One that rests between two requests is not late with anything.
         if error.is_timeout() && !parts.read_buf.is_empty() {
-            let late = Problem::late("the request header did not end", patience.head);
+            let late = Problem::late("the request header was not completed", patience.head);
             let told = async { socket.write_all(&written(late).await).await };
             if let Ok(Err(error)) = timeout(LEAVING_MAX, told).await {
-                debug!(%source, %error, "it could not be notified");
+                debug!(%source, %error, "cannot notify the client");
             }
         }
     }
     if let Ok(Err(error)) = timeout(LEAVING_MAX, socket.shutdown()).await {
-        debug!(%source, %error, "an HTTP connection broke before it was closed");
+        debug!(%source, %error, "an HTTP connection failed before it was closed");
     }
 }
 
@@ -321,12 +321,12 @@ mod tests {
         let head = Patience { head: AT_ONCE, ..PATIENT };
         let late = answer(head, b"POST /length HTTP/1.1\r\nhost: local").await;
         assert!(late.starts_with("HTTP/1.1 408 Request Timeout\r\n") && late.contains("connection: close"), "{late}");
-        assert!(late.contains("\"reason\":\"timed_out\"") && late.contains("the request header did not"), "{late}");
+        assert!(late.contains("\"reason\":\"timed_out\"") && late.contains("the request header was not"), "{late}");
         assert_eq!(answer(head, b"").await, "", "who has asked nothing is answered nothing");
 
         let begun = b"POST /length HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\n\r\nab";
         for (patience, why) in [
-            (Patience { piece: AT_ONCE, ..PATIENT }, "the body did not continue within 0.02 s"),
+            (Patience { piece: AT_ONCE, ..PATIENT }, "no more of the request body arrived within 0.02 s"),
             (Patience { body: AT_ONCE, ..PATIENT }, "the body arrived more slowly than 1024 KiB/s"),
         ] {
             let late = answer(patience, begun).await;

@@ -40,7 +40,7 @@ pub async fn look_after(raft: Raft) -> Infallible {
                 match timeout(STEP_MAX, carry_out(&raft, step, name)).await {
                     Ok(Ok(())) => continue,
                     Ok(Err(error)) => {
-                        warn!(error = chain(&error), "the members could not be changed; Orca tries again")
+                        warn!(error = chain(&error), "cannot change the control plane membership; retrying")
                     }
                     // A learner that catches up slowly.
                     Err(_) => {}

@@ -51,10 +51,10 @@ pub fn render(core: &Core, overview: &Overview) -> String {
     page.gauge("orca_state_generation", "Number of changes to the cluster's state.", overview.state.generation.0);
     page.counter(
         "orca_proposals_total",
-        "Number of changes that people and programs requested.",
+        "Number of changes requested by clients.",
         core.proposals.load(Ordering::Relaxed),
     );
-    page.counter("orca_refused_total", "Requests refused because of who sent them.", core.refusals.total());
+    page.counter("orca_refused_total", "Requests rejected by authentication or authorization.", core.refusals.total());
     page.gauge(
         "orca_agents_connected",
         "Nodes whose agents are connected to this control node.",
@@ -81,7 +81,7 @@ fn traffic(page: &mut Page, overview: &Overview) {
             page.sample("orca_requests_total", &labels, count);
         }
     }
-    page.head("orca_connections_cut_total", "counter", "Responses and upgraded connections that were cut off.");
+    page.head("orca_connections_cut_total", "counter", "Responses and upgraded connections that were aborted.");
     for (labels, totals) in &services {
         page.sample("orca_connections_cut_total", labels, totals.cut);
     }
@@ -93,7 +93,7 @@ fn traffic(page: &mut Page, overview: &Overview) {
     for (labels, totals) in &services {
         page.sample("orca_websockets_moved_total", labels, totals.moved);
     }
-    page.head("orca_bad_responses_total", "counter", "Responses that were not passed on, or only in part, by reason.");
+    page.head("orca_bad_responses_total", "counter", "Responses that were not forwarded completely, by reason.");
     for (labels, totals) in &services {
         for (fault, count) in &totals.faults {
             let mut labels = labels.clone();
@@ -111,7 +111,7 @@ fn traffic(page: &mut Page, overview: &Overview) {
     page.head(
         "orca_requests_refused_total",
         "counter",
-        "Requests refused by the proxy: before a service was found, or by the rules of its file; by reason.",
+        "Requests rejected by the proxy before routing or by a service's rules, by reason.",
     );
     for (reason, count) in refused {
         page.sample("orca_requests_refused_total", &[("reason", reason.to_owned())], count);
@@ -165,23 +165,23 @@ fn exposed_ports(page: &mut Page, overview: &Overview) {
         labels.iter().cloned().chain([(label, value.to_owned())]).collect::<Vec<_>>()
     };
     let metric = "orca_exposed_connections_total";
-    page.head(metric, "counter", "Connections to exposed ports, by who passes them on: the kernel or Orca's process.");
+    page.head(metric, "counter", "Connections to exposed ports, by forwarding path: kernel or userspace.");
     for (labels, traffic) in &ports {
         page.sample(metric, &with(labels, "by", "kernel"), traffic.connections);
         page.sample(metric, &with(labels, "by", "orca"), traffic.forwarded);
     }
     let metric = "orca_exposed_packets_total";
-    page.head(metric, "counter", "Packets from clients of exposed ports that the kernel gave to containers.");
+    page.head(metric, "counter", "Packets to exposed ports that the kernel forwarded to containers.");
     for (labels, traffic) in &ports {
         page.sample(metric, labels, traffic.packets);
     }
     let metric = "orca_exposed_bytes_total";
-    page.head(metric, "counter", "Bytes of these packets.");
+    page.head(metric, "counter", "Bytes to exposed ports that the kernel forwarded to containers.");
     for (labels, traffic) in &ports {
         page.sample(metric, labels, traffic.bytes);
     }
     let metric = "orca_exposed_dropped_total";
-    page.head(metric, "counter", "Packets from clients of exposed ports that the kernel dropped, by reason.");
+    page.head(metric, "counter", "Packets to exposed ports that the kernel dropped, by reason.");
     for (labels, traffic) in &ports {
         for (reason, count) in &traffic.drops {
             page.sample(metric, &with(labels, "reason", reason.word()), count);
@@ -204,12 +204,12 @@ fn replicas(page: &mut Page, overview: &Overview) {
     let gauges: [(&str, &str, Value<'_>); 3] = [
         (
             "orca_replicas_wanted",
-            "Number of replicas that should run.",
+            "Desired number of replicas.",
             Box::new(|name| overview.state.services.get(name).map_or(0, |deployed| u64::from(deployed.wanted()))),
         ),
         (
             "orca_replicas_ready",
-            "Number of replicas that get requests.",
+            "Number of replicas that receive requests.",
             Box::new(|name| ready.get(name).copied().unwrap_or(0)),
         ),
         (
@@ -229,12 +229,12 @@ fn replicas(page: &mut Page, overview: &Overview) {
 
 fn nodes(page: &mut Page, overview: &Overview) {
     let Overview { state, inventory, at, .. } = overview;
-    page.head("orca_node_alive", "gauge", "1 if the node is heard, 0 if it is silent.");
+    page.head("orca_node_alive", "gauge", "1 if the node is reachable, else 0.");
     for (id, node) in &state.nodes {
         let is_alive = !node.dead && !inventory.is_silent(*id, *at);
         page.sample("orca_node_alive", &[("node", node.name.clone())], u64::from(is_alive));
     }
-    page.head("orca_node_disk_free_bytes", "gauge", "Free space on the disk that has the node's data.");
+    page.head("orca_node_disk_free_bytes", "gauge", "Free space on the node's data disk.");
     for (id, node) in &state.nodes {
         if let Some(seen) = inventory.observed(*id) {
             let free = seen.facts.disk_available.0;
@@ -246,7 +246,7 @@ fn nodes(page: &mut Page, overview: &Overview) {
 /// Those that an authority has issued: nobody else's are renewed by Orca.
 fn certificates(page: &mut Page, overview: &Overview) {
     let metric = "orca_certificate_expiry_timestamp_seconds";
-    page.head(metric, "gauge", "When the certificate of a host expires, in seconds since 1970.");
+    page.head(metric, "gauge", "Expiry time of a host's certificate, in seconds since the Unix epoch.");
     for shown in certificate::certificates(&overview.state) {
         if let Some(end) = shown.not_after {
             page.sample(metric, &[("host", shown.host)], end.0 / 1_000);
@@ -262,7 +262,7 @@ fn backups(page: &mut Page, overview: &Overview) {
     let volumes: Vec<_> = state.backups.volumes.iter().filter(|(name, _)| is_there(name)).collect();
     let labels = |name: &VolumeName| [("project", name.project.to_string()), ("volume", name.volume.to_string())];
     let metric = "orca_backup_last_success_timestamp_seconds";
-    page.head(metric, "gauge", "When the newest backup of a volume was made, in seconds since 1970.");
+    page.head(metric, "gauge", "Time of the newest backup of a volume, in seconds since the Unix epoch.");
     for (name, record) in &volumes {
         if let Some(last) = &record.last {
             page.sample(metric, &labels(name), last.at.0 / 1_000);
@@ -317,9 +317,9 @@ fn forwarded(page: &mut Page, overview: &Overview) {
         .collect();
     type Value = fn(&Forwarded) -> u64;
     let metrics: [(&str, &str, &str, Value); 4] = [
-        ("orca_log_lines_sent_total", "counter", "Log lines that a collector has taken.", |one| one.acknowledged),
-        ("orca_log_lines_lost_total", "counter", "Log lines that a collector never got.", |one| one.lost),
-        ("orca_log_lines_held", "gauge", "Log lines that wait for a collector.", |one| one.held),
+        ("orca_log_lines_sent_total", "counter", "Log lines accepted by a collector.", |one| one.acknowledged),
+        ("orca_log_lines_lost_total", "counter", "Log lines that were never delivered to a collector.", |one| one.lost),
+        ("orca_log_lines_held", "gauge", "Log lines queued for a collector.", |one| one.held),
         ("orca_collector_failing", "gauge", "1 if the last request to a collector failed, else 0.", |one| {
             u64::from(one.fault.is_some())
         }),

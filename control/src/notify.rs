@@ -62,7 +62,7 @@ impl Notifier {
             kind: Kind::SettingsChanged,
             service: None,
             replica: None,
-            text: "this is a test of notifications; nothing has happened".to_owned(),
+            text: "this is a test notification; no action is required".to_owned(),
         })];
         let client = new_client().await;
         let mut tests = Vec::new();
@@ -71,7 +71,7 @@ impl Notifier {
             tests.push(async move {
                 let why = match sent.await {
                     Ok((_, why)) => why,
-                    Err(_) => Some(format!("it did not answer within {} s", TEST_MAX.as_secs())),
+                    Err(_) => Some(format!("no response within {} s", TEST_MAX.as_secs())),
                 };
                 (target.to_string(), why)
             });
@@ -126,7 +126,7 @@ impl Notifier {
         let request = Request::post(address).header(CONTENT_TYPE, "application/json");
         let request = request.body(Bytes::from(body.to_string()));
         // The address is a secret more often than not.
-        let request = request.map_err(|_| (LATER, "its address is not one".to_owned()))?;
+        let request = request.map_err(|_| (LATER, "its URL is invalid".to_owned()))?;
         let response = client.send(request, LIMITS).await.map_err(|fault| (LATER, chain(&fault)))?;
         let status = response.status();
         if status.is_success() {
@@ -163,7 +163,7 @@ impl Notifier {
         match collector.push(&groups).await {
             collector::Delivery::Accepted { rejected: 0, .. } => Ok(()),
             collector::Delivery::Accepted { rejected, why } => {
-                let why = why.unwrap_or_else(|| "it does not say why".to_owned());
+                let why = why.unwrap_or_else(|| "no reason was given".to_owned());
                 Err((Answer::Accepted { rejected }, format!("it rejected {}: {why}", count(rejected, "event"))))
             }
             collector::Delivery::Refused { why } => Err((Answer::Refused, why)),

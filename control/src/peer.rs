@@ -85,7 +85,7 @@ impl Peers {
     async fn connect(&self, to: RaftId, address: &str, purpose: Use) -> Result<Connection, String> {
         let found: Option<SocketAddr> =
             tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
-        let found = found.ok_or("the name has no address")?;
+        let found = found.ok_or("the name does not resolve to an address")?;
         let dialed = self.endpoint.dial(found, Plane::Peer, Wanted::Raft(to.0)).await;
         let connection = dialed.map_err(|error| chain(&error))?;
         self.with(|connections| connections.insert((to, purpose), connection.clone()));

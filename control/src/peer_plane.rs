@@ -53,12 +53,12 @@ pub async fn serve(raft: Raft, api: Option<http::Forwarded>, connection: Connect
                 }
             };
             if let Err(error) = answered {
-                debug!(from = %raft.state().node_name(NodeId(from.0)), error = chain(&error), "a peer's request ended early");
+                debug!(from = %raft.state().node_name(NodeId(from.0)), error = chain(&error), "peer request aborted");
             }
         }
     });
     tokio::select! {
-        end = serving => debug!(from = %name, %end, "a peer's connection ended"),
+        end = serving => debug!(from = %name, %end, "peer connection closed"),
         () = removed => connection.close(REMOVED),
     }
 }

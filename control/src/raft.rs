@@ -125,7 +125,7 @@ pub struct RaftId(pub u64);
 
 impl fmt::Display for RaftId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "control node {}", self.0)
+        write!(f, "Raft member {}", self.0)
     }
 }
 
@@ -222,7 +222,7 @@ pub enum ProposeError {
     #[error("a majority of the control nodes cannot be reached; nothing was changed")]
     NoQuorum,
     /// The entry may be in the log or may yet get there. Look before proposing again.
-    #[error("{0}; the change may have been made anyway, check before trying again")]
+    #[error("{0}; the change may still have been applied, so check before trying again")]
     Unknown(Doubt),
     #[error("the change has {bytes} bytes, and the limit is {ENTRY_BYTES_MAX}")]
     TooLarge { bytes: usize },
@@ -236,7 +236,7 @@ pub enum ProposeError {
 /// Why the outcome of a proposal is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Doubt {
-    #[error("no majority answered in time")]
+    #[error("a majority did not respond in time")]
     TimedOut,
     #[error("the leader changed in the meantime")]
     LeaderChanged,
@@ -258,9 +258,9 @@ pub enum MembershipError {
     NotLeader { leader: Option<Member> },
     #[error("{id} is {behind} entries behind and cannot vote yet; wait until it has caught up")]
     Lagging { id: RaftId, behind: u64 },
-    #[error("the change of members was refused: {0}")]
+    #[error("the membership change was rejected: {0}")]
     Refused(String),
-    #[error("{0}; the members may have changed anyway, check before trying again")]
+    #[error("{0}; the membership may still have changed, so check before trying again")]
     Unknown(Doubt),
     #[error(transparent)]
     Fatal(#[from] Fatal),
@@ -281,7 +281,7 @@ struct NotLeaderText<'a>(&'a Option<Member>);
 impl fmt::Display for NotLeaderText<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Some(leader) => write!(f, "not the leader; ask {} at {}", leader.name, leader.address),
+            Some(leader) => write!(f, "not the leader; send the request to {} at {}", leader.name, leader.address),
             None => f.write_str("not the leader, and no leader is known; try again in a moment"),
         }
     }
@@ -479,7 +479,7 @@ impl Raft {
         }
         match node.get_snapshot().await.map_err(|error| Fatal::Failed(error.to_string().into()))? {
             Some(snapshot) => Ok(codec::encode(&codec::Snapshot::new(&snapshot.meta, &*snapshot.snapshot))),
-            None => Err(Fatal::Failed("there is no snapshot after one was made".into())),
+            None => Err(Fatal::Failed("the snapshot is missing after it was created".into())),
         }
     }
 
@@ -717,7 +717,7 @@ impl Raft {
     /// Hands leadership over, if there is anyone to take it, and stops. The store is closed when this returns.
     pub async fn shutdown(&self) {
         if let Err(fatal) = self.transfer_leader().await {
-            tracing::warn!(%fatal, "raft had stopped before it was asked to");
+            tracing::warn!(%fatal, "raft stopped before shutdown was requested");
         }
         // The only error is that its task has panicked, which `fatal` has told.
         let _ = self.inner.node.shutdown().await;

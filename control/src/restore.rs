@@ -26,23 +26,23 @@ use crate::vault::{UnsealKey, Vault, VaultError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    #[error("{} contains a node already; restore into an empty data directory (--data-dir DIR)", .0.display())]
+    #[error("{} already contains a node; restore into an empty data directory (--data-dir DIR)", .0.display())]
     NotEmpty(PathBuf),
-    #[error("this file cannot be read as a snapshot of a cluster")]
+    #[error("this file is not a readable cluster snapshot")]
     File(#[from] CodecError),
     #[error("the snapshot contains no cluster")]
     NoCluster,
     #[error(transparent)]
     Vault(#[from] VaultError),
-    #[error("the certificate authority in the snapshot could not be opened")]
+    #[error("cannot open the CA in the snapshot")]
     Authority(#[source] Box<CaError>),
-    #[error("the administrator's access could not be made")]
+    #[error("cannot create the administrator credentials")]
     Access(#[from] FoundError),
-    #[error("the identity of this server could not be made")]
+    #[error("cannot create the identity of this server")]
     Identity(#[from] IdentityError),
-    #[error("the certificate of this server could not be made")]
+    #[error("cannot issue the certificate of this server")]
     Certificate(#[from] orca_wire::identity::AuthorityError),
-    #[error("the sealing key of this server could not be made")]
+    #[error("cannot generate the sealing key of this server")]
     Sealing(#[from] SealError),
     #[error(transparent)]
     Private(#[from] PrivateFileError),

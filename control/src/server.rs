@@ -137,12 +137,12 @@ impl Control {
                 }
             };
             if timeout(LAST_ANSWERS_MAX, answered).await.is_err() {
-                debug!("some requests are cut off");
+                debug!("some requests were aborted at shutdown");
             }
             if ended.is_ok() {
                 // While the connections to the other servers are open; otherwise they wait for an election timeout.
                 tokio::select! {
-                    transferred = raft.transfer_leader() => debug!(?transferred, "leadership was offered"),
+                    transferred = raft.transfer_leader() => debug!(?transferred, "leadership transfer requested"),
                     ((), ()) = async { tokio::join!(&mut connections, &mut http) } => {}
                 }
             }

@@ -66,7 +66,7 @@ struct Session {
 pub enum ErrandError {
     #[error("node {0} is not connected")]
     NotConnected(String),
-    #[error("node {node} could not be asked")]
+    #[error("cannot send the request to node {node}")]
     Stream {
         node: String,
         #[source]
@@ -156,7 +156,7 @@ impl AgentPlane {
         // Looked up now, because the node may have been removed when the connection closes.
         let name = self.raft.state().node_name(node);
         if supported < current {
-            warn!(node = %name, %supported, %current, "a node is refused: its orca does not support the cluster version");
+            warn!(node = %name, %supported, %current, "node rejected: its orca does not support the cluster version");
             tokio::time::sleep(REFUSAL_PAUSE).await;
             connection.close(&format!("{}; install the current orca", too_old(supported, current)));
             return;
@@ -179,18 +179,18 @@ impl AgentPlane {
                     AgentRequest::Module { digest } => send_module(&plane.blobs, &digest, stream).await,
                     AgentRequest::Renew { request } => stream.answer(&plane.renew(node, &request)).await,
                     AgentRequest::Restarting { is_handover } => {
-                        info!(node = %name, is_handover, "a node is restarting");
+                        info!(node = %name, is_handover, "node is restarting");
                         plane.inbox.notice(node, Restart { announced: steady(), is_handover });
                         stream.answer(&Noted).await
                     }
                 };
                 if let Err(error) = served {
-                    debug!(node = %name, error = chain(&error), "a request of an agent ended early");
+                    debug!(node = %name, error = chain(&error), "agent request aborted");
                 }
             }
         });
         tokio::select! {
-            end = serving => debug!(node = %name, %end, "an agent's connection ended"),
+            end = serving => debug!(node = %name, %end, "agent connection closed"),
             // Without a sender Raft has ended, which says nothing about the node.
             Ok(_) = states.wait_for(|state| !state.nodes.contains_key(&node)) => connection.close(REMOVED),
             // It was downgraded while the raise was being committed. Its next connection is told why it is refused.
@@ -267,7 +267,7 @@ impl AgentPlane {
                         match sender.send(&message).await {
                             // Ending the session would bring the agent back for the same goal at once, for ever.
                             Err(StreamError::Encode(fault)) => {
-                                error!(node = %name, number = ?goal.number, fault = chain(&fault), "a goal is too large to send");
+                                error!(node = %name, number = ?goal.number, fault = chain(&fault), "the desired state is too large to send");
                             }
                             sent => {
                                 sent?;
@@ -317,7 +317,7 @@ impl AgentPlane {
         let Some(record) = state.nodes.get(&node).filter(|record| record.role == NodeRole::Server) else { return };
         let Some(address) = address.filter(|address| *address != record.address) else { return };
         let name = record.name.clone();
-        info!(node = %name, from = record.address, to = address, "a server has another address");
+        info!(node = %name, from = record.address, to = address, "server address changed");
         let command = Command::MoveNode { node, address: address.to_owned() };
         let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
         let raft = self.raft.clone();
@@ -338,7 +338,7 @@ impl AgentPlane {
         });
         match issued {
             Ok(issued) => {
-                info!(node = %state.node_name(node), "the certificate of a node was renewed");
+                info!(node = %state.node_name(node), "node certificate renewed");
                 Renewed::Certificate(issued)
             }
             Err(error) => Renewed::Failed { failed: chain(&error) },

@@ -31,7 +31,7 @@ pub struct Places {
 /// Why a connection with a valid token gets no place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Crowded {
-    #[error("this token already has {0} connections here, the limit for one token")]
+    #[error("this token already has {0} connections to this server, the limit for one token")]
     Holder(usize),
     #[error("all {0} connections for tokens are in use")]
     All(usize),

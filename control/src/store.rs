@@ -81,14 +81,14 @@ pub enum OpenError {
     #[error("{} is in use by another process; is orca already running?", path.display())]
     InUse { path: PathBuf },
     #[error(
-        "{} is damaged ({why}); move it aside and join this node again, which gives it a new ID (if it is the only \
+        "{} is corrupt ({why}); move it aside and join this node again, which gives it a new ID (if it is the only \
          control node, restore the last cluster snapshot instead)",
         path.display()
     )]
     Corrupt { path: PathBuf, why: String },
     #[error("{} was written by a newer orca (format {found}); start that version again", path.display())]
     NewerFormat { path: PathBuf, found: u8 },
-    #[error("no space left on the control node's disk, where {} is; free some space, and Orca continues by itself", path.display())]
+    #[error("no space left on the control node's disk, which holds {}; free some space, and Orca resumes automatically", path.display())]
     Full { path: PathBuf },
     #[error("cannot open {}", path.display())]
     Io {
@@ -111,11 +111,11 @@ impl OpenError {
 /// Why a read or write failed. Every one of them is the end of this process's use of the store.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
-    #[error("no space left on the control node's disk; free some space, and Orca continues by itself")]
+    #[error("no space left on the control node's disk; free some space, and Orca resumes automatically")]
     Full,
-    #[error("the store is damaged: {0}")]
+    #[error("the store is corrupt: {0}")]
     Corrupt(Arc<str>),
-    #[error("a write would have damaged the store: {0}; this is a bug in Orca")]
+    #[error("a write would have corrupted the store: {0}; this is a bug in Orca")]
     Refused(&'static str),
     #[error("the store failed: {0}")]
     Io(Arc<str>),
@@ -476,7 +476,7 @@ fn check(path: &Path, backend: impl StorageBackend, fresh: Fresh) -> Result<Data
     }));
     match checked {
         Ok(result) => result.map_err(|fault| fault.at(path)),
-        Err(_panic) => Err(OpenError::Corrupt { path: path.into(), why: "it cannot be read at all".into() }),
+        Err(_panic) => Err(OpenError::Corrupt { path: path.into(), why: "the file is unreadable".into() }),
     }
 }
 
@@ -526,7 +526,7 @@ fn scrub(db: &Database) -> Result<(), Fault> {
 
     let purged = records.get(Slot::Purged as u8)?.is_some();
     if purged && covered.is_none() {
-        return Err(Fault::Order("the log was shortened, but there is no snapshot".into()));
+        return Err(Fault::Order("the log was purged, but there is no snapshot".into()));
     }
     let mut next = None;
     for row in txn.open_table(LOG)?.range::<u64>(..)? {
@@ -534,7 +534,7 @@ fn scrub(db: &Database) -> Result<(), Fault> {
         let index = index.value();
         check(&|| format!("log entry {index}"), Kind::Entry, frame.value())?;
         if next.is_none() && purged && covered.is_some_and(|covered| index > covered) {
-            return Err(Fault::Order(format!("the log starts at {index}, but no snapshot reaches that far")));
+            return Err(Fault::Order(format!("the log starts at {index}, but no snapshot covers the earlier entries")));
         }
         if next.is_some_and(|next| next != index) {
             return Err(Fault::Order(format!("the log has a gap before entry {index}")));

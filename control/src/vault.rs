@@ -65,8 +65,8 @@ impl From<Zeroizing<Vec<u8>>> for Secret {
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {
     #[error(
-        "the unseal key in {origin} is not the one that sealed this cluster's secrets; put back the key that was made \
-         when the cluster was created"
+        "the unseal key in {origin} is not the one that sealed this cluster's secrets; restore the key that was \
+         generated when the cluster was created"
     )]
     WrongUnsealKey { origin: Origin },
     #[error(
@@ -77,21 +77,21 @@ pub enum VaultError {
     #[error("the unseal key in {origin} is not {KEY_LENGTH} bytes in base64 or in hexadecimal digits")]
     UnsealKeyForm { origin: Origin },
     #[error(
-        "the unseal key {} would be inside the data directory {}, so every copy of the data would contain its own key; \
-         choose another place", path.display(), data.display()
+        "the unseal key {} would be inside the data directory {}, so every copy of the data would contain its own \
+         key; choose another location", path.display(), data.display()
     )]
     UnsealKeyInData { path: PathBuf, data: PathBuf },
     #[error(transparent)]
     File(PrivateFileError),
-    #[error("data key {key} cannot be decrypted: it is damaged, or belongs to another cluster")]
+    #[error("data key {key} cannot be decrypted: it is corrupt, or belongs to another cluster")]
     DataKey { key: DataKeyId },
     #[error("data key {key}, with which secret {name} is encrypted, no longer exists")]
     NoKey { key: DataKeyId, name: SecretName },
-    #[error("{place} cannot be decrypted: it is damaged, or was moved there from another place")]
+    #[error("{place} cannot be decrypted: it is corrupt, or was encrypted for a different secret")]
     Value { place: String },
-    #[error("data key {key} is not for {place}")]
+    #[error("data key {key} does not belong to {place}")]
     OtherKey { key: DataKeyId, place: String },
-    #[error("a secret can have at most {SECRET_LENGTH_MAX} bytes, this one has {0}; keep large data in a volume")]
+    #[error("a secret can have at most {SECRET_LENGTH_MAX} bytes, but this one has {0}; keep large data in a volume")]
     TooLong(usize),
 }
 

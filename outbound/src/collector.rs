@@ -140,7 +140,7 @@ pub fn said(response: &Response<Bytes>) -> String {
     let text: String = String::from_utf8_lossy(response.body()).chars().take(SHOWN_MAX).collect();
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let status = response.status();
-    if text.is_empty() { format!("it answered {status}") } else { format!("it answered {status}: {text}") }
+    if text.is_empty() { format!("it responded with {status}") } else { format!("it responded with {status}: {text}") }
 }
 
 fn judge(response: &Response<Bytes>) -> Delivery {
@@ -160,7 +160,7 @@ fn judge(response: &Response<Bytes>) -> Delivery {
     let why = match location.and_then(|location| location.to_str().ok()) {
         Some(location) => {
             let location: String = location.chars().take(SHOWN_MAX).collect();
-            format!("it answered {status}: it has moved to {location}")
+            format!("it responded with {status} and a redirect to {location}")
         }
         None => said(response),
     };
@@ -296,7 +296,7 @@ mod tests {
         assert_eq!(judged(200, None, "{}"), accepted(0));
         assert_eq!(judged(200, None, r#"{"partialSuccess":{"rejectedLogRecords":"3"}}"#), accepted(3));
         assert!(
-            matches!(judged(400, None, "no"), Delivery::Refused { why } if why == "it answered 400 Bad Request: no")
+            matches!(judged(400, None, "no"), Delivery::Refused { why } if why == "it responded with 400 Bad Request: no")
         );
         let later = |delivery| match delivery {
             Delivery::Later { after, .. } => after.map(|after| after.as_secs()),
@@ -310,6 +310,6 @@ mod tests {
         *moved.status_mut() = StatusCode::MOVED_PERMANENTLY;
         moved.headers_mut().insert(LOCATION, HeaderValue::from_static("https://logs.example.com/v1/logs"));
         let Delivery::Later { why, .. } = judge(&moved) else { panic!("nobody has refused it") };
-        assert_eq!(why, "it answered 301 Moved Permanently: it has moved to https://logs.example.com/v1/logs");
+        assert_eq!(why, "it responded with 301 Moved Permanently and a redirect to https://logs.example.com/v1/logs");
     }
 }

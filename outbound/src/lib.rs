@@ -46,15 +46,15 @@ pub enum Fault {
         #[source]
         source: TlsError,
     },
-    #[error("{host} did not answer within {} s", .within.as_secs())]
+    #[error("{host} did not respond within {} s", .within.as_secs())]
     Late { host: String, within: Duration },
-    #[error("the connection with {host} broke")]
+    #[error("the connection to {host} failed")]
     Broken {
         host: String,
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    #[error("`{0}` is not an address that begins with https:// or http://")]
+    #[error("`{0}` is not a URL that starts with https:// or http://")]
     Address(Uri),
 }
 
@@ -211,7 +211,7 @@ async fn shake_hands(
     // It ends with its sender.
     tokio::spawn(async move {
         if let Err(error) = connection.await {
-            debug!(host, %error, "an outbound connection broke");
+            debug!(host, %error, "an outbound connection failed");
         }
     });
     Ok(sender)
@@ -219,7 +219,7 @@ async fn shake_hands(
 
 /// By the first of its addresses that answers.
 async fn dial(name: &str, port: u16) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name does not resolve to an address");
     for address in tokio::net::lookup_host((name, port)).await? {
         match timeout(CONNECT_MAX, TcpStream::connect(address)).await {
             Ok(Ok(socket)) => {
@@ -227,7 +227,7 @@ async fn dial(name: &str, port: u16) -> io::Result<TcpStream> {
                 return Ok(socket);
             }
             Ok(Err(error)) => last = error,
-            Err(_) => last = io::Error::new(io::ErrorKind::TimedOut, format!("{address} does not answer")),
+            Err(_) => last = io::Error::new(io::ErrorKind::TimedOut, format!("{address} does not respond")),
         }
     }
     Err(last)

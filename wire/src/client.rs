@@ -25,12 +25,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    #[error("no address of the cluster is known")]
+    #[error("no cluster address is known")]
     NoAddress,
     /// What the most telling of the addresses said; the others are in the log.
     #[error("no node could be reached")]
     Dial(#[source] DialError),
-    #[error("no node answered within {} s", .0.as_secs())]
+    #[error("no node responded within {} s", .0.as_secs())]
     Deadline(Duration),
     #[error("the request failed")]
     Request(#[from] StreamError),

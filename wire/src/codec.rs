@@ -48,23 +48,23 @@ impl Frame {
 /// The bytes of the other side make no sense.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("a frame of the unknown kind {0}")]
+    #[error("unknown frame kind {0}")]
     Kind(u8),
-    #[error("a frame of {length} bytes, but at most {max} are allowed")]
+    #[error("the frame has {length} bytes, but at most {max} are allowed")]
     TooLong { length: usize, max: usize },
-    #[error("an empty frame, without a kind")]
+    #[error("the frame is empty and has no kind")]
     Empty,
     #[error("the stream ended in the middle of a frame")]
     Cut,
-    #[error("an invalid message: {0}")]
+    #[error("invalid message: {0}")]
     Message(String),
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum EncodeError {
-    #[error("a message of {0} bytes, but at most {MESSAGE_LENGTH_MAX} can be sent")]
+    #[error("the message has {0} bytes, but at most {MESSAGE_LENGTH_MAX} can be sent")]
     TooLong(usize),
-    #[error("a message that cannot be written as JSON")]
+    #[error("cannot encode the message as JSON")]
     Form(#[source] serde_json::Error),
 }
 

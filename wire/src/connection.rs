@@ -204,7 +204,7 @@ impl Connection {
                 }
                 Some(ended) = running.join_next() => {
                     if let Err(failed) = ended && failed.is_panic() {
-                        error!(peer = %self.shared.peer, %failed, "answering a request panicked");
+                        error!(peer = %self.shared.peer, %failed, "a request handler panicked");
                     }
                 }
             }
@@ -234,7 +234,7 @@ impl Connection {
         if self.received() != received_before {
             self.shared.deaf.store(0, Ordering::Relaxed);
         } else if self.shared.deaf.fetch_add(1, Ordering::Relaxed) + 1 >= DEAF_MAX {
-            self.close_with(code::DEAF, "this connection is silent");
+            self.close_with(code::DEAF, "this connection is unresponsive");
         }
     }
 

@@ -102,19 +102,19 @@ impl fmt::Display for Wanted {
 /// The server is not who it should be.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Stranger {
-    #[error("it belongs to another cluster, or something in between answers in its place")]
+    #[error("it belongs to another cluster, or the connection is being intercepted")]
     OtherAuthority,
     #[error("it is {found}, not {wanted}")]
     Other { found: Peer, wanted: Wanted },
     #[error("its certificate contains no identity")]
     Nobody,
     #[error(
-        "this machine's clock says {}, but the certificate is valid from {}; set the clock of this machine",
+        "this machine's clock shows {}, but the certificate is valid from {}; set the clock of this machine",
         .clock.to_minute(), .from.to_minute()
     )]
     TooEarly { clock: Timestamp, from: Timestamp },
     #[error(
-        "this machine's clock says {}, but the certificate was valid until {}; if the clock is wrong, set it; \
+        "this machine's clock shows {}, but the certificate was valid until {}; if the clock is wrong, set it; \
          otherwise read that server's log to find out why it did not renew its certificate", .clock.to_minute(), .until.to_minute()
     )]
     TooLate { clock: Timestamp, until: Timestamp },
@@ -124,7 +124,7 @@ pub enum Stranger {
 
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    #[error("{address} does not answer")]
+    #[error("{address} does not respond")]
     Silent { address: SocketAddr },
     #[error("cannot connect to {address}")]
     Unreachable {
@@ -139,7 +139,7 @@ pub enum DialError {
     #[error("{address} has too many connections")]
     Busy { address: SocketAddr },
     /// It is the right server, but it cannot serve anyone at the moment.
-    #[error("{address} cannot serve at the moment: {reason}")]
+    #[error("{address} is temporarily unavailable: {reason}")]
     Unavailable { address: SocketAddr, reason: String },
     #[error("{address} runs an incompatible release")]
     Incompatible {
@@ -166,7 +166,7 @@ pub enum LocalError {
     Tls(#[from] rustls::Error),
     #[error("the address cannot be dialed from here")]
     Dial(#[from] quinn::ConnectError),
-    #[error("the QUIC endpoint has failed; restart the program")]
+    #[error("the QUIC endpoint has failed; restart the process")]
     Ended,
 }
 
@@ -443,7 +443,7 @@ async fn listen<A: Admit>(shared: Arc<Shared>, accepted: mpsc::Sender<Connection
                             }
                         }
                         Ok(Err(fault)) => debug!(%source, fault = cause::chain(&fault), "not admitted"),
-                        Err(_) => debug!(%source, "handshake took too long"),
+                        Err(_) => debug!(%source, "handshake timed out"),
                     }
                 });
             }
@@ -461,7 +461,7 @@ async fn listen<A: Admit>(shared: Arc<Shared>, accepted: mpsc::Sender<Connection
 enum NotAdmitted {
     #[error("the handshake failed")]
     Handshake(#[source] ConnectionError),
-    #[error("the hello failed")]
+    #[error("the version negotiation failed")]
     Hello(#[source] StreamError),
     #[error("{0}")]
     Refused(String),
@@ -482,7 +482,12 @@ async fn welcome(shared: &Shared, incoming: quinn::Incoming, admit: &impl Admit)
             let access = shared.access.read().unwrap_or_else(PoisonError::into_inner);
             match (named(&certificate), &*access) {
                 (Some(named), Access::Certificate(own)) if named.cluster == own.cluster() => named.peer,
-                _ => return refuse(code::REFUSED, "the certificate belongs to no member of this cluster".to_owned()),
+                _ => {
+                    return refuse(
+                        code::REFUSED,
+                        "the certificate does not belong to a member of this cluster".to_owned(),
+                    );
+                }
             }
         }
     };
@@ -494,7 +499,7 @@ async fn welcome(shared: &Shared, incoming: quinn::Incoming, admit: &impl Admit)
     let mut control = Stream::new(send, receive, Account::of(&quinn, plane));
     let opening: Opening = match control.next().await {
         Ok(Some(opening)) => opening,
-        Ok(None) => return refuse(code::HELLO, "the connection began without a hello".to_owned()),
+        Ok(None) => return refuse(code::HELLO, "the connection did not start with a hello message".to_owned()),
         Err(fault) => {
             quinn.close(code::HELLO, b"the connection began without a hello");
             return Err(NotAdmitted::Hello(fault));
@@ -531,10 +536,10 @@ fn judge(
     let agreed = own.agree(&opening.hello).map_err(|incompatible| denied(&incompatible.to_string()))?;
     let token = match (peer, &opening.token) {
         (Peer::Node { .. } | Peer::User { .. }, _) => None,
-        (Peer::Anonymous, None) => return Err(denied("a certificate or a token is needed")),
+        (Peer::Anonymous, None) => return Err(denied("a certificate or a token is required")),
         (Peer::Anonymous, Some(shown)) => match (shown.id.parse(), TokenSecret::parse(&shown.secret)) {
             (Ok(id), Some(secret)) => Some((id, secret)),
-            _ => return Err(denied("the token is damaged")),
+            _ => return Err(denied("the token is malformed")),
         },
     };
     let caller = Caller { plane, peer, token: token.as_ref().map(|(id, secret)| (id, secret)), address };

@@ -180,7 +180,7 @@ pub enum IdentityError {
     Missing { path: PathBuf },
     #[error(transparent)]
     File(PrivateFileError),
-    #[error("{} is damaged: {fault}; restore it, or remove it and join again", path.display())]
+    #[error("{} is corrupt: {fault}; restore it, or remove it and join again", path.display())]
     Damaged { path: PathBuf, fault: IdentityFault },
     #[error("the received certificate cannot be used: {0}")]
     Issued(IdentityFault),
@@ -194,11 +194,11 @@ pub enum IdentityError {
 pub enum IdentityFault {
     #[error("it is not a PEM file with one private key and its certificates")]
     Form,
-    #[error("its certificate names neither a node nor a user")]
+    #[error("its certificate identifies neither a node nor a user")]
     Names,
     #[error("its key and its certificate do not match")]
     Mismatch,
-    #[error("it contains no authority")]
+    #[error("it contains no CA certificate")]
     Authority,
 }
 

@@ -51,27 +51,27 @@ const REST_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
-    #[error("no answer within {} ms", .0.as_millis())]
+    #[error("no response within {} ms", .0.as_millis())]
     Deadline(Duration),
-    #[error("the other side accepted no data for {} s", .0.as_secs())]
+    #[error("the peer accepted no data for {} s", .0.as_secs())]
     Stalled(Duration),
-    #[error("the other side cancelled this request")]
+    #[error("the peer cancelled this request")]
     Cancelled,
-    #[error("the other side failed while handling this request; see its log")]
+    #[error("the peer failed while handling this request; see its log")]
     Panicked,
-    #[error("the other side could not parse the message")]
+    #[error("the peer could not parse the message")]
     NotUnderstood,
-    #[error("the stream ended before the answer")]
+    #[error("the stream closed before the response arrived")]
     Ended,
-    #[error("the other side sent an invalid message")]
+    #[error("the peer sent an invalid message")]
     Malformed(#[source] FrameError),
-    #[error("the other side sent {got} instead of {wanted}")]
+    #[error("the peer sent {got} instead of {wanted}")]
     Unexpected { got: &'static str, wanted: &'static str },
-    #[error("too many large messages arrive at once on this connection")]
+    #[error("too many large messages are arriving concurrently on this connection")]
     Crowded,
-    #[error("cannot be sent")]
+    #[error("cannot send the message")]
     Encode(#[from] EncodeError),
-    #[error("the other side closed the connection: {0}")]
+    #[error("the peer closed the connection: {0}")]
     Refused(String),
     #[error("the connection was lost")]
     Lost(#[source] ConnectionError),

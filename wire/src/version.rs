@@ -81,7 +81,7 @@ fn feature(version: ClusterVersion) -> String {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this is {here}, the other side is {there}, and they have no protocol version in common; update the older one")]
+#[error("this is {here}, the peer is {there}, and they have no protocol version in common; update the older one")]
 pub struct Incompatible {
     pub here: Hello,
     pub there: Hello,

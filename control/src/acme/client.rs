@@ -24,9 +24,9 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 pub enum Fault {
     #[error(transparent)]
     Unanswered(#[from] outbound::Fault),
-    #[error("{host} answered with {status}{}", .problem.as_ref().map_or_else(String::new, |problem| format!(": {}", said(problem))))]
+    #[error("{host} responded with {status}{}", .problem.as_ref().map_or_else(String::new, |problem| format!(": {}", said(problem))))]
     Refused { host: String, status: StatusCode, problem: Option<Problem>, retry_at: Option<Timestamp> },
-    #[error("`{0}` is not an address of an authority; it begins with https://")]
+    #[error("`{0}` is not a valid CA URL; it must start with https://")]
     Address(Uri),
 }
 

@@ -110,7 +110,8 @@ async fn check_newest(core: &Core, service: &ServiceName) -> Result<(), Refused>
     if state.volumes_of(service).into_iter().all(is_own) {
         return Ok(());
     }
-    let message = format!("{service} has no backup of its own; those of an earlier project of this name are not used");
+    let message =
+        format!("{service} has no backup of its own; backups of an earlier project with the same name are not used");
     Err(super::not_found(message, Some("a token without a project limit can select any backup with `--snapshot ID`")))
 }
 
@@ -127,15 +128,16 @@ pub async fn key(core: &Core, caller: &Caller, set: Option<Opaque>) -> Answer {
     let text = |bytes: Opaque| String::from_utf8(bytes.0).map(Zeroizing::new);
     let set = set.map(text).transpose().map_err(|_| invalid("the key is not UTF-8".to_owned(), None))?;
     if set.as_ref().is_some_and(|key| key.len() < KEY_LENGTH_MIN || key.trim() != key.as_str()) {
-        let message = format!("the key has fewer than {KEY_LENGTH_MIN} characters, or begins or ends with a space");
+        let message =
+            format!("the key must have at least {KEY_LENGTH_MIN} characters and must not start or end with a space");
         return Err(invalid(message, None));
     }
     let did = if set.is_some() { "set" } else { "displayed" };
     if let Some(key) = set {
-        let hint = "try again when it is done";
-        let busy = |_| conflict("the key was not changed: a backup, drill or restore is under way".to_owned(), hint);
+        let hint = "try again when it has finished";
+        let busy = |_| conflict("the key was not changed: a backup, drill or restore is in progress".to_owned(), hint);
         let _turn = core.backups.try_lock().map_err(busy)?;
-        keeper::name_work(core, "a change of the repository's key".to_owned());
+        keeper::name_work(core, "a change of the repository key".to_owned());
         keeper::check_password(core, &key).await?;
         keeper::set_password(core, Some(key)).await?;
     }

@@ -89,8 +89,8 @@ fn ordered(certificate: &CertificateStatus) -> Result<&CertificateStatus, Refuse
             "set a new one with `orca secrets set`",
         ),
         (Origin::Edge, None | Some(Untrusted::NotPublic)) => refuse(
-            format!("no certificate authority issues a certificate for {host}, which is a local name"),
-            "`orca certs trust` lets this machine trust the cluster's own",
+            format!("no public CA issues a certificate for {host}, which is a local name"),
+            "run `orca certs trust` to trust the cluster's own CA on this machine",
         ),
         (Origin::Edge, Some(Untrusted::NoEmail)) => refuse(
             format!("no certificate is ordered for {host}: `acme_email` is not set"),
@@ -98,7 +98,7 @@ fn ordered(certificate: &CertificateStatus) -> Result<&CertificateStatus, Refuse
         ),
         (Origin::Edge, Some(Untrusted::Wildcard)) => refuse(
             format!("no certificate can be ordered for {host} yet"),
-            "bring one along: tls = { cert = \"${secrets.CERT}\", key = \"${secrets.KEY}\" }",
+            "provide your own certificate: tls = { cert = \"${secrets.CERT}\", key = \"${secrets.KEY}\" }",
         ),
     }
 }
@@ -151,8 +151,8 @@ fn check(core: &Core, state: &State, name: &ServiceName, service: &Service, new:
     checked.map_err(|error| {
         let hint = match error {
             ChainError::OtherKey => Some(
-                "set both at once with `orca secrets import`, or keep both in one secret: cat chain.pem key.pem | orca \
-                 secrets set NAME",
+                "set both together with `orca secrets import`, or keep both in one secret: cat chain.pem key.pem | \
+                 orca secrets set NAME",
             ),
             ChainError::Form
             | ChainError::Damaged
@@ -161,7 +161,7 @@ fn check(core: &Core, state: &State, name: &ServiceName, service: &Service, new:
             | ChainError::Expired(_)
             | ChainError::TooEarly(_) => None,
         };
-        invalid(format!("the certificate that {name} brings along cannot be used: {error}"), hint)
+        invalid(format!("the certificate provided by {name} cannot be used: {error}"), hint)
     })
 }
 
@@ -199,7 +199,7 @@ fn value(core: &Core, state: &State, project: &Label, secret: &str, new: &New<'_
     match core.vault.open_value(&key.key, &Place::secret(&name, record.version), &record.value) {
         Ok(opened) => std::str::from_utf8(opened.expose()).ok().map(str::to_owned),
         Err(error) => {
-            warn!(secret = %name, error = chain(&error), "a secret cannot be opened");
+            warn!(secret = %name, error = chain(&error), "cannot decrypt a secret");
             None
         }
     }

@@ -117,7 +117,7 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
         // Somebody deployed the same between our look and our proposal.
         None => unchanged(outcome),
         Some(Detail::None | Detail::Node(_) | Detail::Revision(_) | Detail::Attempt(_)) => {
-            return Err(failed("the deploy got an unexpected answer; this is a bug in Orca".to_owned()));
+            return Err(failed("the deploy returned an unexpected result; this is a bug in Orca".to_owned()));
         }
     };
     Ok(Response::Deployed { generation: changed.generation, outcome: told(outcome, is_picked) })
@@ -199,8 +199,8 @@ pub(super) async fn look_at_images(core: &Core, state: &State, put: &mut PutServ
     for (node, answer) in futures_util::future::join_all(asked).await {
         match answer {
             Ok(Ok(images)) => drop(put.images.insert(node, images)),
-            Ok(Err(reason)) => warn!(node = %state.node_name(node), reason, "the node's images are unknown"),
-            Err(_) => warn!(node = %state.node_name(node), "the node's images are unknown: it did not answer in time"),
+            Ok(Err(reason)) => warn!(node = %state.node_name(node), reason, "cannot list the node's images"),
+            Err(_) => warn!(node = %state.node_name(node), "cannot list the node's images: the request timed out"),
         }
     }
     put.note_built();
@@ -212,7 +212,7 @@ async fn images_on(core: &Core, node: NodeId, names: BTreeSet<String>) -> Result
     match stream.next::<Images>().await {
         Ok(Some(Images::Here(images))) => Ok(images),
         Ok(Some(Images::Failed { failed })) => Err(failed),
-        Ok(None) => Err("it ended without an answer".to_owned()),
+        Ok(None) => Err("the stream closed without a response".to_owned()),
         Err(error) => Err(chain(&error)),
     }
 }
@@ -246,8 +246,8 @@ pub fn new_settings(
         })
     {
         return Err(invalid(
-            format!("{domain} is a domain of {name}, whose /api would become this cluster's API"),
-            Some("give the API a name of its own, such as orca.example.com"),
+            format!("{domain} is a domain of {name}, so the cluster API would take over its /api path"),
+            Some("give the API its own domain, such as orca.example.com"),
         ));
     }
     Ok(Some(settings))
@@ -336,7 +336,7 @@ pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> An
     core.authorise(caller, Verb::UploadModule, Object::Cluster)?;
     if digests.len() > DIGESTS_MAX {
         return Err(invalid(
-            format!("there are {} digests; at most {DIGESTS_MAX} can be looked up at once", digests.len()),
+            format!("there are {} digests; the limit for one request is {DIGESTS_MAX}", digests.len()),
             None,
         ));
     }

@@ -69,7 +69,7 @@ async fn running(
     // service is now, so all that are kept are looked at.
     deploy::reaches_host(core, caller, deployed)?;
     if deployed.spec().is_module() {
-        let message = format!("{service} is a module, so it has no container to reach into");
+        let message = format!("{service} is a Wasm module, so it has no container to connect to");
         return Err(invalid(message, None));
     }
     // A ready replica that stays, else any that runs.

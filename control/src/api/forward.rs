@@ -69,12 +69,12 @@ pub async fn answer(
             Passed::Answered => return Ok(()),
             Passed::Unwanted(error) => return Err(error),
             Passed::Refused(why) if Instant::now() < until => {
-                debug!(leader = leader.name, why, "the leader did not take a request");
+                debug!(leader = leader.name, why, "the leader did not accept a request");
                 sleep(PAUSE).await;
                 continue;
             }
             Passed::Lost(why) if !request.may_change() && Instant::now() < until => {
-                debug!(leader = leader.name, why, "the leader was lost; the request is made again");
+                debug!(leader = leader.name, why, "lost the connection to the leader; retrying the request");
                 sleep(PAUSE).await;
                 continue;
             }
@@ -88,14 +88,17 @@ pub async fn answer(
 
 /// Why a request cannot get to the leader.
 pub fn unreachable(leader: &Member, why: &str) -> Refused {
-    let message = format!("{} leads, but this server cannot reach it at {}: {why}", leader.name, leader.address);
-    plain(Reason::NoQuorum, message, Some("`orca doctor` shows which servers answer"))
+    let message =
+        format!("{} is the leader, but this server cannot reach it at {}: {why}", leader.name, leader.address);
+    plain(Reason::NoQuorum, message, Some("`orca doctor` shows which servers are reachable"))
 }
 
 /// The leader had the request, and did not say what came of it.
 pub fn lost(leader: &Member, why: &str) -> Refused {
-    let message =
-        format!("{} led, and was lost before it answered ({why}); the request may have been carried out", leader.name);
+    let message = format!(
+        "lost the connection to the leader {} before it responded ({why}); the request may have been applied",
+        leader.name
+    );
     plain(Reason::TimedOut, message, Some("check with `orca status` before you repeat it"))
 }
 
@@ -109,7 +112,7 @@ async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Strea
     let request = PeerRequest::Forward(Box::new(forward));
     let opened = tokio::select! {
         opened = core.peers.ask(leader, &request) => opened,
-        () = core.raft.left(leader.id) => return Passed::Refused("another server leads now".to_owned()),
+        () = core.raft.left(leader.id) => return Passed::Refused("the leader changed".to_owned()),
     };
     let mut stream = match opened {
         Ok(stream) => stream,
@@ -123,12 +126,12 @@ async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Strea
     // Until it is told to, it does nothing: whatever is lost before that can be asked of another.
     let taken = tokio::select! {
         taken = timeout(TAKEN_MAX, stream.next::<Forwarded>()) => taken.unwrap_or(Err(StreamError::Deadline(TAKEN_MAX))),
-        () = core.raft.left(leader.id) => return Passed::Refused("another server leads now".to_owned()),
+        () = core.raft.left(leader.id) => return Passed::Refused("the leader changed".to_owned()),
     };
     match taken {
         Ok(Some(Forwarded::Taken)) => {}
-        Ok(Some(Forwarded::NotLeader)) => return Passed::Refused("it leads no more".to_owned()),
-        Ok(None) => return Passed::Refused("it said nothing".to_owned()),
+        Ok(Some(Forwarded::NotLeader)) => return Passed::Refused("it is no longer the leader".to_owned()),
+        Ok(None) => return Passed::Refused("it did not respond".to_owned()),
         Err(error) => return Passed::Refused(chain(&error)),
     }
     if let Err(error) = stream.send(&Go).await {
@@ -147,14 +150,14 @@ async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Strea
         let mut any = false;
         if let Err(error) = Stream::pass_on(&mut client.receiver, &mut stream.sender, &mut any).await {
             // What the other direction says, or does not say, decides.
-            debug!(error = chain(&error), "a client's request was cut short");
+            debug!(error = chain(&error), "a client request was interrupted");
         }
         std::future::pending().await
     };
     let lost = async {
         core.raft.left(leader.id).await;
         sleep(GRACE).await;
-        "another server leads now".to_owned()
+        "the leader changed".to_owned()
     };
     let passed = {
         let mut gone = std::pin::pin!(gone);
@@ -174,7 +177,7 @@ async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Strea
     match passed {
         // Half an answer cannot be begun anew.
         Passed::Lost(why) if has_answered => {
-            debug!(why, "an answer of the leader was cut off");
+            debug!(why, "a response from the leader was interrupted");
             Passed::Unwanted(StreamError::Ended)
         }
         passed => passed,

@@ -58,7 +58,7 @@ struct Broken {
 impl fmt::Display for Broken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Broken { replica, node_name: node, reason, .. } = self;
-        write!(f, "the log of {replica} on {node} could not be read to its end: {reason}")
+        write!(f, "the log of {replica} on {node} could not be read completely: {reason}")
     }
 }
 
@@ -101,13 +101,13 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
         match query.replica {
             Some(replica) => {
                 let message = format!("{} has no replica {replica}, and no node has its log", query.service);
-                let history = format!("`orca history {}` shows the last lines of failed ones", query.service);
+                let history = format!("`orca history {}` shows the last log lines of failed replicas", query.service);
                 let hint = format!("`orca ps` lists its replicas; {history}");
                 return Err(not_found(message, Some(&hint)));
             }
             None if !query.follow => {
-                let hint = Some("`orca why` shows the reason; `orca logs -f` waits for one");
-                return Err(not_found(format!("{} has no replica at the moment", query.service), hint));
+                let hint = Some("`orca why` shows the reason; `orca logs -f` waits for a replica");
+                return Err(not_found(format!("{} currently has no replica", query.service), hint));
             }
             None => {}
         }
@@ -272,7 +272,8 @@ impl Job {
         }
         let notice = dropped.map(|line| {
             let limit = TAIL_BYTES_MAX >> 20;
-            let text = format!("orca: lines were lost before this one; a tail has at most {limit} MiB, so use --since");
+            let text =
+                format!("orca: lines were lost before this one; a tail is limited to {limit} MiB, so use --since");
             LogLine { stream: LogStream::Stderr, text, ..line }
         });
         for line in notice.into_iter().chain(kept) {

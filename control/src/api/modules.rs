@@ -72,9 +72,9 @@ pub async fn keep(core: &Core, from: RaftId, digest: &str) -> Kept {
             return Ok(());
         }
         let from = core.raft.members().into_iter().find(|member| member.id == from);
-        match fetch(core, &from.ok_or("the server that asks is not a member yet")?, digest).await? {
+        match fetch(core, &from.ok_or("the requesting server is not a member yet")?, digest).await? {
             true => Ok(()),
-            false => Err("the server that asks does not have it".to_owned()),
+            false => Err("the requesting server does not have the module".to_owned()),
         }
     };
     match kept.await {
@@ -119,7 +119,7 @@ pub async fn complete(core: Arc<Core>) -> Infallible {
                 for server in &others {
                     match timeout(TRANSFER_MAX, fetch(&core, server, digest)).await {
                         Ok(Ok(true)) => {
-                            debug!(digest, from = server.name, "a module was copied");
+                            debug!(digest, from = server.name, "module copied");
                             lacks = false;
                             break;
                         }

@@ -41,16 +41,16 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     let off = clock.since(here).max(here.since(clock));
     if off > CLOCK_OFF_MAX {
         let message = format!(
-            "the clock of this machine shows {}, and that of the cluster {}; set it before it joins",
+            "the clock of this machine shows {}, but the cluster's shows {}; set the clock before joining",
             clock.to_minute(),
             here.to_minute()
         );
-        return Err(invalid(message, Some("`timedatectl set-ntp true` keeps it right")));
+        return Err(invalid(message, Some("`timedatectl set-ntp true` keeps it synchronized")));
     }
     let record = state.join_tokens.get(token);
     let role = match (record.and_then(|record| record.role), role) {
         (Some(given), Some(asked)) if given != asked => {
-            let message = format!("this token makes {} of a machine, not {}", a_role(given), a_role(asked));
+            let message = format!("this token joins a machine as {}, not as {}", a_role(given), a_role(asked));
             return Err(invalid(message, Some("create another with `orca token create --join`")));
         }
         (given, asked) => {
@@ -65,7 +65,8 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
         NodeRole::Server => {
             echoes(&address).await.map_err(|why| {
                 let message = format!("other servers cannot reach this machine at {address} over UDP: {why}");
-                let hint = "open that port, give the right address with --advertise HOST:PORT, or join with --agent";
+                let hint =
+                    "open that port, specify the correct address with --advertise HOST:PORT, or join with --agent";
                 invalid(message, Some(hint))
             })?;
             Some(core.vault.root_for(&sealing_key).map_err(|error| invalid(chain(&error), None))?)
@@ -81,7 +82,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
         Caller { token: token.clone(), name: "join".to_owned(), role: Role::Admin, project: None, source, push: None };
     let changed = core.propose(&caller, Command::Admit(new)).await?;
     let Some(Detail::Node(node)) = changed.detail else {
-        return Err(failed("the node was admitted without a number; this is a bug in Orca".to_owned()));
+        return Err(failed("the node was admitted without an ID; this is a bug in Orca".to_owned()));
     };
     core.inbox.admitted(node, steady());
     let state = core.raft.state();
@@ -90,7 +91,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     let raft = (role == NodeRole::Server).then_some(node.0);
     let authority = open_authority(&state, &core.vault).map_err(|error| failed(chain(&error)))?;
     let issued = authority.issue_node(&key.0, node, raft, now()).map_err(|error| invalid(chain(&error), None))?;
-    info!(node = %name, name, version, %source, ?role, "a machine has joined");
+    info!(node = %name, name, version, %source, ?role, "node joined");
     let cluster = state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default();
     Ok(Response::Joined(Box::new(Joined { node, role, issued, cluster, servers: servers_of(&state) })))
 }
@@ -105,7 +106,7 @@ fn a_role(role: NodeRole) -> &'static str {
 /// Whether the machine that asks answers there: it sends back what it is sent until it has joined.
 async fn echoes(address: &str) -> Result<(), String> {
     let found = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
-    let found = found.ok_or("the name has no address")?;
+    let found = found.ok_or("the name does not resolve to an address")?;
     let any: IpAddr = match found {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -113,7 +114,7 @@ async fn echoes(address: &str) -> Result<(), String> {
     let socket = UdpSocket::bind((any, 0)).await.map_err(|error| error.to_string())?;
     socket.connect(found).await.map_err(|error| error.to_string())?;
     let sent: [u8; 16] = rand::random();
-    let mut fault = "no answer".to_owned();
+    let mut fault = "no response".to_owned();
     for _ in 0..ECHOES {
         let mut echo = [0; 17];
         let exchange = async {
@@ -122,7 +123,7 @@ async fn echoes(address: &str) -> Result<(), String> {
         };
         match timeout(ECHO_MAX, exchange).await {
             Ok(Ok(length)) if echo.get(..length) == Some(&sent[..]) => return Ok(()),
-            Ok(Ok(_)) => fault = "something else answers there".to_owned(),
+            Ok(Ok(_)) => fault = "a different process responds at that address".to_owned(),
             Ok(Err(error)) => {
                 fault = error.to_string();
                 tokio::time::sleep(ECHO_MAX).await;
@@ -161,14 +162,14 @@ pub async fn turn_dataplane(core: &Core, caller: &Caller, node: &str, on: bool) 
     };
     let why = match turned.await {
         Ok(Turned::Done { how }) => {
-            info!(node = state.node_name(id), on, by = caller.name, "the kernel's data plane is switched");
+            info!(node = state.node_name(id), on, by = caller.name, "eBPF forwarding setting changed");
             return Ok(Response::DataPlane { how });
         }
         Ok(Turned::Failed { failed }) | Err(failed) => failed,
     };
     let word = if on { "on" } else { "off" };
     let hint = format!("on the machine itself, `sudo orca dataplane {word}` works without the cluster");
-    Err(plain(Reason::Failed, format!("{} does not do it: {why}", state.node_name(id)), Some(&hint)))
+    Err(plain(Reason::Failed, format!("{} could not change the setting: {why}", state.node_name(id)), Some(&hint)))
 }
 
 pub async fn remove(core: &Core, caller: &Caller, node: &str) -> Answer {

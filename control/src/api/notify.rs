@@ -13,7 +13,7 @@ pub async fn test(core: &Core, caller: &Caller) -> Answer {
     core.read().await?;
     let notifier = Notifier { raft: core.raft.clone(), vault: core.vault.clone(), overview: core.overview.clone() };
     let results = notifier.test().await.into_iter().map(|(to, why)| match why {
-        None => Finding::good(to, "it has the test message"),
+        None => Finding::good(to, "test message delivered"),
         Some(why) => Finding::bad(to, why, "correct `[[notify]]` or `[observability]` in cluster.toml, and deploy"),
     });
     Ok(Response::Doctor { findings: results.collect() })

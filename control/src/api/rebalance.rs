@@ -25,7 +25,7 @@ pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, No
     for _ in 0..TRIES_MAX {
         let overview = informed(core).await?;
         if moves::moves(overview.view(steady())).iter().any(MoveStatus::is_running) {
-            return Err(conflict("another rebalance is in progress".to_owned(), "`orca rebalance` follows it"));
+            return Err(conflict("another rebalance is in progress".to_owned(), "`orca rebalance` shows its progress"));
         }
         let parent = overview.state.generation;
         if planned(overview).await?.targets() != targets {

@@ -23,7 +23,7 @@ const RESEALED_BYTES_MAX: usize = 256 << 10;
 
 pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>) -> Answer {
     if secrets.is_empty() || secrets.len() > SECRETS_MAX {
-        return Err(invalid(format!("1 to {SECRETS_MAX} secrets can be set at once, not {}", secrets.len()), None));
+        return Err(invalid(format!("one request can set 1 to {SECRETS_MAX} secrets, not {}", secrets.len()), None));
     }
     let secrets = secrets.into_iter().map(|SetSecret { name, value }| (name, Secret::new(value.into_bytes())));
     set_all(core, caller, secrets.collect()).await
@@ -143,7 +143,7 @@ pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> Answer {
     if !users.is_empty() {
         return Err(conflict(
             format!("secret {name} is used by {}", users.join(", ")),
-            "first take it out of the settings (`orca deploy -f cluster.toml`), or remove the webhook",
+            "first remove it from the settings (`orca deploy -f cluster.toml`), or remove the webhook",
         ));
     }
     Ok(core.propose(caller, Command::RemoveSecret { name, if_unused: true }).await?.response())

@@ -184,7 +184,7 @@ pub async fn watch(
 ) -> Result<Items<Progress>, Refused> {
     if services.len() > WATCHED_MAX {
         return Err(invalid(
-            format!("there are {} services; at most {WATCHED_MAX} can be watched at once", services.len()),
+            format!("there are {} services; one request can watch at most {WATCHED_MAX}", services.len()),
             None,
         ));
     }

@@ -108,7 +108,7 @@ fn obstacle(obstacle: Obstacle) -> Refused {
             "if the data is lost, restore it on another node: orca backup restore SERVICE --node NODE"
         }
         Obstacle::NoData { .. } | Obstacle::Scattered { .. } => "`orca volume ls` shows the status of each volume",
-        Obstacle::NoTarget { .. } => "add a node, or make one of these able to run the service",
+        Obstacle::NoTarget { .. } => "add a node, or change an existing node so that it can run the service",
     };
     conflict(obstacle.to_string(), hint)
 }

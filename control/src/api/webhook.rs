@@ -43,9 +43,10 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> Answer {
         false => {
             let service = service(&state, caller, &service_name)?;
             if path.is_some() || credential.is_some() {
-                let message = "a hook that redeploys a service reads no repository; `path` and `credential` are for \
-                               `infra`"
-                    .to_owned();
+                let message =
+                    "a webhook that redeploys a service does not read a repository; `path` and `credential` require \
+                     `infra`"
+                        .to_owned();
                 return Err(invalid(message, None));
             }
             (
@@ -60,7 +61,10 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> Answer {
         authorise_change(core, caller, name)?;
         // The webhook would outlive the preview, and read the secret of the next project of that name.
         if name.project().is_some_and(|project| state.previews.contains_key(project)) {
-            return Err(invalid(format!("{name} is a secret of a preview"), Some("use a secret of its original")));
+            return Err(invalid(
+                format!("{name} is a secret of a preview"),
+                Some("use a secret of the original project"),
+            ));
         }
         if state.credential(name).is_none() {
             return Err(refused(Refusal::NoSecret(name.clone())));
@@ -70,19 +74,16 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> Answer {
         return Err(invalid(why, None));
     }
     if name == POLLED {
-        let message = format!("{POLLED} is what the repository in cluster.toml is called");
+        let message = format!("the name {POLLED} is reserved for the repository in cluster.toml");
         return Err(invalid(message, Some("choose another `service_name`")));
     }
     if role == Some(Role::Viewer) {
-        return Err(invalid(
-            "a viewer can deploy nothing".to_owned(),
-            Some("leave `role` out, or use deployer or admin"),
-        ));
+        return Err(invalid("a viewer cannot deploy".to_owned(), Some("omit `role`, or use deployer or admin")));
     }
     let made = secret.is_none().then(|| letters(SECRET_LENGTH));
     let text = secret.or_else(|| made.clone()).unwrap_or_default();
     if text.is_empty() {
-        return Err(invalid("the secret is empty".to_owned(), Some("leave it out, and one is created")));
+        return Err(invalid("the secret is empty".to_owned(), Some("omit it to generate one")));
     }
     let id: TokenId = letters(orca_cluster::secret::TOKEN_ID_LENGTH).parse().expect("these are the letters of an ID");
     let key = data_key(core, caller, Scope::Cluster).await?;
@@ -111,9 +112,10 @@ fn service(state: &State, caller: &Caller, text: &str) -> Result<ServiceName, Re
     let mut found = visible().filter(|name| name.to_string() == text || name.service.as_str() == text);
     match (found.next(), found.next()) {
         (Some(name), None) => Ok(name.clone()),
-        (Some(one), Some(other)) => {
-            Err(invalid(format!("`{text}` may be {one} or {other}"), Some("name it with its project")))
-        }
+        (Some(one), Some(other)) => Err(invalid(
+            format!("`{text}` is ambiguous: it matches {one} and {other}"),
+            Some("specify it as PROJECT/SERVICE"),
+        )),
         (None, _) => Err(not_found(
             format!("there is no service {text}"),
             Some("deploy it first; for a repository with projects to deploy, set `infra` (`--infra`)"),
@@ -184,8 +186,11 @@ pub async fn remove(core: &Core, caller: &Caller, named: &str) -> Answer {
     core.authorise(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
     let (id, _) = find(&*core.read().await?, caller, named)?;
     if id == follower::polled_id() {
-        let hint = "remove `repo` below [gitops] in cluster.toml, and deploy that file";
-        return Err(invalid(format!("{POLLED} is no webhook, but the repository that cluster.toml names"), Some(hint)));
+        let hint = "remove `repo` from [gitops] in cluster.toml, and deploy that file";
+        return Err(invalid(
+            format!("{POLLED} is not a webhook; it is the repository configured in cluster.toml"),
+            Some(hint),
+        ));
     }
     Ok(put(core, caller, Update::Remove { id }).await?.response())
 }
@@ -199,7 +204,7 @@ pub async fn test(core: &Core, caller: &Caller, named: &str, deploy: bool) -> An
     if deploy {
         let id = Some(id).filter(|id| *id != follower::polled_id());
         put(core, caller, Update::Ask { id }).await?;
-        let would = vec!["it has begun; `orca webhooks list` shows what comes of it".to_owned()];
+        let would = vec!["started; `orca webhooks list` shows the result".to_owned()];
         return Ok(Response::WebhookTested { commit: None, would });
     }
     match &webhook.target {

@@ -59,7 +59,7 @@ impl Pieces {
                 Err(_) if until == self.deadline => {
                     return Err(Problem::too_slow(self.origin.patience.bytes_per_second));
                 }
-                Err(_) => return Err(Problem::late("the body did not continue", self.origin.patience.piece)),
+                Err(_) => return Err(Problem::late("no more of the request body arrived", self.origin.patience.piece)),
             }
         }
     }

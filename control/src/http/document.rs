@@ -14,9 +14,8 @@ use utoipa::openapi::{
 use super::route::{Route, routes};
 use super::schema;
 
-const DESCRIPTION: &str = "The cluster's HTTP API. It does all that the command line does, except for running a \
-                           command in a replica (`orca exec`), which needs a stream in both directions. Errors are \
-                           problem+json.";
+const DESCRIPTION: &str = "The cluster's HTTP API. It supports every CLI operation except running a command in a replica (`orca exec`), \
+     which needs a bidirectional stream. Errors are problem+json.";
 
 const TOKEN: &str = "token";
 const SIGNATURE: &str = "signature";
@@ -50,8 +49,8 @@ fn operation(route: Route) -> utoipa::openapi::path::Operation {
         let body = RequestBodyBuilder::new().description(Some(description));
         route.sent.iter().fold(body, |body, (media, what)| body.content(*media, content(what))).build()
     });
-    let done = ResponseBuilder::new().description("done").content(route.answer.0, content(route.answer.1));
-    let problem = ResponseBuilder::new().description("refused");
+    let done = ResponseBuilder::new().description("Success").content(route.answer.0, content(route.answer.1));
+    let problem = ResponseBuilder::new().description("Error");
     let problem = problem.content("application/problem+json", content("Problem"));
     let scheme = if route.signed { SIGNATURE } else { TOKEN };
     let security = if route.open { vec![] } else { vec![SecurityRequirement::new(scheme, [] as [&str; 0])] };

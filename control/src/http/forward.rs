@@ -66,13 +66,13 @@ async fn ask(core: &Arc<Core>, leader: &Member, request: Request) -> Result<Resp
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream.into_pipe())).await.map_err(cut)?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
-            debug!(%error, "a request to the leader was cut short");
+            debug!(%error, "a request to the leader was interrupted");
         }
     });
     let answering = sender.send_request(Request::from_parts(parts, body));
     let response = tokio::select! {
         response = answering => response.map_err(cut)?,
-        () = core.raft.left(leader.id) => return Err(lost(leader, "another server leads now").into()),
+        () = core.raft.left(leader.id) => return Err(lost(leader, "the leader changed").into()),
     };
     Ok(response.map(Body::new))
 }

@@ -44,8 +44,8 @@ fn content(answer: api::Answer) -> Answer {
         Message::Refused(refused) => return Err(refused.into()),
         message => message,
     };
-    let value =
-        serde_json::to_value(&message).map_err(|error| api::failed(format!("cannot be written as JSON: {error}")))?;
+    let value = serde_json::to_value(&message)
+        .map_err(|error| api::failed(format!("cannot encode the response as JSON: {error}")))?;
     Ok(Json(match value {
         Value::Object(named) => named.into_iter().next().map_or(Value::Null, |(_, content)| content),
         other => other,
@@ -81,7 +81,7 @@ fn stream<T: Send + 'static>(
         if is_broken {
             // What was said last is sent meanwhile. Else it would go down with the connection.
             tokio::task::yield_now().await;
-            return Some((Err(io::Error::other("it is not complete")), (items, true)));
+            return Some((Err(io::Error::other("the response is incomplete")), (items, true)));
         }
         let item = items.recv().await?;
         let is_broken = item.is_err();
@@ -336,8 +336,8 @@ pub async fn deploy_project(
         }
     };
     if project.name != label {
-        let message = format!("the body names project {}, but the path names {label}", project.name);
-        return Err(invalid(message, Some("name the same project in both")).into());
+        let message = format!("the body specifies project {}, but the path specifies {label}", project.name);
+        return Err(invalid(message, Some("specify the same project in both")).into());
     }
     let only = only.map_or(Ok(Vec::new()), |names| picked(&names))?;
     let deploy = Deploy { project: project.clone(), only, prune, replace, if_generation, settings: None };
@@ -354,7 +354,7 @@ pub async fn deploy_project(
 /// `api,web`. None at all is a mistake: it would be taken for all of them.
 fn picked(names: &str) -> Result<Vec<Label>, Problem> {
     let label = |name: &str| {
-        let wrong = |error| invalid(format!("`only`: {error}"), Some("name services of the project: ?only=api,web"));
+        let wrong = |error| invalid(format!("`only`: {error}"), Some("specify services of the project: ?only=api,web"));
         Label::new(name).map_err(|error| wrong(error).into())
     };
     names.split(',').map(label).collect()

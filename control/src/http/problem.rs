@@ -76,12 +76,12 @@ impl Problem {
 
     /// A client on another machine did not speak TLS.
     pub fn plain() -> Problem {
-        let message = "this port speaks HTTPS; this request was sent unencrypted".to_owned();
+        let message = "this port requires HTTPS; this request was sent unencrypted".to_owned();
         Problem::last(
             StatusCode::BAD_REQUEST,
             Reason::Invalid,
             message,
-            "use https://, and create a new token if one was in it",
+            "use https://, and replace the token if the request contained one",
         )
     }
 
@@ -93,7 +93,7 @@ impl Problem {
     pub fn crowded(crowded: Crowded) -> Problem {
         let (status, hint) = match crowded {
             Crowded::Holder(_) | Crowded::HolderBodies(_) => {
-                (StatusCode::TOO_MANY_REQUESTS, "close some, or give each program its own token")
+                (StatusCode::TOO_MANY_REQUESTS, "close some connections, or give each client its own token")
             }
             Crowded::All(_) | Crowded::AllBodies(_) => (StatusCode::SERVICE_UNAVAILABLE, "try again"),
         };
@@ -103,7 +103,7 @@ impl Problem {
 
     /// The connection had to give up its place while it sent.
     pub fn gave_way() -> Problem {
-        let message = "all connections were in use, and the token of this one had the most".to_owned();
+        let message = "all connections were in use, so this one was closed because its token had the most".to_owned();
         let problem = Problem::last(
             StatusCode::SERVICE_UNAVAILABLE,
             Reason::Conflict,
@@ -188,8 +188,8 @@ pub async fn only_addressed(mut request: Request, next: Next) -> Result<Response
     if is_named && !request.headers().contains_key(header::ORIGIN) {
         return Ok(next.run(request).await);
     }
-    let hint = "use 127.0.0.1 or localhost, not a browser; from another machine use https://";
-    let message = "without TLS, the HTTP API accepts only programs on this machine".to_owned();
+    let hint = "use 127.0.0.1 or localhost from a client other than a browser; from another machine, use https://";
+    let message = "without TLS, the HTTP API accepts only clients on this machine".to_owned();
     Err(Problem::new(StatusCode::MISDIRECTED_REQUEST, invalid(message, Some(hint))))
 }
 
@@ -214,7 +214,7 @@ pub async fn no_control(State(front): State<Front>) -> Problem {
 }
 
 pub async fn no_route() -> Problem {
-    crate::api::not_found("there is nothing at this path".to_owned(), Some(WHAT_THERE_IS)).into()
+    crate::api::not_found("this path does not exist".to_owned(), Some(WHAT_THERE_IS)).into()
 }
 
 /// Axum says in `Allow` which methods there are.

@@ -90,56 +90,70 @@ pub fn routes() -> Vec<Route> {
         ("prune", "boolean", "also remove services of the project that are not in the file"),
         ("replace", "boolean", "replace a running rollout"),
         ("if_generation", "integer", "refuse if the cluster has changed since this generation"),
-        ("dry_run", "boolean", "only show what it would do"),
+        ("dry_run", "boolean", "show the changes without applying them"),
     ];
-    const PROJECT: &[(&str, &str, &str)] = &[("project", "Label", "only this project; absent means global, or all")];
+    const PROJECT: &[(&str, &str, &str)] =
+        &[("project", "Label", "only this project; if omitted, the global scope or all projects")];
     vec![
-        Route::get("/api/v1/health", "Whether the store works and a leader is known.", handler::health)
+        Route::get("/api/v1/health", "Check that the store works and a leader is known.", handler::health)
             .answers("Health")
             .open(),
-        Route::get("/api/v1/openapi.json", "This document.", openapi).answers("any").open(),
-        Route::get("/metrics", "Prometheus metrics.", handler::show_metrics).in_text(),
-        Route::get("/api/v1/whoami", "Whose token this is and what it may do.", handler::whoami).answers("Whoami"),
-        Route::get("/api/v1/status", "The current state of everything.", handler::all_status).answers("Status"),
-        Route::get("/api/v1/services", "All services.", handler::services).answers("[ServiceStatus]"),
-        Route::get("/api/v1/services/{project}/{service}", "One service.", handler::one_service)
+        Route::get("/api/v1/openapi.json", "Get this OpenAPI document.", openapi).answers("any").open(),
+        Route::get("/metrics", "Get Prometheus metrics.", handler::show_metrics).in_text(),
+        Route::get("/api/v1/whoami", "Show the name and permissions of the caller's token.", handler::whoami)
+            .answers("Whoami"),
+        Route::get("/api/v1/status", "Get the status of the cluster.", handler::all_status).answers("Status"),
+        Route::get("/api/v1/services", "List services.", handler::services).answers("[ServiceStatus]"),
+        Route::get("/api/v1/services/{project}/{service}", "Get the status of a service.", handler::one_service)
             .answers("ServiceStatus"),
         Route::delete("/api/v1/services/{project}/{service}", "Remove a service.", handler::remove).query(&[(
             "volumes",
             "boolean",
             "remove its volumes too, with all their data",
         )]),
-        Route::get("/api/v1/services/{project}/{service}/why", "What is wrong with it, and the fix.", handler::why)
+        Route::get("/api/v1/services/{project}/{service}/why", "Diagnose a service and suggest a fix.", handler::why)
             .answers("Why"),
-        Route::get("/api/v1/services/{project}/{service}/history", "Its revisions and rollouts.", handler::history)
-            .answers("History"),
-        Route::get("/api/v1/services/{project}/{service}/spec", "What its present revision says.", handler::spec)
-            .answers("Spec"),
+        Route::get(
+            "/api/v1/services/{project}/{service}/history",
+            "List the revisions and rollouts of a service.",
+            handler::history,
+        )
+        .answers("History"),
+        Route::get(
+            "/api/v1/services/{project}/{service}/spec",
+            "Get the specification of the current revision.",
+            handler::spec,
+        )
+        .answers("Spec"),
         Route::get(
             "/api/v1/services/{project}/{service}/progress",
-            "Its status, each time it changes.",
+            "Stream status changes of a service.",
             handler::progress,
         )
         .answers("Progress")
         .in_lines(),
         Route::get(
             "/api/v1/services/{project}/{service}/logs",
-            "The log lines of its replicas, ordered by time.",
+            "Get the logs of a service's replicas, ordered by time.",
             handler::read_logs,
         )
         .query(&[
             ("replica", "integer", "only this replica, even if it no longer exists"),
-            ("since", "integer", "not before this time, in milliseconds since 1970"),
-            ("tail", "integer", "only this many lines, from the end"),
-            ("follow", "boolean", "continue with new lines"),
-            ("grep", "string", "only lines that contain this"),
+            ("since", "integer", "only lines from this time on, in milliseconds since the Unix epoch"),
+            ("tail", "integer", "return only the last N lines"),
+            ("follow", "boolean", "keep streaming new lines"),
+            ("grep", "string", "only lines that contain this text"),
         ])
         .answers("LogLine")
         .in_lines(),
         Route::post("/api/v1/services/{project}/{service}/scale", "Change the number of replicas.", handler::scale)
             .takes("`{\"replicas\": 3}`", &[(JSON, "Scaling")]),
-        Route::post("/api/v1/services/{project}/{service}/stop", "Stop it; its specification stays.", handler::stop),
-        Route::post("/api/v1/services/{project}/{service}/start", "Start it again.", handler::start),
+        Route::post(
+            "/api/v1/services/{project}/{service}/stop",
+            "Stop a service and keep its specification.",
+            handler::stop,
+        ),
+        Route::post("/api/v1/services/{project}/{service}/start", "Start a stopped service.", handler::start),
         Route::post(
             "/api/v1/services/{project}/{service}/restart",
             "Replace the replicas with new ones of the same revision.",
@@ -150,21 +164,21 @@ pub fn routes() -> Vec<Route> {
             "Pull the image again and replace the replicas.",
             handler::redeploy,
         ),
-        Route::post("/api/v1/services/{project}/{service}/promote", "Let the canary take over.", handler::promote),
+        Route::post("/api/v1/services/{project}/{service}/promote", "Promote the canary.", handler::promote),
         Route::post(
             "/api/v1/services/{project}/{service}/rollback",
             "Roll back to the previous revision, or to a given one.",
             handler::rollback,
         )
-        .takes("nothing, or `{\"to\": 3}`", &[(JSON, "Rollback")]),
+        .takes("empty, or `{\"to\": 3}`", &[(JSON, "Rollback")]),
         Route::put("/api/v1/projects/{project}", "Deploy a project.", handler::deploy_project)
             .query(DEPLOY)
             .takes("a service.toml, or a project", &[(TOML, "string"), (JSON, "Project")])
             .answers("Deployed"),
-        Route::get("/api/v1/previews", "Preview environments.", handler::previews).answers("Previews"),
+        Route::get("/api/v1/previews", "List preview environments.", handler::previews).answers("Previews"),
         Route::post(
             "/api/v1/projects/{project}/previews",
-            "Create a preview of a project, or update it and renew its time.",
+            "Create a preview of a project, or update it and extend its lifetime.",
             handler::put_preview,
         )
         .takes("`{\"name\": \"pr-123\", \"images\": {\"api\": \"myorg/api:pr-123\"}}`", &[(JSON, "NewPreview")])
@@ -172,53 +186,53 @@ pub fn routes() -> Vec<Route> {
         Route::delete("/api/v1/previews/{project}", "Remove a preview with its volumes.", handler::remove_preview),
         Route::post(
             "/api/v1/modules/missing",
-            "Which of these modules have not been uploaded.",
+            "List the given modules that have not been uploaded.",
             handler::missing_modules,
         )
         .takes("`{\"digests\": [\"<hex SHA-256>\"]}`", &[(JSON, "Digests")])
         .answers("Digests"),
         Route::put("/api/v1/modules/{digest}", "Upload a module.", handler::put_module)
-            .takes("its bytes; the digest is their hex SHA-256", &[("application/wasm", "any")]),
+            .takes("the module's bytes; the digest is their SHA-256 in hexadecimal", &[("application/wasm", "any")]),
         Route::put("/api/v1/settings", "Replace the cluster's settings.", handler::set_settings)
             .takes("a cluster.toml, or settings", &[(TOML, "string"), (JSON, "Settings")])
-            .query(&[("dry_run", "boolean", "only show what it would do")]),
-        Route::get("/api/v1/nodes", "The nodes.", handler::nodes).answers("Nodes"),
-        Route::get("/api/v1/events", "What happened, oldest first.", handler::read_events)
+            .query(&[("dry_run", "boolean", "show the changes without applying them")]),
+        Route::get("/api/v1/nodes", "List nodes.", handler::nodes).answers("Nodes"),
+        Route::get("/api/v1/events", "List events, oldest first.", handler::read_events)
             .query(&[
-                ("project", "Label", "only about services of this project"),
-                ("service", "ServiceName", "only about this service, as project/service"),
-                ("since", "integer", "not before this time, in milliseconds since 1970"),
-                ("last", "integer", "only this many, from the end"),
-                ("follow", "boolean", "continue with new events"),
+                ("project", "Label", "only events for services of this project"),
+                ("service", "ServiceName", "only events for this service, as project/service"),
+                ("since", "integer", "only lines from this time on, in milliseconds since the Unix epoch"),
+                ("last", "integer", "return only the last N events"),
+                ("follow", "boolean", "keep streaming new events"),
             ])
             .answers("Event")
             .in_lines(),
-        Route::get("/api/v1/secrets", "Names and versions of secrets; never values.", handler::secrets)
-            .query(PROJECT)
-            .answers("Secrets"),
+        Route::get(
+            "/api/v1/secrets",
+            "List the names and versions of secrets, without their values.",
+            handler::secrets,
+        )
+        .query(PROJECT)
+        .answers("Secrets"),
         Route::put("/api/v1/secrets/{name}", "Set a secret that every project can use.", handler::set_global_secret)
-            .takes("the value, as it is", &[(TEXT, "string")]),
+            .takes("the raw value", &[(TEXT, "string")]),
         Route::delete("/api/v1/secrets/{name}", "Remove a global secret.", handler::remove_global_secret),
         Route::put(
             "/api/v1/settings/secrets/{name}",
             "Set a secret that only the settings can use.",
             handler::set_settings_secret,
         )
-        .takes("the value, as it is", &[(TEXT, "string")]),
-        Route::delete(
-            "/api/v1/settings/secrets/{name}",
-            "Remove a secret of the settings.",
-            handler::remove_settings_secret,
-        ),
+        .takes("the raw value", &[(TEXT, "string")]),
+        Route::delete("/api/v1/settings/secrets/{name}", "Remove a settings secret.", handler::remove_settings_secret),
         Route::put("/api/v1/projects/{project}/secrets/{name}", "Set a secret of a project.", handler::set_secret)
-            .takes("the value, as it is", &[(TEXT, "string")]),
+            .takes("the raw value", &[(TEXT, "string")]),
         Route::delete("/api/v1/projects/{project}/secrets/{name}", "Remove a secret.", handler::remove_secret),
         Route::post("/api/v1/data-keys", "Re-encrypt the secrets of a scope with a new data key.", handler::rotate)
             .query(PROJECT),
-        Route::get("/api/v1/tokens", "The tokens, without their secrets.", handler::tokens).answers("Tokens"),
+        Route::get("/api/v1/tokens", "List tokens, without their secrets.", handler::tokens).answers("Tokens"),
         Route::post(
             "/api/v1/tokens",
-            "Create a token. Its text is in this answer and nowhere else.",
+            "Create a token. Its value is returned only in this response.",
             handler::create_token,
         )
         .takes(
@@ -227,40 +241,46 @@ pub fn routes() -> Vec<Route> {
         )
         .answers("Token"),
         Route::delete("/api/v1/tokens/{id}", "Revoke a token, with immediate effect.", handler::revoke_token),
-        Route::get("/api/v1/certificates", "The certificates of the edge, by host.", handler::certificates)
+        Route::get("/api/v1/certificates", "List TLS certificates by host.", handler::certificates)
             .answers("Certificates"),
         Route::post(
             "/api/v1/certificates/{host}/retry",
             "Order this host's certificate now.",
             handler::retry_certificate,
         ),
-        Route::get("/api/v1/webhooks", "The webhooks, without their secrets.", handler::webhooks).answers("Webhooks"),
-        Route::post("/api/v1/webhooks", "Have a push to a Git repository deploy it.", handler::add_webhook)
-            .takes(
-                "`{\"repo\": \"myorg/infra\", \"service_name\": \"infra\", \"branch\": \"main\", \"infra\": true}`; \
+        Route::get("/api/v1/webhooks", "List webhooks, without their secrets.", handler::webhooks).answers("Webhooks"),
+        Route::post(
+            "/api/v1/webhooks",
+            "Create a webhook that deploys on a push to a Git repository.",
+            handler::add_webhook,
+        )
+        .takes(
+            "`{\"repo\": \"myorg/infra\", \"service_name\": \"infra\", \"branch\": \"main\", \"infra\": true}`; \
                  without `infra`, a push redeploys the service",
-                &[(JSON, "NewWebhook")],
-            )
-            .answers("Webhook"),
+            &[(JSON, "NewWebhook")],
+        )
+        .answers("Webhook"),
         Route::delete("/api/v1/webhooks/{id}", "Remove a webhook, by its id or name.", handler::remove_webhook),
-        Route::post("/api/v1/webhooks/{id}/test", "What a push would do now.", handler::test_webhook)
-            .query(&[("deploy", "boolean", "do it, whether or not the branch has anything new")])
+        Route::post("/api/v1/webhooks/{id}/test", "Show the changes that a push would apply.", handler::test_webhook)
+            .query(&[("deploy", "boolean", "deploy, even if the branch has no new commits")])
             .answers("WebhookTest"),
-        Route::post("/api/v1/webhooks/{id}/deliveries", "A push, as a Git host tells of it.", webhook::deliver)
-            .takes("what GitHub, Gitea, Forgejo or GitLab send, signed with the webhook's secret", &[(JSON, "any")])
+        Route::post("/api/v1/webhooks/{id}/deliveries", "Receive a push webhook from a Git host.", webhook::deliver)
+            .takes(
+                "the payload from GitHub, Gitea, Forgejo or GitLab, signed with the webhook's secret",
+                &[(JSON, "any")],
+            )
             .answers("any")
             .signed(),
-        Route::post("/api/v1/notify/test", "Send a test message to everybody who gets events.", handler::test_notify)
+        Route::post("/api/v1/notify/test", "Send a test message to all notification channels.", handler::test_notify)
             .answers("Findings"),
-        Route::get("/api/v1/doctor", "What the server finds out about its own health.", handler::examine)
-            .answers("Findings"),
-        Route::post("/api/v1/ask", "What is wrong, by a question in your own words.", handler::ask)
+        Route::get("/api/v1/doctor", "Run the server's health checks.", handler::examine).answers("Findings"),
+        Route::post("/api/v1/ask", "Diagnose a problem from a natural-language question.", handler::ask)
             .takes(
-                "`{\"question\": \"why is api down\"}`; without a question: what is wrong now",
+                "`{\"question\": \"why is api down\"}`; without a question, reports the current problems",
                 &[(JSON, "Question")],
             )
             .answers("Answered"),
-        Route::post("/api/v1/generate", "A service.toml for what you describe.", handler::generate)
+        Route::post("/api/v1/generate", "Generate a service.toml from a description.", handler::generate)
             .takes(
                 "`{\"wanted\": \"postgres and a web app on example.com\", \"project\": \"shop\"}`",
                 &[(JSON, "Wanted")],

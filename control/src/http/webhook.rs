@@ -52,7 +52,7 @@ pub async fn signed(core: &Arc<Core>, request: Request) -> Result<Result<Signed,
     let unsigned = || {
         core.refusals.unsigned(source, now());
         let message = "the delivery is not signed with the secret of this webhook".to_owned();
-        let hint = Some("set the secret that was given to `orca webhooks add` at the Git host".to_owned());
+        let hint = Some("configure the Git host with the secret from `orca webhooks add`".to_owned());
         Problem::new(
             StatusCode::UNAUTHORIZED,
             Refused { reason: Reason::Unauthorised, message, hint, unfit: Vec::new() },
@@ -72,7 +72,7 @@ pub async fn signed(core: &Arc<Core>, request: Request) -> Result<Result<Signed,
         // Nothing is known of the sender yet, and others wait for the place.
         Some(_) => timeout(LARGE_WITHIN, reading)
             .await
-            .unwrap_or_else(|_| Err(Problem::late("the body did not end", LARGE_WITHIN))),
+            .unwrap_or_else(|_| Err(Problem::late("the request body was not completed", LARGE_WITHIN))),
         None => reading.await,
     };
     let Some(id) = id else { return Err(unsigned()) };
@@ -92,7 +92,7 @@ impl FromRequest<Arc<Core>> for Signed {
     type Rejection = Problem;
 
     async fn from_request(request: Request, core: &Arc<Core>) -> Result<Signed, Problem> {
-        let nowhere = |_| Problem::from(crate::api::not_found("this is no webhook".to_owned(), None));
+        let nowhere = |_| Problem::from(crate::api::not_found("this webhook does not exist".to_owned(), None));
         signed(core, request).await?.map_err(nowhere)
     }
 }

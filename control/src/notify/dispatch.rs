@@ -120,7 +120,7 @@ impl Notifier {
     async fn put(&self, command: Command) {
         let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
         if let Err(error) = self.raft.propose(entry).await {
-            debug!(error = chain(&error), "how far notifications are could not be written");
+            debug!(error = chain(&error), "cannot save the notification position");
             sleep(PROPOSAL_PAUSE).await;
         }
     }

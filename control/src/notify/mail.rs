@@ -71,7 +71,10 @@ pub async fn send(
     let why = failures.iter().map(|(to, error)| format!("{to}: {error}")).collect::<Vec<_>>().join("; ");
     if accepted > 0 {
         // Those who have it would get it again.
-        return Err((Answer::Accepted { rejected: failures.len() as u64 }, format!("{why}; the others have it")));
+        return Err((
+            Answer::Accepted { rejected: failures.len() as u64 },
+            format!("{why}; the other recipients received the message"),
+        ));
     }
     let is_final = failures.iter().all(|(_, error)| error.is_permanent());
     Err((if is_final { Answer::Refused } else { LATER }, why))

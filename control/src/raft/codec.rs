@@ -25,17 +25,17 @@ use crate::store::frame::{self, FrameError, Kind};
 /// Bytes that are not what they should be. Says which, and how so.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    #[error("the {what} is damaged: {error}")]
+    #[error("the {what} is corrupt: {error}")]
     Damaged { what: &'static str, error: FrameError },
     #[error("the {what} was written by a newer orca (cluster version {found}); install that version or a later one")]
     Newer { what: &'static str, found: u8 },
-    #[error("the {what} is intact but makes no sense")]
+    #[error("cannot decode the {what}: its checksum is valid, so a newer Orca may have written it")]
     Meaningless {
         what: &'static str,
         #[source]
         source: serde_json::Error,
     },
-    #[error("the {what} contradicts itself: {why}")]
+    #[error("the {what} is inconsistent: {why}")]
     Contradiction { what: &'static str, why: &'static str },
 }
 
@@ -154,10 +154,10 @@ macro_rules! framed {
 
 framed! {
     Vote: Vote, "vote";
-    Committed: Committed, "record of what is committed";
-    Purged: Purged, "record of what was purged";
-    Identity: Identity, "identity of the store";
-    Response: Response, "answer of a peer";
+    Committed: Committed, "commit record";
+    Purged: Purged, "purge record";
+    Identity: Identity, "store identity";
+    Response: Response, "peer response";
 }
 
 impl Framed for Entry {
@@ -184,7 +184,7 @@ impl<S: Borrow<State>> Framed for Snapshot<S> {
 
 impl<S: Borrow<State>> Framed for Request<S> {
     const KIND: Kind = Kind::Request;
-    const WHAT: &'static str = "request of a peer";
+    const WHAT: &'static str = "peer request";
 
     fn version(&self) -> ClusterVersion {
         match &self.ask {

@@ -41,7 +41,7 @@ fn decode_entry(index: u64, frame: &[u8]) -> io::Result<RaftEntry> {
     if entry.index != index {
         return Err(damaged(codec::CodecError::Contradiction {
             what: "log entry",
-            why: "it lies where another belongs",
+            why: "it is stored at the wrong index",
         }));
     }
     RaftEntry::try_from(entry).map_err(damaged)

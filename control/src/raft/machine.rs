@@ -101,7 +101,7 @@ impl RaftStateMachine<Types> for Machine {
         let Some(kept) = self.store.snapshot()? else { return Ok(None) };
         let snapshot: Snapshot = codec::decode(&kept.frame).map_err(damaged)?;
         if snapshot.last.map(|last| last.index) != kept.upto {
-            let why = "it covers another index than it was kept for";
+            let why = "its last index differs from the index it is stored under";
             return Err(damaged(codec::CodecError::Contradiction { what: "snapshot", why }));
         }
         let (meta, state) = snapshot.open().map_err(damaged)?;

@@ -43,7 +43,7 @@ pub enum Lane {
 /// Why a call has no answer. It may have arrived all the same.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    #[error("no answer in time")]
+    #[error("the request timed out")]
     TimedOut,
     #[error("cannot be reached: {0}")]
     Unreachable(String),
@@ -136,7 +136,7 @@ impl<T: PeerTransport> Client<T> {
 }
 
 fn unexpected() -> RPCError<Types> {
-    NetworkError::from_string("the peer's answer does not match the request").into()
+    NetworkError::from_string("the peer's response does not match the request").into()
 }
 
 impl<T: PeerTransport> RaftNetworkV2<Types> for Client<T> {

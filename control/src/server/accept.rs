@@ -38,7 +38,7 @@ pub(super) async fn accept(
                     return;
                 };
                 if connection.plane() != Plane::Client && nodes.len() >= NODES_MAX {
-                    warn!(source = %connection.remote_address(), "too many connections of nodes");
+                    warn!(source = %connection.remote_address(), "too many node connections");
                     connection.close("too many connections; try again");
                     continue;
                 }
@@ -76,21 +76,21 @@ pub(super) async fn accept(
 async fn client(core: Arc<Core>, slots: Slots, connection: Connection) {
     let Some(token) = api::shown(&connection).cloned() else {
         // The endpoint lets nobody else open this plane.
-        connection.close("a user's certificate or a token is needed");
+        connection.close("a user certificate or a token is required");
         return;
     };
     let slot = match slots.enter_as(connection.remote_address(), &token) {
         Ok(slot) => slot,
         Err(crowded) => {
-            warn!(source = %connection.remote_address(), %token, %crowded, "a connection is refused");
-            connection.close(&format!("{crowded}; close some, or give each program its own token"));
+            warn!(source = %connection.remote_address(), %token, %crowded, "connection refused");
+            connection.close(&format!("{crowded}; close some connections, or give each client its own token"));
             return;
         }
     };
     tokio::select! {
         () = api::serve(core, token, connection.clone()) => {}
         () = slot.evicted() => {
-            connection.close("all connections were in use, and the token of this one had the most; try again");
+            connection.close("all connections were in use, so this one was closed because its token had the most; try again");
         }
     }
 }

@@ -43,7 +43,7 @@ pub(super) async fn keep_certified(core: Arc<Core>, front: Front, layout: Layout
                 front.renewed(new);
             }
             Err(error) => {
-                warn!(error = chain(&error), "the node's certificate could not be renewed; Orca tries again");
+                warn!(error = chain(&error), "cannot renew the node's certificate; retrying");
                 tokio::time::sleep(RENEWAL_PAUSE).await;
             }
         }

@@ -45,10 +45,10 @@ impl AgentPlane {
         connection.close(CLONED);
         let is_leader = self.raft.leadership().borrow().is_some();
         if !is_leader || !self.sessions.with(|held| held.reported_clones.insert((node, address))) {
-            debug!(node = %name, %address, "a clone of a node is refused");
+            debug!(node = %name, %address, "rejected a clone of a node");
             return;
         }
-        warn!(node = name, %address, "a second machine uses the identity of a node, and is refused");
+        warn!(node = name, %address, "rejected a second machine that uses the identity of a node");
         let text = format!(
             "the machine at {address} is a clone of node {name} and was refused; stop Orca there, delete its data \
              directory, and join it under another name"

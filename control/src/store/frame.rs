@@ -35,11 +35,11 @@ pub enum Kind {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("{0} bytes are too few for a value")]
+    #[error("a value of {0} bytes is too short")]
     Short(usize),
     #[error("the checksum does not match")]
     Checksum,
-    #[error("it has format {found}, but this program reads formats up to {VERSION}; install the newer orca again")]
+    #[error("it has format {found}, but this binary reads formats up to {VERSION}; install the newer orca again")]
     Newer { found: u8 },
     #[error("the value is of kind {found}, expected {expected:?}")]
     Kind { found: u8, expected: Kind },

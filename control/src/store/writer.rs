@@ -74,7 +74,7 @@ fn run(
     }
     // Nobody is left to be told; and what is lost if this fails is a hint.
     if failure.borrow().is_none() && lock(pending).committed.is_some() && commit(db, pending, &[]).is_err() {
-        tracing::warn!("the store could not record what is committed while it closed");
+        tracing::warn!("cannot save the commit index while closing the store");
     }
 }
 
@@ -136,7 +136,7 @@ fn truncate(txn: &WriteTransaction, from: u64) -> Result<(), redb::Error> {
 fn purge(txn: &WriteTransaction, upto: u64, record: &[u8]) -> Result<Staged, redb::Error> {
     let covered = txn.open_table(SNAPSHOT)?.last()?.map(|(key, _)| key.value());
     if covered.is_none_or(|covered| covered < snapshot_key(Some(upto))) {
-        return Ok(Err(StoreError::Refused("the log was to be purged beyond its snapshot")));
+        return Ok(Err(StoreError::Refused("attempted to purge the log beyond its snapshot")));
     }
     txn.open_table(LOG)?.retain_in(..=upto, |_, _| false)?;
     save(txn, Slot::Purged, record)?;

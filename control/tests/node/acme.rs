@@ -332,8 +332,8 @@ async fn a_certificate_that_is_brought_along_is_refused_before_it_does_harm() {
     let [other_chain, other_key] = pair("other.example.test");
     assert_eq!(set(&[("CERT", &other_chain), ("KEY", &other_key)]).await, "", "nobody uses them yet");
     let refused = deploy().await;
-    let expected = "the certificate that shop/web brings along cannot be used: the certificate is not valid for \
-                    shop.example.test, but for other.example.test";
+    let expected = "the certificate provided by shop/web cannot be used: the certificate is not valid for \
+                    shop.example.test; it covers other.example.test";
     assert_eq!(refused, expected);
     set(&[("CERT", &chain)]).await;
     assert!(deploy().await.contains("the key does not belong to the certificate"));

@@ -311,7 +311,7 @@ async fn what_keeps_a_log_from_being_read_is_told_also_to_who_follows_it() {
     }
     assert_eq!(said.len(), 3, "{said:?}");
     let message = said[2]["refused"]["message"].as_str().unwrap_or_else(|| panic!("{said:?}"));
-    assert!(message.ends_with("could not be read to its end: too many open files"), "{message}");
+    assert!(message.ends_with("could not be read completely: too many open files"), "{message}");
 
     let mut stream = admin.open(query(true)).await;
     let told = async {

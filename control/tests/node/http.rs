@@ -610,7 +610,7 @@ async fn other_machines_speak_tls_and_are_told_so() {
     );
 
     let plain = said(TcpStream::connect(address).await.unwrap(), &request).await;
-    assert!(plain.starts_with("HTTP/1.1 400 ") && plain.contains("this port speaks HTTPS"), "{plain}");
+    assert!(plain.starts_with("HTTP/1.1 400 ") && plain.contains("this port requires HTTPS"), "{plain}");
     assert_eq!(http(&node, Some(&token), "GET", "/api/v1/whoami", "").await.status, 200, "as ever on loopback");
 
     let authority = node.handle.state().borrow().cluster.clone().unwrap().ca_certificate;

@@ -190,10 +190,10 @@ async fn a_peer_that_lies_about_who_it_is_or_speaks_nonsense_is_refused() {
     };
     let request = |to, node| codec::encode(&Request::<State> { to, ask: ballot(node) });
     let cases = [
-        (Vec::new(), "too few"),
+        (Vec::new(), "too short"),
         (b"nonsense that is long enough for a header".to_vec(), "checksum"),
-        (request(RaftId(2), RaftId(1)), "control node 3 claimed to be control node 1"),
-        (request(RaftId(9), RaftId(3)), "this is control node 2, not control node 9"),
+        (request(RaftId(2), RaftId(1)), "Raft member 3 claimed to be Raft member 1"),
+        (request(RaftId(9), RaftId(3)), "this is Raft member 2, not Raft member 9"),
     ];
     for (request, why) in cases {
         let answer = cluster.nodes[1].handle(RaftId(3), request.into()).await;

@@ -107,7 +107,7 @@ pub(super) fn transport() -> TransportConfig {
 pub(super) fn enlarge_buffers(socket: &Socket) {
     for enlarge in [set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force] {
         if let Err(error) = enlarge(socket, SOCKET_BUFFER) {
-            debug!(%error, "the UDP buffers of the mesh are as small as those of other programs");
+            debug!(%error, "cannot enlarge the UDP buffers of the mesh; using the system default");
         }
     }
 }

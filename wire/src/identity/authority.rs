@@ -29,13 +29,13 @@ const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    #[error("the certificate request cannot be read or its signature is wrong")]
+    #[error("the certificate request cannot be read or its signature is invalid")]
     Request(#[source] rcgen::Error),
     #[error("the key in the certificate request is not an ECDSA P-256 key")]
     KeyKind,
-    #[error("the authority's key does not match its certificate")]
+    #[error("the CA key does not match its certificate")]
     Mismatch,
-    #[error("the authority's key or certificate is damaged")]
+    #[error("the CA key or certificate is corrupt")]
     Damaged,
 }
 

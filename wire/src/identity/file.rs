@@ -18,7 +18,7 @@ pub enum PrivateFileError {
     Exists { path: PathBuf },
     #[error("{} contains a key, and other users can read it (mode {mode:o}); run: chmod 600 {}", path.display(), path.display())]
     Open { path: PathBuf, mode: u32 },
-    #[error("{} is larger than {max} bytes, which is too large for such a file", path.display())]
+    #[error("{} exceeds the size limit of {max} bytes", path.display())]
     TooLarge { path: PathBuf, max: u64 },
     #[error("cannot read {}", path.display())]
     Read {

@@ -27,9 +27,9 @@ const TAG: &str = "ORCA SEALING KEY";
 pub enum SealError {
     #[error("the public key is not an X25519 key")]
     PublicKey,
-    #[error("the sealed value is for another node or another use, or is damaged")]
+    #[error("the sealed value is for another node or another purpose, or is corrupt")]
     Sealed,
-    #[error("{} is damaged; remove it and the node's identity, and join again", path.display())]
+    #[error("{} is corrupt; remove it and the node's identity, and join again", path.display())]
     Damaged { path: PathBuf },
     #[error("the sealing key {} of this node is missing; restore it, or remove the node and join again", path.display())]
     Missing { path: PathBuf },

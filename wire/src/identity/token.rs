@@ -72,7 +72,7 @@ pub struct Token {
 pub enum TokenError {
     #[error("a token has the form {PREFIX}.<id>.<secret>.<fingerprint>; copy all of it, on one line")]
     Form,
-    #[error("the token's id, secret or fingerprint is damaged; copy all of it, on one line")]
+    #[error("the token's id, secret or fingerprint is malformed; copy all of it, on one line")]
     Damaged,
 }
 

@@ -48,7 +48,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(30 * 60);
 const KEY_CHECK_MAX: Duration = Duration::from_secs(60);
 
 /// Of a volume that was asked for.
-const UNSAID: &str = "its node said nothing about it";
+const UNSAID: &str = "its node reported no result";
 
 /// Hears how it goes. Whoever listened may be gone; the work goes on.
 pub type Tell = mpsc::Sender<Result<BackupStep, Refused>>;
@@ -59,10 +59,10 @@ async fn turn<'a>(core: &'a Core, work: &str, tell: &Tell) -> Result<MutexGuard<
         Ok(turn) => turn,
         Err(_) => {
             let before = core.backup_work.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            say(tell, BackupStep::Note(format!("waiting until this is done: {before}"))).await;
+            say(tell, BackupStep::Note(format!("waiting for another operation to finish: {before}"))).await;
             tokio::select! {
                 turn = core.backups.lock() => turn,
-                () = tell.closed() => return Err(failed("nobody waits for it any more".to_owned())),
+                () = tell.closed() => return Err(failed("the client disconnected".to_owned())),
             }
         }
     };
@@ -122,7 +122,7 @@ async fn propose(core: &Core, command: Command) -> bool {
     match core.raft.propose(entry).await {
         Ok(_) => true,
         Err(error) => {
-            warn!(error = chain(&error), "what came of a backup could not be written");
+            warn!(error = chain(&error), "cannot record the backup result");
             false
         }
     }
@@ -144,7 +144,7 @@ fn obstacle(obstacle: Obstacle) -> Refused {
              --force",
         ),
         Obstacle::NoHome(_) | Obstacle::Busy(_) => {
-            conflict(obstacle.to_string(), "`orca status` shows what it is doing")
+            conflict(obstacle.to_string(), "`orca status` shows its current state")
         }
     }
 }
@@ -184,17 +184,17 @@ pub async fn set_password(core: &Core, password: Option<Zeroizing<String>>) -> R
 pub async fn check_password(core: &Core, password: &str) -> Result<(), Refused> {
     let state = core.read().await?;
     let access = access_with(core, &state, password)?;
-    let hint = "`orca backup key` shows the key that the cluster has";
+    let hint = "`orca backup key` shows the current key";
     let nodes = core.sessions.connected();
     if nodes.is_empty() {
-        let message = "the key was not changed: no node is connected that could try it on the repository";
+        let message = "the key was not changed: no node is connected to verify it against the repository";
         return Err(conflict(message.to_owned(), hint));
     }
     let mut refused = None;
     for node in nodes {
         let listed = async { ask(core, node, &access, BackupTask::List).await.end().await };
         let listed = timeout(KEY_CHECK_MAX, listed).await;
-        match listed.unwrap_or_else(|_| Err(format!("no answer within {} s", KEY_CHECK_MAX.as_secs()))) {
+        match listed.unwrap_or_else(|_| Err(format!("no response within {} s", KEY_CHECK_MAX.as_secs()))) {
             // All see the same.
             Ok(()) if !access.repository.is_directory() => return Ok(()),
             Ok(()) => {}
@@ -220,7 +220,7 @@ async fn cluster_key(core: &Core) -> Result<SealedDataKey, Refused> {
 
 fn access(core: &Core, state: &State) -> Result<Access, Refused> {
     settings(state)?;
-    let hint = "`orca backup create` makes one; `orca backup key --set` brings that of a repository that exists";
+    let hint = "`orca backup create` generates a key; `orca backup key --set` sets the key of an existing repository";
     let password = password(core, state)?;
     let password =
         password.ok_or_else(|| conflict("there is no key for the backup repository yet".to_owned(), hint))?;
@@ -280,7 +280,7 @@ impl Asked {
         loop {
             let Ok(said) = timeout(SILENCE_MAX, self.stream.as_mut()?.next::<BackupStep>()).await else {
                 let minutes = SILENCE_MAX.as_secs() / 60;
-                self.ended = Err(format!("{} has said nothing for {minutes} minutes", self.node));
+                self.ended = Err(format!("{} has not responded for {minutes} minutes", self.node));
                 // Which tells the node to end its work.
                 self.stream = None;
                 return None;
@@ -291,7 +291,7 @@ impl Asked {
                 Ok(Some(step)) => return Some(step),
                 Ok(None) => return None,
                 Err(error) if self.ended.is_ok() => {
-                    self.ended = Err(format!("{} was lost: {}", self.node, chain(&error)));
+                    self.ended = Err(format!("lost the connection to {}: {}", self.node, chain(&error)));
                     return None;
                 }
                 Err(_) => return None,

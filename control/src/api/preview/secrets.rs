@@ -26,7 +26,7 @@ pub async fn seal(
     let mut sealed = BTreeMap::new();
     for SetSecret { name, value } in secrets {
         if !name.is_global() {
-            return Err(invalid(format!("secret {name} has a scope"), Some("give only its name")));
+            return Err(invalid(format!("secret {name} must not include a scope"), Some("specify only its name")));
         }
         let name = SecretName::new(Some(project.clone()), name.name()).expect("it is the name of a secret");
         let key = data_key(core, caller, Scope::Project(project.clone())).await?;
@@ -82,7 +82,7 @@ pub fn check(
                 continue;
             };
             let (finding, stops) = if *Zeroizing::new(addresses.rewrite(&text)) != *text {
-                ("an address of the original", true)
+                ("an address of the original project", true)
             } else if addresses.has_external_database(&text) || (is_database && addresses.is_external(&text)) {
                 // These are the usual places of a migration.
                 ("a database outside the preview", spec.release.is_some() || spec.job.is_some())

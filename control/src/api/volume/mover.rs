@@ -95,7 +95,7 @@ fn explain(refused: Refused, volume: &VolumeName, plan: &MovePlan, node: Option<
         )
     } else if node == Some(plan.to_id) {
         (
-            format!("{volume} was moved to {to}, but its services were not awaited: {why}"),
+            format!("{volume} was moved to {to}, but waiting for its services failed: {why}"),
             "they start there automatically; check with `orca status`".to_owned(),
         )
     } else {
@@ -116,7 +116,7 @@ async fn turn<'a>(core: &'a Core, volume: &VolumeName, steps: &Steps) -> Result<
     let turn = match core.backups.try_lock() {
         Ok(turn) => turn,
         Err(_) => {
-            let waiting = format!("waiting until this is done: {}", *work());
+            let waiting = format!("waiting for another operation to finish: {}", *work());
             report(steps, MoveStep::Note(waiting));
             tokio::select! {
                 turn = core.backups.lock() => turn,
@@ -125,7 +125,7 @@ async fn turn<'a>(core: &'a Core, volume: &VolumeName, steps: &Steps) -> Result<
         }
     };
     *work() = "a volume move".to_owned();
-    info!(%volume, "a volume move starts");
+    info!(%volume, "starting a volume move");
     Ok(turn)
 }
 
@@ -333,7 +333,8 @@ async fn recover_in_term(core: &Core) {
 /// The caller holds `Core::volume_move`, so no task of this server runs the recorded move.
 async fn abort_abandoned(core: &Core) {
     if let Some(id) = core.raft.state().active_move().map(|current| current.id) {
-        propose(core, Update::AbortMove { id, why: "the server that ran the move was lost".to_owned() }).await;
+        propose(core, Update::AbortMove { id, why: "the server that ran the move became unavailable".to_owned() })
+            .await;
     }
 }
 

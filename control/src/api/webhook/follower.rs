@@ -63,7 +63,7 @@ struct Scratch(PathBuf);
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            debug!(%error, "the copy of a repository stays");
+            debug!(%error, "cannot remove a repository mirror");
         }
     }
 }
@@ -84,7 +84,7 @@ pub async fn push(core: Arc<Core>, id: TokenId, hook: Webhook, pending: Pending)
             handled
         }
     };
-    info!(webhook = %id, outcome = handled.outcome, "a push was carried out");
+    info!(webhook = %id, outcome = handled.outcome, "push processed");
     finish(&core, Some(id), Some(pending.since), handled).await;
 }
 
@@ -138,7 +138,7 @@ async fn finish(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, hand
     };
     let command = Command::Webhook(Box::new(Update::Finish { id, since, handled }));
     while let Err(refused) = core.propose(&by, command.clone()).await {
-        warn!(%refused, "what came of a push could not be written");
+        warn!(%refused, "cannot record the result of a push");
         sleep(PROPOSAL_PAUSE).await;
     }
 }
@@ -172,7 +172,7 @@ async fn patiently<F: Future<Output = Answer>>(attempt: impl Fn() -> F) -> Answe
     loop {
         match attempt().await {
             Err(Refused { reason: Reason::NoQuorum | Reason::TimedOut, message, .. }) if Instant::now() < until => {
-                debug!(message, "a push waits for the cluster");
+                debug!(message, "a push is waiting for the cluster");
                 sleep(PROPOSAL_PAUSE).await;
             }
             ended => return ended,
@@ -186,7 +186,7 @@ fn is_rolling(core: &Core, name: &ServiceName) -> bool {
 
 /// What a push to the repository of a hook would do now.
 pub async fn rehearse(core: &Core, id: &TokenId, hook: &Webhook) -> Result<(Commit, Vec<String>), String> {
-    let Target::Infra { path } = &hook.target else { return Err("the hook reads no repository".to_owned()) };
+    let Target::Infra { path } = &hook.target else { return Err("the webhook does not read a repository".to_owned()) };
     let directory = directory(core).join(format!("test-{id}-{:x}", rand::random::<u64>()));
     let scratch = Scratch(directory);
     let mirror = Mirror::at(scratch.0.clone());
@@ -199,7 +199,7 @@ pub async fn rehearse(core: &Core, id: &TokenId, hook: &Webhook) -> Result<(Comm
     let mut would = plans.iter().flat_map(|(_, outcome)| described(outcome)).collect::<Vec<_>>();
     would.extend(plans.iter().filter_map(|(deploy, _)| may_prune_now(core, &deploy.project).err()));
     if would.is_empty() {
-        would.push("nothing: what runs is what the files say".to_owned());
+        would.push("no changes: the cluster matches the files".to_owned());
     }
     Ok((commit, would))
 }
@@ -235,7 +235,7 @@ impl Source {
                 Ok(handled) => return Some(handled),
                 Err(error) => error,
             };
-            let outcome = format!("a push waits, and is tried again: {}", chain(&error));
+            let outcome = format!("the push is pending and will be retried: {}", chain(&error));
             if told.as_ref() != Some(&outcome) {
                 told = Some(outcome.clone());
                 finish(core, Some(self.id.clone()), None, handled(None, Ending::Failed, outcome)).await;
@@ -279,7 +279,7 @@ impl Source {
             let name = &self.hook.name;
             let next = match relation {
                 Relation::Precedes | Relation::Rewritten => {
-                    format!("; to deploy it all the same: orca webhooks test {name} --deploy")
+                    format!("; to deploy it anyway: orca webhooks test {name} --deploy")
                 }
                 Relation::First | Relation::Same | Relation::Follows => String::new(),
             };
@@ -351,7 +351,7 @@ impl Source {
             };
             match patiently(|| deploy::plan(core, caller, deploy.clone())).await {
                 Ok(Response::Planned { outcome, .. }) => planned.push((deploy, outcome)),
-                Ok(_) => wrong.push(format!("{}: the plan has an unexpected form", project.name)),
+                Ok(_) => wrong.push(format!("{}: the plan has an unexpected format", project.name)),
                 Err(refused) => wrong.push(format!("{}: {refused}", project.name)),
             }
         }
@@ -401,7 +401,7 @@ fn changed(outcome: &PutOutcome) -> Vec<String> {
 }
 
 fn opened(core: &Core, state: &State, name: &SecretName) -> Result<Secret, GitError> {
-    let lost = || GitError::Refused(format!("the secret {name} that the repository is read with does not exist"));
+    let lost = || GitError::Refused(format!("the secret {name}, which is the repository credential, does not exist"));
     let (name, record) = state.credential(name).ok_or_else(lost)?;
     let key = state.data_keys.get(&record.value.key).ok_or_else(lost)?;
     let opened = core.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value);
@@ -413,16 +413,16 @@ fn read_files(tree: &Tree, path: Option<&str>) -> Result<Written, Fault> {
     let fault = |message: String| Fault { message, ..Fault::default() };
     let directory = path.map_or_else(|| tree.root.clone(), |path| tree.root.join(path));
     if let Some(path) = path.filter(|_| !directory.is_dir()) {
-        return Err(fault(format!("the repository has no directory {path}, which `path` names; nothing was changed")));
+        return Err(fault(format!("the repository has no directory {path} (set by `path`); nothing was changed")));
     }
     let not_a_module = |bytes: &[u8]| match bytes.starts_with(b"version https://git-lfs") {
         true => Some(("a Git LFS pointer, not the file itself", "commit the module itself")),
-        false => Some(("not WebAssembly", "commit the .wasm file that your build makes")),
+        false => Some(("not WebAssembly", "commit the .wasm file that your build produces")),
     };
     let found = orca_files::in_directory(&directory)?;
     if found.services.is_empty() {
-        let place = path.map_or_else(|| "the repository".to_owned(), |path| format!("{path}, which `path` names"));
-        let message = format!("there is no service.toml in {place}, nor services/*/service.toml; nothing was changed");
+        let place = path.map_or_else(|| "the repository".to_owned(), |path| format!("{path} (set by `path`)"));
+        let message = format!("there is no service.toml or services/*/service.toml in {place}; nothing was changed");
         return Err(fault(message));
     }
     let is_link = |file: &&PathBuf| file.strip_prefix(&tree.root).is_ok_and(|file| tree.links.contains(file));

@@ -96,7 +96,8 @@ fn excluded(batches: &[Batch], run: Run<'_>) -> Result<BTreeSet<VolumeName>, Ref
             meant if meant.is_empty() => (format!("this backup has no volume `{name}`"), all.iter().copied().collect()),
             meant => (format!("several projects have a volume `{name}`"), meant),
         };
-        let hint = format!("name one of these: {}", Vec::from_iter(names.iter().map(ToString::to_string)).join(", "));
+        let hint =
+            format!("specify one of these: {}", Vec::from_iter(names.iter().map(ToString::to_string)).join(", "));
         return Err(invalid(message, (!names.is_empty()).then_some(hint.as_str())));
     }
     if run.only.is_some() && excluded.len() == all.len() {
@@ -117,8 +118,8 @@ fn refusal(state: &State, service: &ServiceName, volume: &VolumeName, run: Run<'
     // A user who names the service wants its current data.
     (is_lost && run.only.is_none()).then(|| {
         format!(
-            "the cluster was made anew from its saved state, and this volume is not restored yet: `orca backup restore \
-             {service}`; to keep what is in it now: `orca backup create {service}`"
+            "the cluster was restored from its saved state, and this volume is not restored yet: `orca backup \
+             restore {service}`; to keep its current contents: `orca backup create {service}`"
         )
     })
 }
@@ -182,7 +183,7 @@ async fn forget(core: &Core, settings: &BackupSettings, access: &Access, nodes: 
 /// Shown to operations that wait for this one.
 fn doing(batch: &Batch) -> String {
     match batch.before.first().and_then(|before| before.command.first()) {
-        Some(program) => format!("the backup of {}, which runs `{program}` before", batch.service),
+        Some(program) => format!("the backup of {}, which runs `{program}` first", batch.service),
         None => format!("the backup of {}", batch.service),
     }
 }
@@ -190,16 +191,16 @@ fn doing(batch: &Batch) -> String {
 fn task(state: &State, batch: &Batch) -> Result<BackupTask, String> {
     let command = |Before { service, replica, command }: &Before| match replica {
         Some(replica) => Ok((*replica, command.clone())),
-        None => Err(format!(
-            "no replica of {service} runs that could run its command before the backup; see `orca why {service}`"
-        )),
+        None => {
+            Err(format!("{service} has no running replica to run its pre-backup command; see `orca why {service}`"))
+        }
     };
     let mut before = batch.before.iter().map(command).collect::<Result<Vec<_>, _>>()?.into_iter();
     let mut sources = std::collections::BTreeMap::new();
     for (volume, record) in batch.volumes.iter().filter_map(|volume| state.volumes.get_key_value(volume)) {
         // The batch's node may have a superseded copy at the same location.
         if record.node != batch.node {
-            return Err(format!("{volume} is on another node than the other volumes of {}", batch.service));
+            return Err(format!("{volume} is on a different node from the other volumes of {}", batch.service));
         }
         let lineage = Lineage { id: record.id, generation: record.generation };
         sources.insert(volume.clone(), (record.location.clone(), lineage));

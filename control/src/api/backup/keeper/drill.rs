@@ -16,7 +16,7 @@ use crate::clock::now;
 /// Restores the newest backups on trial.
 pub async fn drill(core: &Core, only: Option<&ServiceName>, tell: &Tell) -> Result<(), Refused> {
     check(core, only).await?;
-    let _turn = turn(core, "a drill, which restores on trial and reads the whole repository", tell).await?;
+    let _turn = turn(core, "a drill, which runs a test restore and reads the whole repository", tell).await?;
     let state = core.read().await?;
     let access = access(core, &state)?;
     let mut checked = BTreeSet::new();

@@ -36,7 +36,7 @@ pub async fn resume(core: &Core) {
     if state.backups.stopped.is_empty() {
         return;
     }
-    name_work(core, "the end of a restore that was broken off".to_owned());
+    name_work(core, "the cleanup of an interrupted restore".to_owned());
     let stopped = state.backups.stopped.iter();
     let homes: BTreeSet<NodeId> = stopped.filter_map(|name| state.data_node(name)).collect();
     if let Ok(access) = access(core, &state) {
@@ -50,7 +50,7 @@ pub async fn resume(core: &Core) {
             let _ = timeout(PAUSE, connected).await;
             // A node that is just exchanging the volumes answers when it is done with that.
             if let Err(why) = ask(core, node, &access, BackupTask::Discard).await.end().await {
-                warn!(why, "a backup that was not restored is on the disk until the next errand");
+                warn!(why, "staged restore data stays on disk until the next backup or restore");
             }
         }
     }
@@ -78,8 +78,8 @@ pub async fn restore(
     tell: &Tell,
 ) -> Result<(), Refused> {
     if let Some(id) = id.as_ref().filter(|id| !Snapshot::is_id(id)) {
-        let hint = Some("`orca backup list` shows them; without `--snapshot` it is the newest");
-        return Err(invalid(format!("`{id}` is not the beginning of a backup's ID"), hint));
+        let hint = Some("`orca backup list` lists the backups; without `--snapshot`, the newest is used");
+        return Err(invalid(format!("`{id}` is not a valid backup ID prefix"), hint));
     }
     planning::plan(&*core.read().await?, service, node).map_err(obstacle)?;
     let turn = turn(core, &format!("the restore of {service}"), tell).await?;
@@ -127,7 +127,7 @@ pub async fn restore(
     let update = Update::Restored { service: service.clone(), snapshots };
     core.propose(caller, Command::Backup(Box::new(update))).await.map_err(with_down)?;
     for snapshot in staged.snapshots {
-        info!(volume = %snapshot.volume, snapshot = snapshot.short_id(), by = caller.name, "a backup was restored");
+        info!(volume = %snapshot.volume, snapshot = snapshot.short_id(), by = caller.name, "backup restored");
         say(tell, BackupStep::Restored(snapshot)).await;
     }
     for text in kept {
@@ -215,7 +215,7 @@ async fn stage(core: &Core, access: &Access, plan: &Restore, task: BackupTask, t
 
 async fn discard(core: &Core, node: NodeId, access: &Access) {
     if let Err(why) = ask(core, node, access, BackupTask::Discard).await.end().await {
-        warn!(why, "a backup that was not restored stays on the disk until the next backup or restore");
+        warn!(why, "staged restore data stays on disk until the next backup or restore");
     }
 }
 
@@ -281,7 +281,7 @@ async fn switch(
 async fn free(core: &Core, caller: &Caller, plan: &Restore, stops: &[ServiceName], tell: &Tell) -> Result<(), String> {
     // If this leader is lost before it starts them again, the next one does.
     if !note(core, Update::Stopping(stops.iter().cloned().collect())).await {
-        return Err("the state could not be written, so no service was stopped".to_owned());
+        return Err("the cluster state could not be updated, so no service was stopped".to_owned());
     }
     for service in stops {
         say(tell, BackupStep::Note(format!("stopping {service}"))).await;
@@ -297,8 +297,8 @@ async fn free(core: &Core, caller: &Caller, plan: &Restore, stops: &[ServiceName
     };
     match timeout(STOP_MAX, free).await {
         Ok(true) => Ok(()),
-        Ok(false) => Err("this server does not lead any more".to_owned()),
-        Err(_) => Err(format!("a container still has a volume after {} minutes", STOP_MAX.as_secs() / 60)),
+        Ok(false) => Err("this server is no longer the leader".to_owned()),
+        Err(_) => Err(format!("a container is still using a volume after {} minutes", STOP_MAX.as_secs() / 60)),
     }
 }
 

@@ -73,7 +73,7 @@ async fn run(core: &Core, due: Schedulable, is_retry: bool) {
         Schedulable::Drill => Box::pin(drill(core, None, &tell)).await,
     };
     let Err(refused) = done else { return };
-    warn!(error = refused.message, ?due, "scheduled backups were not made");
+    warn!(error = refused.message, ?due, "scheduled backups failed");
     for batch in batches(core, None).await.unwrap_or_default() {
         for volume in batch.volumes {
             note(core, Update::Failed { volume, why: refused.message.clone() }).await;

@@ -48,7 +48,7 @@ pub async fn create(core: &Core, access: &Access, tell: &Tell) -> BTreeSet<NodeI
                 }
             }
             if made.is_empty() && failures.is_empty() {
-                failures.push("no server is connected that could write it".to_owned());
+                failures.push("no server is connected to write the backup".to_owned());
             }
         }
         Err(why) => failures.push(why),
@@ -116,7 +116,7 @@ async fn write(
         }
     }
     asked.end().await?;
-    backup.map(Some).ok_or_else(|| "it said nothing about the state".to_owned())
+    backup.map(Some).ok_or_else(|| "the server reported no result for the state backup".to_owned())
 }
 
 impl Asked {
@@ -128,7 +128,7 @@ impl Asked {
             stream.finish().await
         };
         if timeout(SILENCE_MAX, given).await.is_err() {
-            self.ended = Err(format!("{} did not take the state", self.node));
+            self.ended = Err(format!("{} did not accept the cluster state", self.node));
             self.stream = None;
         }
     }
@@ -139,15 +139,15 @@ impl Asked {
         self.ended?;
         while let Some(stream) = &mut self.stream {
             let said = timeout(SILENCE_MAX, stream.next_item::<BackupStep>()).await;
-            match said.map_err(|_| format!("{} has stopped sending it", self.node))? {
+            match said.map_err(|_| format!("{} stopped sending the backup", self.node))? {
                 Ok(Some(Item::Bytes(bytes))) if (file.len() + bytes.len()) as u64 > size => {
-                    return Err(format!("it has more than the {size} bytes that were backed up"));
+                    return Err(format!("it is larger than the {size} bytes that were backed up"));
                 }
                 Ok(Some(Item::Bytes(bytes))) => file.extend_from_slice(&bytes),
                 Ok(Some(Item::Message(BackupStep::Failed { why, .. }))) => return Err(why),
                 Ok(Some(Item::Message(_))) => {}
                 Ok(None) => break,
-                Err(error) => return Err(format!("{} was lost: {}", self.node, chain(&error))),
+                Err(error) => return Err(format!("lost the connection to {}: {}", self.node, chain(&error))),
             }
         }
         Ok(file)
@@ -159,12 +159,12 @@ async fn read(core: &Core, access: &Access, node: NodeId, backup: &StateBackup) 
     let task = BackupTask::ReadState { id: backup.id.clone() };
     let file = ask(core, node, access, task).await.file(backup.bytes).await?;
     if file.len() as u64 != backup.bytes {
-        return Err(format!("it has {} bytes, and {} were backed up", file.len(), backup.bytes));
+        return Err(format!("it has {} bytes, but {} were backed up", file.len(), backup.bytes));
     }
     let saved = Archive::read(&file).map_err(|error| format!("this version cannot read it: {}", chain(&error)))?;
     match saved.store.state.cluster {
         Some(_) => Ok(file),
-        None => Err("there is no cluster in it".to_owned()),
+        None => Err("it contains no cluster".to_owned()),
     }
 }
 
@@ -190,7 +190,7 @@ pub async fn drill(core: &Core, access: &Access, tell: &Tell) -> Result<(), Refu
         }
     }
     if tried.is_empty() {
-        let none = || "there is no backup of it".to_owned();
+        let none = || "no backup exists".to_owned();
         why = Some(listed.unread.into_iter().next().unwrap_or_else(none));
     }
     let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -258,14 +258,14 @@ pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>)
         }
     }
     reasons.insert(0, format!("no connected node both has this backup of {service} and can run the service"));
-    Err(conflict(reasons.join("; "), "join the machine that has its repository, or select a node with `--node`"))
+    Err(conflict(reasons.join("; "), "join the machine that holds the repository, or select a node with `--node`"))
 }
 
 /// What it takes to restore the cluster from these backups, besides the repository.
 pub fn keys(core: &Core) -> String {
     format!(
-        "To restore the cluster when all servers are gone, you need two keys. Keep both where the cluster is not: the \
-         repository's, which `orca backup key` displays, and the cluster's unseal key, which is {}.",
+        "To restore the cluster after losing all servers, you need two keys. Store both outside the cluster: the \
+         repository key, which `orca backup key` displays, and the cluster's unseal key, which is {}.",
         unseal_key(core)
     )
 }
@@ -277,7 +277,7 @@ pub fn unseal_key(core: &Core) -> String {
         Origin::File(path) => format!("in {} on {server}", path.display()),
         Origin::Variable => format!("in the environment of `orca server` on {server}"),
         Origin::Server => {
-            "in a file on the server that the cluster was created on: `orca doctor` there shows which".into()
+            "in a file on the server where the cluster was created (`orca doctor` on that server shows the path)".into()
         }
     }
 }
