@@ -1,8 +1,8 @@
-//! Backs up a set of volumes. Volumes in use take two passes: the first runs while services write, and the second stores the
-//! files that [changed](crate::frozen) until one instant.
+//! Backs up a set of volumes. Volumes in use take two passes: the first runs while services write, and the second
+//! stores the files that [changed](crate::frozen) up to a single point in time.
 //!
-//! The snapshots of a set have the same time, and either all of them are stored or none. A snapshot of the first pass lacks
-//! Orca's tag, so an interrupted run leaves nothing that could be restored by mistake.
+//! The snapshots of a set have the same time, and either all of them are stored or none. A snapshot of the first pass
+//! lacks Orca's tag, so an interrupted run leaves nothing that could be restored by mistake.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! A repository in a directory. A file is there whole or not at all: it is written beside its place, synced, and renamed.
+//! A repository in a local directory. Writes are atomic: each file is written under a temporary name, synced, and
+//! renamed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};

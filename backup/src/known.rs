@@ -1,4 +1,4 @@
-//! What the first pass over a volume in use has seen, for the second to leave out.
+//! Records the files that the first pass stored, so that the second pass can skip those that are unchanged.
 
 use std::collections::HashSet;
 use std::collections::hash_map::RandomState;

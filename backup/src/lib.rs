@@ -1,8 +1,8 @@
-//! Backups in restic's format, version 2 of its repositories: whatever is written here, `restic` reads, checks and restores.
+//! Backups in restic's repository format, version 2. `restic` can read, check and restore everything written here.
 //!
-//! The work is done in a process of its own, which is this program started again as [`work`]: reading a repository takes
-//! memory by its size, and the library that does it ([`rustic_core`]) gives up by panicking in places. The process has a
-//! low priority, takes one [`Job`] from its standard input, and says on its standard output how it goes, and what it needs.
+//! Each job runs in a low-priority child process, which is this binary started as [`work`]: memory use grows with the
+//! size of the repository, and [`rustic_core`] panics on some errors. The worker reads one [`Job`] from its standard
+//! input and writes progress and requests to its standard output.
 
 mod archive;
 mod chunker;
@@ -47,7 +47,7 @@ pub const ARGUMENT: &str = "back-up";
 /// By this much others come first.
 const NICE: i32 = 10;
 
-/// A repository, and what opens it.
+/// A repository and its credentials.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Access {
     pub repository: Repository,
@@ -93,7 +93,7 @@ pub enum Task {
     ReadState { id: String },
 }
 
-/// What the process says.
+/// A message from the worker process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Told {
     /// Bytes, of as many as are known of.
@@ -117,7 +117,7 @@ pub enum Told {
     Failed(String),
 }
 
-/// What the process hears after its job.
+/// A message to the worker process after its job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     Done,

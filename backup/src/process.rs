@@ -1,4 +1,4 @@
-//! The other side of [`work`](crate::work): starts the process, and hears what it says.
+//! Starts the [worker](crate::work) process and reads its messages.
 
 use std::io;
 use std::path::Path;
@@ -22,7 +22,7 @@ pub enum Fault {
     Died(String),
 }
 
-/// A job under way; dropped, it ends.
+/// A running job. Dropping it stops the worker.
 #[derive(Debug)]
 pub struct Running {
     child: Child,

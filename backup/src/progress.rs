@@ -1,4 +1,4 @@
-//! What the process says on its standard output, and how often it says how far it is.
+//! Writes the worker's messages to standard output and limits the rate of progress reports.
 
 use std::io::{self, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};

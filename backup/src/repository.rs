@@ -1,4 +1,4 @@
-//! What is done with a repository. All of it takes as long as it takes, on threads of the library's own.
+//! Repository operations. They block without a timeout and run on the library's own threads.
 
 use std::collections::HashSet;
 use std::fs;

@@ -1,5 +1,5 @@
-//! A repository in a bucket. Requests are signed by `rusty-s3` and sent by the client that Orca speaks to others with.
-//! [`rustic_core`] calls from threads of its own, each of which waits for its answer.
+//! A repository in an S3 bucket. Requests are signed by `rusty-s3` and sent by Orca's outbound HTTP client.
+//! [`rustic_core`] calls the backend from its own threads, each of which blocks until the response arrives.
 
 pub mod listing;
 pub mod retry;

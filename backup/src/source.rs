@@ -1,5 +1,5 @@
-//! The files of a volume, as they are read for a backup. [`rustic_core`] goes on when it cannot read something, and forgets
-//! it; here that is kept, since a backup that lacks a file is none.
+//! Reads the files of a volume for a backup. [`rustic_core`] ignores files that it cannot read; this module records
+//! those errors, because a backup with a missing file must fail.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

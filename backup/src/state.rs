@@ -1,5 +1,5 @@
-//! The cluster's own state, as one file in a repository. It is never on the disk of the node that writes or reads it: the
-//! bytes go through the process by its standard input and output.
+//! Stores the cluster state as one file in a repository. The data is streamed through the worker's standard input and
+//! output, and is never written to the node's disk.
 
 use std::io::{self, Read, Write};
 use std::iter::{Once, once};

@@ -1,4 +1,4 @@
-//! Where the files of a repository are: the same names in a directory and in a bucket, those of restic's default layout.
+//! The storage backend of a repository. Directories and buckets both use restic's default layout.
 
 use bytes::Bytes;
 use rustic_core::{ErrorKind, FileType, Id, RusticError, RusticResult, WriteBackend};

@@ -1,4 +1,4 @@
-//! The process that does one job.
+//! The worker process, which runs one job.
 
 use std::io::{self, BufRead as _};
 use std::panic::{AssertUnwindSafe, catch_unwind};

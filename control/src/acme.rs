@@ -1,9 +1,9 @@
-//! Certificates from an ACME authority (RFC 8555), while this node leads. Which host needs one, and when, is decided by
-//! [`plan::certificate`](orca_cluster::plan::certificate); here an order is carried out, from the account to the signed
-//! chain, and the state is told of each step. The proxies show what proves that a host is ours, and the authority is asked
-//! to look only when all of them do: it looks once, wherever the name leads.
+//! Obtains certificates from an ACME CA (RFC 8555) while this node is the leader.
+//! [`plan::certificate`](orca_cluster::plan::certificate) decides which host needs a certificate and when. This module
+//! runs each order, from account creation to the signed chain, and records every step in the cluster state. Validation
+//! is requested only when all proxies serve the challenge, because the CA validates once and may reach any of them.
 //!
-//! Everything ends with the term, at any point. The next leader finds the order in the state and begins anew.
+//! An order is cancelled when the term ends. The next leader finds it in the state and restarts it.
 
 mod client;
 

@@ -1,5 +1,5 @@
-//! The language model that the settings may name. It is shown text and writes text: it has no tools, changes nothing, and
-//! everything that goes to it is cleaned of secrets first, as a whole, whoever wrote it.
+//! The client for the optional language model in the cluster settings. The model only receives and returns text: it has
+//! no tools and cannot change anything. Secrets are redacted from the whole request, regardless of its source.
 
 mod redact;
 

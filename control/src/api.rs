@@ -1,7 +1,7 @@
-//! What people and programs may ask, carried out. One function for each verb; the QUIC plane and the HTTP API both
-//! call it, so that both do the same (`exec` is on the QUIC plane only). Each function authorises first, decides nothing about the
-//! cluster that [`State::apply`](orca_cluster::state::State::apply) decides, and returns a [`Response`] or says in
-//! a [`Refused`] why not.
+//! The operations of the client API, one function each. The QUIC client plane and the HTTP API call the same functions,
+//! so they behave identically (`exec` is available over QUIC only). Each function checks authorization first, leaves
+//! decisions about the cluster to [`State::apply`](orca_cluster::state::State::apply), and returns a [`Response`] or a
+//! [`Refused`] error.
 
 pub mod ask;
 pub mod attach;
@@ -89,7 +89,7 @@ pub type Answer = Result<Response, Refused>;
 /// What comes on a stream; or, as the last of it, why that is not all.
 pub type Items<T> = mpsc::Receiver<Result<T, Refused>>;
 
-/// Everything a request may need.
+/// The shared state that request handlers use.
 #[derive(Debug)]
 pub struct Core {
     pub raft: Raft,

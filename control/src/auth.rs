@@ -1,6 +1,6 @@
-//! Who may do what. Three steps, each in one place: [`identify`] finds the caller's token, [`authorise`]
-//! says whether its role and project allow the verb on the object, and [`Refusals`] keeps those who fail from being
-//! work. Nothing is remembered about a connection: a token that is revoked means nobody from the next request on.
+//! Authentication and authorization. [`identify`] finds the caller's token, [`authorise`] checks that its role and
+//! project allow the verb on the object, and [`Refusals`] rate-limits callers that fail. Nothing is cached per
+//! connection, so revoking a token takes effect on the next request.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -19,7 +19,7 @@ use orca_wire::endpoint::network;
 use orca_wire::identity::TokenSecret;
 use tokio::sync::mpsc;
 
-/// Somebody whose token was good when the request came in.
+/// The authenticated sender of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     pub token: TokenId,
@@ -51,7 +51,7 @@ impl Caller {
     }
 }
 
-/// Everything there is to ask for.
+/// An action that requires authorization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Verb {
     /// Status, reasons, history, events, nodes, metrics.
@@ -172,7 +172,7 @@ impl fmt::Display for Verb {
     }
 }
 
-/// What it is asked about. A service is its project; what belongs to no project is the cluster's.
+/// The target of an action. A service is represented by its project; everything else belongs to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Object<'a> {
     Cluster,
@@ -304,7 +304,7 @@ pub struct Refusal {
 /// What they are told who are shut out.
 pub const SHUT_OUT: &str = "too many attempts with invalid tokens; wait a minute";
 
-/// Counts those who are refused, and announces some of them.
+/// Counts rejected callers and reports some of them as events.
 #[derive(Debug)]
 pub struct Refusals {
     window: Mutex<Window>,

@@ -1,6 +1,5 @@
-//! The bytes of modules, by their SHA-256, on disk. What is here under a name has that hash: it is checked when it is
-//! written, and again by the node that runs it. Absent: replication between control nodes; a node that lacks one asks
-//! for it to be deployed again.
+//! The content-addressed store for Wasm modules. The SHA-256 digest is verified when a module is written, and again by
+//! the node that runs it. Replication between servers is part of the API layer.
 
 use std::collections::BTreeSet;
 use std::fs;

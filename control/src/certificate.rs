@@ -1,5 +1,4 @@
-//! Certificate chains with their keys, as people and authorities give them: PEM. What is wrong with one is found out here,
-//! before a client's browser does.
+//! Parses and validates PEM certificate chains and their keys, so that errors are found before a client sees them.
 
 use std::net::IpAddr;
 

@@ -1,3 +1,3 @@
-//! What time it is, for this crate: decisions are given the answer. Whoever needs a length asks for the steady time.
+//! The clocks of this crate. Decisions receive the time as an argument; durations use the steady clock.
 
 pub use orca_wire::clock::{advance, steady, wall as now};

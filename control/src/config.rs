@@ -1,4 +1,4 @@
-//! What a control node must be told. Everything else it knows from its data directory.
+//! The start-up configuration of a control node. Everything else is read from its data directory.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ pub struct Config {
     pub acme_root: Option<PathBuf>,
 }
 
-/// Where the key comes from that opens the vault.
+/// The source of the unseal key.
 #[derive(Clone)]
 pub enum UnsealSource {
     /// A file outside the data directory; made when the cluster is founded, unless it is there already.
@@ -48,7 +48,7 @@ impl std::fmt::Debug for UnsealSource {
     }
 }
 
-/// Where things lie below a data directory.
+/// The paths within a data directory.
 #[derive(Debug, Clone)]
 pub struct Layout {
     root: PathBuf,

@@ -1,7 +1,6 @@
-//! Whether the disk answers. One that fails says so, and what is written to it ends in an error. One that hangs (a
-//! network mount without its server, a controller that resets) says nothing, and whoever waits for it waits without an
-//! end: so somebody has to look who does not. On request, and no more often than makes sense, a few bytes are written
-//! beside the store and brought to the disk; as long as that has not returned, neither does anything else.
+//! Detects a hung disk. A failing disk returns errors, but a hung one (a network mount without its server, a controller
+//! that resets) blocks its callers indefinitely. On request, and at a limited rate, a separate thread writes and syncs
+//! a few bytes next to the store. The disk counts as hung until that write returns.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};

@@ -1,5 +1,5 @@
-//! Runs the [`Leader`] while this node leads: the only place where its orders become real. One loop, one term at a
-//! time; what comes in between two decisions is taken in together.
+//! Runs the [`Leader`] state machine while this node is the leader, and executes its instructions. One loop handles one
+//! term at a time. Inputs that arrive between two decisions are processed as a batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use crate::vault::{Place, Vault};
 /// lasting fault is not a busy loop.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
 
-/// What is known at one moment, for everyone who reads. Replaced as a whole at every decision.
+/// A read-only view of the state and the nodes' reports. Replaced after every decision.
 #[derive(Debug, Clone)]
 pub struct Overview {
     /// The term in which this node leads; without it the rest, beside the state, is empty.
@@ -85,7 +85,7 @@ type SealedTo = BTreeMap<SecretName, (Opaque, Sealed)>;
 /// The same of private keys.
 type KeysSealedTo = BTreeMap<KeyName, (Opaque, Sealed)>;
 
-/// Everything a leader needs to carry out what its brain orders.
+/// The resources that the leader needs to execute the instructions of its state machine.
 #[derive(Debug)]
 pub struct Driver {
     pub raft: Raft,

@@ -1,6 +1,6 @@
-//! The edge's own certificate authority. It signs what the proxies show for `localhost`, and for every host that has no
-//! better certificate yet. People may let their machines trust it; so it can sign for nobody but `localhost` and the
-//! cluster's domain, and has nothing to do with the authority that certifies nodes.
+//! The edge CA. It signs the certificates that proxies serve for `localhost` and for hosts that have no other
+//! certificate yet. Users may add it to their trust stores, so it is constrained to `localhost` and the cluster's
+//! domain, and is separate from the CA that issues node certificates.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;

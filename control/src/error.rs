@@ -87,7 +87,7 @@ impl StartError {
     }
 }
 
-/// Why a control node cannot go on. Opening it again says what can be done.
+/// The reason why a control node stopped. Reopening it reports how to recover.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error(transparent)]

@@ -1,9 +1,9 @@
-//! Founding: from an empty data directory to a cluster of one node with one administrator.
+//! Bootstraps a cluster with one node and one administrator in an empty data directory.
 //!
-//! All is made beside where it belongs, and the last step is the rename of the Raft store to its place. So a process
-//! that dies in between leaves no cluster, and the next start founds one anew; nobody was told of the first. What the
-//! founder is told, the administrator's token above all, is kept in a file from before that step until it was said: a
-//! process that dies after the step leaves it to the next one, which says it then.
+//! The Raft store is built in a temporary directory and renamed into place last. A process that exits before the rename
+//! leaves no cluster, and the next start bootstraps again. The bootstrap message, which includes the administrator's
+//! token, is saved before the rename and kept until it has been displayed, so the next start can display it after a
+//! crash.
 
 use std::fs;
 use std::io;
@@ -45,7 +45,7 @@ pub(crate) const FIRST_USER: &str = "admin";
 /// The name of the token that is made for a restored cluster.
 pub(crate) const RESTORER: &str = "restorer";
 
-/// What is shown once, to the person who started the first server.
+/// The information displayed once after a cluster is bootstrapped.
 pub struct Founded {
     /// The cluster's.
     pub name: Label,

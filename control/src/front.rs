@@ -1,5 +1,5 @@
-//! The ports of a control node. They are open from the start of the process to its end, whether or not a control plane
-//! is up behind them: while none is, clients get an answer that says why, instead of waiting.
+//! The listening ports of a control node. They stay open for the life of the process. While the control plane is down,
+//! clients receive an error with the reason instead of timing out.
 
 use std::fmt;
 use std::io;
@@ -24,7 +24,7 @@ use crate::error::StartError;
 use crate::raft::Raft;
 use crate::session::REMOVED;
 
-/// Cheap to clone; the ports are free when the last clone is gone.
+/// The listening ports of a control node. Cheap to clone; they close when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Front {
     shared: Arc<Shared>,

@@ -1,7 +1,7 @@
-//! Reads a branch of a Git repository by the `git` program. Whoever can push to the repository decides on its content, and
-//! whoever can create a webhook on its address. So Git gets a closed set of options: no configuration but ours, no hooks,
-//! submodules, filters or symbolic links, no protocol but the one of the address, and no address of our own network unless an
-//! administrator has allowed the host. That is looked at when Git connects: it is told the address that was checked.
+//! Fetches a branch with the `git` binary. The content of the repository and its URL are both untrusted, so Git runs
+//! with fixed options: no external configuration, hooks, submodules, filters or symbolic links, only the protocol of
+//! the URL, and no private addresses unless an administrator has allowed the host. Git is given the IP address that was
+//! checked, so a second DNS lookup cannot bypass the check.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

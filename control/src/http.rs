@@ -1,9 +1,10 @@
-//! The HTTP API: the verbs of the CLI under `/api/v1`, except `exec`, which needs a stream both ways. One table of
-//! routes makes both the router and the OpenAPI document, so that neither can have what the other lacks. Plain HTTP is for
-//! this machine; others speak TLS, here or to the proxy, which passes on what comes for the cluster's domain.
+//! The HTTP API: the CLI's operations under `/api/v1`, except `exec`, which needs a bidirectional stream. The router
+//! and the OpenAPI document are generated from one route table, so they cannot diverge. Plain HTTP is accepted only
+//! from this machine. Other clients use TLS, either directly or through the proxy, which forwards requests for the
+//! cluster's domain.
 //!
-//! Who is connected, [`Slots`] bounds; how long a head and a body may take, [`Patience`]. A body is read only after the
-//! token was found to be valid.
+//! The number of connections is limited, and request headers and bodies have timeouts. A body is read only after the
+//! token has been validated.
 
 mod body;
 mod document;
@@ -52,7 +53,7 @@ const HEAD_BYTES_MAX: usize = 32 << 10;
 /// script that asks many things at once; large bodies, of 4 MiB each, are held in memory: 96 MiB of them.
 const PLACES: Places = Places { strangers: 128, holders: 384, each: 64, bodies: 24, bodies_each: 8 };
 
-/// How long clients may take.
+/// Timeouts for reading a request.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
     /// For the head of a request. Without it, connections that say nothing would be kept for ever.

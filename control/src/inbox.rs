@@ -1,4 +1,4 @@
-//! What sessions have for the brain. Holds the newest report of each node and no older one, so it cannot overflow.
+//! Input from agent sessions to the leader. It keeps only the newest report of each node, so it cannot overflow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};

@@ -1,5 +1,5 @@
-//! A control node: agrees with its peers on the state of the cluster, leads when elected, and answers people,
-//! programs and agents.
+//! The control plane. A control node replicates the cluster state with its peers, acts as the leader when elected, and
+//! serves clients and agents.
 //!
 //! ```text
 //!   client plane, HTTP ──▶ api ──▶ Raft ──applied──▶ driver(Leader) ──goals──▶ session ──▶ agents
@@ -8,8 +8,8 @@
 //!                                                      └────────── reports ◀──────┘
 //! ```
 //!
-//! [`Control::start`] opens or founds; [`Control::run`] works until told to stop; a [`Handle`] is the way in. The ports
-//! are a [`Front`]'s, which outlives a control plane that cannot go on.
+//! [`Control::start`] opens or bootstraps a cluster, [`Control::run`] serves until shutdown, and a [`Handle`] gives
+//! access to the running node. The ports belong to a [`Front`], which keeps them open if the control plane fails.
 
 pub mod config;
 mod error;

@@ -1,4 +1,4 @@
-//! Carries out what [`voters::next`] decides, while this server leads.
+//! Applies the Raft membership changes that [`voters::next`] plans, while this server is the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

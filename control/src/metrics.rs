@@ -1,5 +1,5 @@
-//! `/metrics`, in Prometheus' text format: what the overview knows, written out. Nothing is counted here but what
-//! this process itself did.
+//! Renders `/metrics` in the Prometheus text format. Values come from the leader's overview, except for the counters of
+//! this process.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};

@@ -1,7 +1,5 @@
-//! Tells others what happens, while this node leads: people by webhook or e-mail, collectors by OTLP or Loki. Who gets
-//! what, and when it is tried again, is decided by [`notice`](orca_cluster::notice); here it is written and sent.
-//!
-//! Everything ends with the term. The next leader finds in the state how far each of them is.
+//! Formats events and sends them to a notification target: a webhook, an e-mail recipient, or an OTLP or Loki
+//! collector.
 
 mod dispatch;
 mod mail;

@@ -1,6 +1,5 @@
-//! Calls to other servers: Raft's, requests of clients on their way to the leader, and modules. They are answered by
-//! [`peer_plane`](crate::peer_plane).
-//! Each peer has one connection for each [`Use`], because packets of one connection share a congestion window.
+//! The client side of the peer plane: Raft RPCs, forwarded client requests and module transfers. Each peer has a
+//! separate connection for each purpose, because the streams of one connection share a congestion window.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

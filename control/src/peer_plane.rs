@@ -1,4 +1,4 @@
-//! The peer plane, answered: what other servers ask of this one.
+//! The server side of the peer plane: handles requests from other servers.
 
 use orca_cluster::id::NodeId;
 use orca_wire::cause::chain;

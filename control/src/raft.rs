@@ -1,12 +1,12 @@
-//! What the control nodes agree on, and how one asks them to.
+//! Consensus between control nodes.
 //!
-//! [`Raft`] is the handle everything else uses; openraft is an implementation detail of this directory, because
-//! its types change with every release and nothing outside should have to. It runs on a small runtime of its own:
-//! a heartbeat that waits for somebody's request handler is an election.
+//! [`Raft`] is the handle that the rest of the crate uses. Openraft is confined to this directory, because its types
+//! change with every release. It runs on its own small runtime, so that a slow request handler cannot delay a heartbeat
+//! and cause an election.
 //!
-//! Two rules for callers. Being leader is [`Raft::leadership`] and nothing else: it is given out only after a
-//! majority confirmed it in this term. And a [`Fatal`] ends this handle: the store refuses all further writes,
-//! and only opening it again tells what is on disk.
+//! Callers must follow two rules. Only [`Raft::leadership`] determines whether this node is the leader: it is set after
+//! a majority has confirmed the term. A [`Fatal`] error invalidates the handle: the store rejects further writes, and
+//! its contents are unknown until it is reopened.
 
 mod change;
 pub mod codec;
@@ -195,7 +195,7 @@ pub enum StartError {
     Threads(#[source] std::io::Error),
 }
 
-/// This handle is over. Opening the store again tells what is on disk, and what can be done.
+/// An unrecoverable Raft error. The store must be reopened to determine its contents.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Fatal {
     #[error(transparent)]
@@ -306,7 +306,7 @@ pub struct Metrics {
     pub silent: BTreeMap<RaftId, Duration>,
 }
 
-/// A control node's part in the agreement. Clones are the same node.
+/// A handle to this node's Raft instance. Clones share the instance.
 #[derive(Clone)]
 pub struct Raft {
     inner: Arc<Inner>,

@@ -1,6 +1,6 @@
-//! Restoring: from a saved snapshot and the unseal key to a cluster of one server, in an empty data directory. Services,
-//! secrets, tokens and certificates are as they were; other machines join again, because the servers that they knew are
-//! gone.
+//! Restores a single-server cluster from a snapshot and the unseal key into an empty data directory. Services, secrets,
+//! tokens and certificates are preserved. Other machines must join again, because the servers that they knew no longer
+//! exist.
 //!
 //! The store is renamed into place last, so an interrupted restore can be repeated.
 

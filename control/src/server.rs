@@ -64,7 +64,7 @@ pub struct Control {
     stop: CancellationToken,
 }
 
-/// The way in to a control node; cheap to clone.
+/// A handle to a running control node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Handle {
     core: Arc<Core>,

@@ -1,6 +1,6 @@
-//! The agent plane: which agents are connected, goals out, reports in, modules served, errands opened. Which node an
-//! agent is comes from its certificate and never from what it says; the newest session of a node is the one that
-//! counts. There is no queue: only the newest goal matters to a node, and only the newest report to us.
+//! The server side of the agent plane: tracks connected agents, sends desired state, receives reports, serves modules
+//! and opens RPC streams. An agent is identified only by its certificate, and a node's newest session replaces older
+//! ones. There is no queue, because only the newest desired state and the newest report matter.
 
 mod clones;
 
@@ -132,7 +132,7 @@ impl Sessions {
     }
 }
 
-/// What serving agents takes.
+/// The resources needed to serve agents.
 #[derive(Debug, Clone)]
 pub struct AgentPlane {
     pub raft: Raft,

@@ -1,7 +1,7 @@
-//! Places for connections, so that nobody takes all of them. There are two pools: one for connections that have shown
-//! no valid token yet, one for those that have. Nothing a stranger does takes a place in the second, and a stranger who
-//! opens many connections only pushes out their own: of the source with the most, the oldest goes. A token has a limit of
-//! its own; and when all places are taken, the token that has the most gives one up to a token that has fewer.
+//! Connection limits. Unauthenticated and authenticated connections have separate pools, so an unauthenticated client
+//! cannot displace an authenticated one. When the first pool is full, the oldest connection of the source with the most
+//! connections is evicted. Each token has its own limit, and when the second pool is full, the token with the most
+//! connections loses one to a token with fewer.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
@@ -13,7 +13,7 @@ use orca_cluster::secret::TokenId;
 use orca_wire::endpoint::network;
 use tokio_util::sync::CancellationToken;
 
-/// How many places there are.
+/// Connection limits.
 #[derive(Debug, Clone, Copy)]
 pub struct Places {
     /// For connections without a valid token.
@@ -63,7 +63,7 @@ struct Held {
     evicted: CancellationToken,
 }
 
-/// The place of one connection. It is free again when this is dropped.
+/// One connection's share of the limit. Released when dropped.
 #[derive(Debug)]
 pub struct Slot {
     slots: Slots,

@@ -1,17 +1,16 @@
-//! What a control node must not forget: one redb file with the log, the vote and the last snapshot.
+//! The durable storage of a control node: one redb file with the Raft log, the vote and the last snapshot.
 //!
-//! The applied state has no table of its own. It is the snapshot plus the log from there on, replayed in memory
-//! at start: index and data cannot disagree, because there is only one of them on disk. That costs a snapshot
-//! every so many entries and a replay of at most twice as many at start, which for a state of a few megabytes is
-//! less than keeping a second copy true. The price of the trade is one rule, kept here: **the log is never purged
-//! beyond the snapshot**.
+//! The applied state has no table. It is rebuilt at start-up from the snapshot and the later log entries, so the
+//! applied index and the data cannot disagree. This costs a periodic snapshot and a replay of at most two snapshot
+//! intervals, which is cheaper than maintaining a second copy of a few megabytes. It requires one invariant, enforced
+//! here: **the log is never purged beyond the snapshot**.
 //!
-//! Every write goes through one thread, in order ([`writer`]). A failed write is the end: the thread takes no
-//! more, and whoever watches [`Store::failure`] stops the process. Nothing is retried, because after a failed
-//! fsync nobody knows what is on disk until the file is opened again.
+//! One thread performs all writes in order ([`writer`]). A failed write is fatal: the thread accepts no more, and
+//! [`Store::failure`] notifies the owner. Nothing is retried, because the contents of the file are unknown after a
+//! failed fsync until it is reopened.
 //!
-//! Absent: openraft (this file knows indexes and sealed [frames](frame), not terms and memberships), and every
-//! redb type but `u64` or `u8` keys and byte values, so that no other crate's encoding becomes our disk format.
+//! The store handles only indexes and [frames](frame), not openraft's types. It uses only `u64` or `u8` keys and byte
+//! values, so that no other crate's encoding becomes part of the disk format.
 
 pub mod frame;
 mod writer;
@@ -75,7 +74,7 @@ impl Slot {
     }
 }
 
-/// Why the store cannot be opened. Each has another cure.
+/// The reason why the store cannot be opened. Each variant has a different remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("{} is in use by another process; is orca already running?", path.display())]
@@ -108,7 +107,7 @@ impl OpenError {
     }
 }
 
-/// Why a read or write failed. Every one of them is the end of this process's use of the store.
+/// A failed read or write. The store cannot be used afterwards.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     #[error("no space left on the control node's disk; free some space, and Orca resumes automatically")]

@@ -1,4 +1,4 @@
-//! The vault: the only place where a stored secret is opened.
+//! The vault: the only module that decrypts stored secrets.
 //!
 //! ```text
 //!   unseal key ──seals──▶ root key ──seals──▶ data key of one project ──seals──▶ value
@@ -6,11 +6,11 @@
 //!   data, or a variable      └──────────────── in State: replicated, backed up ────────────┘
 //! ```
 //!
-//! A server that joins gets the root key sealed to its own key, so that the unseal key need not be carried to it.
+//! A joining server receives the root key sealed to its own key, so the unseal key does not have to be copied to it.
 //!
-//! Each layer is AES-256-GCM with a random nonce, and is bound to its place: cluster, scope, name, version and data
-//! key go into the authenticated data, so that a ciphertext moved anywhere else does not open. Sealing happens before
-//! a command is proposed; applying one copies ciphertext. What is absent: any cache of opened values.
+//! Each layer uses AES-256-GCM with a random nonce. The cluster, scope, name, version and data key are the associated
+//! data, so a ciphertext cannot be decrypted in another context. Values are sealed before a command is proposed;
+//! applying the command only copies ciphertext. Decrypted values are never cached.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -114,7 +114,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// The key outside: with it and a copy of the data one has all secrets; with one of the two, nothing.
+/// The key that is stored outside the data directory. Decrypting secrets requires both the key and the data.
 pub struct UnsealKey {
     key: Key,
     origin: Origin,
@@ -177,7 +177,7 @@ impl fmt::Debug for UnsealKey {
     }
 }
 
-/// Where a sealed value belongs.
+/// The context that a sealed value is bound to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place<'a> {
     pub scope: Scope,
@@ -208,7 +208,7 @@ impl fmt::Display for Place<'_> {
     }
 }
 
-/// Holds the root key of one cluster, opened.
+/// Holds the decrypted root key of one cluster.
 pub struct Vault {
     cluster: ClusterId,
     root: Key,

@@ -1,5 +1,5 @@
-//! Which addresses are on the public internet. What a person without administrator's rights names must not make a server
-//! speak to its own network (server-side request forgery).
+//! Classifies IP addresses as public or private. A URL from a non-administrator must not make a server connect to its
+//! own network (server-side request forgery).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

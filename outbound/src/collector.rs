@@ -1,5 +1,5 @@
-//! Log records to a collector: OTLP over HTTP in its JSON encoding (`/v1/logs`), or Loki (`/loki/api/v1/push`). Here is how
-//! they are written and what an answer means; what to send when, and what to do about a failure, is for the caller.
+//! Sends log records to a collector: OTLP over HTTP with JSON encoding (`/v1/logs`), or Loki (`/loki/api/v1/push`).
+//! This module encodes requests and classifies responses. Batching and retries are the caller's responsibility.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};

@@ -1,5 +1,5 @@
-//! HTTP requests to programs that are not Orca's: certificate authorities, collectors of logs, receivers of notifications,
-//! object stores, language models. One request, one whole answer, both of bounded size and time. Redirects are not followed.
+//! The HTTP client for external services: CAs, log collectors, notification webhooks, object stores and language
+//! models. Requests and responses are buffered, with limits on size and time. Redirects are not followed.
 
 mod address;
 pub mod collector;
@@ -31,7 +31,7 @@ pub use address::is_public;
 /// For one address of a host; it may have some that cannot be reached from here.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// Why there is no answer. What the other side means by its answer is for the caller to judge.
+/// The reason why no response was received. The caller interprets the status of a response.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
     #[error("{host} cannot be reached")]
@@ -58,7 +58,7 @@ pub enum Fault {
     Address(Uri),
 }
 
-/// What one answer may take.
+/// Size and time limits for one response.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// From the first attempt to connect until the last byte.

@@ -1,4 +1,4 @@
-//! Errors follow one rule: none repeats its `#[source]`. To show one to people, print the whole chain with this.
+//! Formats an error with its chain of sources. Errors never repeat their `#[source]`, so use this to display them.
 
 use std::error::Error;
 

@@ -1,4 +1,4 @@
-//! Any of several control nodes will do: finds one that answers, stays with it, and finds another when it is gone.
+//! A client with failover: connects to any reachable control node, and switches to another when the connection is lost.
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,9 +1,9 @@
-//! The two clocks of this process. Deadlines hang on the steady one, which never goes back and runs with the monotonic
-//! clock, so that they keep their length whatever is done to the clock of the machine. It begins with what that one
-//! shows, so that a steady time means something to a person too, and agent and control plane have the same.
+//! The wall clock and the steady clock of this process. Deadlines use the steady clock, which follows the monotonic
+//! clock and is unaffected by changes to the system time. It starts at the wall-clock time, so its values are readable,
+//! and the agent and the control plane share it.
 //!
-//! A process that is started after the clock was set back would begin in the past of what is stored: it is
-//! [advanced](advance) to where that ends.
+//! If the system time was set back before start-up, the steady clock would be behind stored timestamps. It is therefore
+//! [advanced](advance) to the newest one.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};

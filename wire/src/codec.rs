@@ -1,4 +1,4 @@
-//! Frames: what a stream is cut into.
+//! The framing of streams.
 //!
 //! ```text
 //!   ┌────────────┬──────┬─────────────┐
@@ -6,8 +6,8 @@
 //!   └────────────┴──────┴─────────────┘    kind 0: one message, JSON; kind 1: raw bytes
 //! ```
 //!
-//! Pure. The decoder keeps no more than it was given, and refuses a frame by its first five bytes if it would be too
-//! large: a length is never a reason to allocate.
+//! The codec performs no I/O. The decoder buffers only the bytes that it has received and rejects an oversized frame
+//! from its five-byte header, so a length field never causes an allocation.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use orca_cluster::limit::Limits;

@@ -1,4 +1,4 @@
-//! One connection with one known peer: requests go both ways over it, each on a stream of its own.
+//! A connection to one authenticated peer. Either side can send requests, each on its own stream.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

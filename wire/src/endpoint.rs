@@ -1,8 +1,9 @@
-//! A UDP port that dials and is dialed. The handshake decides who the other side is; the [`Plane`] it asked for, the
-//! hello and the owner's [`Admit`] decide whether it may stay. Nothing it sends is looked at before that.
+//! A QUIC endpoint that opens and accepts connections. The handshake authenticates the peer. The requested [`Plane`],
+//! the hello message and the owner's [`Admit`] policy decide whether it is admitted. No other data is processed before
+//! that.
 //!
-//! The dialer sets the pace: it keeps the connection alive, and the shorter idle time of the two sides counts. So a
-//! peer or an agent that dials is missed within seconds, and a person's `orca logs` may ride out a weak network.
+//! The dialing side sends keep-alives, and the shorter idle timeout of the two sides applies. A lost server or agent is
+//! therefore detected within seconds, while `orca logs` can tolerate an unreliable network.
 
 use std::fmt;
 use std::io;
@@ -76,7 +77,7 @@ pub enum Access {
     Token(Token),
 }
 
-/// Which node shall answer.
+/// The identity that the remote node must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted {
     /// Any node of the cluster.
@@ -99,7 +100,7 @@ impl fmt::Display for Wanted {
     }
 }
 
-/// The server is not who it should be.
+/// The server's identity could not be verified.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Stranger {
     #[error("it belongs to another cluster, or the connection is being intercepted")]
@@ -170,7 +171,7 @@ pub enum LocalError {
     Ended,
 }
 
-/// Who asks to be let in, as far as the handshake and the hello tell.
+/// A peer that requests admission, as identified by the handshake and the hello message.
 #[derive(Debug)]
 pub struct Caller<'a> {
     pub plane: Plane,
@@ -386,7 +387,7 @@ fn refused(address: SocketAddr, error: ConnectionError) -> DialError {
     }
 }
 
-/// Connections as they come, each with a known and admitted other side. Dropping it refuses new ones.
+/// Yields authenticated and admitted connections. Dropping it rejects new ones.
 #[derive(Debug)]
 pub struct Listener {
     accepted: mpsc::Receiver<Connection>,

@@ -1,5 +1,5 @@
-//! Identities. A cluster has its own certificate authority; a certificate names its holder by URI and nothing
-//! else: no host names, no addresses, so that a node may move.
+//! Identities. Each cluster has its own CA. A certificate identifies its holder only by URI, without host names or
+//! addresses, so a node can change its address.
 //!
 //! ```text
 //!   spiffe://<cluster>/node/<node>      a node; with the next one, a voter
@@ -7,8 +7,8 @@
 //!   spiffe://<cluster>/user/<token>     a person or a pipeline, standing for a token
 //! ```
 //!
-//! A key is made where it is used and never travels: a [`KeyRequest`] goes to the leader, the [`Issued`] certificate
-//! comes back, together they are an [`Identity`].
+//! A private key never leaves the machine that generated it. A [`KeyRequest`] is sent to the leader, and the [`Issued`]
+//! certificate and the key together form an [`Identity`].
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ pub use token::{Fingerprint, Token, TokenError, TokenSecret};
 
 use file::PrivateFileError;
 
-/// Whom a connection is with, as its certificate says. Never taken from a message.
+/// The remote side of a connection, as identified by its certificate. Never taken from a message.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Peer {
     /// A node; `raft` is its Raft id if it is certified as a voter.

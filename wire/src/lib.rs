@@ -1,16 +1,16 @@
-//! Everything two orca processes say to each other: QUIC with mutual TLS, one certificate authority for each
-//! cluster, and four planes. The first three share a port.
+//! The protocol between Orca processes: QUIC with mutual TLS, one CA for each cluster, and four planes. The first three
+//! share a port.
 //!
 //! ```text
-//!   plane    ALPN           opened by                             to say
+//!   plane    ALPN           opened by                             carries
 //!   peer     orca-peer/1    a voter's certificate                 Raft
-//!   agent    orca-agent/1   a node's certificate                  goals, reports, orders to a node
-//!   client   orca-client/1  a user's certificate, or a token      what people ask for; joining
+//!   agent    orca-agent/1   a node's certificate                  desired state, reports, agent RPCs
+//!   client   orca-client/1  a user's certificate, or a token      API requests, joining
 //!   mesh     orca-mesh/1    a node's certificate                  connections to replicas on the other node
 //! ```
 //!
-//! The identity of a caller comes from the handshake and from nowhere else. What a caller may do is not decided here, except for
-//! the table above. Without TLS there is nothing: no plain port, no 0-RTT, no resumption.
+//! The identity of a caller comes only from the handshake. Apart from the table above, authorization is not handled
+//! here. There is no plaintext port, no 0-RTT and no session resumption.
 
 use std::fmt;
 
@@ -31,7 +31,7 @@ pub use endpoint::{Access, Endpoint, Listener, Rejection, Wanted};
 pub use identity::Peer;
 pub use stream::{Pipe, Stream};
 
-/// One of the four kinds of conversation; the dialling side chooses it by ALPN.
+/// One of the four application protocols. The dialing side selects it by ALPN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Plane {
     Peer,

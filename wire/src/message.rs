@@ -1,5 +1,5 @@
-//! Everything two Orca processes say to each other. Messages are enums in one place; a variant or field that the
-//! other side does not know is a clean error or is passed over, never a guess.
+//! The messages that Orca processes exchange. An unknown variant causes a decoding error, and an unknown field is
+//! ignored.
 
 pub mod agent;
 pub mod backup;

@@ -1,9 +1,8 @@
-//! One request and what follows it: a bidirectional QUIC stream, cut into frames. Both directions are independent;
-//! a stream that goes wrong ends alone, with a code that tells the other side why.
+//! A framed, bidirectional QUIC stream that carries one request and its responses. The two directions are independent.
+//! A failed stream is reset with an error code and does not affect other streams.
 //!
-//! Dropping a [`Sender`] before [`finish`](Sender::finish), or a [`Receiver`] before the end, is cancelling: the
-//! other side is told at once. All waiting here can be given up at any point and taken up again (`select!`): what
-//! was half sent or half received stays.
+//! Dropping a [`Sender`] before [`finish`](Sender::finish), or a [`Receiver`] before the end, cancels the request and
+//! notifies the peer immediately. All operations are cancel-safe (`select!`): partly sent or received frames are kept.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,8 +1,8 @@
-//! Hello: before anything else, both sides of a connection say which versions of the protocol they speak. Nodes of
-//! two releases work together while the cluster is being updated; those too far apart say so and part.
+//! Version negotiation. Each connection starts with a hello message in which both sides list their protocol versions.
+//! Nodes of two releases interoperate during an upgrade; incompatible releases close the connection with an error.
 //!
-//! The form of these messages never changes: fields may be added, and unknown ones are ignored, because the side
-//! that reads them may be years older.
+//! The format of these messages is stable: fields may be added, and unknown fields are ignored, because the receiver
+//! may be much older.
 
 use std::collections::BTreeSet;
 use std::fmt;

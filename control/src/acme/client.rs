@@ -1,5 +1,4 @@
-//! How an ACME authority is reached: HTTPS only. An authority that refuses is told apart from one that does
-//! not answer, and so is one that says when to come back.
+//! The HTTPS client for an ACME CA. It distinguishes rejections, unreachable servers and requests to retry later.
 
 use std::path::Path;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
-//! Takes secrets out of text that leaves the cluster: the values that the vault knows, in the forms that programs print them
-//! in, and whatever looks like a credential to anybody.
+//! Redacts secrets from text that leaves the cluster: the values in the vault, in their common encodings, and anything
+//! that looks like a credential.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

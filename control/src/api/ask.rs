@@ -1,5 +1,5 @@
-//! Questions in people's own words. What is found is what [`orca_cluster::ask`] finds in what the asker may see; a model, if
-//! the settings name one, writes about that.
+//! Natural-language questions. [`orca_cluster::ask`] computes findings from the data that the caller may read. If a
+//! language model is configured, it summarizes them.
 
 use std::sync::Arc;
 use std::time::Duration;

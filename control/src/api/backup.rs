@@ -1,5 +1,5 @@
-//! Requests about backups. Whoever may stop a service may back it up; whoever may remove it with its data may replace
-//! them; the key of the repository is for administrators.
+//! Backup requests. Creating a backup requires permission to operate the service, and restoring one requires permission
+//! to remove it. Only administrators can access the repository key.
 
 pub(crate) mod keeper;
 

@@ -1,5 +1,4 @@
-//! Certificates of the edge: which there are, trying again, and whether those that services bring along are any good. The
-//! last is found out before they are in use: a browser that refuses one is too late.
+//! Lists edge certificates, retries orders, and validates user-provided certificates before they are served.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Plan and deploy: the same question, asked with and without consequences. Also the upload of modules, which a deploy
-//! needs first.
+//! Plans and applies deploys; a plan is a dry run of the same request. Also receives the module uploads that precede a
+//! deploy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! What the server sees of its own health, for `orca doctor`. What is good and what is not, [`orca_cluster::doctor`]
-//! says.
+//! The server's health checks for `orca doctor`. [`orca_cluster::doctor`] evaluates the results.
 
 use std::os::unix::fs::PermissionsExt as _;
 

@@ -1,4 +1,4 @@
-//! Events: those of the past, and those to come.
+//! Lists past events and streams new ones.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! A command in a running replica: what is typed goes to its node, what it prints comes back. Nothing is kept; that
-//! it was run is an event, what was typed is not.
+//! Runs a command in a replica and relays its input and output. The invocation is recorded as an event; input and
+//! output are not stored.
 
 use std::sync::Arc;
 

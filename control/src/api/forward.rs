@@ -1,5 +1,5 @@
-//! Requests that reach a server that does not lead. The leader carries them out, and looks itself at who asks; this
-//! server only passes on what both sides say.
+//! Forwards client requests from a follower to the leader. The leader authorizes and executes them; the follower only
+//! relays messages in both directions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

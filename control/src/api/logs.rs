@@ -1,6 +1,6 @@
-//! Logs: the lines of all replicas of a service, interleaved by time. Each replica's node sends its own in order.
-//! What has been written is merged exactly; what is being written arrives a little out of order over several nodes,
-//! so that it is held for a moment before it is passed on. Lines that cannot be read are reported, whatever else can be.
+//! Merges the logs of a service's replicas by timestamp. Each node sends its lines in order. Stored lines are merged
+//! exactly. Live lines from several nodes can arrive out of order, so they are buffered briefly. A log that cannot be
+//! read is reported without affecting the others.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;

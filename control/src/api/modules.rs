@@ -1,5 +1,5 @@
-//! Modules on every server. The state names them by digest; their bytes are beside it, and have to outlive the loss of
-//! any one server as it does.
+//! Replicates Wasm modules to every server. The state references modules by digest and their content is stored outside
+//! Raft, so it must be copied separately to survive the loss of a server.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

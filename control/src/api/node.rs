@@ -1,4 +1,4 @@
-//! Nodes: who may become one, what they are to do, and their end.
+//! Joins, configures and removes nodes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;

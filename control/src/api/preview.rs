@@ -1,4 +1,4 @@
-//! Preview environments. Who may deploy a project may have previews of it.
+//! Preview environments. Managing them requires permission to deploy the project.
 
 mod secrets;
 

@@ -1,4 +1,4 @@
-//! Secrets: sealed by the vault before anything is proposed. No function here returns a value.
+//! Secret management. Values are sealed by the vault before they are proposed. No function here returns a value.
 
 use orca_cluster::command::{Command, Refusal};
 use orca_cluster::id::Label;

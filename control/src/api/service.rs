@@ -1,4 +1,4 @@
-//! Changes to one service that is there, and to the cluster's settings.
+//! Operations on an existing service, and changes to the cluster settings.
 
 use orca_cluster::command::put::{PutOutcome, taken_away, untrusted};
 use orca_cluster::command::service::{check_rollback, check_scale};

@@ -1,4 +1,4 @@
-//! The cluster's state as one file. What is secret in it stays sealed: it opens with the unseal key only.
+//! Exports the cluster state as one file. Secrets stay sealed and can be decrypted only with the unseal key.
 
 use orca_cluster::time::Timestamp;
 use orca_wire::Stream;

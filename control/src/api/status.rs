@@ -1,4 +1,4 @@
-//! Looking: status, reasons, history, nodes, and progress as it happens.
+//! Read-only requests: status, diagnoses, history, nodes and live progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Tokens: made, listed, revoked. The text of one is shown when it is made and never again.
+//! Creates, lists and revokes tokens. The value of a token is returned only when it is created.
 
 use std::sync::Arc;
 

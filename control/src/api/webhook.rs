@@ -1,5 +1,5 @@
-//! Webhooks: made, listed, removed and tried out; and the deliveries of Git hosts, each of which proves by its signature that
-//! it comes from somebody who knows the hook's secret.
+//! Creates, lists, removes and tests webhooks, and accepts deliveries from Git hosts. A delivery is authenticated by
+//! its signature, which requires the webhook's secret.
 
 pub(crate) mod follower;
 

@@ -1,4 +1,4 @@
-//! The bodies of requests: within their size and their time, and only as many large ones at once as fit into memory.
+//! Reads request bodies with limits on size, time and the number of large bodies in memory.
 
 use std::time::Duration;
 

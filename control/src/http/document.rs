@@ -1,4 +1,4 @@
-//! The OpenAPI document, made from the routes.
+//! Generates the OpenAPI document from the route table.
 
 use axum::Json;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! HTTP requests that reach a server that does not lead: the leader answers them, over the peer plane.
+//! Forwards HTTP requests from a follower to the leader over the peer plane.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What each route does: takes a request apart, asks the verb, and writes its answer down.
+//! Route handlers. Each parses the request, calls the API operation and encodes the response.
 
 use std::collections::BTreeMap;
 use std::io;

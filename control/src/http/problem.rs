@@ -1,4 +1,4 @@
-//! Errors as `application/problem+json` (RFC 9457), and what is taken out of requests before a verb sees them.
+//! Error responses as `application/problem+json` (RFC 9457), and the request extractors that produce them.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The routes, each with what the OpenAPI document says of it.
+//! The route table, including the OpenAPI description of each route.
 
 use std::sync::Arc;
 

@@ -1,6 +1,5 @@
-//! What requests and answers look like, for the OpenAPI document. Written down by hand and held to by a test, which
-//! compares the answers of a node with it field by field: the types themselves live in crates that know nothing of
-//! HTTP.
+//! Request and response schemas for the OpenAPI document. They are declared here because the types live in crates that
+//! do not depend on HTTP. A test compares them, field by field, with the responses of a running node.
 //!
 //! A type is `string`, `integer`, `number`, `boolean`, `any`, the name of one below, `[a list]` or `{a map}` of one, and
 //! `…?` if it may be null. A field whose name ends in `?` may be absent. Times are milliseconds since 1970.

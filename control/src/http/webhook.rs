@@ -1,5 +1,5 @@
-//! Deliveries of Git hosts, the only requests that change anything without a token. Nothing of a body is looked at before its
-//! signature was found to be right, and no more of it is read than a push has.
+//! Webhook deliveries from Git hosts, the only requests that change state without a token. A body is size-limited, and
+//! is parsed only after its signature has been verified.
 
 use std::sync::Arc;
 use std::time::Duration;

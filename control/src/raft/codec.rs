@@ -1,9 +1,9 @@
-//! How what openraft knows is written, on disk and to peers.
+//! The encoding of Raft data on disk and between peers.
 //!
-//! Openraft's own types change between releases, so none of them is ever serialised (its `serde` feature is off:
-//! it would not compile). They are copied into the structs below, written as JSON, and sealed in a
-//! [frame](crate::store::frame). JSON, because the entries hold people's specifications, which must be readable
-//! in ten years, and because at this size nothing is gained by another. `tests/golden` holds one of each.
+//! Openraft's types change between releases, so they are never serialized (its `serde` feature is off). They are copied
+//! into the structs below, encoded as JSON, and wrapped in a [frame](crate::store::frame). JSON is used because entries
+//! hold user specifications that must stay readable for years, and a binary format gains nothing at this size.
+//! `tests/golden` has a sample of each type.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};

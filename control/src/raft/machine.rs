@@ -1,7 +1,7 @@
-//! Openraft's state machine: [`State`] in memory, its snapshots in the [`Store`].
+//! Openraft's state machine: [`State`] in memory, with snapshots in the [`Store`].
 //!
-//! Nothing is written when an entry is applied: the log has it already, and [`store`](crate::store) says why that
-//! is enough. Readers get the state by watching: an [`Arc`] that never changes, a new one for every batch.
+//! Applying an entry writes nothing to disk, because the log already has it (see [`store`](crate::store)). Readers
+//! watch an immutable [`Arc`], which is replaced after every batch.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};

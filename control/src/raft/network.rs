@@ -1,8 +1,8 @@
-//! Openraft's network over whatever carries bytes between control nodes ([`PeerTransport`]).
+//! Openraft's network layer on top of a [`PeerTransport`].
 //!
-//! Absent: connections, retries, trust. A call is one request and one answer under a deadline; openraft decides
-//! whether to ask again. The transport vouches for *who* is at the other end, and both ends check that it is who
-//! was meant: an address may have passed to another node, and a node may only vote and lead in its own name.
+//! A call is one request and one response with a deadline. Connections and authentication belong to the transport, and
+//! retries to openraft. Both sides check that the authenticated peer is the intended one: an address may have been
+//! reassigned, and a node may vote and lead only under its own ID.
 
 use std::borrow::Borrow;
 use std::future::Future;

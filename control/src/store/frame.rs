@@ -1,15 +1,15 @@
-//! The envelope of every value we keep or send: who wrote it how, and whether it is still what was written.
+//! The envelope of every stored or replicated value, with its format version and checksum.
 //!
 //! ```text
 //!   0        4         5      6
 //!   │ CRC32C │ version │ kind │ payload …
 //! ```
 //!
-//! The checksum covers everything behind it. The kind is inside, so that a vote put where an entry belongs is
-//! damage and not a strange entry. These six bytes never change; what the payload means is the version's to say.
+//! The checksum covers everything after it, including the kind, so a vote stored in place of an entry is detected as
+//! corruption. The six header bytes never change; the version defines the payload format.
 //!
-//! The version is the oldest cluster version that can read the payload without loss. Every release checks it, so an older
-//! binary refuses a store, a snapshot or a peer's request that contains newer data.
+//! The version is the oldest cluster version that can read the payload without loss. Every release checks it, so an
+//! older binary rejects a store, snapshot or peer request that contains newer data.
 
 use orca_cluster::version::ClusterVersion;
 

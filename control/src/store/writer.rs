@@ -1,9 +1,8 @@
-//! The one thread that writes.
+//! The store's writer thread.
 //!
-//! Votes and entries must reach the disk in the order they were decided; two threads, or an async task that can
-//! be dropped half way, cannot promise that. And a commit blocks for as long as the disk likes, which must not
-//! be a thread that also answers heartbeats. What has queued up meanwhile is written in one transaction, so a
-//! slow disk gets larger commits rather than a longer queue.
+//! Votes and entries must reach the disk in order, which neither multiple threads nor a cancellable async task can
+//! guarantee. A commit can also block indefinitely, so it must not run on a thread that handles heartbeats. Queued
+//! writes are combined into one transaction, so a slow disk causes larger commits instead of a longer queue.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};

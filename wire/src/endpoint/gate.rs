@@ -1,6 +1,5 @@
-//! Who may begin a handshake. Handshakes cost signatures and memory before anybody is known, so there are limits; and
-//! a source address costs nothing to forge, so an address that has not been proven is never punished: it is asked to
-//! prove itself (QUIC's retry), which needs no memory here.
+//! Rate limits for handshakes, which cost CPU and memory before the peer is authenticated. Source addresses can be
+//! spoofed, so an unvalidated address is never penalized. It receives a stateless QUIC retry instead.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! How the mesh plane uses QUIC. Connections of clients run inside, so that nobody may hold up anybody else, and many
-//! small requests share packets. All figures are measured, between two cores over Ethernet.
+//! QUIC transport settings for the mesh plane. It multiplexes client connections, so one must not block another, and
+//! many small requests share packets. All values were measured between two cores over Ethernet.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Tells when the task that drives an endpoint has ended. QUIC reads packets from strangers; a panic there would leave
-//! an endpoint that accepts nothing and says nothing.
+//! Detects the exit of the task that drives an endpoint. That task parses untrusted packets, and a panic would
+//! otherwise leave an endpoint that accepts no connections and reports no error.
 
 use std::io;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
-//! The cluster's certificate authority: one key, kept sealed in the cluster's state, used by the leader alone. It
-//! puts the names into a certificate; a request brings nothing but a public key.
+//! The cluster CA. Its key is sealed in the cluster state. The CA sets the names in a certificate; a request
+//! contributes only the public key.
 
 use std::fmt;
 use std::time::Duration;

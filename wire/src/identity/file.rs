@@ -1,4 +1,4 @@
-//! Files that hold keys: mode 0600, replaced as a whole or not at all, refused when others can read them.
+//! Private key files: created with mode 0600, replaced atomically, and rejected if other users can read them.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};

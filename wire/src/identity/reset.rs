@@ -1,4 +1,4 @@
-//! The key by which a node disowns connections of a process before it.
+//! The QUIC stateless reset key, with which a node resets the connections of its previous process.
 
 use std::fmt;
 use std::sync::Arc;

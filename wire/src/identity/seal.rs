@@ -1,5 +1,5 @@
-//! Sealing to one node: secrets in a goal cross the wire and lie in the node's ledger as ciphertext that only this
-//! node's key opens (HPKE, RFC 9180, base mode: X25519, HKDF-SHA256, AES-256-GCM).
+//! Encryption to one node. Secrets in the desired state are transmitted and stored as ciphertext that only the node's
+//! key can decrypt (HPKE, RFC 9180, base mode: X25519, HKDF-SHA256, AES-256-GCM).
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! Tokens: what someone without a certificate shows. The text carries the fingerprint of the cluster's authority, so
-//! the holder knows whom it is talking to before it shows the secret.
+//! Tokens authenticate clients that have no certificate. A token includes the fingerprint of the cluster CA, so the
+//! client can verify the server before it sends the secret.
 
 use std::fmt;
 use std::str::FromStr;

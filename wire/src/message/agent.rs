@@ -1,10 +1,9 @@
-//! The agent plane: a node and each server.
+//! Messages of the agent plane, between a node and each server.
 //!
-//! The agent opens one stream with [`Attach`] and keeps it: [`ToAgent`] comes down, [`FromAgent`] goes up. It keeps a
-//! session with every server, so that a new leader has all agents from its first moment; only the leader is sent reports,
-//! and only the leader sends goals. After the first report to a leader, and after the first goal of a session, only what
-//! has changed is sent. What a person waits for (logs, exec) runs on streams of its own, which the server opens with
-//! [`Errand`].
+//! The agent opens a long-lived stream with [`Attach`], receives [`ToAgent`] and sends [`FromAgent`]. It keeps a
+//! session with every server, so a new leader is connected to all agents immediately. Only the leader receives reports
+//! and sends desired state. After the first report to a leader and the first desired state of a session, only changes
+//! are sent. Interactive requests (logs, exec) use separate streams, which the server opens with [`Errand`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Backups: what a control node asks of the node that has a volume, and what both it and people hear of how it goes.
+//! Backup messages: requests from a control node to the node that has a volume, and progress reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

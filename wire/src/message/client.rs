@@ -1,8 +1,7 @@
-//! The client plane: what people and programs ask. The HTTP API offers the same requests; both are carried out by
-//! the same code in `control/api`.
+//! Messages of the client plane. The HTTP API offers the same requests, and `control/api` implements both.
 //!
-//! One stream for each request. Most are answered by one [`Response`]; [`Request::Watch`], [`Request::Logs`],
-//! [`Request::Events`] and [`Request::Exec`] by a stream of their own messages, or by [`Response::Refused`] instead.
+//! Each request has its own stream. Most receive one [`Response`]. [`Request::Watch`], [`Request::Logs`],
+//! [`Request::Events`] and [`Request::Exec`] receive a stream of their own message type, or [`Response::Refused`].
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! What goes over the mesh between nodes: connections to replicas. Each is a stream; its first message says where it is to
-//! lead, the answer whether it does, and behind that it is a [`Pipe`](crate::Pipe).
+//! Messages of the mesh plane, which carries connections to replicas on other nodes. Each connection is a stream: the
+//! first message names the destination, the response reports the result, and the rest is a [`Pipe`](crate::Pipe).
 
 use orca_cluster::id::ReplicaId;
 use serde::{Deserialize, Serialize};

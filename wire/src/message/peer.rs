@@ -1,4 +1,4 @@
-//! The peer plane: servers among themselves. One stream for each request.
+//! Messages of the peer plane, between servers. Each request has its own stream.
 
 use std::net::SocketAddr;
 

@@ -1,6 +1,6 @@
-//! A stream as a pipe of raw bytes: what messages agreed on, bytes without frames then do. It behaves like a TCP
-//! connection: shutting one direction down leaves the other open, and dropping the pipe before that is a reset, which
-//! the other side reads as an error and never as an end.
+//! A stream that switches from framed messages to raw bytes. It behaves like a TCP connection: shutting down one
+//! direction leaves the other open, and dropping the pipe before that is a reset, which the peer reads as an error
+//! instead of EOF.
 
 use std::io;
 use std::pin::Pin;

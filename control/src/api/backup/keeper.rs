@@ -1,6 +1,6 @@
-//! Backups, carried out while this node leads: one at a time in the whole cluster, so that no two nodes make or tidy one
-//! repository at once. What has to be done and where, [`orca_cluster::backup`] says; nodes do it, and the state is told
-//! what came of it.
+//! Coordinates backups on the leader. One operation runs at a time in the whole cluster, so that two nodes never create
+//! or prune a repository concurrently. [`orca_cluster::backup`] decides which node does which work, and the results are
+//! recorded in the cluster state.
 
 pub mod create;
 pub mod drill;

@@ -1,7 +1,6 @@
-//! Carries out what webhooks have taken, and looks at the repository of `[gitops]`, while this node leads. What is new, what is
-//! due and what may be removed is decided by [`orca_cluster::webhook`]; a deploy by a push is one like any other, as the hook's
-//! role allows it. What is pending stays in the state until it is done: the next leader begins it again, and a push whose
-//! repository cannot be read is tried until it can.
+//! Synchronizes the cluster with a Git repository after a push or a poll. [`orca_cluster::webhook`] decides which
+//! commits are new or due and which services may be pruned. The deploy is an ordinary one, authorized by the webhook's
+//! role. If the repository cannot be read, the push is retried until it can.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

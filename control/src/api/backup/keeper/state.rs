@@ -1,5 +1,5 @@
-//! Backups of the cluster's own state. Servers write and read them: they have the state anyway, so a directory of their own
-//! holds nothing that they do not know. Where each has one, each gets a copy, and any disk that is left is enough.
+//! Backups of the cluster state. Only servers write and read them, because servers already hold the state. If each
+//! server has its own repository, each gets a copy, so any surviving disk is sufficient for recovery.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
