@@ -15,7 +15,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, MAX_TAG_LEN, NONCE_LEN, Nonce, RandomizedNonceKey};
+use aes_gcm::{AeadInPlace as _, Aes256Gcm, KeyInit as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use orca_cluster::id::ClusterId;
@@ -36,6 +36,8 @@ pub const SECRET_LENGTH_MAX: usize = 64 * 1024;
 pub const UNSEAL_KEY_VARIABLE: &str = "ORCA_UNSEAL_KEY";
 
 const KEY_LENGTH: usize = 32;
+const NONCE_LENGTH: usize = 12;
+const TAG_LENGTH: usize = 16;
 
 /// The name under which the key of the certificate authority is sealed.
 const AUTHORITY: &str = "authority";
@@ -343,27 +345,31 @@ impl Key {
         Some(Key(Zeroizing::new(bytes.try_into().ok()?)))
     }
 
-    fn cipher(&self) -> RandomizedNonceKey {
-        RandomizedNonceKey::new(&AES_256_GCM, &*self.0).expect("the length of an AES-256 key")
+    fn cipher(&self) -> Aes256Gcm {
+        Aes256Gcm::new_from_slice(&*self.0).expect("the length of an AES-256 key")
     }
 
     fn seal(&self, place: &str, plaintext: &[u8]) -> Ciphertext {
-        // Room for the tag from the start: growing would leave a copy of the plaintext behind.
-        let mut bytes = Zeroizing::new(Vec::with_capacity(plaintext.len() + MAX_TAG_LEN));
+        let mut nonce = [0; NONCE_LENGTH];
+        aws_lc_rs::rand::fill(&mut nonce).expect("the operating system gives random bytes");
+        // Encrypted in place, so no copy of the plaintext is left behind.
+        let mut bytes = Zeroizing::new(Vec::with_capacity(plaintext.len() + TAG_LENGTH));
         bytes.extend_from_slice(plaintext);
-        let nonce = self
+        let tag = self
             .cipher()
-            .seal_in_place_append_tag(Aad::from(place.as_bytes()), &mut *bytes)
+            .encrypt_in_place_detached(&nonce.into(), place.as_bytes(), bytes.as_mut_slice())
             .expect("a secret is shorter than AES-GCM's limit of 64 GiB");
-        Ciphertext { nonce: Opaque(nonce.as_ref().to_vec()), bytes: Opaque(std::mem::take(&mut *bytes)) }
+        bytes.extend(tag);
+        Ciphertext { nonce: Opaque(nonce.to_vec()), bytes: Opaque(std::mem::take(&mut *bytes)) }
     }
 
     fn open(&self, place: &str, sealed: &Ciphertext) -> Option<Zeroizing<Vec<u8>>> {
-        let nonce: &[u8; NONCE_LEN] = sealed.nonce.0.as_slice().try_into().ok()?;
-        let mut bytes = Zeroizing::new(sealed.bytes.0.clone());
-        let length =
-            self.cipher().open_in_place(Nonce::from(nonce), Aad::from(place.as_bytes()), &mut bytes).ok()?.len();
-        bytes.truncate(length);
+        let nonce: [u8; NONCE_LENGTH] = sealed.nonce.0.as_slice().try_into().ok()?;
+        let (ciphertext, &tag) = sealed.bytes.0.split_last_chunk::<TAG_LENGTH>()?;
+        let mut bytes = Zeroizing::new(ciphertext.to_vec());
+        self.cipher()
+            .decrypt_in_place_detached(&nonce.into(), place.as_bytes(), bytes.as_mut_slice(), &tag.into())
+            .ok()?;
         Some(bytes)
     }
 }
@@ -394,6 +400,26 @@ mod tests {
 
     fn project(name: &str) -> Scope {
         Scope::Project(Label::new(name).unwrap())
+    }
+
+    /// The ciphertexts come from an independent AES-256-GCM implementation. They pin the nonce length, the position of
+    /// the tag and the associated data of all three layers.
+    #[test]
+    fn a_fixed_stored_value_opens() {
+        let stored = |nonce: u8, bytes: &str| Ciphertext {
+            nonce: Opaque(vec![nonce; 12]),
+            bytes: Opaque(STANDARD.decode(bytes).unwrap()),
+        };
+        let id = DataKeyId { scope: project("web"), version: 1 };
+        let root = stored(4, "7aNZQpu6uUulTpy+kleugHca66UuLuc2yYH/v8E6uRdL3kdBAK/iTW8zTPP+AaIS");
+        let key = stored(5, "K1NtDqN+NUhjUdr7TKI11aiIdt0Ivbd2CsIuLnW/Cw6RbczZxl/pLH/Qq1UskNz7");
+        let value = stored(6, "21mAL56xbzP60d5lz68DvRsJLN2ww5+rl2hfhTYv6IwFPw==");
+
+        let vault = Vault::open(CLUSTER, &unseal(1), &SealedRoot { version: 1, key: root }).unwrap();
+        let key = SealedDataKey { id: id.clone(), root: 1, created: NOW, key };
+        let name: SecretName = "web/DB_URL".parse().unwrap();
+        let opened = vault.open_value(&key, &Place::secret(&name, 1), &SealedValue { key: id, version: 1, value });
+        assert_eq!(opened.unwrap().expose(), b"postgres://db/shop");
     }
 
     #[test]
