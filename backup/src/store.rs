@@ -142,7 +142,7 @@ mod tests {
             format!("error checking pack 01ab23cd : `rustic_core` has an error.\n\nMessage:\n{message}\n\nMore:\n")
         };
         let found = finding(&[page("Data decryption failed, MAC check failed."), "trees".to_owned()]);
-        assert!(found.contains(": data/01/01ab23cd… (and 1 more); bring it back"), "{found}");
+        assert!(found.contains(": data/01/01ab23cd… (and 1 more); restore it from"), "{found}");
         let unread = fault("read", "data/01/01ab23cd", std::io::Error::other("the disk is gone"));
         let found = finding(&[page(&brief(&unread))]);
         assert!(found.ends_with(": data/01/01ab23cd of the repository cannot be read: the disk is gone"), "{found}");

@@ -543,8 +543,8 @@ fn plain(reason: Reason, message: String, hint: Option<&str>) -> Refused {
 
 /// The control plane met its end on the way. What it says names the cause; a change may be in the log all the same.
 fn ended(fatal: &Fatal) -> Refused {
-    let hint = "the request was not acknowledged: when the server has recovered, check with `orca status` before you repeat \
-         it";
+    let hint = "the request was not acknowledged: when the server has recovered, check with `orca status` before \
+                you repeat it";
     plain(Reason::Failed, format!("the control plane has stopped: {fatal}"), Some(hint))
 }
 
@@ -598,8 +598,8 @@ pub fn refused(refusal: Refusal) -> Refused {
         Refusal::NoWebhook(_) => (Reason::NotFound, Some("`orca webhooks list` lists all webhooks")),
         // Of a service: its webhook is called as it is.
         Refusal::WebhookTaken(name) if name.contains('/') => {
-            let hint = "a service can have only one webhook; for another repository or branch, run `orca redeploy` in its \
-                 pipeline";
+            let hint = "a service can have only one webhook; for another repository or branch, run `orca \
+                        redeploy` in its pipeline";
             (Reason::Conflict, Some(hint))
         }
         Refusal::WebhookTaken(_) => {

@@ -226,6 +226,7 @@ impl Driver {
     /// The goal with every secret that its replicas refer to, sealed to the node. A value that was sealed to it before is
     /// not sealed anew: it would be other bytes, and news of nothing.
     fn with_secrets(&self, state: &State, node: NodeId, mut goal: Goal, before: &mut SealedTo) -> Goal {
+        let node_name = || state.node_name(node);
         let mut known = std::mem::take(before);
         for name in goal.secret_names() {
             let nonce = state.secrets.get(name).map(|record| &record.value.value.nonce);
@@ -234,7 +235,7 @@ impl Driver {
                 Ok(sealed) => drop(before.insert(name.clone(), sealed)),
                 // Left out, so that the node reports it missing and `orca why` names it.
                 Err(why) => {
-                    error!(node = %state.node_name(node), secret = %name, why, "a secret cannot be sent to its replicas")
+                    error!(node = %node_name(), secret = %name, why, "a secret cannot be sent to its replicas")
                 }
             }
         }
@@ -244,13 +245,14 @@ impl Driver {
 
     /// The goal with every private key that its proxy needs, sealed to the node.
     fn with_keys(&self, state: &State, node: NodeId, mut goal: Goal, before: &mut KeysSealedTo) -> Goal {
+        let node_name = || state.node_name(node);
         let mut known = std::mem::take(before);
         for (name, value) in state.certificates.keys() {
             let same = known.remove(&name).filter(|(of, _)| *of == value.value.nonce);
             match same.map_or_else(|| self.sealed_key(state, node, &name, value), Ok) {
                 Ok(sealed) => drop(before.insert(name, sealed)),
                 Err(why) => {
-                    error!(node = %state.node_name(node), key = %name, why, "a private key cannot be sent to the proxy of a node")
+                    error!(node = %node_name(), key = %name, why, "cannot send a private key to a proxy")
                 }
             }
         }

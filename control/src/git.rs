@@ -364,8 +364,8 @@ async fn address(repo: &Repo, rules: &GitOps) -> Result<IpAddr, GitError> {
 
 /// What it means that a fetch has failed, by what Git and SSH wrote.
 fn refusal(repo: &Repo, said: &str, known_hosts: &Path) -> GitError {
-    const LOGIN: &str = "it does not exist, or its host requires authentication; for a private repository, set `credential` to a \
-         secret that contains a token or an SSH key";
+    const LOGIN: &str = "it does not exist, or its host requires authentication; for a private repository, set \
+                         `credential` to a secret that contains a token or an SSH key";
     let says = |texts: &[&str]| texts.iter().any(|text| said.contains(text));
     if says(&["HOST IDENTIFICATION HAS CHANGED"]) {
         return GitError::OtherKey { host: repo.host().to_owned(), known_hosts: known_hosts.to_owned() };

@@ -81,7 +81,7 @@ async fn lead(core: &Arc<Core>) {
     }
 }
 
-/// Those of hooks that are gone, and what an earlier process had not finished. Beside them are the keys of hosts, which stay.
+/// Removes stale and incomplete mirrors. The SSH host keys in the same directory are kept.
 async fn remove_copies(directory: &Path) -> std::io::Result<()> {
     let mut entries = tokio::fs::read_dir(directory).await?;
     while let Some(entry) = entries.next_entry().await? {

@@ -87,7 +87,8 @@ pub enum OpenError {
     Corrupt { path: PathBuf, why: String },
     #[error("{} was written by a newer orca (format {found}); start that version again", path.display())]
     NewerFormat { path: PathBuf, found: u8 },
-    #[error("no space left on the control node's disk, which holds {}; free some space, and Orca resumes automatically", path.display())]
+    #[error("no space left on the control node's disk, which holds {}; free some space, and Orca resumes \
+             automatically", path.display())]
     Full { path: PathBuf },
     #[error("cannot open {}", path.display())]
     Io {

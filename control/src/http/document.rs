@@ -14,8 +14,8 @@ use utoipa::openapi::{
 use super::route::{Route, routes};
 use super::schema;
 
-const DESCRIPTION: &str = "The cluster's HTTP API. It supports every CLI operation except running a command in a replica (`orca exec`), \
-     which needs a bidirectional stream. Errors are problem+json.";
+const DESCRIPTION: &str = "The cluster's HTTP API. It supports every CLI operation except running a command in a \
+                           replica (`orca exec`), which needs a bidirectional stream. Errors are problem+json.";
 
 const TOKEN: &str = "token";
 const SIGNATURE: &str = "signature";

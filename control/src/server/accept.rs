@@ -90,7 +90,8 @@ async fn client(core: Arc<Core>, slots: Slots, connection: Connection) {
     tokio::select! {
         () = api::serve(core, token, connection.clone()) => {}
         () = slot.evicted() => {
-            connection.close("all connections were in use, so this one was closed because its token had the most; try again");
+            connection.close("all connections were in use, so this one was closed because its token had the most; \
+                              try again");
         }
     }
 }
