@@ -159,7 +159,8 @@ mod tests {
 
     use super::*;
     use crate::clock::now;
-    use crate::session::tests::SOON;
+
+    const SOON: Duration = Duration::from_secs(10);
 
     #[tokio::test]
     async fn a_handshake_outlives_the_call_that_began_it() {
