@@ -50,5 +50,6 @@ pub mod turn;
 pub mod upgrade;
 pub mod upload;
 pub mod upstream;
+pub mod uri;
 pub mod websocket;
 pub mod worker;

@@ -6,6 +6,7 @@
 //! A replica that fails several times in a row is ejected for a time that doubles; when all are ejected none is,
 //! since then the fault is more likely ours, and trying beats refusing.
 
+use std::io;
 use std::time::Duration;
 
 use orca_cluster::id::Revision;
@@ -148,6 +149,13 @@ impl Health {
         self.failures = FAILURES_TO_EJECT - 1;
         true
     }
+}
+
+/// Whether a connection failed for want of something that is ours: descriptors, ports, memory.
+pub fn is_our_shortage(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    let shortages = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM, Errno::ADDRNOTAVAIL];
+    Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))
 }
 
 #[cfg(test)]

@@ -9,8 +9,8 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use orca_cluster::spec::edge::HeaderRules;
 
 use super::fields::FieldRules;
-use super::forward::{escaped, split_query, with_path};
 use super::redirect::without_prefix;
+use super::uri::{escaped, split_query, with_path};
 
 static X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 

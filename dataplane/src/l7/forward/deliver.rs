@@ -1,0 +1,155 @@
+//! Selects replicas for a request until one responds.
+//!
+//! A request is retried only if that cannot repeat a side effect: either none of it was sent, or it is idempotent, has no
+//! body and received no response bytes.
+
+use std::io;
+use std::rc::Rc;
+
+use orca_cluster::id::{NodeId, ReplicaId};
+use orca_cluster::route::Absence;
+use orca_cluster::traffic::Fault;
+
+use super::attempt::Failed;
+use super::outgoing::Outgoing;
+use super::{Passed, Way};
+use crate::l7::body::BodyError;
+use crate::l7::page::Refusal;
+use crate::l7::rules::Asker;
+use crate::l7::sticky::Wish;
+use crate::l7::table::{Service, Target};
+use crate::neighbours::RESTARTING;
+use crate::{ModuleError, WhenBusy};
+
+/// Replicas that may refuse before a round counts as failed: with more, the next round tries others.
+const CONNECTS_PER_ROUND: usize = 3;
+
+/// Who was asked last, and where.
+struct Tried {
+    replica: ReplicaId,
+    at: Target,
+}
+
+impl Way<'_> {
+    /// Tries replicas until one answers or there is no sense in it any more.
+    pub(super) async fn deliver(
+        &mut self,
+        mut service: Rc<Service>,
+        outgoing: &mut Outgoing,
+        asker: Option<&Asker>,
+    ) -> Result<Passed, Refusal> {
+        let worker = Rc::clone(self.turn.worker());
+        let mut retries = 0;
+        // Who has refused it in this round, or broken off.
+        let mut avoid = Vec::new();
+        // All modules were busy: it waits for a place at one of them, drawn by weight as if none had been.
+        let mut waits = false;
+        loop {
+            self.service = Some(Rc::clone(&service));
+            let when_busy = if waits || service.backends.len() == 1 { WhenBusy::Wait } else { WhenBusy::GiveBack };
+            let wish = service.rules.as_ref().zip(asker).map_or(Wish::Any, |(rules, asker)| rules.wish(asker));
+            let chosen = service.choose(worker.now(), worker.random_pair(), &avoid, wish);
+            let is_last = chosen.is_none_or(|backend| avoid.len() + 1 >= service.tries_max(backend.target));
+            let failed = match chosen {
+                None if !service.absence.may_end_soon() => return Err(Refusal::Absent(service.absence)),
+                None => None,
+                Some(backend) => match self.attempt(&service, backend, when_busy, outgoing).await {
+                    Ok(passed) => return Ok(passed),
+                    Err(failed) => Some((Tried { replica: backend.replica.id, at: backend.target }, failed)),
+                },
+            };
+            let is_held = match failed {
+                None => true,
+                Some((_, Failed::Stale)) => false,
+                Some((Tried { replica, at }, Failed::Refused(error))) => {
+                    tracing::debug!(%replica, %at, %error, "a replica accepted no connection");
+                    avoid.push(replica);
+                    self.hold.awaits_restart |= error.kind() == RESTARTING;
+                    // Nor will the others that are there.
+                    if let (Some(node), io::ErrorKind::HostUnreachable | RESTARTING) = (at.node(), error.kind()) {
+                        avoid.extend(service.on_node(node).filter(|other| *other != replica));
+                    }
+                    is_last
+                }
+                Some((_, Failed::GivenBack)) if is_last && when_busy == WhenBusy::GiveBack => {
+                    waits = true;
+                    avoid.clear();
+                    false
+                }
+                Some((Tried { replica, .. }, Failed::GivenBack)) => {
+                    avoid.push(replica);
+                    is_last
+                }
+                Some((Tried { replica, at }, Failed::Broken { reused, error })) => {
+                    tracing::debug!(%replica, %at, reused, %error, "a replica closed the connection before it responded");
+                    if !outgoing.is_repeatable || retries >= worker.limits.retries_max {
+                        self.exchange.fault(Fault::NoResponse);
+                        return Err(Refusal::Broken);
+                    }
+                    retries += 1;
+                    self.exchange.retried();
+                    if !reused {
+                        avoid.push(replica);
+                    }
+                    false
+                }
+                Some((Tried { replica, at }, Failed::Fault(fault))) => {
+                    tracing::warn!(service = %service.name, %replica, %at, why = %fault, "a replica sent a response that cannot be passed on");
+                    self.exchange.fault(fault);
+                    return Err(Refusal::Fault(fault));
+                }
+                Some((Tried { replica, at }, Failed::Late)) => {
+                    self.exchange.fault(Fault::Late);
+                    tracing::debug!(%replica, %at, "a replica did not respond within the timeout");
+                    return Err(Refusal::Late(service.response_timeout));
+                }
+                Some((_, Failed::Client(BodyError::TooLarge))) => {
+                    let body_max = service.rules.as_ref().and_then(|rules| rules.body_max);
+                    return Err(Refusal::TooLarge(body_max.unwrap_or_default()));
+                }
+                Some((_, Failed::Client(error))) => {
+                    tracing::debug!(%error, "a client closed the connection in the middle of its request");
+                    return Err(Refusal::Incomplete);
+                }
+                // As when a connection is refused: it has just been stopped.
+                Some((Tried { replica, .. }, Failed::Module(ModuleError::Unavailable))) if outgoing.is_repeatable => {
+                    avoid.push(replica);
+                    is_last
+                }
+                Some((_, Failed::Module(error))) => return Err(Refusal::Module(error)),
+            };
+            if is_held {
+                let is_absent = service.backends.is_empty();
+                self.exchange.routed(&service);
+                if !self.hold.pause(&service, || outgoing.bytes_here()).await {
+                    return Err(if is_absent { service.absent() } else { Refusal::Refusing });
+                }
+                avoid.clear();
+                waits = false;
+            }
+            // Time has passed: only what the table says now may be chosen.
+            service = worker.table().services.get(&service.name).cloned().ok_or(Refusal::NoRoute)?;
+        }
+    }
+}
+
+impl Service {
+    /// Why it answers nothing, when it has no replica.
+    fn absent(&self) -> Refusal {
+        let is_replacing = self.hold.is_some() && self.absence == Absence::Failing;
+        if is_replacing { Refusal::Replacing } else { Refusal::Absent(self.absence) }
+    }
+
+    fn on_node(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> {
+        let there = self.backends.iter().filter(move |backend| backend.target.node() == Some(node));
+        there.map(|backend| backend.replica.id)
+    }
+
+    /// Replicas of this kind that a round tries: asking a module for a place costs nothing.
+    fn tries_max(&self, target: Target) -> usize {
+        match target {
+            Target::Address(_) | Target::Via(_) => CONNECTS_PER_ROUND.min(self.backends.len()),
+            Target::Module => self.backends.len(),
+        }
+    }
+}

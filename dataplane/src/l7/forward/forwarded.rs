@@ -1,0 +1,48 @@
+//! The `X-Forwarded-*` and `X-Request-Id` headers that the proxy adds to a request, and the values that it accepts from a
+//! trusted proxy.
+
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+
+use crate::header::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID};
+
+/// The fields that we add. They are put among the others only for a module: over a wire they go as they are.
+pub(super) struct Ours {
+    pub(super) forwarded_for: HeaderValue,
+    pub(super) proto: HeaderValue,
+    pub(super) id: HeaderValue,
+    pub(super) host: Option<HeaderValue>,
+}
+
+/// What a trusted proxy says of the client it speaks for.
+#[derive(Default)]
+pub(super) struct Told {
+    /// All that it has passed through, nearest last.
+    path: Vec<u8>,
+    pub(super) proto: Option<HeaderValue>,
+    pub(super) host: Option<HeaderValue>,
+}
+
+impl Ours {
+    pub(super) fn fields(&self) -> impl Iterator<Item = (&HeaderName, &HeaderValue)> {
+        let always =
+            [(&X_FORWARDED_FOR, &self.forwarded_for), (&X_FORWARDED_PROTO, &self.proto), (&X_REQUEST_ID, &self.id)];
+        always.into_iter().chain(self.host.iter().map(|host| (&X_FORWARDED_HOST, host)))
+    }
+}
+
+impl Told {
+    pub(super) fn by(headers: &HeaderMap) -> Told {
+        let paths: Vec<&[u8]> = headers.get_all(&X_FORWARDED_FOR).iter().map(HeaderValue::as_bytes).collect();
+        let proto = headers.get(&X_FORWARDED_PROTO).filter(|proto| matches!(proto.as_bytes(), b"http" | b"https"));
+        Told { path: paths.join(&b", "[..]), proto: proto.cloned(), host: headers.get(&X_FORWARDED_HOST).cloned() }
+    }
+
+    /// The same with whoever told it at the end.
+    pub(super) fn before(&self, peer: &HeaderValue) -> HeaderValue {
+        if self.path.is_empty() {
+            return peer.clone();
+        }
+        let path = [self.path.as_slice(), peer.as_bytes()].join(&b", "[..]);
+        HeaderValue::from_bytes(&path).expect("two values of fields and a comma are one")
+    }
+}

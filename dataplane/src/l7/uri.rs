@@ -1,0 +1,53 @@
+//! Conversions of request targets (RFC 9112, section 3.2).
+
+use bytes::Bytes;
+use http::Uri;
+use http::uri::PathAndQuery;
+
+/// A target as a path with its query, without what only a proxy needs to know. The library has read the same target, but
+/// for its odd bytes.
+pub fn in_origin_form(target: &[u8]) -> Vec<u8> {
+    let end = target.iter().position(|byte| *byte == b'#').unwrap_or(target.len());
+    let target = &target[..end];
+    let Some(scheme) = target.windows(3).position(|bytes| bytes == b"://").filter(|_| target[0] != b'/') else {
+        return target.to_vec();
+    };
+    let rest = &target[scheme + 3..];
+    let path = rest.iter().position(|byte| matches!(byte, b'/' | b'?')).map_or(&b""[..], |start| &rest[start..]);
+    if path.starts_with(b"/") { path.to_vec() } else { [b"/", path].concat() }
+}
+
+/// A path, and its query with the `?`.
+pub fn split_query(target: &[u8]) -> (&[u8], &[u8]) {
+    target.split_at(target.iter().position(|byte| *byte == b'?').unwrap_or(target.len()))
+}
+
+/// The same target by the standard's letter, as a module gets it.
+pub fn escaped(target: &[u8]) -> Option<Uri> {
+    let mut escaped = Vec::with_capacity(target.len() + 16);
+    for byte in target {
+        match byte {
+            b'"' | b'<' | b'>' | b'`' | 0x80.. => escaped.extend_from_slice(format!("%{byte:02X}").as_bytes()),
+            byte => escaped.push(*byte),
+        }
+    }
+    Uri::from_maybe_shared(Bytes::from(escaped)).ok()
+}
+
+/// The same in origin form with another path.
+pub fn with_path(uri: &Uri, mut path: Vec<u8>) -> Uri {
+    if let Some(query) = uri.query() {
+        path.push(b'?');
+        path.extend_from_slice(query.as_bytes());
+    }
+    let path = PathAndQuery::from_maybe_shared(Bytes::from(path));
+    Uri::from(path.expect("taking out segments and escapes of letters leaves a path"))
+}
+
+/// `http://host/path` without what only a proxy needs to know.
+pub fn origin_form(uri: Uri) -> Uri {
+    if uri.authority().is_none() {
+        return uri;
+    }
+    uri.into_parts().path_and_query.map_or_else(|| Uri::from_static("/"), Uri::from)
+}
