@@ -51,5 +51,6 @@ pub mod upgrade;
 pub mod upload;
 pub mod upstream;
 pub mod uri;
+pub mod wasm;
 pub mod websocket;
 pub mod worker;

@@ -22,10 +22,11 @@ use tokio::sync::mpsc::WeakUnboundedSender;
 use crate::drain::{Active, Activity, Stage};
 use crate::l7::accept::Order;
 use crate::l7::balance::{Candidate, Health, Locality, choose, is_our_shortage};
+use crate::l7::body::Body;
 use crate::l7::count::{Boarded, Book, Cell, Ended, Flight, Usage};
 use crate::l7::table::Target;
+use crate::l7::wasm::{Modules, NoModules, Offered, WhenBusy};
 use crate::neighbours::{Channel, Duplex, Neighbours, NoNeighbours, RESTART_WAIT_MAX, RESTARTING};
-use crate::{Body, Modules, NoModules, Offered, WhenBusy};
 
 mod measure;
 mod module;

@@ -24,7 +24,7 @@ use rustls::sign::CertifiedKey;
 use zeroize::Zeroizing;
 
 use super::ticket::Tickets;
-use crate::Opened;
+use crate::config::Opened;
 
 /// Hosts whose certificates of the edge's own authority are kept. More names cost more signatures, but no more
 /// memory.

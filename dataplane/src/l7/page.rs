@@ -14,9 +14,9 @@ use orca_cluster::traffic::Fault;
 
 use super::framing::Violation;
 use super::grpc::{Call, Code};
-use crate::ModuleError;
 use crate::header::X_REQUEST_ID;
 use crate::l7::body::Body;
+use crate::l7::wasm::ModuleError;
 
 /// Why a request is not answered by a replica.
 #[derive(Debug)]

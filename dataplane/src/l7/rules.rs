@@ -25,7 +25,8 @@ use super::page::Refusal;
 use super::redirect::{Elsewhere, Redirects};
 use super::rewrite::Rewrite;
 use super::sticky::{Sessions, Wish, is_for_everybody};
-use crate::{Body, Opened};
+use crate::config::Opened;
+use crate::l7::body::Body;
 
 /// What the rules of all services have in common, for as long as the proxy runs.
 #[derive(Debug)]

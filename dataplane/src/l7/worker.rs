@@ -28,8 +28,9 @@ use super::rules::Rules;
 use super::splice::{Bypass, Pipes};
 use super::table::{Replica, Replicas, Table};
 use super::tls::Tls;
+use crate::config::Limits;
+use crate::l7::wasm::Modules;
 use crate::neighbours::Neighbours;
-use crate::{Limits, Modules};
 
 /// How often connections that are kept for replicas are looked at.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);

@@ -12,10 +12,11 @@ use orca_cluster::id::ReplicaId;
 
 use super::Services;
 use crate::header::X_REQUEST_ID;
+use crate::l7::body::Body;
 use crate::l7::grpc::Call;
 use crate::l7::page::{Asked, Refusal, page};
+use crate::l7::wasm::{ModuleError, WhenBusy};
 use crate::neighbours::Duplex;
-use crate::{Body, ModuleError, WhenBusy};
 
 pub async fn serve(services: Services, replica: ReplicaId, stream: impl Duplex + 'static) -> Result<(), hyper::Error> {
     let answer = |request: Request<Incoming>| {

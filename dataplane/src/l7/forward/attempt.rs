@@ -26,8 +26,8 @@ use crate::l7::upload::Upload;
 use crate::l7::upstream::h2::{self, Unprocessed};
 use crate::l7::upstream::stream::Destination;
 use crate::l7::upstream::{self, Answer, Ask, Link};
+use crate::l7::wasm::{ModuleError, WhenBusy};
 use crate::neighbours::RESTARTING;
-use crate::{ModuleError, WhenBusy};
 
 /// Why an attempt gave no response.
 pub(super) enum Failed {

@@ -18,8 +18,8 @@ use crate::l7::page::Refusal;
 use crate::l7::rules::Asker;
 use crate::l7::sticky::Wish;
 use crate::l7::table::{Service, Target};
+use crate::l7::wasm::{ModuleError, WhenBusy};
 use crate::neighbours::RESTARTING;
-use crate::{ModuleError, WhenBusy};
 
 /// Replicas that may refuse before a round counts as failed: with more, the next round tries others.
 const CONNECTS_PER_ROUND: usize = 3;

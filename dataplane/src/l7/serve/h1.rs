@@ -22,7 +22,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 
-use crate::Limits;
+use crate::config::Limits;
 use crate::l7::access_log::Line;
 use crate::l7::aside::Aside;
 use crate::l7::connection::{Connection, Security};

@@ -30,7 +30,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::spawn_local;
 
-use crate::Limits;
+use crate::config::Limits;
 use crate::l7::aside::Outflow;
 use crate::l7::body::BodyError;
 use crate::l7::connection::Connection;

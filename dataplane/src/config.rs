@@ -1,0 +1,118 @@
+//! The inputs of the proxy other than routing tables: start-up settings, limits and decrypted secrets.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use orca_cluster::certificate::KeyName;
+use orca_cluster::secret::SecretName;
+use zeroize::Zeroizing;
+
+use crate::neighbours::Neighbours;
+
+#[derive(Debug, Default)]
+pub struct Config {
+    /// Where plain HTTP is served. Port 0 lets the system choose; `DataPlane::addresses` returns the port.
+    pub http: Vec<SocketAddr>,
+    /// Where HTTPS is served, by the certificates of the tables.
+    pub https: Vec<SocketAddr>,
+    /// Where the cluster's own HTTP API is: on this machine, and reached by clients under the host that the tables name.
+    pub api: Option<SocketAddr>,
+    /// Threads, each with everything of its own; one for each core that may be used.
+    pub workers: usize,
+    pub access_log: AccessLog,
+    pub limits: Limits,
+    /// Who stands in front, and is believed what its requests say of the client: `X-Forwarded-For`, to which its own
+    /// address is added, `X-Forwarded-Proto` and `X-Forwarded-Host`. For all other clients we write these fields ourselves.
+    pub trusted_proxies: Vec<IpNet>,
+    /// The way to replicas on other nodes, if there are any.
+    pub neighbours: Option<Arc<dyn Neighbours>>,
+}
+
+/// Where one line of JSON for each request goes.
+#[derive(Debug, Clone, Default)]
+pub enum AccessLog {
+    #[default]
+    Off,
+    /// Appended to; made anew when it was renamed or removed.
+    File(PathBuf),
+}
+
+/// Bounds on what clients and replicas may take.
+#[derive(Debug, Clone)]
+pub struct Limits {
+    /// From the first byte of a request's head, or from the accept, to the head's end.
+    pub head_time_max: Duration,
+    pub head_bytes_max: usize,
+    pub fields_max: usize,
+    /// A connection between two requests.
+    pub idle_time_max: Duration,
+    /// A connection to a replica between two requests.
+    pub replica_idle_time_max: Duration,
+    /// The same for a request that cannot be retried, such as a POST: it fails if the replica closes the connection just
+    /// as the request is sent.
+    pub replica_idle_time_unretried_max: Duration,
+    /// A client that neither gives the rest of a request's body nor takes a response.
+    pub body_idle_time_max: Duration,
+    pub connections_max: usize,
+    pub connections_per_source_max: u32,
+    pub connect_time_max: Duration,
+    /// Times a request is sent again after a replica broke off, where that is safe.
+    pub retries_max: u32,
+    /// How long a request waits for a service that momentarily has no replica to take it; where one replica takes the
+    /// place of another, the tables say it.
+    pub hold_time_max: Duration,
+    /// Requests that wait so at once, in one worker, and what they may take together: their heads, and what had come of
+    /// their bodies. More are refused at once.
+    pub held_max: usize,
+    pub held_bytes_max: usize,
+    /// When they can go on, so many do at once to one service, from one worker. The next follows when one of them has its
+    /// response, or after this time.
+    pub paced_max: usize,
+    pub paced_time_max: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            head_time_max: Duration::from_secs(10),
+            head_bytes_max: 32 << 10,
+            fields_max: 100,
+            idle_time_max: Duration::from_secs(75),
+            // Shorter than the 5 s after which common application servers close an idle connection.
+            replica_idle_time_max: Duration::from_secs(4),
+            // gunicorn closes an idle connection after 2 s.
+            replica_idle_time_unretried_max: Duration::from_millis(750),
+            body_idle_time_max: Duration::from_secs(60),
+            connections_max: 16_384,
+            // A network behind one address, or another proxy, is one source.
+            connections_per_source_max: 4096,
+            connect_time_max: Duration::from_secs(1),
+            retries_max: 1,
+            hold_time_max: Duration::from_secs(2),
+            held_max: 4096,
+            held_bytes_max: 32 << 20,
+            paced_max: 16,
+            paced_time_max: Duration::from_millis(50),
+        }
+    }
+}
+
+/// What tables refer to and do not contain, opened. It is overwritten when nobody needs it any more.
+#[derive(Default)]
+pub struct Opened {
+    /// Of the certificates in the tables, PKCS#8; and what proxies have of their own.
+    pub keys: BTreeMap<KeyName, Zeroizing<Vec<u8>>>,
+    pub secrets: BTreeMap<SecretName, Zeroizing<String>>,
+}
+
+impl fmt::Debug for Opened {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Opened { keys, secrets } = self;
+        write!(f, "{} keys and {} secrets", keys.len(), secrets.len())
+    }
+}

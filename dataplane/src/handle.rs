@@ -1,0 +1,315 @@
+//! The handle of a running proxy. It starts the worker threads, sends them routing tables, collects their metrics and shuts
+//! them down.
+
+use std::fmt;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use orca_cluster::route::Tables;
+use orca_cluster::time::Timestamp;
+use orca_cluster::traffic::{Legacy, Traffic};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::config::{AccessLog, Config, Opened};
+use crate::drain::Unfinished;
+use crate::l7::accept::{self, Entrance, Order};
+use crate::l7::access_log::{Fault, Log};
+use crate::l7::certificate::Certificates;
+use crate::l7::count::Book;
+use crate::l7::https;
+use crate::l7::rules::Rulebook;
+use crate::l7::serve::Scheme;
+use crate::l7::splice::PIPES_MAX;
+use crate::l7::tls::PROVIDER;
+use crate::l7::wasm::Modules;
+use crate::l7::worker::{self, Sources};
+use crate::listeners::{Listeners, StartError, addresses_of, are_free, bind, deal};
+use crate::neighbours::NoNeighbours;
+use crate::now;
+use crate::services::Services;
+
+/// Files that each worker may have open besides those of its connections: its pipes, of two ends each, its listeners,
+/// and what its runtime waits with.
+pub const FILES_PER_WORKER: u64 = 2 * PIPES_MAX as u64 + 8;
+
+/// A running proxy. Cheap to clone; when the last handle is dropped without [`shutdown`](DataPlane::shutdown) it ends
+/// at once.
+#[derive(Clone)]
+pub struct DataPlane(Arc<Shared>);
+
+struct Shared {
+    started: Timestamp,
+    workers: Vec<Worker>,
+    addresses: Vec<SocketAddr>,
+    secure_addresses: Vec<SocketAddr>,
+    /// What is handed to the process that comes after us; empty once we are through with them.
+    listeners: Mutex<Listeners>,
+    /// Those in use; nothing where no client can come by TLS.
+    certificates: Mutex<Option<Arc<Certificates>>>,
+    /// For the requests of modules.
+    services: Services,
+    access_log: Option<Fault>,
+    rulebook: Rulebook,
+    /// Orders reach all workers in the same order.
+    ordering: tokio::sync::Mutex<()>,
+    /// Whether the first tables are in use, and connections accepted.
+    serving: tokio::sync::watch::Sender<bool>,
+}
+
+struct Worker {
+    orders: mpsc::UnboundedSender<Order>,
+    book: Arc<Book>,
+}
+
+impl DataPlane {
+    /// Listens at once and accepts from the first [`apply`](DataPlane::apply) on.
+    pub fn start(config: Config, modules: Arc<dyn Modules>) -> Result<DataPlane, StartError> {
+        let workers = config.workers.max(1);
+        // Both before the first is bound: `[::]:80` may take `0.0.0.0:80` along, and that is ourselves.
+        are_free(&config.http)?;
+        are_free(&config.https)?;
+        let listeners = Listeners { http: bind(&config.http, workers)?, https: bind(&config.https, workers)? };
+        DataPlane::start_with(config, listeners, modules)
+    }
+
+    /// Starts on listeners that are bound already, as [`listeners`](DataPlane::listeners) of another process gave
+    /// them; the addresses in `config` are not looked at. They are dealt out to the workers in turn.
+    pub fn start_with(
+        config: Config,
+        listeners: Listeners,
+        modules: Arc<dyn Modules>,
+    ) -> Result<DataPlane, StartError> {
+        let Listeners { http, https } = &listeners;
+        if http.is_empty() && https.is_empty() {
+            return Err(StartError::NoListener);
+        }
+        let addresses = addresses_of(http).map_err(StartError::Inherited)?;
+        let secure_addresses = addresses_of(https).map_err(StartError::Inherited)?;
+        // Who asks for a URL without a port means this one.
+        let is_usual = |address: &&SocketAddr| address.port() == https::PORT;
+        let https_port = secure_addresses.iter().find(is_usual).or(secure_addresses.first()).map(SocketAddr::port);
+        let log = match config.access_log {
+            AccessLog::Off => None,
+            AccessLog::File(path) => Some(Log::start(path).map_err(StartError::AccessLog)?),
+        };
+        let access_log = log.as_ref().map(Log::fault);
+        let neighbours = config.neighbours.unwrap_or_else(|| Arc::new(NoNeighbours));
+        let count = config.workers.max(1);
+        let sources = Arc::new(Sources::default());
+        let services_book = Book::default();
+        let mut workers = Vec::with_capacity(count);
+        for index in 0..count {
+            let of_scheme = |listeners, addresses, scheme| {
+                let dealt = deal(listeners, addresses, index, count).map_err(StartError::Inherited)?;
+                Ok(dealt.into_iter().map(move |listener| (listener, scheme)))
+            };
+            let mut of_worker: Vec<_> = of_scheme(http, &addresses, Scheme::Http)?.collect();
+            of_worker.extend(of_scheme(https, &secure_addresses, Scheme::Https)?);
+            let book = Arc::new(services_book.sibling());
+            let parts = worker::Parts {
+                limits: config.limits.clone(),
+                trusted_proxies: config.trusted_proxies.clone(),
+                modules: Arc::clone(&modules),
+                neighbours: Arc::clone(&neighbours),
+                book: Arc::clone(&book),
+                sources: Arc::clone(&sources),
+                log: log.clone(),
+                https_port,
+                api: config.api,
+            };
+            let entrance = Entrance { listeners: of_worker, chooser: book.chooser() };
+            let orders = spawn(index, parts, entrance).map_err(StartError::Worker)?;
+            workers.push(Worker { orders, book });
+        }
+        let orders = workers.iter().map(|worker| worker.orders.downgrade()).collect();
+        Ok(DataPlane(Arc::new(Shared {
+            started: now(),
+            workers,
+            addresses,
+            secure_addresses,
+            listeners: Mutex::new(listeners),
+            certificates: Mutex::default(),
+            services: Services::new(
+                Arc::downgrade(&modules),
+                Arc::downgrade(&neighbours),
+                orders,
+                services_book,
+                config.limits.hold_time_max,
+            ),
+            access_log,
+            rulebook: Rulebook::new(),
+            ordering: tokio::sync::Mutex::new(()),
+            serving: tokio::sync::watch::Sender::new(false),
+        })))
+    }
+
+    /// As [`apply_with`](DataPlane::apply_with), with tables that refer to no secret.
+    pub async fn apply(&self, tables: Arc<Tables>) {
+        self.apply_with(tables, Arc::default()).await;
+    }
+
+    /// Routes by these tables from now on. When it returns, no request can be given to a replica that is not in them;
+    /// requests that were given to one before go on.
+    pub async fn apply_with(&self, tables: Arc<Tables>, opened: Arc<Opened>) {
+        let _ordered = self.0.ordering.lock().await;
+        let certificates = self.certificates(&tables, &opened);
+        let rules = Arc::new(self.0.rulebook.read(&tables, &opened));
+        let mut applied = Vec::with_capacity(self.0.workers.len());
+        for worker in &self.0.workers {
+            let (done, is_done) = oneshot::channel();
+            // A worker that is gone serves nothing, by old tables or new ones.
+            let order = Order::Apply {
+                tables: Arc::clone(&tables),
+                certificates: certificates.clone(),
+                rules: Arc::clone(&rules),
+                done,
+            };
+            match worker.orders.send(order) {
+                Ok(()) => applied.push(is_done),
+                Err(_) => tracing::warn!("a proxy worker has stopped and cannot apply new tables"),
+            }
+        }
+        self.0.services.apply(&tables);
+        for is_done in applied {
+            let _ = is_done.await;
+        }
+        self.0.serving.send_replace(true);
+    }
+
+    /// What clients are shown by these tables.
+    fn certificates(&self, tables: &Tables, opened: &Opened) -> Option<Arc<Certificates>> {
+        if self.0.secure_addresses.is_empty() {
+            return None;
+        }
+        let mut used = self.0.certificates.lock().unwrap_or_else(PoisonError::into_inner);
+        *used = Some(Arc::new(Certificates::new(tables, opened, used.as_deref(), &PROVIDER)));
+        used.clone()
+    }
+
+    /// Returns when it has tables and accepts connections.
+    pub async fn serving(&self) {
+        // The sender lives in `self`.
+        let _ = self.0.serving.subscribe().wait_for(|serving| *serving).await;
+    }
+
+    /// Why lines of the access log cannot be written at the moment.
+    pub fn access_log_fault(&self) -> Option<String> {
+        self.0.access_log.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Everything counted since the start.
+    pub fn traffic(&self, now: Timestamp) -> Traffic {
+        let mut traffic = Traffic { at: now, started: self.0.started, ..Traffic::default() };
+        for worker in &self.0.workers {
+            worker.book.add_to(&mut traffic);
+        }
+        self.0.services.add_to(&mut traffic);
+        traffic
+    }
+
+    /// What it has counted and not finished, which whoever takes over from it has to know until it has
+    /// [ended](DataPlane::shutdown).
+    pub fn legacy(&self, now: Timestamp) -> Legacy {
+        // The order matters: what is chosen in between is in flight when that is read, and a worker that has ended has
+        // counted all it had.
+        let is_choosing = self.expects_requests();
+        let is_final = self.0.workers.iter().all(|worker| worker.orders.is_closed());
+        Legacy { is_choosing, is_final, traffic: self.traffic(now) }
+    }
+
+    /// Requests that wait for a replica now.
+    pub fn held(&self) -> usize {
+        self.0.workers.iter().map(|worker| worker.book.held()).sum()
+    }
+
+    /// The same tables, for requests that begin inside this process.
+    pub fn services(&self) -> Services {
+        self.0.services.clone()
+    }
+
+    /// Where it serves plain HTTP.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.0.addresses.clone()
+    }
+
+    /// Where it serves HTTPS.
+    pub fn secure_addresses(&self) -> Vec<SocketAddr> {
+        self.0.secure_addresses.clone()
+    }
+
+    /// Its listeners, for the process that takes over. Both may accept for a time; connections that wait belong to
+    /// the listener and so to whoever is left.
+    pub fn listeners(&self) -> io::Result<Listeners> {
+        let Listeners { http, https } = &*self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        let copies =
+            |listeners: &[TcpListener]| listeners.iter().map(TcpListener::try_clone).collect::<io::Result<_>>();
+        Ok(Listeners { http: copies(http)?, https: copies(https)? })
+    }
+
+    /// The requests and connections in flight, including those that are forwarded or come from other nodes.
+    pub fn unfinished(&self) -> Unfinished {
+        let now = Instant::now();
+        let workers = self.0.workers.iter().map(|worker| worker.book.activity.unfinished(now));
+        workers.fold(self.0.services.activity().unfinished(now), |all, one| all + one)
+    }
+
+    /// Whether a listener or a client's connection can still bring a request.
+    pub fn expects_requests(&self) -> bool {
+        self.0.workers.iter().any(|worker| worker.book.is_choosing())
+    }
+
+    /// Keeps accepting, but closes each connection after its next response. Returns when the idle connections are closed.
+    pub async fn end_keep_alive(&self) {
+        self.order_all(|done| Order::EndKeepAlive { done }).await;
+    }
+
+    /// Accepts no more, ends idle connections, lets requests and upgraded connections finish, and cuts what is left
+    /// after the grace. Another call can shorten the grace.
+    pub async fn shutdown(self, grace: Duration) {
+        *self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner) = Listeners::default();
+        self.order_all(|done| Order::Shutdown { grace, done }).await;
+    }
+
+    async fn order_all(&self, order: impl Fn(oneshot::Sender<()>) -> Order) {
+        let mut ending = Vec::with_capacity(self.0.workers.len());
+        for worker in &self.0.workers {
+            let (done, is_done) = oneshot::channel();
+            if worker.orders.send(order(done)).is_ok() {
+                ending.push(is_done);
+            }
+        }
+        for is_done in ending {
+            // The sender is dropped when the order has been carried out.
+            let _ = is_done.await;
+        }
+    }
+}
+
+fn spawn(index: usize, parts: worker::Parts, entrance: Entrance) -> io::Result<mpsc::UnboundedSender<Order>> {
+    // Unbounded, and bounded by its senders: each waits for its order to be carried out before it sends another.
+    let (orders, incoming) = mpsc::unbounded_channel();
+    let runtime_is_made = std::sync::mpsc::sync_channel(1);
+    let (made, is_made) = runtime_is_made;
+    std::thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build_local(Default::default());
+        let runtime = match runtime {
+            Ok(runtime) => runtime,
+            Err(error) => {
+                let _ = made.send(Err(error));
+                return;
+            }
+        };
+        let _ = made.send(Ok(()));
+        runtime.block_on(accept::run(parts, entrance, incoming));
+    })?;
+    is_made.recv().map_err(io::Error::other)??;
+    Ok(orders)
+}
+
+impl fmt::Debug for DataPlane {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DataPlane").field("addresses", &self.0.addresses).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,111 @@
+//! Binds the proxy's listening sockets and distributes them among the workers.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+
+use crate::l7::listen::{self, Families};
+
+/// Sockets to accept clients' connections from.
+#[derive(Debug, Default)]
+pub struct Listeners {
+    pub http: Vec<TcpListener>,
+    pub https: Vec<TcpListener>,
+}
+
+/// Why the proxy failed to start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("{0} is in use by another program; stop that program or give the proxy another port")]
+    InUse(SocketAddr),
+    #[error("listening on {0} is not permitted; ports below 1024 need CAP_NET_BIND_SERVICE")]
+    Denied(SocketAddr),
+    #[error("{0} is not an address of this machine")]
+    NotLocal(SocketAddr),
+    #[error("cannot listen on {address}")]
+    Listen {
+        address: SocketAddr,
+        #[source]
+        source: io::Error,
+    },
+    #[error("there is no listener for the proxy to serve")]
+    NoListener,
+    #[error("the listeners that were handed over cannot be used")]
+    Inherited(#[source] io::Error),
+    #[error("the access log cannot be opened")]
+    AccessLog(#[source] io::Error),
+    #[error("a proxy worker cannot be started")]
+    Worker(#[source] io::Error),
+}
+
+/// Binds `count` listeners to a free address, for `DataPlane::start_with`.
+pub fn listen_on(address: SocketAddr, families: Families, count: usize) -> Result<Vec<TcpListener>, StartError> {
+    if listen::is_taken(address, families).map_err(|error| not_bound(address, error))? {
+        return Err(StartError::InUse(address));
+    }
+    listen::bind(address, families, count).map_err(|error| not_bound(address, error))
+}
+
+pub fn are_free(addresses: &[SocketAddr]) -> Result<(), StartError> {
+    for &address in addresses {
+        if listen::is_taken(address, Families::All).map_err(|error| not_bound(address, error))? {
+            return Err(StartError::InUse(address));
+        }
+    }
+    Ok(())
+}
+
+pub fn bind(addresses: &[SocketAddr], workers: usize) -> Result<Vec<TcpListener>, StartError> {
+    let mut listeners = Vec::new();
+    for &address in addresses {
+        listeners.extend(listen::bind(address, Families::All, workers).map_err(|error| not_bound(address, error))?);
+    }
+    Ok(listeners)
+}
+
+fn not_bound(address: SocketAddr, source: io::Error) -> StartError {
+    match source.kind() {
+        io::ErrorKind::AddrInUse => StartError::InUse(address),
+        io::ErrorKind::PermissionDenied => StartError::Denied(address),
+        io::ErrorKind::AddrNotAvailable => StartError::NotLocal(address),
+        _ => StartError::Listen { address, source },
+    }
+}
+
+/// Where they listen, each address once.
+pub fn addresses_of(listeners: &[TcpListener]) -> io::Result<Vec<SocketAddr>> {
+    let mut addresses = Vec::new();
+    for listener in listeners {
+        listener.set_nonblocking(true)?;
+        let address = listener.local_addr()?;
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    Ok(addresses)
+}
+
+/// A worker's listeners: its turn of each address, or a copy where an address has fewer listeners than workers.
+pub fn deal(
+    listeners: &[TcpListener],
+    addresses: &[SocketAddr],
+    worker: usize,
+    workers: usize,
+) -> io::Result<Vec<TcpListener>> {
+    let mut dealt = Vec::new();
+    for address in addresses {
+        let mut of_address = Vec::new();
+        for listener in listeners {
+            if listener.local_addr()? == *address {
+                of_address.push(listener);
+            }
+        }
+        // Every listener needs someone who accepts from it, and every worker needs one.
+        let turns = (worker..of_address.len().max(workers)).step_by(workers);
+        let mut chosen: Vec<usize> = turns.map(|turn| turn % of_address.len()).collect();
+        chosen.dedup();
+        for index in chosen {
+            dealt.push(of_address[index].try_clone()?);
+        }
+    }
+    Ok(dealt)
+}
