@@ -44,6 +44,7 @@ pub mod socket;
 pub mod splice;
 pub mod sticky;
 pub mod table;
+pub mod target;
 pub mod ticket;
 pub mod tls;
 pub mod turn;

@@ -24,7 +24,7 @@ use crate::l7::accept::Order;
 use crate::l7::balance::{Candidate, Health, Locality, choose, is_our_shortage};
 use crate::l7::body::Body;
 use crate::l7::count::{Boarded, Book, Cell, Ended, Flight, Usage};
-use crate::l7::table::Target;
+use crate::l7::target::Target;
 use crate::l7::wasm::{Modules, NoModules, Offered, WhenBusy};
 use crate::neighbours::{Channel, Duplex, Neighbours, NoNeighbours, RESTART_WAIT_MAX, RESTARTING};
 

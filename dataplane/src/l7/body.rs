@@ -1,11 +1,13 @@
 //! A message body on its way to a replica, or to a client from one of our pages or from a module. A client's own is
 //! hyper's stream, passed on as it is. Nothing here holds a whole body, but for our pages.
 
+use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use http::HeaderMap;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -13,7 +15,6 @@ use hyper::body::Incoming;
 
 use crate::header::strip_trailers;
 use crate::l7::pulse::Pulse;
-use crate::l7::rules::Rules;
 
 /// Why a body ended before its end.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +27,14 @@ pub enum BodyError {
     Module(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("the body is larger than the service takes")]
     TooLarge,
+}
+
+/// The rules of a service that apply to request bodies.
+pub(crate) trait BodyRules: fmt::Debug + Send + Sync {
+    fn bytes_max(&self) -> Option<u64>;
+
+    /// Removes the trailer fields that a client must not set.
+    fn filter_trailers(&self, trailers: &mut HeaderMap);
 }
 
 /// The body of a request or a response, as a stream.
@@ -51,7 +60,7 @@ enum Form {
 struct Ruled {
     body: Incoming,
     is_trusted: bool,
-    rules: Arc<Rules>,
+    rules: Arc<dyn BodyRules>,
     /// How many bytes may still come.
     left: u64,
 }
@@ -62,7 +71,7 @@ impl Ruled {
             self.left = self.left.checked_sub(data.len() as u64).ok_or(BodyError::TooLarge)?;
         } else if let Some(trailers) = frame.trailers_mut() {
             strip_trailers(trailers, self.is_trusted);
-            self.rules.apply_to_trailers(trailers);
+            self.rules.filter_trailers(trailers);
         }
         Ok(frame)
     }
@@ -82,9 +91,9 @@ impl Body {
         Body(Form::Client(body, is_trusted))
     }
 
-    pub(crate) fn of_client_under(rules: &Arc<Rules>, body: Incoming, is_trusted: bool) -> Body {
-        let left = rules.body_max.unwrap_or(u64::MAX);
-        Body(Form::Ruled(Box::new(Ruled { body, is_trusted, rules: Arc::clone(rules), left })))
+    pub(crate) fn of_client_under(rules: Arc<impl BodyRules + 'static>, body: Incoming, is_trusted: bool) -> Body {
+        let left = rules.bytes_max().unwrap_or(u64::MAX);
+        Body(Form::Ruled(Box::new(Ruled { body, is_trusted, rules, left })))
     }
 
     pub(crate) fn followed(self, pulse: Arc<Pulse>) -> Body {

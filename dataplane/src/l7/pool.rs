@@ -4,7 +4,7 @@
 //! [`forward`](super::forward) retries the remaining failures where that is safe. A request that cannot be
 //! retried gets only a connection that was used very recently.
 
-use super::table::Target;
+use super::target::Target;
 use super::upstream::Link;
 
 /// Idle connections kept for one replica by one worker. The replica has taken as many at once before; what is not

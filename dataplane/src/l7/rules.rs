@@ -26,7 +26,7 @@ use super::redirect::{Elsewhere, Redirects};
 use super::rewrite::Rewrite;
 use super::sticky::{Sessions, Wish, is_for_everybody};
 use crate::config::Opened;
-use crate::l7::body::Body;
+use crate::l7::body::{Body, BodyRules};
 
 /// What the rules of all services have in common, for as long as the proxy runs.
 #[derive(Debug)]
@@ -221,13 +221,6 @@ impl Rules {
         self.rewrites.get(&revision).unwrap_or(&self.rewrite).as_ref()
     }
 
-    /// Removes the fields from a request's trailers for which any revision has a rule.
-    pub fn apply_to_trailers(&self, trailers: &mut HeaderMap) {
-        for rewrite in self.rewrites.values().flatten().chain(&self.rewrite) {
-            rewrite.fields.apply_to_trailers(trailers);
-        }
-    }
-
     /// Takes from a request what its response will depend on.
     pub fn asker(&self, client: IpAddr, is_head: bool, is_secure: bool, headers: &HeaderMap) -> Asker {
         let mut cookies = HeaderMap::new();
@@ -283,6 +276,19 @@ impl Rules {
         let encoder = encoders.begin(coding)?;
         compress::mark_encoded(headers, coding);
         Some(encoder)
+    }
+}
+
+impl BodyRules for Rules {
+    fn bytes_max(&self) -> Option<u64> {
+        self.body_max
+    }
+
+    /// Removes the fields from a request's trailers for which any revision has a rule.
+    fn filter_trailers(&self, trailers: &mut HeaderMap) {
+        for rewrite in self.rewrites.values().flatten().chain(&self.rewrite) {
+            rewrite.fields.apply_to_trailers(trailers);
+        }
     }
 }
 

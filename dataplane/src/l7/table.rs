@@ -3,7 +3,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,10 +10,10 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use orca_cluster::certificate::Challenge;
-use orca_cluster::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_cluster::path::covers;
 use orca_cluster::resource::Memory;
-use orca_cluster::route::{self, Absence, Reach, Tables, Upstream};
+use orca_cluster::route::{Absence, Tables, Upstream};
 use orca_cluster::spec::{self, Protocol};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -28,6 +27,7 @@ use super::rewrite::Rewrite;
 use super::route::Routes;
 use super::rules::Rules;
 use super::sticky::{Wish, lot};
+use super::target::Target;
 use super::upstream::h2::SharedLinks;
 
 /// How long a client may take to answer the end of a WebSocket that it is asked for.
@@ -87,43 +87,6 @@ pub struct Backend {
     pub rewrite: Option<Rc<Rewrite>>,
     pub weight: u16,
     pub cell: Arc<count::Cell>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Target {
-    Address(SocketAddr),
-    /// It runs in this process.
-    Module,
-    /// It is on another node.
-    Via(NodeId),
-}
-
-impl Target {
-    pub fn of(backend: &route::Backend) -> Target {
-        match backend.reach {
-            Reach::Here(address) => Target::Address(address),
-            Reach::Module => Target::Module,
-            Reach::Via(node) => Target::Via(node),
-        }
-    }
-
-    /// The other node that it is on.
-    pub fn node(self) -> Option<NodeId> {
-        match self {
-            Target::Via(node) => Some(node),
-            Target::Address(_) | Target::Module => None,
-        }
-    }
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Target::Address(address) => address.fmt(f),
-            Target::Module => f.write_str("this process"),
-            Target::Via(node) => write!(f, "node {node}"),
-        }
-    }
 }
 
 /// What a worker knows about a replica for as long as it is in the tables or serves a request.

@@ -21,16 +21,15 @@ use http_body::{Frame, SizeHint};
 use orca_cluster::traffic::Fault;
 use tokio_util::io::poll_read_buf;
 
+use self::stream::{Destination, ReadHalf, Stream, WriteHalf, reunite};
 use super::aside::Aside;
 use super::response::{Chunks, Extent, Head, Piece, take_head};
 use super::splice::{self, Bypass, Filled};
-use super::table::Target;
+use super::target::Target;
 use super::upload::{self, Upload};
 use crate::header::strip;
 use crate::l7::body::BodyError;
 use crate::neighbours::Lease;
-
-use stream::{Destination, ReadHalf, Stream, WriteHalf, reunite};
 
 /// Room for a usual response. What is larger is read in larger pieces, or not read at all but spliced.
 const READ_BYTES_MIN: usize = 8 << 10;

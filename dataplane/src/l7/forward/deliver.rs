@@ -17,7 +17,8 @@ use crate::l7::body::BodyError;
 use crate::l7::page::Refusal;
 use crate::l7::rules::Asker;
 use crate::l7::sticky::Wish;
-use crate::l7::table::{Service, Target};
+use crate::l7::table::Service;
+use crate::l7::target::Target;
 use crate::l7::wasm::{ModuleError, WhenBusy};
 use crate::neighbours::RESTARTING;
 

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use http::header::{self, HeaderValue};
 use http::request::Parts;
@@ -166,7 +167,7 @@ impl Way<'_> {
         let is_head = parts.method == Method::HEAD;
         let asker = rules.as_ref().map(|rules| rules.asker(address, is_head, ours.proto == "https", &headers));
         let body = match &rules {
-            Some(rules) if !body.is_end_stream() => Body::of_client_under(rules, body, is_trusted),
+            Some(rules) if !body.is_end_stream() => Body::of_client_under(Arc::clone(rules), body, is_trusted),
             _ => Body::of_client(body, is_trusted),
         };
         let mut outgoing = self.outgoing(parts.method, parts.version, Head::new(uri, raw, headers), hop, body);

@@ -31,7 +31,7 @@ use super::stream::{Destination, Stream};
 use crate::header::strip;
 use crate::l7::aside::Aside;
 use crate::l7::body::{Body, BodyError};
-use crate::l7::table::Target;
+use crate::l7::target::Target;
 use crate::neighbours::Lease;
 
 /// Requests that share a connection; fewer if the replica says so. As many as common proxies and servers have it.

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-use crate::l7::table::Target;
+use crate::l7::target::Target;
 use crate::neighbours::{Channel, Duplex, Lease, Neighbours};
 
 /// Notices a replica's host that vanished under a long answer.
