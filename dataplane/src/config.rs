@@ -33,7 +33,7 @@ pub struct Config {
     pub neighbours: Option<Arc<dyn Neighbours>>,
 }
 
-/// Where one line of JSON for each request goes.
+/// The destination of the access log, which has one line of JSON for each request.
 #[derive(Debug, Clone, Default)]
 pub enum AccessLog {
     #[default]
@@ -42,7 +42,7 @@ pub enum AccessLog {
     File(PathBuf),
 }
 
-/// Bounds on what clients and replicas may take.
+/// Limits and timeouts for clients and replicas.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// From the first byte of a request's head, or from the accept, to the head's end.
@@ -102,7 +102,7 @@ impl Default for Limits {
     }
 }
 
-/// What tables refer to and do not contain, opened. It is overwritten when nobody needs it any more.
+/// The decrypted keys and secrets that the routing tables refer to. They are zeroed when dropped.
 #[derive(Default)]
 pub struct Opened {
     /// Of the certificates in the tables, PKCS#8; and what proxies have of their own.

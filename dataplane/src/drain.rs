@@ -1,8 +1,8 @@
-//! Requests and connections in flight, as a process that stops needs to see them.
+//! Tracks the requests and connections in flight during a shutdown.
 //!
-//! Under steady traffic the count never reaches zero, so a stop is decided by age: a request that has been running for a
-//! while keeps the listeners open, and only one that began a moment ago delays the exit after they close. Ages cost a lock
-//! and a map entry, so they are recorded only from the first [`Activity::unfinished`] on.
+//! Under steady traffic the count never reaches zero, so shutdown decisions use age: a long-running request keeps the
+//! listeners open, and only a recently started one delays the exit after they close. Recording an age costs a lock and
+//! a map entry, so ages are recorded only after the first call to [`Activity::unfinished`].
 
 use std::collections::BTreeMap;
 use std::ops::Add;

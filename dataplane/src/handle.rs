@@ -34,8 +34,8 @@ use crate::services::Services;
 /// and what its runtime waits with.
 pub const FILES_PER_WORKER: u64 = 2 * PIPES_MAX as u64 + 8;
 
-/// A running proxy. Cheap to clone; when the last handle is dropped without [`shutdown`](DataPlane::shutdown) it ends
-/// at once.
+/// A running proxy. Cheap to clone. Dropping the last handle without [`shutdown`](DataPlane::shutdown) stops it
+/// immediately.
 #[derive(Clone)]
 pub struct DataPlane(Arc<Shared>);
 

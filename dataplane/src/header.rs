@@ -1,9 +1,9 @@
-//! What of a message's header is for the next hop, and what we add. Fields that concern one connection end with it.
+//! Removes hop-by-hop headers and defines the headers that the proxy adds.
 //!
-//! What a client claims about where it comes from ends here too, unless it is a proxy that we trust: a replica cannot tell
-//! such a field from one of ours. Names are compared as replicas see them. In CGI, WSGI, Rack and PHP `X_Forwarded_For` and
-//! `X-Forwarded-For` become the same variable, so `_` and `-` are one here, and of two fields that would become one the one
-//! with underscores goes.
+//! Headers that describe the client's origin are removed unless they come from a trusted proxy, because a replica
+//! cannot distinguish them from ours. Names are compared as replicas see them. CGI, WSGI, Rack and PHP map
+//! `X_Forwarded_For` and `X-Forwarded-For` to the same variable, so `_` and `-` are equivalent here. If two names
+//! collide, the one with underscores is removed.
 
 use http::HeaderMap;
 use http::header::{self, HeaderName, HeaderValue};
@@ -83,7 +83,7 @@ impl Found {
     }
 }
 
-/// What a request's header says about its connection and not about its message.
+/// The hop-by-hop information of a request.
 #[derive(Debug, Default)]
 pub struct Hop {
     /// The protocol the client asks to change to.

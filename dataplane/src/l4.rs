@@ -1,16 +1,18 @@
-//! Balancing and limiting TCP and UDP in the kernel. [`Kernel`] loads the programs of the `ebpf` crate, attaches them and
-//! fills their tables; from then on they work without this process, and go on when it ends in whatever way.
+//! TCP and UDP load balancing and rate limiting in the kernel. [`Kernel`] loads the programs of the `ebpf` crate,
+//! attaches them and fills their maps. They then run independently of this process and keep running after it exits or
+//! crashes.
 //!
-//! A client's packet is rewritten where it arrives and put into the container's network, past the host's firewall and
-//! bridge; the answer is rewritten at the host's end of the container's cable. The container sees the client's address.
-//! What the programs do not know goes its usual way, so a forwarder of this host can serve the same port.
+//! A client's packet is rewritten on ingress and redirected into the container's network namespace, bypassing the
+//! host's firewall and bridge. The reply is rewritten at the host's end of the container's veth pair. The container
+//! sees the client's address. Unrecognized packets pass to the host's network stack, so a userspace forwarder can serve
+//! the same port.
 //!
-//! Clients of a port without a container here are sent on to a node that has one, with this node's address in place of
-//! theirs (`ebpf/src/relay.rs`).
+//! If a port has no local container, packets are relayed to a node that has one, with this node's address as their
+//! source (`ebpf/src/relay.rs`).
 //!
-//! It needs that forwarder for connections that begin on this host or in its containers, for they do not come by a device
-//! that clients use. Fragments and packets with IP options are left to the host too. A container must answer by the cable
-//! that leads to it, so one in several networks needs its default route there.
+//! The userspace forwarder is required for connections from this host or its containers, which do not arrive on an
+//! external device. It also handles fragments and packets with IP options. A container must reply through the veth pair
+//! on which the request arrived, so a container in several networks needs its default route there.
 
 mod clsact;
 pub mod direct;
@@ -64,7 +66,7 @@ pub struct Config {
     pub xdp: XdpMode,
 }
 
-/// The programs at work, and the one who may write their tables. Dropping it changes nothing for the packets.
+/// The loaded eBPF programs and the only writer of their maps. Dropping it does not affect traffic.
 #[derive(Debug)]
 pub struct Kernel {
     xdp: XdpMode,
@@ -107,7 +109,7 @@ pub struct Backend {
     pub draining: bool,
 }
 
-/// Another node with containers behind an exposed port, which has the same port open.
+/// Another node that exposes the same port and has containers behind it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// The same on every node.
@@ -116,7 +118,7 @@ pub struct Node {
     pub weight: u16,
 }
 
-/// A container that the kernel cannot reach by itself. Its clients need a forwarder.
+/// A container that the eBPF programs cannot reach. Its clients need the userspace forwarder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unreached {
     pub id: u64,
@@ -124,7 +126,7 @@ pub struct Unreached {
     pub why: String,
 }
 
-/// Of an exposed port, since it was exposed.
+/// The counters of a port since it was exposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counters {
     pub port: u16,
@@ -136,24 +138,24 @@ pub struct Counters {
     pub drops: [(Reason, u64); Reason::COUNT],
 }
 
-/// Why the kernel's tables are not as asked for. Those that were there before go on.
+/// A failure to update the eBPF maps. Their previous contents stay in effect.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     #[error("port {port}/{protocol} is exposed twice")]
     Twice { port: u16, protocol: Protocol },
-    #[error("a node can have containers behind {max} exposed ports, where IPv4 and IPv6 count as two")]
+    #[error("a node supports at most {max} exposed ports with local containers; IPv4 and IPv6 count separately")]
     TooManyPorts { max: u32 },
-    #[error("a node can have {max} containers behind exposed ports")]
+    #[error("a node supports at most {max} containers behind exposed ports")]
     TooManyBackends { max: u32 },
-    #[error("a node can tell {max} networks apart that may use its exposed ports")]
+    #[error("a node supports at most {max} networks in the allow lists of its exposed ports")]
     TooManyPrefixes { max: u32 },
-    #[error("the host's network cannot be read")]
+    #[error("cannot read the host's network configuration")]
     Network(#[source] io::Error),
-    #[error("what outlives this process cannot be changed")]
+    #[error("cannot update the pinned eBPF objects")]
     Pins(#[source] io::Error),
-    #[error("a table of the kernel cannot be changed")]
+    #[error("cannot update an eBPF map")]
     Table(#[from] MapError),
-    #[error("a program cannot be attached to `{device}`")]
+    #[error("cannot attach an eBPF program to `{device}`")]
     Attach { device: String, source: AttachError },
 }
 
@@ -308,7 +310,7 @@ impl Kernel {
         // Without services the programs do nothing, including those that cannot be detached immediately.
         Pins::remove(pins, |directory| {
             if let Err(error) = tables::stop(directory) {
-                tracing::debug!(%error, directory = %directory.display(), "exposed ports end when their programs do");
+                tracing::debug!(%error, directory = %directory.display(), "failed to clear the eBPF maps; ports stay exposed until their programs are detached");
             }
         })
     }
@@ -369,7 +371,7 @@ impl Kernel {
         let Some(witness) = witness.filter(|_| is_new) else { return Ok(()) };
         match witness.answers(RESTART_TIME_MAX) {
             Ok(true) => Ok(()),
-            Ok(false) => Err("the driver accepts XDP, and then no packets arrive".to_owned()),
+            Ok(false) => Err("the driver accepted the XDP program but then received no packets".to_owned()),
             Err(error) => Err(failed(&error)),
         }
     }

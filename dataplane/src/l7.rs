@@ -1,15 +1,14 @@
-//! The HTTP proxy: one [`worker`] for each core, and in it
+//! The HTTP proxy. It runs one worker thread for each core.
 //!
 //! ```text
-//!   accept ──▶ serve (framing below, hyper within) ──turn──▶ forward ──▶ upstream (upload, response, pool) ──▶ replica
-//!                ▲                                            │  ▲             │
-//!                │                           route, balance ──┘  └── upgrade, exchange, page
-//!                └── splice: large bodies, past our memory ◀───────────────────┘
+//!   client ──▶ server ──▶ routing ──▶ middleware ──▶ upstream ──▶ replica
+//!                ▲                                      │
+//!                └── splice: large bodies, zero-copy ◀──┘
 //! ```
 //!
-//! `route`, `balance`, `framing` and `response` decide and do nothing else. What a service's file says about its requests
-//! is in `rules`, and each kind of it in a file of its own: `redirect`, `limit`, `login`, `fields`, `rewrite`, `sticky`,
-//! `compress`.
+//! `server` accepts connections, terminates `tls` and drives each request. `routing` selects the service and the
+//! replica, `middleware` applies the service's rules, `upstream` communicates with replicas, and `telemetry` counts and
+//! logs requests. `protocol` and `transport` contain the message and socket types that they share.
 
 pub mod accept;
 pub mod access_log;

@@ -15,7 +15,7 @@ pub struct Listeners {
 /// Why the proxy failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("{0} is in use by another program; stop that program or give the proxy another port")]
+    #[error("{0} is in use by another process; stop that process or choose another port for the proxy")]
     InUse(SocketAddr),
     #[error("listening on {0} is not permitted; ports below 1024 need CAP_NET_BIND_SERVICE")]
     Denied(SocketAddr),
@@ -27,13 +27,13 @@ pub enum StartError {
         #[source]
         source: io::Error,
     },
-    #[error("there is no listener for the proxy to serve")]
+    #[error("the proxy has no address to listen on")]
     NoListener,
-    #[error("the listeners that were handed over cannot be used")]
+    #[error("cannot use the inherited listening sockets")]
     Inherited(#[source] io::Error),
-    #[error("the access log cannot be opened")]
+    #[error("cannot open the access log")]
     AccessLog(#[source] io::Error),
-    #[error("a proxy worker cannot be started")]
+    #[error("cannot start a proxy worker")]
     Worker(#[source] io::Error),
 }
 

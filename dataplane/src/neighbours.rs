@@ -1,5 +1,5 @@
-//! Replicas on other nodes, as the proxy and names reach them. How the bytes get there is for the implementation: the
-//! data plane opens no connections between nodes itself.
+//! The interface for reaching replicas on other nodes. The caller of this crate provides the transport: the data plane
+//! opens no connections between nodes itself.
 
 use std::fmt;
 use std::io;
@@ -31,7 +31,7 @@ impl Lease {
     }
 }
 
-/// What a connection to a replica carries.
+/// The kind of traffic on a connection to a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Channel {
     /// The bytes of one TCP connection. An end of one direction is a half-close; an error is a reset.
@@ -58,13 +58,13 @@ pub trait Neighbours: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// For a node that is alone.
+/// The implementation for a node without a mesh.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoNeighbours;
 
 impl Neighbours for NoNeighbours {
-    fn connect(&self, node: NodeId, _: ReplicaId, _: Channel, _: Option<u16>) -> Connecting<'_> {
-        let error = io::Error::new(io::ErrorKind::HostUnreachable, format!("there is no mesh to node {node}"));
+    fn connect(&self, _: NodeId, _: ReplicaId, _: Channel, _: Option<u16>) -> Connecting<'_> {
+        let error = io::Error::new(io::ErrorKind::HostUnreachable, "this node is not connected to other nodes");
         Box::pin(std::future::ready(Err(error)))
     }
 }

@@ -1,6 +1,9 @@
-//! The services as requests that begin inside this process reach them: those that modules send. Who gets one is
-//! chosen by the same rule as for clients' requests, and it counts as in flight there, so that a drain waits for it.
-//! Modules run on any thread, so this table is shared, where a worker has its own; the lock is held for a choice.
+//! Replica selection for traffic that does not pass through a proxy worker: requests from modules, calls by service
+//! name and forwarded ports. It uses the same balancing as client requests and counts as in flight, so a drain waits
+//! for it.
+//!
+//! Callers run on any thread, so this table is shared, whereas each worker has its own. The lock is held for one
+//! selection.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -37,11 +40,12 @@ const CONNECTION_HOLD_MAX: Duration = Duration::from_secs(60);
 /// Between two attempts to reach a node that restarts.
 const RESTART_POLL: Duration = Duration::from_millis(50);
 
-/// A handle; cheap to clone. It keeps neither a proxy nor modules running, so code that they call may hold it.
+/// A handle that is cheap to clone. It does not keep the proxy or the modules alive, so code that they call may hold
+/// it.
 #[derive(Debug, Clone)]
 pub struct Services(Arc<Shared>);
 
-/// A request's way to the replica that was chosen for it. The request is in flight there while this lives.
+/// The replica selected for a request. The request counts as in flight until this is dropped.
 #[derive(Debug)]
 pub struct Passage {
     replica: Arc<Replica>,
@@ -70,7 +74,7 @@ struct Shared {
     workers: Vec<WeakUnboundedSender<Order>>,
 }
 
-/// How a replica of this node is reached here.
+/// How a replica on this node is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Here {
     Address(SocketAddr),
@@ -434,7 +438,7 @@ impl Passage {
             return;
         }
         if self.replica.health().failed(millis_since(self.services.began)) {
-            tracing::info!(replica = %self.replica.id, "ejected: it refused modules several times in a row");
+            tracing::info!(replica = %self.replica.id, "replica ejected from internal load balancing after consecutive connection failures");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Direct connections between containers of this node. [`Direct`] loads the programs that see what sockets connect to, and
-//! fills their tables: the virtual address of a service then means a replica in the caller's own network. They go on when
-//! this process does not, also for connections that are made while it is dead.
+//! Direct connections between containers on this node. [`Direct`] loads programs that intercept `connect` and fills
+//! their maps, so that the virtual address of a service resolves to a replica in the caller's own network. The programs
+//! keep working while this process is down, including for new connections.
 //!
-//! The programs are attached to the root of the control groups, so they are asked for every socket of the host. They act
-//! only on those in network namespaces that were [admitted](Direct::admit). A container that is refused by a replica is not
-//! given another one, as the forwarder would do it: only ready replicas are in the tables, and callers connect again.
+//! The programs are attached to the root cgroup, so they run for every socket on the host. They act only on sockets in
+//! [admitted](Direct::admit) network namespaces. Unlike the userspace forwarder, they do not retry a refused connection
+//! on another replica: the maps contain only ready replicas, and callers are expected to reconnect.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -39,7 +39,7 @@ pub(super) const LOOKUP_PINS: &str = "lookup";
 
 type Key = orca_ebpf::direct::Service;
 
-/// The programs at work, and the one who may write their tables. Dropping it changes nothing for the sockets.
+/// The loaded eBPF programs and the only writer of their maps. Dropping it does not affect sockets.
 pub struct Direct {
     callers: HashMap<MapData, u64, u32>,
     services: HashMap<MapData, Raw<Key>, Raw<Replicas>>,
@@ -119,9 +119,11 @@ impl Direct {
         };
         // A thread that ends with it: this one stays where it is.
         let entered = thread::Builder::new().name("namespace".to_owned()).spawn(inside)?;
-        let theirs = entered.join().map_err(|_| io::Error::other("the thread in the namespace panicked"))??;
+        let theirs = entered
+            .join()
+            .map_err(|_| io::Error::other("the thread that entered the network namespace panicked"))??;
         if theirs == cookie()? {
-            return Err(io::Error::other("it is in the host's own network"));
+            return Err(io::Error::other("the container uses the host's network namespace"));
         }
         self.callers.insert(theirs, u32::from(network).to_be(), 0).map_err(io::Error::other)
     }

@@ -1,4 +1,4 @@
-//! What the host's network looks like, as the kernel tells it by rtnetlink, and which cable leads to a container.
+//! Reads the host's network configuration through rtnetlink and finds the veth device of a container.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,7 +44,7 @@ pub struct Assigned {
     pub is_main: bool,
 }
 
-/// Why there is no cable to an address.
+/// Why no veth device was found for an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Absence {
     pub why: String,
@@ -52,13 +52,13 @@ pub struct Absence {
     may_answer: bool,
 }
 
-/// A machine beyond a device that has just answered, by which we can tell whether packets still pass there.
+/// A recently reachable host behind a device, used to check that the device still passes packets.
 #[derive(Debug)]
 pub struct Witness {
     neighbour: Neighbour,
 }
 
-/// Who is where: an address to a hardware address on a device, or a hardware address to a port of a bridge.
+/// A neighbour table entry (IP address to MAC address) or a bridge forwarding entry (MAC address to port).
 #[derive(Debug, Default)]
 struct Neighbour {
     device: u32,
@@ -135,7 +135,7 @@ impl Network {
         }
         let host = hosts.iter().find(|host| host.address == Some(address) && !host.hardware.is_empty());
         let Some(host) = host else {
-            return absence(true, format!("{address} does not answer on any network of this host"));
+            return absence(true, format!("{address} does not respond on any network of this host"));
         };
         let is_on = |port: &&Neighbour| port.bridge == Some(host.device) && port.hardware == host.hardware;
         let device = ports.iter().find(is_on).map_or(host.device, |port| port.device);
@@ -143,12 +143,12 @@ impl Network {
             Some(found) if found.kind.as_deref() == Some("veth") => Ok(device),
             // The bridge forgets those who are silent for long.
             Some(found) if found.kind.as_deref() == Some("bridge") => {
-                absence(true, format!("{address} does not answer on `{}`", found.name))
+                absence(true, format!("{address} does not respond on `{}`", found.name))
             }
             Some(found) => {
-                absence(false, format!("{address} is reached through `{}`, which is no veth device", found.name))
+                absence(false, format!("{address} is reached through `{}`, which is not a veth device", found.name))
             }
-            None => absence(true, format!("the device that leads to {address} is gone")),
+            None => absence(true, format!("the network device for {address} no longer exists")),
         }
     }
 }

@@ -1,9 +1,8 @@
-//! What outlives this process: tables and attached programs are pinned as files of the BPF file system. Each network
-//! namespace and each layout of the tables has its own directory below the node's, so that nothing is reused that means
-//! something else.
+//! Pins maps and attached programs in the BPF file system, so that they outlive this process. Each combination of
+//! network namespace and map layout has its own subdirectory, which prevents the reuse of incompatible objects.
 //!
-//! A [clsact filter](super::clsact) cannot be pinned. A symbolic link whose target is the filter's handle takes the place of
-//! the pin. It is created before the filter and removed after it, so that no filter exists without a record.
+//! A [clsact filter](super::clsact) cannot be pinned. A symbolic link whose target is the filter's handle replaces the
+//! pin. It is created before the filter and removed after it, so that no filter exists without a record.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -37,7 +36,7 @@ const MAGIC: u32 = 0xcafe_4a11;
 const BPF_OBJ_GET: libc::c_long = 7;
 const BPF_LINK_DETACH: libc::c_long = 34;
 
-/// Why a program does not see a device's packets.
+/// A failure to attach a program to a device.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     #[error(transparent)]
@@ -48,7 +47,7 @@ pub enum AttachError {
     Pin(#[from] PinError),
     #[error(transparent)]
     File(#[from] io::Error),
-    #[error("the kernel has no tcx, and adding a clsact filter (modules sch_ingress and cls_bpf) failed")]
+    #[error("the kernel does not support tcx, and adding a clsact filter (modules sch_ingress and cls_bpf) failed")]
     Clsact(#[source] io::Error),
 }
 
@@ -77,7 +76,7 @@ impl Pins {
         let directory = node.join(format!("{}-{namespace}", orca_ebpf::LAYOUT));
         fs::create_dir_all(&directory).map_err(failed)?;
         if !is_mounted(&directory) {
-            return Err(failed(io::Error::other("it is not on a BPF file system")));
+            return Err(failed(io::Error::other("the directory is not on a BPF file system")));
         }
         let mut others = Vec::new();
         for entry in fs::read_dir(node).map_err(failed)? {

@@ -1,5 +1,5 @@
-//! What the kernel's tables should hold. [`plan`] compares nothing with time and asks nobody: it is given what the tables
-//! hold now, what should be exposed, and where the containers are.
+//! Computes the desired contents of the eBPF maps. [`plan`] is a pure function of their current contents, the ports to
+//! expose and the locations of the containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use orca_ebpf::{
 use super::network::Network;
 use super::{ApplyError, Backend, Exposed, Node};
 
-/// The kernel's tables, but for what the kernel writes itself.
+/// The contents of the eBPF maps, excluding entries that the programs write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Held {
     pub services: BTreeMap<Port, Balanced>,
@@ -43,7 +43,7 @@ pub struct Share {
     weight: u16,
 }
 
-/// The first so many bits of something.
+/// A key of a longest-prefix-match map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prefix<T> {
     pub bits: u32,
@@ -62,7 +62,7 @@ const OWN: u32 = 1;
 const INSIDE: u32 = 2;
 const NODE: u32 = 3;
 
-/// What the host's network says.
+/// The state of the host's network.
 #[derive(Debug, Default)]
 pub struct Surroundings {
     pub places: BTreeMap<Prefix<Address>, u32>,
@@ -74,7 +74,7 @@ pub struct Surroundings {
     pub ways: BTreeMap<IpAddr, Way>,
 }
 
-/// The way to another node.
+/// The next hop to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Way {
     pub device: u32,
@@ -120,7 +120,7 @@ impl Surroundings {
     }
 }
 
-/// What the kernel remembers of connections, as far as it matters here.
+/// The part of the kernel's connection tracking state that planning needs.
 #[derive(Debug, Default)]
 pub struct Remembered {
     /// Who has connections in which slot of which port.

@@ -1,5 +1,5 @@
-//! The kernel's tables from the loader's side: reading them back after a restart, and writing what [`Plan`](super::plan)
-//! asks for in an order in which no packet meets a half-written state.
+//! Access to the eBPF maps from userspace. Reads them back after a restart, and writes a [plan](super::plan) in an
+//! order that never exposes a partial update to a packet.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -52,8 +52,7 @@ impl fmt::Debug for Tables {
     }
 }
 
-/// Name, and size of key, value and table, of something that is pinned. The library pairs a pinned table with our types
-/// without comparing them.
+/// The name, key size, value size and capacity of a pinned map. aya does not check them when it reuses a pin.
 pub type Layout = (&'static str, usize, usize, u32);
 
 pub const LAYOUTS: [Layout; 14] = [

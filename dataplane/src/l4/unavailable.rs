@@ -21,7 +21,7 @@ const LOG_LINE_CHARS_MAX: usize = 200;
 /// Lines that follow the reason.
 const STATISTICS: [&str; 3] = ["processed ", "verification time ", "stack depth "];
 
-/// Why the kernel cannot do it.
+/// Why eBPF is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum Unavailable {
     #[error(
@@ -39,17 +39,17 @@ pub enum Unavailable {
     Unsupported { feature: &'static str, source: io::Error },
     #[error("the kernel's verifier rejected an eBPF program: {log}")]
     Rejected { log: String },
-    #[error("`{}` cannot hold what must outlive this process", path.display())]
+    #[error("cannot pin eBPF objects in `{}`", path.display())]
     NoFileSystem { path: PathBuf, source: io::Error },
     #[error("no cgroup2 file system is mounted")]
     NoControlGroups,
-    #[error("there is no network device `{0}`")]
+    #[error("network device `{0}` does not exist")]
     NoDevice(String),
-    #[error("the host's network cannot be read")]
+    #[error("cannot read the host's network configuration")]
     NoNetwork(#[source] io::Error),
-    #[error("an eBPF program cannot be attached")]
+    #[error("cannot attach an eBPF program")]
     NotAttached(#[source] Box<dyn Error + Send + Sync>),
-    #[error("the kernel refuses the programs")]
+    #[error("the kernel rejected the eBPF programs")]
     Refused(#[source] Box<dyn Error + Send + Sync>),
 }
 

@@ -1,5 +1,5 @@
-//! The life of a worker: it accepts clients' connections and carries out orders, until it is told to end and the last of
-//! them is closed.
+//! The main loop of a worker. It accepts connections and executes commands until it is shut down and its last
+//! connection has closed.
 
 use std::collections::HashMap;
 use std::io;
@@ -29,7 +29,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// After an accept that failed, most likely for want of file descriptors: time for some to come free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a worker is told.
+/// A command sent to a worker.
 #[derive(Debug)]
 pub enum Order {
     Apply {
@@ -46,7 +46,7 @@ pub enum Order {
     Shutdown { grace: Duration, done: oneshot::Sender<()> },
 }
 
-/// Where a worker's connections come from.
+/// The listening sockets of a worker.
 #[derive(Debug)]
 pub struct Entrance {
     pub listeners: Vec<(std::net::TcpListener, Scheme)>,
@@ -137,7 +137,7 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::error!(%error, "a listener cannot be used");
+            tracing::error!(%error, "failed to register a listening socket");
             return;
         }
     };
@@ -151,7 +151,7 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
             Ok((stream, peer)) => admit(&worker, stream, peer, scheme),
             Err(error) if is_of_one_connection(&error) => {}
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted; the process may need more file \
+                tracing::warn!(%error, "failed to accept a connection; the process may need more file \
                                         descriptors");
                 sleep(ACCEPT_PAUSE).await;
             }

@@ -1,9 +1,9 @@
-//! One line of JSON for each request, written by a thread of its own: a slow disk slows the log and never a
-//! request. When the writer falls behind, or its disk fails, lines are dropped and the next one that is written says how
+//! Writes one line of JSON for each request. A dedicated thread does the writing, so a slow disk never delays a
+//! request. If the writer falls behind or the disk fails, lines are dropped, and the next written line reports how
 //! many.
 //!
-//! To rotate the log, rename or remove it. Before each write it is looked whether the path still names the
-//! file that is open, and if not, the path's is opened, and made: no signal is needed, and no line is lost.
+//! To rotate the log, rename or remove it. Before each write, the writer checks that the path still refers to the open
+//! file and otherwise opens or creates a new one. No signal is needed and no line is lost.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -29,7 +29,7 @@ const PENDING_BYTES_MAX: usize = 64 << 10;
 /// A line is on disk after this long at most.
 const FLUSH_AFTER: Duration = Duration::from_millis(500);
 
-/// One request, as it is written.
+/// The log entry of one request.
 #[derive(Debug, Serialize)]
 pub struct Line {
     /// Milliseconds since 1970 at which it began.
@@ -99,7 +99,7 @@ impl Line {
     }
 }
 
-/// Where workers put lines.
+/// The handle through which workers submit entries.
 #[derive(Debug, Clone)]
 pub struct Log {
     lines: SyncSender<Box<Line>>,
@@ -107,7 +107,7 @@ pub struct Log {
     fault: Fault,
 }
 
-/// Why the log cannot be written at the moment, if it cannot.
+/// The current write error of the log, if any.
 pub type Fault = Arc<Mutex<Option<String>>>;
 
 impl Log {
@@ -214,11 +214,10 @@ impl Writer {
         *self.fault.lock().unwrap_or_else(PoisonError::into_inner) =
             result.as_ref().err().map(|error| format!("the access log {log}: {error}"));
         match result {
-            Ok(()) if self.is_failing => tracing::info!(%log, "the access log can be written again"),
+            Ok(()) if self.is_failing => tracing::info!(%log, "the access log is writable again"),
             Ok(()) => {}
             Err(error) if !self.is_failing => {
-                tracing::error!(%log, %error, "the access log cannot be written: lines are dropped and counted until \
-                                               it can");
+                tracing::error!(%log, %error, "cannot write the access log; lines are dropped and counted until it recovers");
                 self.is_failing = true;
                 return;
             }

@@ -1,9 +1,9 @@
-//! What requests and their connection's socket tell each other past the HTTP library. The library stands between the two,
-//! and some things it will not carry: a response of its own making before the response (103), which target a request line
-//! had if that is none by the standard's letter, whether a body that nobody has asked for is coming, and when all that it
-//! was given has been written.
+//! A side channel between requests and the socket of their connection. It carries information that hyper does not:
+//! interim responses (103), the original bytes of a non-conforming request target, whether the client sends a body
+//! without waiting for `100 Continue`, and when all output has been written.
 //!
-//! Used by the connection's own task alone; atomic and locked because the library wants what it reads from to be [`Send`].
+//! Only the connection's task uses it. The atomics and locks exist because hyper requires its I/O object to be
+//! [`Send`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -43,7 +43,7 @@ pub struct Aside {
     resumes: Mutex<Option<Mark>>,
 }
 
-/// A point in what goes to the client.
+/// A position in the output to the client.
 #[derive(Debug, Clone, Copy)]
 pub struct Mark(u64);
 
@@ -186,7 +186,7 @@ impl Aside {
     }
 }
 
-/// What of that the streams of an HTTP/2 connection need: each has a task of its own, and another task writes for all.
+/// The output progress of an HTTP/2 connection. Each stream has its own task, and a separate task writes for all.
 #[derive(Debug, Default)]
 pub struct Outflow {
     /// Of the task that writes.

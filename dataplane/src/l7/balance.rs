@@ -21,7 +21,7 @@ const EJECTION_MAX: Duration = Duration::from_secs(30);
 const NEAR_LOAD_FACTOR: u64 = 3;
 const NEAR_LOAD_MORE: u64 = 8;
 
-/// A replica as the choice sees it.
+/// The properties of a replica that affect load balancing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
     pub weight: u16,
@@ -119,7 +119,8 @@ fn draw(mut all: impl Iterator<Item = (usize, Candidate)> + Clone, random: u32) 
     })
 }
 
-/// What recent attempts say about one replica; the default is what a success leaves. Times are milliseconds of the worker's clock.
+/// The passive health state of a replica; a success resets it to the default. Times are in milliseconds of the worker's
+/// clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Health {
     failures: u32,

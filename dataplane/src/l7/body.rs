@@ -1,5 +1,5 @@
-//! A message body on its way to a replica, or to a client from one of our pages or from a module. A client's own is
-//! hyper's stream, passed on as it is. Nothing here holds a whole body, but for our pages.
+//! The body of a request to a replica, or of a response from an error page or a module. Bodies are streamed; only those
+//! that the proxy generates are held in memory.
 
 use std::fmt;
 use std::pin::Pin;
@@ -16,16 +16,16 @@ use hyper::body::Incoming;
 use crate::header::strip_trailers;
 use crate::l7::pulse::Pulse;
 
-/// Why a body ended before its end.
+/// Why a body is incomplete.
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
-    #[error("the connection broke in the middle of the body")]
+    #[error("the connection failed before the body was complete")]
     Broken(#[source] hyper::Error),
-    #[error("the replica closed the connection in the middle of the body")]
+    #[error("the replica closed the connection before the body was complete")]
     Replica(#[source] std::io::Error),
     #[error("the module failed while it was producing the body")]
     Module(#[source] Box<dyn std::error::Error + Send + Sync>),
-    #[error("the body is larger than the service takes")]
+    #[error("the body exceeds the service's size limit")]
     TooLarge,
 }
 

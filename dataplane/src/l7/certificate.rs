@@ -1,6 +1,6 @@
-//! What a host shows to clients that come by TLS. Made anew with each table, and nothing of it during a handshake, but for
-//! hosts that have no certificate: those get one of the edge's own authority at once, so nobody is ever refused because one
-//! is still being ordered. A certificate that cannot be used is said once, and the host shows the next best.
+//! Selects the TLS certificate for a host. Certificates are parsed when the routing tables change, not during a
+//! handshake. A host without a certificate gets one from the internal CA on demand, so no client is rejected while an
+//! ACME order is pending. An unusable certificate is logged once, and the next best one is served.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -64,10 +64,10 @@ struct Shown {
     fingerprint: Fingerprint,
 }
 
-/// Why a certificate cannot be shown.
+/// Why a certificate cannot be used.
 #[derive(Debug, Clone, thiserror::Error)]
 enum Damage {
-    #[error("there is no key for it on this node")]
+    #[error("the private key is not available on this node")]
     NoKey,
     #[error("the secret `{0}` is not available on this node")]
     NoSecret(String),
@@ -75,7 +75,7 @@ enum Damage {
     Chain,
     #[error("the key is not valid PEM or PKCS#8")]
     Key,
-    #[error("the certificate and the key do not belong together, or cannot be read")]
+    #[error("the certificate and the key do not match or cannot be parsed")]
     Unfit(#[source] rustls::Error),
 }
 
@@ -122,7 +122,7 @@ impl Certificates {
         for (host, challenge) in &said.challenges {
             match challenged(host, &challenge.authorization, provider) {
                 Some(key) => drop(all.challenges.insert(host.as_str().into(), key)),
-                None => tracing::warn!(%host, "a challenge of the certificate authority cannot be answered over TLS"),
+                None => tracing::warn!(%host, "failed to create the certificate for an ACME TLS-ALPN-01 challenge"),
             }
         }
         all.has_trusted = all.shown.values().any(|shown| shown.is_trusted);
@@ -158,7 +158,7 @@ impl Certificates {
             }
             Err(damage) => {
                 if !is_said {
-                    tracing::warn!(%host, why = %damage, "a certificate cannot be used; clients are shown another");
+                    tracing::warn!(%host, why = %damage, "a certificate cannot be used; serving a fallback certificate");
                 }
                 self.damaged.insert(fingerprint);
             }
@@ -251,7 +251,7 @@ fn challenged(host: &str, authorization: &str, provider: &CryptoProvider) -> Opt
 /// A certificate that it has signed, and when.
 type Leaf = (Arc<CertifiedKey>, SystemTime);
 
-/// The edge's own authority. It signs for hosts that have no certificate when they are asked for.
+/// The internal CA. It issues certificates on demand for hosts that have none.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     /// Of all its certificates: they stand for this process and nothing else.
@@ -280,7 +280,7 @@ impl Authority {
             let key = private_key(key).ok().and_then(|key| KeyPair::try_from(&key).ok());
             match key.and_then(|key| Issuer::from_ca_cert_pem(certificate, key).ok()) {
                 Some(issuer) => return Arc::new(Authority::with(issuer, of, provider)),
-                None => tracing::warn!("the edge's own authority cannot be used; another is made for this process"),
+                None => tracing::warn!("failed to load the internal CA; using a temporary CA for this process"),
             }
         }
         known.map_or_else(|| Arc::new(Authority::with(authority_of_this_process(), None, provider)), Arc::clone)

@@ -1,9 +1,9 @@
-//! Responses made smaller on their way: by gzip, Brotli or Zstandard, as the client says it takes them (RFC 9110, section
-//! 12.5.3). Only what gets smaller, and what nobody has asked to be left as it is. When a replica pauses, the client gets
-//! all that it has said so far.
+//! Compresses responses with gzip, Brotli or Zstandard according to `Accept-Encoding` (RFC 9110, section 12.5.3).
+//! Responses that are incompressible or forbid transformation are left unchanged. The encoder is flushed whenever the
+//! replica pauses.
 //!
-//! Each encoder keeps up to 400 KiB for as long as its response is on its way, which is as long as the client likes. So only
-//! so many work at once, and further responses go out as they are.
+//! An encoder holds up to 400 KiB until its response is complete, and the client controls how long that takes. The
+//! number of concurrent encoders is therefore limited, and further responses are sent uncompressed.
 
 use std::fmt;
 use std::io::{self, Write as _};
@@ -46,7 +46,7 @@ pub enum Coding {
     Brotli,
 }
 
-/// Gives out encoders.
+/// Limits the number of concurrent encoders.
 #[derive(Debug, Clone)]
 pub struct Encoders(Arc<Semaphore>);
 

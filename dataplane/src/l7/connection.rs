@@ -1,5 +1,5 @@
-//! A client's connection as its requests see it: who is at its other end, and which worker serves it. Everything that is
-//! of one request is in its [`Turn`](super::turn::Turn).
+//! The state that the requests of a client connection share: the peer and the worker that serves it. Per-request state
+//! is in `RequestContext`.
 
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +11,7 @@ use orca_cluster::id::ServiceName;
 use super::tls::Secured;
 use super::worker::{Permit, Worker};
 
-/// How a client's bytes come.
+/// Whether a client connection uses TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Security {
     None,

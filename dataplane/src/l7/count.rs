@@ -1,9 +1,9 @@
-//! What is counted, where. Each worker counts in cells of its own, one for each service and revision, so no cache
-//! line is fought over; reading adds the workers up. A cell is locked once when a request ends, by its own worker,
-//! so the lock is free but for the moment someone reads, and what is read is of one moment.
+//! Traffic metrics. Each worker has its own counters for each service and revision, which avoids cache line contention;
+//! a reader sums them. A worker locks a set of counters once for each finished request, so the lock is contended only
+//! during a read, and each read is consistent.
 //!
-//! The exception is a replica's load, one counter that all workers share: with 16 workers and 6 requests in flight, each
-//! worker alone would see idle replicas only.
+//! The exception is a replica's load, one counter that all workers share: with 16 workers and 6 requests in flight,
+//! each worker alone would see only idle replicas.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
@@ -101,7 +101,7 @@ impl Cell {
     }
 }
 
-/// What goes on at one replica, from one worker.
+/// The traffic in flight from one worker to one replica.
 #[derive(Debug, Default)]
 pub struct Flight {
     requests: AtomicU32,
@@ -124,7 +124,7 @@ pub enum Usage {
     Flow,
 }
 
-/// Holds a place in [`Flight`] for as long as it lives.
+/// Counts as in flight in a [`Flight`] until it is dropped.
 #[derive(Debug)]
 pub struct Boarded {
     flight: Arc<Flight>,
@@ -196,9 +196,9 @@ impl Drop for Boarded {
     }
 }
 
-/// All cells of one worker. Locked when tables change and when someone reads. What was counted is kept, since counters
-/// may only grow, but not apart for every revision and service there ever was: a cell takes about 2 KiB here, and up to
-/// that in each report.
+/// The metrics of one worker. Locked when the tables change and during a read. Totals are never discarded, because
+/// counters must be monotonic, but those of old revisions and services are merged: each set takes about 2 KiB here and
+/// up to as much in each report.
 #[derive(Debug, Default)]
 pub struct Book {
     pub activity: Arc<Activity>,
@@ -212,7 +212,7 @@ pub struct Book {
     loads: Arc<Mutex<BTreeMap<ReplicaId, Arc<AtomicU32>>>>,
 }
 
-/// A request's place among those that wait for a replica.
+/// A slot for a request that waits for a replica.
 #[derive(Debug)]
 pub struct Held {
     book: Arc<Book>,
@@ -226,7 +226,7 @@ impl Drop for Held {
     }
 }
 
-/// Something from which a request may yet come that is given to a replica: an open listener, a connection.
+/// Marks a possible source of further requests: an open listener or a connection.
 #[derive(Debug)]
 pub struct Chooser(Arc<Book>);
 

@@ -1,5 +1,5 @@
-//! One request from its head to the end of its response, so that it is counted exactly once, whatever becomes of
-//! it: whoever holds the [`Exchange`] when it is dropped has ended it.
+//! Follows a request from its head to the end of its response, so that it is counted exactly once regardless of the
+//! outcome. The request ends when its [`Exchange`] is dropped.
 
 use std::future::Future;
 use std::io;
@@ -287,7 +287,8 @@ pub fn spoken_for(client: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
     farthest
 }
 
-/// A response's body on its way to the client. Its end ends the exchange, and gives the replica's connection back.
+/// A response body that is being sent to the client. Its end finishes the exchange and returns the replica's connection
+/// to the pool.
 #[derive(Debug)]
 pub struct Counted {
     content: Content,
@@ -436,14 +437,18 @@ impl http_body::Body for Counted {
         let polled = self.content.poll_frame(context);
         let polled = match polled {
             Poll::Ready(Some(Err(error))) if self.exchange.is_some() => {
-                tracing::debug!(%error, "a response was cut off");
+                tracing::debug!(%error, "a response was interrupted");
                 let exchange = self.exchange.as_mut().expect("it was there a moment ago");
                 exchange.broken_off(&error);
-                return self.end_early(error, Code::Unavailable, "the response broke off");
+                return self.end_early(error, Code::Unavailable, "the response was interrupted");
             }
             Poll::Pending if self.is_overdue(context) => {
                 let error = BodyError::Replica(io::ErrorKind::TimedOut.into());
-                return self.end_early(error, Code::DeadlineExceeded, "the response did not end within the deadline");
+                return self.end_early(
+                    error,
+                    Code::DeadlineExceeded,
+                    "the response did not complete within the deadline",
+                );
             }
             polled => polled,
         };

@@ -1,12 +1,12 @@
-//! Fields that a service's file sets, adds or takes out, of requests and of responses. What is about a connection or a
-//! message's length, and what the proxy says itself, is left alone whatever the file says.
+//! Sets, adds and removes request and response headers according to a service's configuration. Hop-by-hop headers,
+//! framing headers and the headers that the proxy sets cannot be changed.
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use orca_cluster::spec::edge::HeaderRules;
 
 use crate::header::{folded, is_of_hop, is_ours};
 
-/// Carried out in this order.
+/// Header rules, applied in the order of the fields.
 #[derive(Debug, Clone, Default)]
 pub struct FieldRules {
     remove: Vec<HeaderName>,

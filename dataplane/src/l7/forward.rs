@@ -32,7 +32,7 @@ use super::turn::Turn;
 use super::upgrade;
 use super::upstream::stream::Stream;
 
-/// One request under way.
+/// A request that is being forwarded.
 struct Way<'a> {
     turn: &'a Turn,
     exchange: &'a mut Exchange,
@@ -45,7 +45,7 @@ struct Way<'a> {
     hsts: Option<HeaderValue>,
 }
 
-/// What came back.
+/// The successful result of forwarding a request.
 enum Passed {
     Response(Response<Content>),
     /// The replica agreed to change protocols.

@@ -1,8 +1,9 @@
-//! Where each request begins and ends, read strictly and ahead of the HTTP library. Two parsers that disagree about
-//! that are how requests are smuggled; the library is lenient where the standard allows it (a bare line feed, a
-//! length beside chunks), another proxy in front of us may be lenient differently. So whatever could be read in two
-//! ways is refused here before the library sees it, and what passes has one reading. Also keeps the bounds on a
-//! head. Holds no body, and of a head only a line that was cut in two by the network.
+//! Strict validation of HTTP/1.1 request framing, ahead of hyper.
+//!
+//! Request smuggling exploits parsers that disagree about message boundaries. hyper is lenient where the standard
+//! allows it (a bare line feed, `Content-Length` with chunked encoding), and a proxy in front of us may be lenient in
+//! other ways. Ambiguous input is therefore rejected before hyper sees it. This module also enforces the limits on the
+//! request head. It buffers no body data, and at most one incomplete line of a head.
 
 use std::ops::Range;
 
@@ -12,7 +13,7 @@ const CHUNK_LINE_BYTES_MAX: usize = 256;
 /// As much of a request line as is kept to say what was refused.
 const TOLD_BYTES_MAX: usize = 256;
 
-/// Follows one connection's bytes in the direction client to us.
+/// Validates the bytes that a client sends on one connection.
 #[derive(Debug)]
 pub struct Framing {
     bounds: Bounds,
@@ -31,8 +32,8 @@ pub struct Framing {
     is_paused: bool,
 }
 
-/// What the library would refuse although servers get along with it: bytes in a target that should have been escaped. They
-/// are passed as they are, so the library is shown others in their place.
+/// Unescaped bytes in a request target, which hyper rejects but most servers accept. They are forwarded unchanged, and
+/// hyper sees placeholders.
 #[derive(Debug, Default)]
 pub struct Odd {
     /// Pieces of request lines in what was fed last, which have such bytes.
@@ -62,7 +63,7 @@ pub struct Bounds {
     pub fields_max: usize,
 }
 
-/// What a request does that no well-meant one needs.
+/// A framing error that no legitimate request contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("the request header is larger than the limit")]
@@ -71,7 +72,7 @@ pub enum Violation {
     TooManyFields,
     #[error("a line does not end in CR LF")]
     LineEnd,
-    #[error("a header field continues on the next line")]
+    #[error("a header field is folded over several lines")]
     Folded,
     #[error("Content-Length is not a single number")]
     Length,
@@ -85,7 +86,7 @@ pub enum Violation {
     RequestLine,
     #[error("only HTTP/1.1 and HTTP/1.0 are accepted here")]
     Version,
-    #[error("the target is neither a path nor a URL")]
+    #[error("the request target is neither a path nor a URL")]
     Target,
     #[error("a header field has no name, or its name contains a space or another invalid character")]
     FieldName,

@@ -1,5 +1,5 @@
-//! The client's socket where it speaks HTTP/1.1: what the HTTP library reads from and writes to. A strict [`Framing`] sees
-//! every byte before the library does, and what the library will not carry goes past it here.
+//! The I/O object through which hyper reads and writes an HTTP/1.1 client connection. [`Framing`] validates every byte
+//! before hyper sees it, and output that hyper cannot produce is written here.
 
 use std::io;
 use std::mem::MaybeUninit;

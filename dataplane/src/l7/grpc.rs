@@ -1,6 +1,6 @@
-//! gRPC: how its clients are told that a call failed before it reached a replica, or on its way, and how long a call may
-//! take. A page means nothing to them: they look for a status in the trailers of a response whose HTTP status is 200, or
-//! in its header if it has nothing else (`doc/PROTOCOL-HTTP2.md` of the gRPC project: "Trailers-Only").
+//! gRPC deadlines and error responses. gRPC clients ignore error pages: they expect HTTP status 200 and a gRPC status
+//! in the trailers, or in the headers of a response without a body ("Trailers-Only" in `doc/PROTOCOL-HTTP2.md` of the
+//! gRPC project).
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub struct Call {
     pub timeout: Option<Duration>,
 }
 
-/// The statuses that we say (`doc/statuscodes.md` of the gRPC project).
+/// The gRPC status codes that the proxy generates (`doc/statuscodes.md` of the gRPC project).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Code {
     Unknown = 2,

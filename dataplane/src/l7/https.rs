@@ -1,5 +1,5 @@
-//! What follows from how a request came: over TLS, through a proxy that says so, or in plain text. Clients are redirected to
-//! HTTPS, and told to use nothing else, only where they trust the certificate.
+//! The HTTPS policy for a request that arrived over TLS, through a TLS-terminating proxy or in plain text. Redirects to
+//! HTTPS and HSTS apply only to hosts with a certificate that clients trust.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::l7::body::Body;
 
 pub const PORT: u16 = 443;
 
-/// What a service says about it.
+/// The HTTPS policy of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     pub tls: Need,
@@ -29,7 +29,7 @@ pub enum Need {
     Always,
 }
 
-/// How a request came.
+/// The transport security of a request.
 #[derive(Debug, Clone, Copy)]
 pub struct Arrival {
     pub is_secure: bool,

@@ -1,16 +1,15 @@
-//! How many requests a client may send: so many a second, and some at once after a pause. The rule is GCRA (ITU-T I.371,
-//! annex A, the virtual scheduling algorithm): of each client one time is kept, until which its requests of before have
-//! used up what it may have, and a request is refused when that time is too far ahead.
+//! Per-client rate limiting with a sustained rate and a burst. The algorithm is GCRA (ITU-T I.371, annex A, virtual
+//! scheduling): each client has a theoretical arrival time, and a request is rejected if that time is too far in the
+//! future.
 //!
-//! All services share one table of 1 MiB that never grows, and all workers use it without a lock. An entry has 8 bytes: 24
-//! bits of a hash, which tell the clients of one bucket apart, and the time. It is worth something only while it lies
-//! ahead, so entries come free by themselves. Where a bucket is full of clients that are ahead, the one that is least so
-//! is forgotten: it gets more than its share, and nobody gets less.
+//! All services share one fixed 1 MiB table, which workers access without a lock. An entry has 8 bytes: a 24-bit
+//! fingerprint that identifies the client within its bucket, and the time. An entry expires when its time has passed.
+//! If a bucket is full, the entry closest to expiry is evicted: that client may exceed its quota, but no client gets
+//! less.
 //!
-//! A client is refused for another's requests only if both have the same 24 bits in the same bucket. As with the
-//! fingerprints of a cuckoo filter (Fan et al., CoNEXT 2014, section 5.1), the probability is at most 8 / 2^24, one in two
-//! million, however many others there are and however loud they are. The hash has a key, so nobody can choose whom they
-//! meet.
+//! A client is charged for another client's requests only if both have the same fingerprint in the same bucket. As in a
+//! cuckoo filter (Fan et al., CoNEXT 2014, section 5.1), the probability is at most 8 / 2^24, or one in two million,
+//! regardless of the number and rate of other clients. The hash is keyed, so an attacker cannot choose a collision.
 
 use std::fmt;
 use std::hash::{BuildHasher as _, Hash, RandomState};
@@ -43,7 +42,7 @@ pub struct Limiter {
 #[repr(align(64))]
 struct Bucket([AtomicU64; ENTRIES_PER_BUCKET]);
 
-/// What each client may have.
+/// The rate and burst allowed for each client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
     /// Microseconds for each request.

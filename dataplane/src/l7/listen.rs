@@ -1,5 +1,5 @@
-//! Sockets to accept on. Each worker has its own for every address, bound with `SO_REUSEPORT`, and the kernel deals
-//! connections out among them.
+//! Creates listening sockets. Each worker has its own socket for every address, bound with `SO_REUSEPORT`, and the
+//! kernel distributes connections among them.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};

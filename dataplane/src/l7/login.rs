@@ -1,7 +1,7 @@
-//! Passwords (RFC 7617), where a service's file asks for them. Checking one takes a tenth of a second on purpose, so it
-//! happens beside the worker, one at a time on the whole node: an attacker who guesses takes one core, and gets few
-//! guesses. What was right is remembered as a fast hash with a key of this process, so a page with fifty images costs one
-//! check, also when all of them are asked for at once.
+//! HTTP Basic authentication (RFC 7617). Password hashes take about 100 ms to verify by design, so verification runs
+//! off the worker threads, one at a time on each node: a brute-force attack gets one core and few guesses. Valid
+//! credentials are cached as a fast hash with a per-process key, so a page with fifty images costs one verification,
+//! even if they are requested concurrently.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -30,7 +30,7 @@ const CHECKS: RateLimit = RateLimit { requests_per_second: 1, burst: 20 };
 /// Requests of each client that may wait for a check: a page with its images, and not all places.
 const WAITS: RateLimit = RateLimit { requests_per_second: 10, burst: 128 };
 
-/// Who may pass at one service.
+/// The users of one service.
 #[derive(Default)]
 pub struct Users(BTreeMap<String, Arc<str>>);
 
@@ -43,7 +43,7 @@ pub struct Logins {
     turn: Arc<Semaphore>,
 }
 
-/// Why somebody may not pass.
+/// Why authentication failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denied {
     /// No name and password, or not the right ones.

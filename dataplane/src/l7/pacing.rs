@@ -1,6 +1,6 @@
-//! Pacing: requests that have waited for a replica go on a few at a time. All at once they would be more than the
-//! replica ever gets otherwise, at the moment when it has just started and is slowest. The next goes on when one before
-//! it has its response, and after a moment in any case: a response that takes long must not make others wait longer.
+//! Releases held requests a few at a time. Releasing all of them together would overload a replica that has just
+//! started and is at its slowest. The next request is released when an earlier one gets its response, or after a short
+//! timeout, so that a slow response does not delay the others.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The requests of one worker that go on after a wait.
+/// The release queues of one worker.
 #[derive(Debug)]
 pub struct Pacing {
     /// So many of one service go on at once.
@@ -22,7 +22,7 @@ pub struct Pacing {
     services: RefCell<HashMap<ServiceName, Arc<Semaphore>>>,
 }
 
-/// A request that goes on. The next one does when this is dropped.
+/// A released request. Dropping it releases the next one.
 #[derive(Debug)]
 pub struct Paced(#[expect(dead_code, reason = "its end is what is waited for")] oneshot::Sender<()>);
 

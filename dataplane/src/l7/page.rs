@@ -1,6 +1,5 @@
-//! What we answer ourselves. Each page says which part failed and what that means for whoever reads it: text for a
-//! terminal, HTML for a browser, JSON for a program that asks for it. What went wrong in detail is in the log, under
-//! the request's id; a page is read by strangers.
+//! Error responses that the proxy generates, as plain text, HTML or JSON depending on `Accept`. Each states which
+//! component failed and what the client can do. The pages are public, so details are only logged, under the request id.
 
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use crate::header::X_REQUEST_ID;
 use crate::l7::body::Body;
 use crate::l7::wasm::ModuleError;
 
-/// Why a request is not answered by a replica.
+/// Why the proxy responds with an error instead of a replica's response.
 #[derive(Debug)]
 pub enum Refusal {
     /// No `Host`, more than one, or none that can be.
@@ -145,22 +144,22 @@ impl Refusal {
         let service = service.map_or_else(|| "the service".to_owned(), |name| format!("the service {name}"));
         match self {
             Refusal::Host => "the request must name exactly one valid host".to_owned(),
-            Refusal::Method => "CONNECT is not available: this server does not open tunnels".to_owned(),
+            Refusal::Method => "CONNECT is not supported: this server does not open tunnels".to_owned(),
             Refusal::TooManyFields => Violation::TooManyFields.to_string(),
             Refusal::Target => "the request target must be a path that starts with `/`".to_owned(),
             Refusal::Path(problem) => problem.to_string(),
             Refusal::NoRoute => "no service has a route for this host and path".to_owned(),
-            Refusal::Forbidden => format!("{service} does not take requests from your address"),
+            Refusal::Forbidden => format!("{service} does not accept requests from your address"),
             Refusal::Limited { after, .. } => {
                 format!("too many requests from your address; try again in {} s", seconds(*after))
             }
-            Refusal::Login => format!("{service} asks for a name and a password"),
-            Refusal::LoginBusy => "too many people are logging in; try again soon".to_owned(),
-            Refusal::TooLarge(max) => format!("{service} takes request bodies of at most {}", Memory(*max)),
-            Refusal::Misplaced(url) => format!("this port speaks HTTPS, and the request is plain HTTP; use {url}"),
-            Refusal::TlsOff => format!("{service} is served by plain HTTP only (`tls = \"off\"`); use http://"),
-            Refusal::TlsNeeded => format!("{service} is served by HTTPS only; use https://"),
-            Refusal::Incomplete => "the request ended in the middle of its body".to_owned(),
+            Refusal::Login => format!("{service} requires a user name and password"),
+            Refusal::LoginBusy => "too many logins are in progress; try again soon".to_owned(),
+            Refusal::TooLarge(max) => format!("{service} accepts request bodies of at most {}", Memory(*max)),
+            Refusal::Misplaced(url) => format!("a plain HTTP request was sent to an HTTPS port; use {url}"),
+            Refusal::TlsOff => format!("{service} is served over plain HTTP only (`tls = \"off\"`); use http://"),
+            Refusal::TlsNeeded => format!("{service} is served over HTTPS only; use https://"),
+            Refusal::Incomplete => "the request body is incomplete".to_owned(),
             Refusal::Absent(Absence::Starting) => format!("{service} is starting and is not ready yet; try again soon"),
             Refusal::Absent(Absence::Stopped) => format!("{service} was stopped by its operator"),
             Refusal::Absent(Absence::ScaledToZero) => format!("{service} has no replicas: it is scaled to 0"),
@@ -168,24 +167,26 @@ impl Refusal {
             Refusal::Replacing => {
                 format!("{service} is being replaced, and its new replica is not ready yet; try again soon")
             }
-            Refusal::Refusing => format!("{service} accepts no connections at the moment; try again soon"),
+            Refusal::Refusing => format!("{service} is not accepting connections; try again soon"),
             Refusal::Broken => format!("{service} closed the connection before it responded"),
-            Refusal::Fault(fault) => format!("{service} sent a response that cannot be passed on: {fault}"),
+            Refusal::Fault(fault) => format!("{service} sent a response that cannot be forwarded: {fault}"),
             Refusal::Late(limit) => {
                 format!("{service} did not start to respond within {} s (`response_timeout_secs`)", limit.as_secs_f64())
             }
             Refusal::Deadline => format!("{service} did not respond within the deadline of the call"),
-            Refusal::Module(ModuleError::Trapped) => format!("{service} failed while it handled the request"),
-            Refusal::Module(ModuleError::TooMuchMemory) => format!("{service} needed more memory than it may use"),
+            Refusal::Module(ModuleError::Trapped) => format!("{service} failed while handling the request"),
+            Refusal::Module(ModuleError::TooMuchMemory) => format!("{service} exceeded its memory limit"),
             Refusal::Module(ModuleError::TimedOut) => {
                 format!("{service} did not finish within the `timeout_secs` of its module")
             }
             Refusal::Module(ModuleError::Busy) => format!("{service} is busy with other requests; try again soon"),
             Refusal::Module(ModuleError::NodeMemory) => {
-                format!("{service} gets no memory: the modules of this server have used up their share; try again soon")
+                format!(
+                    "{service} cannot allocate memory: this server's memory limit for modules is reached; try again soon"
+                )
             }
             Refusal::Module(ModuleError::Unavailable) => {
-                format!("{service} is not loaded at the moment; try again soon")
+                format!("{service} is not currently loaded; try again soon")
             }
         }
     }
@@ -228,7 +229,7 @@ fn seconds(time: Duration) -> u64 {
     time.as_secs() + u64::from(time.subsec_nanos() > 0 || time.is_zero())
 }
 
-/// What of a request decides the form of a page.
+/// The properties of a request that select the format of an error page.
 #[derive(Debug)]
 pub struct Asked {
     pub accept: Option<HeaderValue>,

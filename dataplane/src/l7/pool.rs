@@ -1,8 +1,9 @@
-//! Connections to one replica, kept for the next request. The one used last is taken first, so that surplus ones
-//! grow old and go. A server may close an idle connection at the moment we send on it; nothing prevents that, so
-//! ours are given up before usual servers would, one that the server has already closed is not handed out, and
-//! [`forward`](super::forward) retries the remaining failures where that is safe. A request that cannot be
-//! retried gets only a connection that was used very recently.
+//! A pool of idle connections to one replica. The most recently used connection is taken first, so that surplus ones
+//! expire.
+//!
+//! A server can close an idle connection just as a request is sent on it. To make that rare, connections expire before
+//! common server timeouts, and closed ones are never returned. The remaining failures are retried where that is safe. A
+//! request that cannot be retried gets only a very recently used connection.
 
 use super::target::Target;
 use super::upstream::Link;

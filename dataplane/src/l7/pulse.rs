@@ -1,5 +1,5 @@
-//! When something last happened on a client's connection, and what it waits for. Time-outs need no timer of their own:
-//! who serves a client notes when its bytes last moved, and the worker's tick asks each whether it is overdue.
+//! Tracks the last activity of a client connection and the event that it waits for. Timeouts need no timer for each
+//! connection: I/O records a timestamp, and the worker's tick checks every connection for expiry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,8 +9,8 @@ const NO_HEAD: u64 = 0;
 /// The head began after the last tick.
 const NEW_HEAD: u64 = u64::MAX;
 
-/// When a connection last did something, for the worker's tick. All times are milliseconds of the worker's clock.
-/// Written and read by one thread; atomic because the library wants what it reads from to be [`Send`].
+/// The activity timestamps of a connection, in milliseconds of the worker's clock. Only one thread uses them; they are
+/// atomic because hyper requires its I/O object to be [`Send`].
 #[derive(Debug)]
 pub struct Pulse {
     clock: Arc<AtomicU64>,
@@ -41,7 +41,7 @@ pub struct Pulse {
     waiting_max: AtomicU64,
 }
 
-/// Why a connection is ended from our side.
+/// Why the proxy closes a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overdue {
     /// It has a head begun for too long.
@@ -52,7 +52,7 @@ pub enum Overdue {
     Body,
 }
 
-/// Timings of [`Limits`](crate::Limits) that a pulse is judged by, in milliseconds.
+/// The connection timeouts from [`Limits`](crate::Limits), in milliseconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
     pub head: u64,

@@ -1,12 +1,12 @@
-//! Where requests are sent instead, by what the service's file says. A `Location` is made from a text of the operator's and
-//! a path of the client's, so a path must not become a host: `/old//evil.example` under `/old/* -> /*` leads to
-//! `/evil.example`, where a browser would read `//evil.example` as another server.
+//! The redirects of a service. A `Location` combines configured text with a path from the client, so the path must
+//! never become a host: under `/old/* -> /*`, `/old//evil.example` redirects to `/evil.example`, because a browser
+//! would interpret `//evil.example` as another server.
 
 use http::{HeaderValue, StatusCode};
 use orca_cluster::path::covers;
 use orca_cluster::spec::edge::{self, RedirectFrom};
 
-/// In the order of the file: the first that matches counts.
+/// Redirect rules in configuration order. The first match applies.
 #[derive(Debug)]
 pub struct Redirects(Vec<Redirect>);
 
@@ -27,7 +27,7 @@ enum To {
     Host(String),
 }
 
-/// An answer that sends the client elsewhere.
+/// A redirect response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Elsewhere {
     pub status: StatusCode,

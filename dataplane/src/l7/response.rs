@@ -1,7 +1,5 @@
-//! A replica's response as it comes off the wire: the reading half of an HTTP/1.1 client (RFC 9112). What a head says
-//! about where the body ends has to have one reading, as in [`framing`](super::framing) for requests: a response
-//! that two readers could cut differently is refused, since what one of them leaves over is the next client's
-//! response. Decides and does nothing else.
+//! Parses HTTP/1.1 responses from replicas (RFC 9112), without I/O. As with [requests](super::framing), a response with
+//! ambiguous framing is rejected: leftover bytes would otherwise become the next client's response.
 
 use std::mem::MaybeUninit;
 
@@ -188,7 +186,7 @@ impl Said {
     }
 }
 
-/// Takes the coding of chunks (RFC 9112, section 7.1) off a body.
+/// A decoder for the chunked transfer coding (RFC 9112, section 7.1).
 #[derive(Debug, Default)]
 pub struct Chunks(Place);
 
@@ -203,7 +201,7 @@ enum Place {
     End,
 }
 
-/// The next of a chunked body.
+/// The next item of a chunked body.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Piece {
     Data(Bytes),

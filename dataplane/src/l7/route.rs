@@ -1,7 +1,7 @@
-//! Which service a request belongs to. First the host: an exact name beats a wildcard, a longer wildcard beats a
-//! shorter one, and a route without a domain takes the hosts that nothing else claims. Then, among the routes of
-//! that one host, the longest path prefix on whole segments. A claimed host whose paths do not match is a 404:
-//! it never falls through to a stranger's catch-all.
+//! Maps a request to a service. The host is matched first: an exact name takes precedence over a wildcard, a longer
+//! wildcard over a shorter one, and a route without a domain matches all remaining hosts. Among that host's routes, the
+//! longest path prefix on segment boundaries wins. If none matches, the result is 404: the request never falls through
+//! to another service's catch-all route.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -10,7 +10,7 @@ use orca_cluster::path::{covers, resolve};
 use orca_cluster::route::RouteKey;
 use orca_cluster::spec::Host;
 
-/// Routes of one set of tables, arranged for looking up. `T` is what a route leads to.
+/// The routes of one set of tables, indexed for lookup. `T` is the destination of a route.
 #[derive(Debug)]
 pub struct Routes<T> {
     exact: HashMap<Box<str>, Paths<T>>,

@@ -1,8 +1,7 @@
-//! What a service's file says about its requests, besides where they go: made ready once for each set of tables, used by all
-//! workers. A service whose file says nothing has none, and its requests pay nothing for it.
+//! The request rules of a service, compiled once for each set of tables and shared by all workers. A service without
+//! rules has no per-request overhead.
 //!
-//! A request meets the rules in the order that people expect: redirects, addresses, rate limit, password, size, and then
-//! the replica.
+//! Rules apply in this order: redirects, address filters, rate limit, authentication, body size.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -28,7 +27,7 @@ use super::sticky::{Sessions, Wish, is_for_everybody};
 use crate::config::Opened;
 use crate::l7::body::{Body, BodyRules};
 
-/// What the rules of all services have in common, for as long as the proxy runs.
+/// The state that the rules of all services share for the lifetime of the proxy.
 #[derive(Debug)]
 pub struct Rulebook {
     limiter: Arc<Limiter>,
@@ -36,7 +35,7 @@ pub struct Rulebook {
     encoders: Encoders,
 }
 
-/// Those of one service.
+/// The compiled rules of one service.
 #[derive(Debug)]
 pub struct Rules {
     redirects: Redirects,
@@ -73,7 +72,7 @@ enum Sticky {
 #[derive(Debug)]
 struct Networks(Vec<IpNet>);
 
-/// What of a request decides about its response.
+/// The properties of a request that the response rules need.
 #[derive(Debug)]
 pub struct Asker {
     pub client: IpAddr,
@@ -124,7 +123,7 @@ impl Rulebook {
                 Some(Sticky::Cookie(Sessions::new(key, name, replicas)))
             }
             (edge::Sticky::Cookie, None) => {
-                tracing::error!(service = %name, "sessions are not kept at their replicas: this node has no key for cookies");
+                tracing::error!(service = %name, "sticky sessions are disabled: this node has no cookie signing key");
                 None
             }
         };
@@ -159,7 +158,7 @@ fn users(name: &ServiceName, upstream: &Upstream, opened: &Opened) -> Users {
     let lines = upstream.edge.basic_auth.iter().map(|line| line.resolve(secret).unwrap_or_default());
     let (users, wrong) = Users::new(lines);
     if wrong > 0 {
-        tracing::error!(service = %name, wrong, "entries of `basic_auth` are not `name:hash`, or their secrets are missing: nobody can log in with them");
+        tracing::error!(service = %name, wrong, "ignoring `basic_auth` entries that are not in `name:hash` format or whose secrets are missing");
     }
     users
 }

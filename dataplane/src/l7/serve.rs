@@ -1,5 +1,5 @@
-//! A client's connection from the accept to its end. What its client speaks ends here: every request goes the same way from
-//! [`forward`](super::forward) on.
+//! Serves a client connection from accept to close. Protocol differences end here: [`forward`](super::forward) handles
+//! all requests alike.
 
 pub mod h1;
 pub mod h2;
@@ -14,7 +14,7 @@ use super::count::Chooser;
 use super::socket::{End, Socket};
 use super::tls::{Shaken, shake_hands};
 
-/// What is spoken on a port.
+/// The protocol of a listening port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scheme {
     Http,

@@ -1,5 +1,4 @@
-//! What a client's bytes come through. Without TLS it is the socket itself, and what only that can do is done with it:
-//! large bodies go past our memory.
+//! A client socket, with or without TLS. Only a plain socket supports splicing of large bodies.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -21,7 +20,7 @@ pub enum Socket {
     Stream(TokioIo<Upgraded>),
 }
 
-/// A socket, and what was read from it beyond the head.
+/// A socket and the bytes that were read from it after the head.
 #[derive(Debug)]
 pub struct End<S> {
     pub stream: S,

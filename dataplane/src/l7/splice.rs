@@ -1,11 +1,10 @@
-//! A large body on its way from a replica's socket to the client's without passing through our memory: the kernel
-//! hands the pages on through a pipe (splice(2)). Worth two more system calls from about 32 KiB on.
+//! Moves a large body from a replica's socket to the client's through a pipe, without copying it to userspace
+//! (splice(2)). The two extra system calls pay off from about 32 KiB.
 //!
-//! The HTTP library stands between the two ends and wants to see bytes. What it is given are [`STAND_IN`] bytes,
-//! which it counts, frames and passes down without ever looking at them; where they come out again, at the
-//! client's socket, they are known by where they lie, and as many are moved out of the pipe in their stead. The library
-//! keeps the order of what it is given, so one pipe for each connection keeps the order too. It copies nothing as long
-//! as what is below it takes many slices at once (`is_write_vectored`).
+//! hyper sits between the sockets and needs bytes to count and frame. It is given [`STAND_IN`] placeholder bytes, which
+//! it never reads. The client's socket recognizes them by their address and moves the same number of bytes out of the
+//! pipe instead. hyper preserves order, so one pipe for each connection is enough. It does not copy the placeholders as
+//! long as the socket supports vectored writes (`is_write_vectored`).
 
 use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
@@ -65,7 +64,7 @@ impl Pipes {
                 Some(Pipe { read, write })
             }
             Err(error) => {
-                tracing::debug!(%error, "a large body is copied because no pipe is available");
+                tracing::debug!(%error, "no pipe is available for splice; copying the body instead");
                 self.count.fetch_sub(1, Ordering::Relaxed);
                 None
             }
@@ -77,7 +76,7 @@ impl Pipes {
     }
 }
 
-/// A client connection's way around our memory. Both its ends are used by the connection's own task.
+/// The splice state of a client connection. Only the connection's task uses it.
 #[derive(Debug)]
 pub struct Bypass {
     pipes: Arc<Pipes>,
@@ -93,7 +92,7 @@ struct Flow {
     waiting: Option<Waker>,
 }
 
-/// What came of filling a [`Bypass`].
+/// The result of filling a [`Bypass`].
 #[derive(Debug)]
 pub enum Filled {
     /// These stand for what the pipe holds now.
@@ -139,7 +138,7 @@ impl Bypass {
         let mut flow = lock(&self.flow);
         let count = stand_in.len().min(flow.held);
         let (Some(pipe), true) = (&flow.pipe, count > 0) else {
-            return Poll::Ready(Err(io::Error::other("the body's bytes are no longer there")));
+            return Poll::Ready(Err(io::Error::other("the spliced body data is no longer available")));
         };
         let moved = loop {
             ready!(to.poll_write_ready(context))?;

@@ -1,12 +1,12 @@
-//! Which replica a client's requests go to, where they are all to go to the same.
+//! Session affinity: sends all requests of a client to the same replica.
 //!
-//! With a cookie, the replica that answered last is asked next. The cookie names a replica by a code that only the proxies of
-//! this cluster can make, and that says nothing to anybody else: they know it again because each makes the codes of all its
-//! replicas when its tables change. Services under the same host share the cookie, so it has a part for each of them.
-//! It stays in the request, where replicas may see it: taking it out would mean to write the other cookies anew.
+//! With a cookie, the replica that responded last is preferred. The cookie identifies it by an opaque code that only
+//! this cluster's proxies can compute; each proxy computes the codes of all replicas when its tables change. Services
+//! on the same host share the cookie, which has one part for each. The cookie is forwarded to replicas, because
+//! removing it would require re-encoding the other cookies.
 //!
-//! By address, the replicas draw lots that depend on the address and on themselves (rendezvous hashing; Thaler and
-//! Ravishankar, 1998). When one comes or goes, only those clients move that it wins or loses.
+//! By address, the replica is selected with rendezvous hashing (Thaler and Ravishankar, 1998). When a replica is added
+//! or removed, only the clients that it gains or loses move.
 
 use std::net::IpAddr;
 
@@ -26,14 +26,14 @@ const PART_LENGTH: usize = 24;
 /// Services under one host whose sessions are kept apart. With more, those that were used longest ago begin anew.
 const PARTS_MAX: usize = 8;
 
-/// A service's replicas as its clients' cookies name them.
+/// The cookie codes of a service's replicas.
 #[derive(Debug)]
 pub struct Sessions {
     service: String,
     replicas: Vec<(ReplicaId, String)>,
 }
 
-/// Which replica a request had better go to.
+/// The replica that a request prefers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Wish {
     #[default]

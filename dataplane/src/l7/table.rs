@@ -1,5 +1,5 @@
-//! [`Tables`] as one worker uses them: indexed for look-up, and tied to the things that outlive a table, which are
-//! the replicas with their pools and health, and the cells that count.
+//! A worker's view of the [`Tables`]: indexed for lookup, and linked to the state that outlives a table, namely
+//! connection pools, replica health and counters.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -89,7 +89,7 @@ pub struct Backend {
     pub cell: Arc<count::Cell>,
 }
 
-/// What a worker knows about a replica for as long as it is in the tables or serves a request.
+/// A worker's state for a replica, kept while the replica is in the tables or serves a request.
 #[derive(Debug)]
 pub struct Replica {
     pub id: ReplicaId,
@@ -172,7 +172,7 @@ impl Table {
         }
         let routes = Routes::new(tables.routes.iter().filter_map(|(key, name)| {
             let Some(service) = services.get(name) else {
-                tracing::error!(route = %key.0, service = %name, "a route leads to a service that is not in the tables");
+                tracing::error!(route = %key.0, service = %name, "a route refers to a service that is not in the routing tables");
                 return None;
             };
             Some((key, Rc::clone(service)))
@@ -340,7 +340,7 @@ impl Replica {
     pub fn failed(&self, now: u64) {
         let mut health = self.health.get();
         if health.failed(now) {
-            tracing::info!(replica = %self.id, "ejected: it failed several times in a row");
+            tracing::info!(replica = %self.id, "replica ejected from load balancing after consecutive failures");
         }
         self.health.set(health);
     }

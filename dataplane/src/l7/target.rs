@@ -39,7 +39,7 @@ impl fmt::Display for Target {
         match self {
             Target::Address(address) => address.fmt(f),
             Target::Module => f.write_str("this process"),
-            Target::Via(node) => write!(f, "node {node}"),
+            Target::Via(_) => f.write_str("another node"),
         }
     }
 }

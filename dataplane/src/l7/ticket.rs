@@ -1,6 +1,6 @@
-//! Session tickets: what lets a client of TLS come back without a full handshake. They are sealed by keys that follow from
-//! one secret and the day, so no worker, no process and no node has to tell another: each opens what any has given out, also
-//! after a restart. The key of a day opens until the next day has ended, and nobody keeps it longer.
+//! TLS session tickets, which let a client resume without a full handshake. The ticket keys are derived from one secret
+//! and the date, so every worker, process and node can decrypt any ticket without coordination, even after a restart. A
+//! day's key is valid until the end of the next day and is then discarded.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,5 +1,4 @@
-//! The TLS handshake with clients: which certificate they are shown, which protocol they get, and what went wrong if there is
-//! none.
+//! The TLS handshake with clients: certificate selection, protocol negotiation and classification of failures.
 
 use std::collections::HashMap;
 use std::io;
@@ -34,7 +33,7 @@ const ACME: &[u8] = b"acme-tls/1";
 pub static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
 
-/// How a connection is secured, for its requests and the access log.
+/// The TLS parameters of a connection, for its requests and the access log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Secured {
     pub version: &'static str,
@@ -45,7 +44,7 @@ pub struct Secured {
     pub is_http2: bool,
 }
 
-/// What came of a handshake.
+/// The result of a handshake.
 #[derive(Debug)]
 pub enum Shaken {
     Secured(Box<TlsStream<TcpStream>>, Secured),
@@ -55,7 +54,7 @@ pub enum Shaken {
     Proven,
 }
 
-/// Why there is no secured connection.
+/// Why a handshake failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
     Late,
@@ -111,7 +110,7 @@ impl Failure {
     }
 }
 
-/// What a worker shakes hands with.
+/// The TLS configuration of a worker.
 #[derive(Debug)]
 pub struct Tls {
     pub certificates: Arc<Certificates>,

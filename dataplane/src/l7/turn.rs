@@ -1,6 +1,5 @@
-//! One request of a client, as all that serves it sees it. Here ends what is known of the client's side: whether it speaks
-//! HTTP/1.1, whose connection carries one request after the other, or another version, where a connection carries many
-//! at once. Code that forwards a request asks its [`Turn`], never the connection's socket.
+//! The client-side context of one request. It hides whether the connection carries requests sequentially (HTTP/1.1) or
+//! concurrently (HTTP/2). Forwarding code uses the [`Turn`] and never the connection's socket.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -24,7 +23,7 @@ use super::upstream::Rest;
 use super::worker::Worker;
 use crate::l7::body::Body;
 
-/// What a carrier is, as far as it matters past the HTTP library.
+/// The protocol-specific state of a [`Carrier`].
 #[derive(Debug)]
 pub enum Wire {
     /// A connection that speaks HTTP/1.1.
@@ -33,7 +32,8 @@ pub enum Wire {
     Http2(Rc<Outflow>, Waker),
 }
 
-/// What carries a client's requests, one after the other. One task serves it; all that is here is used by that.
+/// An HTTP/1.1 connection or an HTTP/2 stream, which carries requests sequentially. Only the task that serves it uses
+/// it.
 #[derive(Debug)]
 pub struct Carrier {
     pub connection: Rc<Connection>,

@@ -1,8 +1,9 @@
-//! Connections that are no longer HTTP: WebSockets and the like, after the replica agreed with 101. Bytes are copied
-//! both ways through one buffer that the whole worker shares, so an idle one costs two sockets and no memory. It
-//! lives until one side ends it; a new table does not concern it, unless that says that its replica leaves: then a
-//! WebSocket is closed in good order, between two frames, and its client connects again, to another replica. Of what
-//! other protocols say nothing is known; those are left alone.
+//! Relays upgraded connections, such as WebSockets, after a replica responds with 101. Bytes are copied in both
+//! directions through one buffer for each worker, so an idle connection costs two sockets and no buffer.
+//!
+//! A connection lasts until either side closes it. A table update affects it only if its replica is draining: a
+//! WebSocket is then closed cleanly between two frames, so that the client reconnects to another replica. Other
+//! protocols are opaque and stay open.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -38,7 +39,7 @@ pub async fn run(client: OnUpgrade, replica: End<Stream>, websocket_of: Option<R
     let client = match client.await {
         Ok(client) => end_of(client),
         Err(error) => {
-            tracing::debug!(%error, "an agreed upgrade failed");
+            tracing::debug!(%error, "a protocol upgrade failed after the replica accepted it");
             return;
         }
     };
@@ -163,7 +164,7 @@ async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
             (Side::Client, Broken::Reading(error)) | (Side::Replica, Broken::Writing(error)) => (Side::Client, error),
             (Side::Replica, Broken::Reading(error)) | (Side::Client, Broken::Writing(error)) => (Side::Replica, error),
         };
-        tracing::debug!(?at, %error, "an upgraded connection broke");
+        tracing::debug!(?at, %error, "an upgraded connection failed");
         Ended::Over { first: at, clean: false, asked: talk.asked.get() }
     };
     tokio::pin!(both);

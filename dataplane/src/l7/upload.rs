@@ -1,5 +1,5 @@
-//! A request on its way to a replica: the writing half of an HTTP/1.1 client (RFC 9112). Its head is encoded once; its
-//! body is passed on piece by piece, each only when the one before has been taken.
+//! Writes an HTTP/1.1 request to a replica (RFC 9112). The head is encoded once. The body is streamed with
+//! backpressure: a chunk is read only after the previous one has been written.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -1,7 +1,8 @@
-//! A connection to a replica, and one request and its response on it. Everything happens in the task of the client's
-//! connection: no hand-over, no wake-up between tasks, and the response's bytes go from one socket's buffer to the
-//! other's. While a response comes, the rest of the request's body still goes out, whether the client takes the response
-//! or not ([`Rest`]). When the response has ended, so has the request: what is left of it is not sent.
+//! The HTTP/1.1 client for replicas. It runs in the task of the client connection, so a request needs no wake-ups
+//! between tasks, and response bytes move directly from one socket to the other.
+//!
+//! The rest of the request body ([`Rest`]) is still sent while the response arrives, whether or not the client reads
+//! the response. When the response is complete, any unsent part of the request is discarded.
 
 pub mod h2;
 pub mod stream;
@@ -37,7 +38,7 @@ const READ_BYTES_MIN: usize = 8 << 10;
 const HEAD_BYTES_USUAL: usize = 1 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 
-/// A connection on which one request at a time can be sent.
+/// A connection that carries one request at a time.
 #[derive(Debug)]
 pub struct Link {
     /// What it leads to.
@@ -53,7 +54,7 @@ pub struct Link {
     pub reused: bool,
 }
 
-/// What a replica said to a request.
+/// A replica's response.
 #[derive(Debug)]
 pub enum Answer {
     Response(StatusCode, Option<Bytes>, HeaderMap, Box<Incoming>),
@@ -61,7 +62,7 @@ pub enum Answer {
     Switched(HeaderMap, Stream, Bytes),
 }
 
-/// What matters of a request for its response.
+/// The properties of a request that affect how its response is read.
 #[derive(Debug, Clone, Copy)]
 pub struct Ask<'a> {
     /// It was `HEAD`.
@@ -74,7 +75,7 @@ pub struct Ask<'a> {
     pub aside: Option<(&'a Aside, u64)>,
 }
 
-/// Why there was no answer.
+/// Why there was no response.
 #[derive(Debug)]
 pub enum Failed {
     /// Nothing of the request was sent.
@@ -219,8 +220,8 @@ fn poll_read(
     poll_read_buf(Pin::new(from), context, read)
 }
 
-/// The rest of a request whose response has begun. Its response is read by whoever sends it to the client; the rest goes on
-/// also while the client takes nothing, or both would wait for each other. Used by the client's task alone.
+/// The unsent part of a request whose response has started. It is sent even while the client is not reading, because
+/// both sides would otherwise deadlock. Only the client's task uses it.
 #[derive(Debug, Clone)]
 pub struct Rest(Rc<RefCell<(Upload, Option<WriteHalf>)>>);
 

@@ -12,7 +12,7 @@ pub trait Modules: Send + Sync + 'static {
     fn call(&self, replica: ReplicaId, request: http::Request<Body>, when_busy: WhenBusy) -> Offered;
 }
 
-/// What becomes of a request for a module that serves as many as it may.
+/// How to handle a request for a module that is at its concurrency limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WhenBusy {
     /// It waits for a moment, then fails with [`ModuleError::Busy`].
@@ -20,25 +20,25 @@ pub enum WhenBusy {
     GiveBack,
 }
 
-/// What becomes of a request that is offered to a replica. It comes back as it was if that is not loaded, or is busy and
-/// told not to let it wait: another can have it. Boxed, since it is large and this is rare.
+/// The result of offering a request to a module. The request is returned unchanged if the module is not loaded, or is
+/// busy and the caller does not wait. It is boxed because it is large and this case is rare.
 pub type Offered = Result<ModuleResponse, Box<http::Request<Body>>>;
 
 pub type ModuleResponse = Pin<Box<dyn Future<Output = Result<http::Response<Body>, ModuleError>> + Send>>;
 
-/// Why a module gave no response. Details are the module runtime's to log.
+/// Why a module returned no response. The Wasm runtime logs the details.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ModuleError {
     #[error("the module trapped")]
     Trapped,
     #[error("the module did not finish within its time limit")]
     TimedOut,
-    #[error("the module already serves its maximum number of requests")]
+    #[error("the module has reached its limit of concurrent requests")]
     Busy,
-    #[error("the module needed more memory than it may use")]
+    #[error("the module exceeded its memory limit")]
     TooMuchMemory,
     /// What all modules of the node share of its memory is used.
-    #[error("the modules of the node have no memory left")]
+    #[error("the node's memory limit for modules is reached")]
     NodeMemory,
     #[error("the module is not loaded")]
     Unavailable,

@@ -1,7 +1,8 @@
-//! Where the frames of a WebSocket begin and end, read from their heads (RFC 6455, section 5.2), and so whether a side
-//! has asked for its end. The server closes the TCP connection after a closing handshake, whoever began it (section
-//! 7.1.1), so which side's bytes end first says nothing: only the first Close frame does. And we may send one ourselves,
-//! between two frames. Payloads are passed over unread.
+//! Tracks WebSocket frame boundaries (RFC 6455, section 5.2) without reading payloads.
+//!
+//! The server closes the TCP connection after a closing handshake regardless of who started it (section 7.1.1), so only
+//! the first Close frame shows which side ended the connection. The boundaries also let the proxy insert its own Close
+//! frame.
 
 /// How a Close frame begins: opcode 8, and, as of every control frame, in one piece and untouched by extensions.
 const CLOSE: u8 = 0x88;
@@ -14,7 +15,7 @@ const REASON: &[u8] = b"this replica is being replaced";
 /// Two bytes, at most eight of length, four of mask.
 const HEAD_LENGTH_MAX: usize = 14;
 
-/// Follows one direction of a WebSocket, in whatever pieces it comes.
+/// Tracks the frames in one direction of a WebSocket, across arbitrary reads.
 #[derive(Debug, Clone, Default)]
 pub struct Frames {
     head: [u8; HEAD_LENGTH_MAX],

@@ -1,7 +1,8 @@
-//! One core's worth of proxy: a thread with its own runtime, listeners, table, pools and counters. Of a request's
-//! path, only the replicas' load is shared with other workers. Orders come in over a channel and are carried out between two
-//! polls, so a worker uses either the old table or the new one and never both: when it has acknowledged a table,
-//! every choice it makes is from that table.
+//! A proxy worker: a thread with its own runtime, listeners, routing table, pools and counters. On the request path,
+//! only the load of replicas is shared with other workers.
+//!
+//! Commands arrive on a channel and run between polls, so a worker never mixes two tables. After it has acknowledged a
+//! table, it selects replicas only from that table.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -53,7 +54,7 @@ const SERVED_MANY: usize = 256;
 /// Between two lines in the log about connections that are refused.
 const REFUSALS_SAID_MS: u64 = 60_000;
 
-/// What a worker is made from.
+/// The inputs for creating a worker.
 pub struct Parts {
     pub limits: Limits,
     pub trusted_proxies: Vec<IpNet>,
@@ -400,7 +401,7 @@ impl Worker {
         let now = self.now();
         if self.refused_said.get().is_none_or(|said| now.saturating_sub(said) >= REFUSALS_SAID_MS) {
             self.refused_said.set(Some(now));
-            tracing::warn!(%peer, refused, "connections are refused: there are too many in total or from one address");
+            tracing::warn!(%peer, refused, "refusing connections: the total or per-address connection limit is reached");
         }
     }
 }
@@ -409,7 +410,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
-/// Something that keeps a shutdown waiting for as long as it lives.
+/// Delays a shutdown until it is dropped.
 pub struct Open(Rc<Worker>);
 
 impl Drop for Open {
@@ -419,7 +420,7 @@ impl Drop for Open {
     }
 }
 
-/// A connection that the library serves.
+/// A connection that currently has a hyper instance.
 pub struct Served(Rc<Worker>);
 
 impl Served {
@@ -434,8 +435,8 @@ impl Drop for Served {
     }
 }
 
-/// How many connections there are, in all and from each source, over all workers. Looked at once for each
-/// connection, so a lock does.
+/// Connection counts of all workers, in total and by source address. They are checked once for each connection, so a
+/// lock is sufficient.
 #[derive(Debug, Default)]
 pub struct Sources {
     total: AtomicUsize,
@@ -444,7 +445,7 @@ pub struct Sources {
     windows: AtomicUsize,
 }
 
-/// Places in [`Sources`]: a connection's, or those of more requests that it carries at once.
+/// Slots in [`Sources`] for a connection or for its additional concurrent requests.
 #[derive(Debug)]
 pub struct Permit {
     sources: Arc<Sources>,
@@ -452,7 +453,7 @@ pub struct Permit {
     count: u32,
 }
 
-/// Room for what clients may send by HTTP/2 ahead of who takes it.
+/// A reservation of HTTP/2 receive window.
 #[derive(Debug)]
 pub struct Window {
     sources: Arc<Sources>,

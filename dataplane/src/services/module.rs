@@ -1,4 +1,4 @@
-//! A module of this node, as the proxy of another node sees it: a server that speaks HTTP/1.1.
+//! Serves a local module over HTTP/1.1 to the proxy of another node.
 
 use std::convert::Infallible;
 

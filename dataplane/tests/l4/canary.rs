@@ -78,7 +78,7 @@ fn has_program(pins: &PathBuf) -> bool {
 #[test]
 fn a_driver_that_loses_packets_gets_no_program() {
     let Some(hook) = hook(true) else { return };
-    assert!(!hook.is_xdp && hook.reason.ends_with("then no packets arrive"), "{hook}");
+    assert!(!hook.is_xdp && hook.reason.ends_with("then received no packets"), "{hook}");
 }
 
 #[test]

@@ -140,7 +140,7 @@ async fn waiting_for_a_replica_ends_with_503_and_is_bounded() {
     assert_eq!(reply.status, 503, "at once, since one waits already");
     let reply = first.reply().await.unwrap();
     assert_eq!(reply.status, 503);
-    assert!(reply.text().contains("accepts no connections"), "{}", reply.text());
+    assert!(reply.text().contains("is not accepting connections"), "{}", reply.text());
     assert_eq!(plane.held(), 0);
     let service = &traffic(&plane).services[&service()];
     assert_eq!((service.unserved.requests, service.total().requests), (2, 2));

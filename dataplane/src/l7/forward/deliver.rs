@@ -25,7 +25,7 @@ use crate::neighbours::RESTARTING;
 /// Replicas that may refuse before a round counts as failed: with more, the next round tries others.
 const CONNECTS_PER_ROUND: usize = 3;
 
-/// Who was asked last, and where.
+/// The replica and location of the last attempt.
 struct Tried {
     replica: ReplicaId,
     at: Target,
@@ -63,7 +63,7 @@ impl Way<'_> {
                 None => true,
                 Some((_, Failed::Stale)) => false,
                 Some((Tried { replica, at }, Failed::Refused(error))) => {
-                    tracing::debug!(%replica, %at, %error, "a replica accepted no connection");
+                    tracing::debug!(%replica, %at, %error, "failed to connect to a replica");
                     avoid.push(replica);
                     self.hold.awaits_restart |= error.kind() == RESTARTING;
                     // Nor will the others that are there.
@@ -95,7 +95,7 @@ impl Way<'_> {
                     false
                 }
                 Some((Tried { replica, at }, Failed::Fault(fault))) => {
-                    tracing::warn!(service = %service.name, %replica, %at, why = %fault, "a replica sent a response that cannot be passed on");
+                    tracing::warn!(service = %service.name, %replica, %at, why = %fault, "a replica sent a response that cannot be forwarded");
                     self.exchange.fault(fault);
                     return Err(Refusal::Fault(fault));
                 }
@@ -109,7 +109,7 @@ impl Way<'_> {
                     return Err(Refusal::TooLarge(body_max.unwrap_or_default()));
                 }
                 Some((_, Failed::Client(error))) => {
-                    tracing::debug!(%error, "a client closed the connection in the middle of its request");
+                    tracing::debug!(%error, "a client closed the connection before its request was complete");
                     return Err(Refusal::Incomplete);
                 }
                 // As when a connection is refused: it has just been stopped.

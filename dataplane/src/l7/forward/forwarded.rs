@@ -5,7 +5,8 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::header::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID};
 
-/// The fields that we add. They are put among the others only for a module: over a wire they go as they are.
+/// The headers that the proxy adds. They are merged into the header map only for a module; otherwise they are encoded
+/// directly.
 pub(super) struct Ours {
     pub(super) forwarded_for: HeaderValue,
     pub(super) proto: HeaderValue,
@@ -13,7 +14,7 @@ pub(super) struct Ours {
     pub(super) host: Option<HeaderValue>,
 }
 
-/// What a trusted proxy says of the client it speaks for.
+/// The client information that a trusted proxy reports.
 #[derive(Default)]
 pub(super) struct Told {
     /// All that it has passed through, nearest last.

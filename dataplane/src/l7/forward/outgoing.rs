@@ -12,7 +12,7 @@ use crate::l7::upload::Upload;
 /// About what is read with a head, and holds the beginning of a body.
 const BODY_HELD: usize = 8 << 10;
 
-/// The request as it goes to a replica, for as long as it is ours.
+/// A request that is ready to be sent to a replica.
 pub(super) struct Outgoing {
     pub(super) method: Method,
     pub(super) head: Head,

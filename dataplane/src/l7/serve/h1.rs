@@ -1,9 +1,8 @@
-//! A connection that speaks HTTP/1.1: the HTTP library between a strict [`Framing`] below and [`forward`] above, and the
-//! clocks that keep a client from holding it for nothing.
+//! Serves an HTTP/1.1 connection: hyper runs between the strict [`Framing`] check and [`forward`], with timeouts for
+//! slow and idle clients.
 //!
-//! The library is there only while something is said. Its buffers take 16 KiB, and most connections are idle most of
-//! the time: between two requests it can be let go, since then it knows nothing that [`Framing`] does not, and a new
-//! one reads the next request's bytes.
+//! hyper's buffers take 16 KiB, and most connections are idle most of the time. Between requests hyper has no state
+//! that [`Framing`] lacks, so it is dropped and re-created when the next request arrives.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -55,7 +54,7 @@ enum End {
     Cut,
 }
 
-/// A connection whose client turned out to speak HTTP/2, with what was read of it.
+/// A connection that turned out to use HTTP/2, with the bytes already read from it.
 pub struct Other {
     pub connection: Rc<Connection>,
     pub end: socket::End<Socket>,

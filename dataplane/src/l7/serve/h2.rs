@@ -1,8 +1,9 @@
-//! A connection that speaks HTTP/2. The library reads and writes it in one task, and gives each stream a task of its own,
-//! where its request goes the way of all others. What is bounded here is what a client can make us keep: streams, heads,
-//! bodies that nobody takes and responses that it does not take itself. Priorities are ignored, as everywhere.
+//! Serves an HTTP/2 connection. One task performs the connection's I/O, and each stream has its own task. This module
+//! limits the resources that a client can hold: streams, headers, unread request bodies and unread responses.
+//! Priorities are ignored.
 //!
-//! It ends by GOAWAY: the client is told which requests were taken up, and sends the others elsewhere.
+//! The connection closes with GOAWAY, which tells the client which requests were accepted, so that it can retry the
+//! others.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};

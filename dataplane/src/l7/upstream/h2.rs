@@ -1,11 +1,10 @@
-//! The same for a replica that speaks HTTP/2 without TLS, as gRPC servers do: many requests share a connection. A task of
-//! its own moves the bytes of each connection; a request and its response stay in the task of their client, but for what is
-//! left of the request when its response has begun.
+//! The client for replicas that use cleartext HTTP/2, such as gRPC servers. Requests share connections, and each
+//! connection has its own I/O task. A request and its response stay in the client's task, except for any part of the
+//! request that is unsent when the response starts.
 //!
-//! A connection is used once the replica's settings have come, as gRPC's own clients have it. So a server that
-//! speaks something else, or has just stopped, is sent no request. What a replica says it has not processed (RFC 9113,
-//! sections 6.8 and 8.7) is given back whole, for another to have it: also a call with a body, if that is as short as most
-//! are.
+//! As in gRPC clients, a connection is used only after the replica's SETTINGS frame arrives, so no request is sent to a
+//! server that uses another protocol or has just stopped. A request that the replica reports as unprocessed (RFC 9113,
+//! sections 6.8 and 8.7) is returned for a retry, including its body if that is short.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -91,7 +90,7 @@ struct SharedLink {
     idle_since: Cell<Option<u64>>,
 }
 
-/// A request's place on a connection, from before it is sent until its response has ended.
+/// A stream slot on a connection, reserved from before the request is sent until its response is complete.
 #[derive(Debug)]
 pub struct Place {
     link: Rc<SharedLink>,
@@ -189,7 +188,7 @@ impl SharedLinks {
                     said.send_replace(Some(Ok(())));
                     // Ends when the replica ends it, or nobody uses it any more.
                     if let Err(error) = connection.await {
-                        tracing::debug!(replica = %to.replica, at = %to.target, %error, "a connection to a replica broke");
+                        tracing::debug!(replica = %to.replica, at = %to.target, %error, "a connection to a replica failed");
                     }
                 }
                 Err(error) => {
@@ -346,7 +345,7 @@ impl Place {
             upload.body.forget();
             Rest(spawn_local(async move {
                 if let Err(error) = poll_fn(|context| upload.poll(context)).await {
-                    tracing::debug!(%error, "a client closed the connection in the middle of its request");
+                    tracing::debug!(%error, "a client closed the connection before its request was complete");
                     // Or the replica would wait for the rest.
                     upload.to.send_reset(Reason::CANCEL);
                 }

@@ -1,5 +1,5 @@
-//! What a replica's bytes come through: a socket, or the mesh to another node. What only a socket can do is done with it:
-//! large bodies go past our memory.
+//! The byte stream to a replica: a TCP socket, or a mesh stream to another node. Only a socket supports splicing of
+//! large bodies.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -22,7 +22,7 @@ use crate::neighbours::{Channel, Duplex, Lease, Neighbours};
 /// Notices a replica's host that vanished under a long answer.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// A replica, as who connects to it knows it.
+/// The information needed to connect to a replica.
 #[derive(Debug, Clone)]
 pub struct Destination {
     pub replica: ReplicaId,
@@ -43,7 +43,7 @@ pub enum ReadHalf {
     Mesh(Shared),
 }
 
-/// Dropped, it tells the replica that nothing more comes.
+/// The write half of a stream. Dropping it signals the end of the stream to the replica.
 pub enum WriteHalf {
     Socket(OwnedWriteHalf),
     Mesh(MeshWriter),
@@ -254,10 +254,11 @@ pub fn reunite(from: ReadHalf, to: WriteHalf) -> io::Result<Stream> {
         }
         (ReadHalf::Mesh(from), WriteHalf::Mesh(mut to)) => {
             drop(to.0.take());
-            let stream = Rc::try_unwrap(from).map_err(|_| io::Error::other("another half is still in use"))?;
+            let stream =
+                Rc::try_unwrap(from).map_err(|_| io::Error::other("the other half of the stream is still in use"))?;
             Ok(Stream::Mesh(stream.into_inner()))
         }
-        _ => Err(io::Error::other("they are halves of two streams")),
+        _ => Err(io::Error::other("the halves belong to different streams")),
     }
 }
 
