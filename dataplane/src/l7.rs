@@ -13,6 +13,7 @@
 pub mod accept;
 pub mod access_log;
 pub mod aside;
+pub mod backend;
 pub mod balance;
 pub mod body;
 pub mod certificate;

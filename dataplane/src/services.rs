@@ -24,7 +24,8 @@ use tokio::sync::mpsc::WeakUnboundedSender;
 
 use crate::drain::{Active, Activity, Stage};
 use crate::l7::accept::Order;
-use crate::l7::balance::{Candidate, Health, Locality, choose, is_our_shortage};
+use crate::l7::backend::{BackendEntry, ReplicaHandle, is_replica_failure};
+use crate::l7::balance::{Health, Locality, choose};
 use crate::l7::body::Body;
 use crate::l7::count::{Boarded, Book, Cell, Ended, Flight, Usage};
 use crate::l7::target::Target;
@@ -112,16 +113,8 @@ struct Service {
     measured: Option<Arc<Cell>>,
 }
 
-#[derive(Debug)]
-struct Backend {
-    replica: Arc<Replica>,
-    target: Target,
-    revision: Revision,
-    weight: u16,
-    protocol: Protocol,
-    /// Present while a canary is measured.
-    cell: Option<Arc<Cell>>,
-}
+/// Its data is the counters of its revision, present while a canary is measured.
+type Backend = BackendEntry<Arc<Replica>, Option<Arc<Cell>>>;
 
 #[derive(Debug)]
 struct Replica {
@@ -237,14 +230,9 @@ impl Services {
             Purpose::L4(Channel::Stream) => (Locality::Preferred, Usage::Connection),
             Purpose::L4(Channel::Datagrams) => (Locality::Preferred, Usage::Flow),
         };
-        let candidate = |index: usize| {
-            let Backend { replica, target, revision, weight, .. } = backends[index];
-            let available = replica.health().is_available(now) && !avoid.contains(&replica.id);
-            let load = if usage == Usage::Request { replica.flight.load() } else { replica.flight.l4_load() };
-            Candidate { weight: *weight, load, available, revision: *revision, is_far: target.node().is_some() }
-        };
+        let candidate = |index: usize| backends[index].candidate(usage, backends[index].is_available(now, avoid));
         let chosen = choose(backends.len(), candidate, locality, rand::random())?;
-        let Backend { replica, target, revision, cell, .. } = backends[chosen];
+        let Backend { replica, target, revision, data: cell, .. } = backends[chosen];
         let measured = cell.clone().map(|cell| (cell, Instant::now()));
         // Still under the lock: once other tables are applied, whoever was chosen by these is seen in flight.
         let boarded = replica.flight.board(usage);
@@ -320,14 +308,8 @@ impl Table {
                     Some(known) => Arc::clone(known),
                     None => Arc::new(Replica { id, health: Mutex::default(), flight: book.flight(id) }),
                 });
-                backends.push(Backend {
-                    replica: Arc::clone(replica),
-                    target,
-                    revision: backend.revision,
-                    weight: backend.weight,
-                    protocol: if upstream.module { Protocol::Http1 } else { backend.protocol },
-                    cell: upstream.measured.then(|| book.revision(name, backend.revision)),
-                });
+                let cell = upstream.measured.then(|| book.revision(name, backend.revision));
+                backends.push(Backend::new(upstream, backend, Arc::clone(replica), cell));
             }
             let hold = upstream.absence.may_end_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
             let is_replaced = upstream.hold.is_some_and(|hold| !hold.is_zero());
@@ -434,7 +416,7 @@ impl Passage {
 
     /// It took no connection.
     pub fn refused(&self, error: &io::Error) {
-        if is_our_shortage(error) || error.kind() == RESTARTING {
+        if !is_replica_failure(error) {
             return;
         }
         if self.replica.health().failed(millis_since(self.services.began)) {
@@ -446,6 +428,20 @@ impl Passage {
 impl Replica {
     fn health(&self) -> MutexGuard<'_, Health> {
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ReplicaHandle for Arc<Replica> {
+    fn id(&self) -> ReplicaId {
+        self.id
+    }
+
+    fn is_ejected(&self, now: u64) -> bool {
+        !self.health().is_available(now)
+    }
+
+    fn flight(&self) -> &Flight {
+        &self.flight
     }
 }
 

@@ -129,7 +129,7 @@ impl Exchange {
     /// It goes to this replica now. Called between two polls of anything else, so that no table can change between
     /// the choice and its being counted.
     pub fn attempted(&mut self, backend: &Backend) {
-        self.cell = Some(Arc::clone(&backend.cell));
+        self.cell = Some(Arc::clone(&backend.data.cell));
         self.boarded = Some(backend.replica.flight.board(Usage::Request));
         self.replica = Some(backend.replica.id);
         if let Some(line) = &mut self.line {

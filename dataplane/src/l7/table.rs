@@ -18,9 +18,10 @@ use orca_cluster::spec::{self, Protocol};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::balance::{Candidate, Health, Locality, choose};
+use super::backend::{BackendEntry, ReplicaHandle};
+use super::balance::{Health, Locality, choose};
 use super::certificate::Certificates;
-use super::count::{self, Book, Flight};
+use super::count::{self, Book, Flight, Usage};
 use super::https::{Need, Rule};
 use super::pool::Pool;
 use super::rewrite::Rewrite;
@@ -75,17 +76,13 @@ pub struct Service {
     pub host: Option<HeaderValue>,
 }
 
-/// One replica's part in one service.
+pub type Backend = BackendEntry<Rc<Replica>, BackendData>;
+
+/// The part of a backend that only a worker needs.
 #[derive(Debug, Clone)]
-pub struct Backend {
-    pub replica: Rc<Replica>,
-    pub revision: Revision,
-    pub target: Target,
-    /// What it speaks, unless it is a module.
-    pub protocol: Protocol,
-    /// How requests of clients are changed for it.
+pub struct BackendData {
+    /// The request rules of its revision.
     pub rewrite: Option<Rc<Rewrite>>,
-    pub weight: u16,
     pub cell: Arc<count::Cell>,
 }
 
@@ -142,19 +139,11 @@ impl Table {
             let rules = rules.get(name);
             let mut backends = Vec::with_capacity(upstream.backends.len());
             for backend in &upstream.backends {
-                let target = Target::of(backend);
                 let replica = replicas.replica(backend.replica, book);
-                replica.target.set(Some(target));
-                backends.push(Backend {
-                    replica,
-                    revision: backend.revision,
-                    target,
-                    // A module on another node is called there, by whoever reads the request.
-                    protocol: if upstream.module { Protocol::Http1 } else { backend.protocol },
-                    rewrite: rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new),
-                    weight: backend.weight,
-                    cell: book.revision(name, backend.revision),
-                });
+                replica.target.set(Some(Target::of(backend)));
+                let rewrite = rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new);
+                let data = BackendData { rewrite, cell: book.revision(name, backend.revision) };
+                backends.push(Backend::new(upstream, backend, replica, data));
             }
             let service = Service {
                 name: name.clone(),
@@ -209,20 +198,13 @@ impl Table {
 
 /// The HTTP API as a service. It counts for itself: to the cluster it is none.
 fn api_service(replica: &Rc<Replica>) -> Service {
-    let (revision, weight, protocol, cell) = (Revision(0), 1, Protocol::Http1, Arc::default());
+    let (revision, weight, protocol) = (Revision(0), 1, Protocol::Http1);
+    let data = BackendData { rewrite: None, cell: Arc::default() };
     let target = replica.target.get().unwrap_or(Target::Module);
     let label = |text: &str| Label::new(text).expect("a word is a label");
     Service {
         name: ServiceName::new(label("orca"), label("api")),
-        backends: vec![Backend {
-            replica: Rc::clone(replica),
-            revision,
-            target,
-            protocol,
-            rewrite: None,
-            weight,
-            cell,
-        }],
+        backends: vec![Backend { replica: Rc::clone(replica), revision, target, protocol, weight, data }],
         absence: Absence::Failing,
         response_timeout: API_TIME_MAX,
         hold: None,
@@ -239,9 +221,7 @@ fn api_service(replica: &Rc<Replica>) -> Service {
 impl Service {
     /// The replica that should get the next request; one to be avoided only if there is no other, even if it is wished for.
     pub fn choose(&self, now: u64, random: [u32; 2], avoid: &[ReplicaId], wish: Wish) -> Option<&Backend> {
-        let is_available =
-            |backend: &Backend| backend.replica.health.get().is_available(now) && !avoid.contains(&backend.replica.id);
-        let available = || self.backends.iter().filter(|backend| is_available(backend));
+        let available = || self.backends.iter().filter(|backend| backend.is_available(now, avoid));
         let mut newest = None;
         match wish {
             Wish::Any | Wish::NewSession => {}
@@ -262,13 +242,8 @@ impl Service {
         }
         let candidate = |index: usize| {
             let backend: &Backend = &self.backends[index];
-            Candidate {
-                weight: backend.weight,
-                load: backend.replica.flight.load(),
-                available: is_available(backend) && newest.is_none_or(|newest| backend.revision == newest),
-                revision: backend.revision,
-                is_far: backend.target.node().is_some(),
-            }
+            let is_wished = newest.is_none_or(|newest| backend.revision == newest);
+            backend.candidate(Usage::Request, backend.is_available(now, avoid) && is_wished)
         };
         let locality = if wish == Wish::Any { Locality::BreaksTie } else { Locality::Ignored };
         choose(self.backends.len(), candidate, locality, random).map(|index| &self.backends[index])
@@ -343,6 +318,20 @@ impl Replica {
             tracing::info!(replica = %self.id, "replica ejected from load balancing after consecutive failures");
         }
         self.health.set(health);
+    }
+}
+
+impl ReplicaHandle for Rc<Replica> {
+    fn id(&self) -> ReplicaId {
+        self.id
+    }
+
+    fn is_ejected(&self, now: u64) -> bool {
+        !self.health.get().is_available(now)
+    }
+
+    fn flight(&self) -> &Flight {
+        &self.flight
     }
 }
 

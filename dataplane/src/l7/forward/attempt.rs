@@ -15,7 +15,7 @@ use super::forwarded::Ours;
 use super::outgoing::Outgoing;
 use super::{Passed, Way};
 use crate::header::strip;
-use crate::l7::balance::is_our_shortage;
+use crate::l7::backend::is_replica_failure;
 use crate::l7::body::{Body, BodyError};
 use crate::l7::exchange::Content;
 use crate::l7::grpc::Call;
@@ -28,7 +28,6 @@ use crate::l7::upstream::h2::{self, Unprocessed};
 use crate::l7::upstream::stream::Destination;
 use crate::l7::upstream::{self, Answer, Ask, Link};
 use crate::l7::wasm::{ModuleError, WhenBusy};
-use crate::neighbours::RESTARTING;
 
 /// Why an attempt gave no response.
 pub(super) enum Failed {
@@ -60,7 +59,7 @@ impl Way<'_> {
         outgoing: &mut Outgoing,
     ) -> Result<Passed, Failed> {
         self.exchange.attempted(backend);
-        outgoing.rewrite(backend.rewrite.as_ref().filter(|_| self.turn.connection().callee.is_none()));
+        outgoing.rewrite(backend.data.rewrite.as_ref().filter(|_| self.turn.connection().callee.is_none()));
         let target = backend.target;
         match target {
             Target::Module => return self.call(service, backend, outgoing, when_busy).await,
@@ -82,7 +81,7 @@ impl Way<'_> {
                     return Err(Failed::Stale);
                 }
                 connected.map_err(|error| {
-                    if !is_our_shortage(&error) && error.kind() != RESTARTING {
+                    if is_replica_failure(&error) {
                         replica.failed(worker.now());
                     }
                     Failed::Refused(error)
@@ -143,7 +142,7 @@ impl Way<'_> {
                 return Failed::Fault(Fault::Syntax);
             }
             // One that has all its places taken is well.
-            if !is_our_shortage(&error) && !matches!(error.kind(), io::ErrorKind::QuotaExceeded | RESTARTING) {
+            if is_replica_failure(&error) && error.kind() != io::ErrorKind::QuotaExceeded {
                 replica.failed(worker.now());
             }
             Failed::Refused(error)
