@@ -36,6 +36,7 @@ pub mod pool;
 pub mod pulse;
 pub mod redirect;
 pub mod response;
+pub mod retry;
 pub mod rewrite;
 pub mod route;
 pub mod rules;

@@ -33,6 +33,7 @@ pub use header::strip as strip_hop_fields;
 pub use l7::body::{Body, BodyError};
 pub use l7::count::Boarded;
 pub use l7::listen::Families;
+pub use l7::retry::Attempts;
 pub use l7::wasm::{ModuleError, ModuleResponse, Modules, NoModules, Offered, WhenBusy};
 pub use listeners::{Listeners, StartError, listen_on};
 pub use services::{Here, Passage, Services};

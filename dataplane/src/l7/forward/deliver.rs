@@ -15,15 +15,13 @@ use super::outgoing::Outgoing;
 use super::{Passed, Way};
 use crate::l7::body::BodyError;
 use crate::l7::page::Refusal;
+use crate::l7::retry::Attempts;
 use crate::l7::rules::Asker;
 use crate::l7::sticky::Wish;
 use crate::l7::table::Service;
 use crate::l7::target::Target;
 use crate::l7::wasm::{ModuleError, WhenBusy};
 use crate::neighbours::RESTARTING;
-
-/// Replicas that may refuse before a round counts as failed: with more, the next round tries others.
-const CONNECTS_PER_ROUND: usize = 3;
 
 /// The replica and location of the last attempt.
 struct Tried {
@@ -41,16 +39,13 @@ impl Way<'_> {
     ) -> Result<Passed, Refusal> {
         let worker = Rc::clone(self.turn.worker());
         let mut retries = 0;
-        // Who has refused it in this round, or broken off.
-        let mut avoid = Vec::new();
-        // All modules were busy: it waits for a place at one of them, drawn by weight as if none had been.
-        let mut waits = false;
+        let mut attempts = Attempts::default();
         loop {
             self.service = Some(Rc::clone(&service));
-            let when_busy = if waits || service.backends.len() == 1 { WhenBusy::Wait } else { WhenBusy::GiveBack };
+            let when_busy = if service.backends.len() == 1 { WhenBusy::Wait } else { attempts.when_busy() };
             let wish = service.rules.as_ref().zip(asker).map_or(Wish::Any, |(rules, asker)| rules.wish(asker));
-            let chosen = service.choose(worker.now(), worker.random_pair(), &avoid, wish);
-            let is_last = chosen.is_none_or(|backend| avoid.len() + 1 >= service.tries_max(backend.target));
+            let chosen = service.choose(worker.now(), worker.random_pair(), attempts.avoided(), wish);
+            let is_last = chosen.is_none_or(|backend| attempts.is_last(service.tries_max(backend.target)));
             let failed = match chosen {
                 None if !service.absence.may_end_soon() => return Err(Refusal::Absent(service.absence)),
                 None => None,
@@ -64,22 +59,20 @@ impl Way<'_> {
                 Some((_, Failed::Stale)) => false,
                 Some((Tried { replica, at }, Failed::Refused(error))) => {
                     tracing::debug!(%replica, %at, %error, "failed to connect to a replica");
-                    avoid.push(replica);
+                    attempts.avoid(replica);
                     self.hold.awaits_restart |= error.kind() == RESTARTING;
                     // Nor will the others that are there.
                     if let (Some(node), io::ErrorKind::HostUnreachable | RESTARTING) = (at.node(), error.kind()) {
-                        avoid.extend(service.on_node(node).filter(|other| *other != replica));
+                        for other in service.on_node(node).filter(|other| *other != replica) {
+                            attempts.avoid(other);
+                        }
                     }
                     is_last
                 }
-                Some((_, Failed::GivenBack)) if is_last && when_busy == WhenBusy::GiveBack => {
-                    waits = true;
-                    avoid.clear();
-                    false
-                }
                 Some((Tried { replica, .. }, Failed::GivenBack)) => {
-                    avoid.push(replica);
-                    is_last
+                    let all_busy = is_last && when_busy == WhenBusy::GiveBack;
+                    attempts.given_back(replica, all_busy);
+                    is_last && !all_busy
                 }
                 Some((Tried { replica, at }, Failed::Broken { reused, error })) => {
                     tracing::debug!(%replica, %at, reused, %error, "a replica closed the connection before it responded");
@@ -90,7 +83,7 @@ impl Way<'_> {
                     retries += 1;
                     self.exchange.retried();
                     if !reused {
-                        avoid.push(replica);
+                        attempts.avoid(replica);
                     }
                     false
                 }
@@ -114,7 +107,7 @@ impl Way<'_> {
                 }
                 // As when a connection is refused: it has just been stopped.
                 Some((Tried { replica, .. }, Failed::Module(ModuleError::Unavailable))) if outgoing.is_repeatable => {
-                    avoid.push(replica);
+                    attempts.avoid(replica);
                     is_last
                 }
                 Some((_, Failed::Module(error))) => return Err(Refusal::Module(error)),
@@ -125,8 +118,7 @@ impl Way<'_> {
                 if !self.hold.pause(&service, || outgoing.bytes_here()).await {
                     return Err(if is_absent { service.absent() } else { Refusal::Refusing });
                 }
-                avoid.clear();
-                waits = false;
+                attempts.next_round();
             }
             // Time has passed: only what the table says now may be chosen.
             service = worker.table().services.get(&service.name).cloned().ok_or(Refusal::NoRoute)?;
@@ -149,7 +141,7 @@ impl Service {
     /// Replicas of this kind that a round tries: asking a module for a place costs nothing.
     fn tries_max(&self, target: Target) -> usize {
         match target {
-            Target::Address(_) | Target::Via(_) => CONNECTS_PER_ROUND.min(self.backends.len()),
+            Target::Address(_) | Target::Via(_) => Attempts::CONNECTS_MAX.min(self.backends.len()),
             Target::Module => self.backends.len(),
         }
     }
