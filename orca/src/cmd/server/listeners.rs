@@ -13,7 +13,7 @@ use orca_dataplane::{DataPlane, Families, Listeners, StartError, listen_on};
 use rustix::net::{Shutdown, shutdown, sockopt};
 use tracing::{info, warn};
 
-use super::{PORT_PUBLIC, PORT_UNPRIVILEGED};
+use super::addresses::{PORT_PUBLIC, PORT_UNPRIVILEGED};
 use crate::cli::ServerArgs;
 use crate::cmd::handover::SOCKETS_EACH_MAX;
 use crate::notify;

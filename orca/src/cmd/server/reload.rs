@@ -15,12 +15,13 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use clap::FromArgMatches as _;
+use clap::{Args as _, FromArgMatches as _};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
+use super::addresses::check_mesh_port;
 use super::keeper::Standing;
-use super::{check_mesh_port, place};
-use crate::cli::{self, Cli, Global, ServerArgs, ServerCommand};
+use super::place;
+use crate::cli::{Global, ServerArgs};
 use crate::cmd::handover::Door;
 use crate::exit::{Exit, Failure};
 use crate::notify;
@@ -156,9 +157,10 @@ fn split(bytes: &[u8]) -> Vec<OsString> {
 }
 
 fn server_args(words: &[OsString]) -> Option<ServerArgs> {
-    let cli = Cli::from_arg_matches(&cli::command().try_get_matches_from(words).ok()?).ok()?;
-    let cli::Command::Server(ServerCommand::Server(args)) = cli.command else { return None };
-    Some(args)
+    let server = ServerArgs::augment_args(clap::Command::new("server"));
+    let orca = Global::augment_args(clap::Command::new("orca")).subcommand(server);
+    let matches = orca.try_get_matches_from(words).ok()?;
+    ServerArgs::from_arg_matches(matches.subcommand_matches("server")?).ok()
 }
 
 /// Starts a process through a parent that exits immediately, so that it becomes a child of systemd.
@@ -196,6 +198,7 @@ mod tests {
     fn the_command_line_of_the_main_process_is_read_word_by_word() {
         let args = server_args(&split(b"/usr/bin/orca\0server\0--name\0\0--data-dir\0/my data\0")).unwrap();
         assert_eq!((args.name.as_deref(), args.data_dir), (Some(""), Some("/my data".into())));
+        assert!(server_args(&split(b"orca\0-v\0server\0--quiet\0")).is_some(), "general options are accepted");
         for other in [&b""[..], b"orca\0status\0", b"orca\0server\0--unknown\0", b"sleep\0\xff\0"] {
             assert!(server_args(&split(other)).is_none(), "{other:?}");
         }

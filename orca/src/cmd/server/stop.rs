@@ -13,12 +13,12 @@ use std::{fs, io};
 use orca_agent::Mesh;
 use orca_dataplane::DataPlane;
 use orca_dataplane::drain::REQUEST_AGE_MAX;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::signals::Signals;
 use super::{Server, place};
 use crate::cmd::handover::Process;
 use crate::exit::Failure;
@@ -152,30 +152,6 @@ pub async fn end_within(max: Duration, ending: impl Future<Output = ()>) {
             }
         }
         () = signals.told() => info!("second signal: exiting at once"),
-    }
-}
-
-/// SIGTERM and Ctrl-C from now on, and none of before.
-pub struct Signals {
-    terminate: io::Result<Signal>,
-    interrupt: io::Result<Signal>,
-}
-
-impl Signals {
-    pub fn new() -> Signals {
-        Signals { terminate: signal(SignalKind::terminate()), interrupt: signal(SignalKind::interrupt()) }
-    }
-
-    /// Never completes for a signal whose handler could not be installed.
-    pub async fn told(&mut self) {
-        let next = async |signal: &mut io::Result<Signal>| match signal {
-            Ok(signal) => drop(signal.recv().await),
-            Err(_) => std::future::pending().await,
-        };
-        tokio::select! {
-            () = next(&mut self.terminate) => {}
-            () = next(&mut self.interrupt) => {}
-        }
     }
 }
 

@@ -13,7 +13,8 @@ use tracing::{info, warn};
 
 use super::Server;
 use super::place::lock;
-use super::stop::{Drain, STOP_MAX, Signals, end_control, end_within};
+use super::signals::Signals;
+use super::stop::{Drain, STOP_MAX, end_control, end_within};
 use crate::cmd::handover::{Door, Heir, Successor};
 use crate::notify;
 

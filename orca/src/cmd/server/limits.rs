@@ -1,0 +1,72 @@
+//! The resource limits of a server process, and the connection limit that follows from its open file limit.
+
+use orca_dataplane::{FILES_PER_WORKER, Limits};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tracing::warn;
+
+use crate::exit::Failure;
+
+/// Files that may be open besides the proxy's connections: the store, the engine, the CLI.
+const FILES_RESERVED: u64 = 256;
+/// A connection takes a file for the client and one for the replica.
+const FILES_PER_CONNECTION: u64 = 2;
+/// The proxy is useless with fewer connections, so this minimum applies even if other components run short of files.
+const CONNECTIONS_MIN: u64 = 64;
+
+/// Disables core dumps, which would contain decrypted keys.
+pub fn forbid_core() {
+    if let Err(error) = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }) {
+        warn!(%error, "core dumps cannot be switched off: after a crash, a core file may contain keys");
+    }
+}
+
+/// Raises the soft open file limit to the hard limit. The low default exists for select(2), which Orca does not use.
+pub fn raise_files_max() {
+    let given = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: given.maximum, ..given }) {
+        warn!(%error, files = given.current, "the limit of open files cannot be raised: the proxy will accept fewer \
+                                              connections");
+    }
+}
+
+/// Fails if the limit is so low that the server could accept a connection but not open a certificate for it.
+pub fn enough_files() -> Result<(), Failure> {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    if files >= FILES_RESERVED {
+        return Ok(());
+    }
+    Err(Failure::general(format!(
+        "this process may open only {files} files, but the server needs at least {FILES_RESERVED}"
+    ))
+    .why("the store, the container engine, the CLI and each request need some")
+    .fix("raise the limit: `ulimit -n 65536` in the shell, or LimitNOFILE=65536 in the systemd unit"))
+}
+
+/// Proxy connections may use four fifths of the unreserved files, up to the proxy's default limit.
+pub fn connections_max(workers: usize) -> usize {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    connections_of(files, workers).min(Limits::default().connections_max)
+}
+
+fn connections_of(files: u64, workers: usize) -> usize {
+    let reserved = FILES_RESERVED + FILES_PER_WORKER * workers as u64;
+    let connections = files.saturating_sub(reserved) / 5 * 4 / FILES_PER_CONNECTION;
+    usize::try_from(connections.max(CONNECTIONS_MIN)).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_files_that_are_allowed_are_used_and_connections_leave_some_to_the_rest() {
+        raise_files_max();
+        let files = getrlimit(Resource::Nofile);
+        assert_eq!(files.current, files.maximum);
+        for (files, workers) in [(1024, 2), (4096, 64), (524_288, 8), (u64::MAX, 1)] {
+            let taken = connections_of(files, workers) as u64;
+            let rest = FILES_RESERVED + FILES_PER_WORKER * workers as u64;
+            assert!(taken == CONNECTIONS_MIN || taken * FILES_PER_CONNECTION + rest <= files, "{files} {workers}");
+        }
+    }
+}
