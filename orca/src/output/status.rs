@@ -10,10 +10,10 @@ use orca_cluster::port_traffic::PortTraffic;
 use orca_cluster::replica::{Cause, Engine, Facts, Phase};
 use orca_cluster::secret::SecretName;
 use orca_cluster::spec::Strategy;
-use orca_cluster::state::{LastRun, NodeDuty, NodeRole, Run, RunEnding, ScheduleRecord, Window};
+use orca_cluster::state::{Evidence, LastRun, NodeDuty, NodeRole, Run, RunEnding, ScheduleRecord, Window};
 use orca_cluster::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
 use orca_cluster::waiting::Waiting;
-use orca_cluster::why::{Code, phase_word, saw_words};
+use orca_cluster::why::{Code, Diagnosis, phase_word, saw_words};
 use orca_wire::message::client::RevisionInfo;
 
 use super::text::{Ink, Side, Text, fits, table, table_within};
@@ -385,7 +385,7 @@ pub fn service(
         && why.code != Code::Starting
     {
         lines.push(Text::new());
-        lines.extend(super::why::diagnosis(why));
+        lines.extend(diagnosis(why));
     }
     if !service.replicas.is_empty() {
         lines.push(Text::new());
@@ -402,6 +402,32 @@ pub fn service(
         lines.push(Text::new());
         let first = revisions.len().saturating_sub(REVISIONS_SHOWN);
         lines.extend(history::revisions(screen, &revisions[first..], &[]));
+    }
+    lines
+}
+
+/// The cause, the evidence and the fix, as `status` and `why` show them.
+pub fn diagnosis(found: &Diagnosis) -> Vec<Text> {
+    let mut lines = Vec::new();
+    let mut labelled = |label: &str, ink: Ink, text: &str| {
+        lines.push(Text::of(Ink::Cyan, format!("  {label:<5} ")).and(ink, text));
+    };
+    labelled("why", Ink::Bold, &found.cause);
+    let (mut seen, mut logs) = (Vec::new(), Vec::new());
+    for evidence in &found.evidence {
+        match evidence {
+            Evidence::Seen(line) => seen.push(line),
+            Evidence::Printed(line) => logs.push(line),
+        }
+    }
+    for (at, line) in seen.into_iter().enumerate() {
+        labelled(if at == 0 { "seen" } else { "" }, Ink::Plain, line);
+    }
+    for (at, line) in logs.into_iter().enumerate() {
+        labelled(if at == 0 { "logs" } else { "" }, Ink::Dim, line);
+    }
+    if let Some(fix) = &found.fix {
+        labelled("fix", Ink::Plain, fix);
     }
     lines
 }

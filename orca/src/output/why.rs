@@ -1,11 +1,10 @@
 //! What `why` says: the cause, what was seen, what to do.
 
-use orca_cluster::state::Evidence;
 use orca_cluster::status::{ServiceState, ServiceStatus};
 use orca_cluster::waiting::Waiting;
 use orca_cluster::why::Diagnosis;
 
-use super::status::state;
+use super::status::{diagnosis, state};
 use super::text::{Ink, Text};
 
 pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
@@ -47,31 +46,6 @@ fn under_way(state: ServiceState) -> &'static str {
         ServiceState::Stopped => "stopped",
         ServiceState::Removing => "being removed",
     }
-}
-
-pub fn diagnosis(found: &Diagnosis) -> Vec<Text> {
-    let mut lines = Vec::new();
-    let mut labelled = |label: &str, ink: Ink, text: &str| {
-        lines.push(Text::of(Ink::Cyan, format!("  {label:<5} ")).and(ink, text));
-    };
-    labelled("why", Ink::Bold, &found.cause);
-    let (mut seen, mut logs) = (Vec::new(), Vec::new());
-    for evidence in &found.evidence {
-        match evidence {
-            Evidence::Seen(line) => seen.push(line),
-            Evidence::Printed(line) => logs.push(line),
-        }
-    }
-    for (at, line) in seen.into_iter().enumerate() {
-        labelled(if at == 0 { "seen" } else { "" }, Ink::Plain, line);
-    }
-    for (at, line) in logs.into_iter().enumerate() {
-        labelled(if at == 0 { "logs" } else { "" }, Ink::Dim, line);
-    }
-    if let Some(fix) = &found.fix {
-        labelled("fix", Ink::Plain, fix);
-    }
-    lines
 }
 
 #[cfg(test)]
