@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs Orca on this machine, or updates it: downloads a release, verifies it, and puts the program in place in one step.
+# Installs Orca on this machine, or updates it: downloads a release, verifies it, and replaces the binary atomically.
 #
 #   curl -fsSL https://releases.example.com/orca/install.sh | sh
 #   sh install.sh --from https://releases.example.com/orca --prefix "$HOME/.local"
@@ -15,7 +15,7 @@ usage() {
     cat <<'END'
 Usage: install.sh [--from URL] [--prefix DIR] [--key KEY]
 
-  --from URL    where releases.txt and the files of the release are
+  --from URL    the location of releases.txt and the release files
   --prefix DIR  install DIR/bin/orca [default: /usr/local]
   --key KEY     the minisign public key that signs releases
 END
@@ -33,7 +33,7 @@ fetch() {
     elif command -v wget >/dev/null 2>&1; then
         wget -q -O "$2" "$1" || fail "cannot download $1"
     else
-        fail "curl or wget is needed"
+        fail "curl or wget is required"
     fi
 }
 
@@ -42,14 +42,14 @@ verify() {
     if [ -z "$KEY" ]; then
         echo "The signature was not checked: no public key was given (--key)." >&2
     elif ! command -v minisign >/dev/null 2>&1; then
-        echo "The signature was not checked: minisign is not installed. The checksum is." >&2
+        echo "The signature was not checked: minisign is not installed. The checksum is still verified." >&2
     else
         fetch "$FROM/$2.minisig" "$1/$2.minisig"
         minisign -V -q -m "$1/$2" -P "$KEY" || fail "$FROM/$2 is not signed by $KEY; nothing was installed"
     fi
 }
 
-# The whole script is read before anything is done: a download that breaks off does nothing.
+# The shell reads this whole function before running it, so a truncated download does nothing.
 main() {
     prefix=/usr/local
     while [ $# -gt 0 ]; do
@@ -67,10 +67,10 @@ main() {
                 esac
                 shift 2
                 ;;
-            *) fail "unknown argument $1; --help lists all" ;;
+            *) fail "unknown argument $1; see --help" ;;
         esac
     done
-    [ -n "$FROM" ] || fail "name the place of the releases: --from URL"
+    [ -n "$FROM" ] || fail "specify the release location with --from URL"
     target="$(uname -m)-$(uname -s | tr '[:upper:]' '[:lower:]')"
 
     work=$(mktemp -d)
@@ -96,20 +96,20 @@ main() {
     set -- $line
     version=$1 sum=$3 file=$4
     case "$file" in
-        *[!A-Za-z0-9._-]*) fail "$FROM/releases.txt names a file that cannot be one of Orca's: $file" ;;
+        *[!A-Za-z0-9._-]*) fail "$FROM/releases.txt contains an invalid file name: $file" ;;
     esac
 
-    command -v sha256sum >/dev/null 2>&1 || fail "sha256sum is needed, which is in coreutils and in busybox"
+    command -v sha256sum >/dev/null 2>&1 || fail "sha256sum is required; install coreutils or busybox"
     fetch "$FROM/$file" "$work/$file"
     echo "$sum  $work/$file" | sha256sum -c - >/dev/null 2>&1 ||
-        fail "$FROM/$file is damaged: its SHA-256 is not $sum; nothing was installed"
+        fail "$FROM/$file is corrupt: its SHA-256 is not $sum; nothing was installed"
     mkdir "$work/unpacked"
     tar -xzf "$work/$file" -C "$work/unpacked" --strip-components=1
 
-    mkdir -p "$prefix/bin" || fail "cannot write to $prefix; run this as root, or give --prefix"
+    mkdir -p "$prefix/bin" || fail "cannot write to $prefix; run this as root, or specify --prefix"
     # Beside its place, so that it gets there in one step: the one that is there may be running.
     new="$prefix/bin/.orca.$$"
-    cp "$work/unpacked/orca" "$new" || fail "cannot write to $prefix/bin; run this as root, or give --prefix"
+    cp "$work/unpacked/orca" "$new" || fail "cannot write to $prefix/bin; run this as root, or specify --prefix"
     chmod 755 "$new"
     # Not where it was unpacked: /tmp may be mounted so that nothing in it can be started.
     "$new" --version >/dev/null || fail "this release does not run on this machine; nothing was installed"

@@ -1,5 +1,6 @@
-//! Which cluster a command goes to, and as whom. A TOML file lists clusters; what proves who we are lies beside it in
-//! files of its own, for their owner only. The environment and `--context` come first, so that a pipeline needs no file.
+//! Selects the cluster and the credentials of a command. A TOML file lists the clusters; credentials are stored next to
+//! it in separate files that only their owner can read. `--context` and environment variables take precedence, so a CI
+//! pipeline needs no file.
 //!
 //! ```text
 //!   ~/.config/orca/contexts.toml              or $ORCA_CONTEXT
@@ -68,7 +69,7 @@ pub enum Credential<'a> {
     Identity(&'a Identity),
 }
 
-/// What has said which cluster is meant, as messages call it.
+/// The source of the cluster selection, as named in messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     Context(String),
@@ -88,7 +89,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// The cluster a command goes to.
+/// The cluster that a command connects to.
 #[derive(Debug)]
 pub struct Chosen {
     pub origin: Origin,
@@ -102,7 +103,8 @@ pub struct ContextFile {
     path: PathBuf,
 }
 
-/// What the environment says; taken as a value so that tests need not change it.
+/// The environment variables that select a cluster. They are passed as a value so that tests need not change the
+/// environment.
 #[derive(Debug, Clone, Default)]
 pub struct Surroundings {
     pub file: Option<PathBuf>,
@@ -256,7 +258,7 @@ impl ContextFile {
             }
         };
         let mut contexts: Contexts = toml::from_str(&text).map_err(|error| {
-            let failure = Failure::input(format!("{} is not a list of contexts", self.path.display()));
+            let failure = Failure::input(format!("{} is not a valid context file", self.path.display()));
             let failure = error.to_string().trim_end().lines().fold(failure, |failure, line| failure.why(line));
             failure.fix("correct it, or delete it and add the contexts again")
         })?;

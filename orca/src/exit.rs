@@ -1,4 +1,4 @@
-//! How a command ends. Scripts branch on the number and people read the lines, so both are made in one place.
+//! Exit codes and error reports. Scripts depend on the code and people read the text, so both are defined together.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -50,19 +50,19 @@ impl Exit {
         self as u8
     }
 
-    /// As `--help` says it.
+    /// The description in `--help`.
     pub fn meaning(self) -> &'static str {
         match self {
-            Exit::Done => "done",
+            Exit::Done => "success",
             Exit::General => "failed for another reason",
-            Exit::Input => "bad input or usage; nothing was sent",
+            Exit::Input => "invalid input or usage; nothing was sent",
             Exit::Changes => "`plan --exit-code` or `import compose --check` found changes",
             Exit::Unauthorised => "not authorised",
             Exit::NotFound => "not found",
             Exit::Conflict => "conflict: the cluster has changed, or another deploy of the service is running",
             Exit::RolledBack => "deploy failed and was rolled back; the old version still serves",
             Exit::Degraded => "deploy failed, and the service is degraded",
-            Exit::TimedOut => "stopped waiting; the cluster continues in the background",
+            Exit::TimedOut => "timed out waiting; the operation continues in the cluster",
             Exit::Unreachable => "the cluster cannot be reached",
             Exit::NoQuorum => "the cluster has no quorum and is read-only",
             Exit::Interrupted => "interrupted",
@@ -76,7 +76,7 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a command failed: the thing, the cause, the next step. Boxed: it is rare, and large.
+/// The error of a command: a message, its causes and the next step. Boxed, because it is large and rare.
 #[derive(Debug, Clone, Serialize)]
 #[serde(transparent)]
 pub struct Failure {

@@ -1,4 +1,4 @@
-//! The files a project is written in, as a person names them: found by `orca-files`, and with every problem shown in its place.
+//! Reads the configuration files named on the command line, and reports each problem at its position in the file.
 
 mod foreign;
 
@@ -20,7 +20,7 @@ use crate::exit::{Exit, Failure};
 /// A person's files are wherever they say.
 const RULES: Rules<'static> = Rules { within: None, not_a_module: not_a_component };
 
-/// What the files say.
+/// The parsed contents of the configuration files.
 #[derive(Debug)]
 pub struct Written {
     pub projects: Vec<Project>,
@@ -86,12 +86,17 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<Written, Failure> {
             return Err(refused);
         }
     }
-    let orca_files::Written { projects, settings, modules, sources } =
-        orca_files::read(&found, RULES).map_err(|fault| match fault.problems.is_empty() {
-            true => fault.into(),
-            false => refused(fault.problems, "nothing was sent", colour),
-        })?;
-    Ok(Written { projects, settings, modules, sources, colour })
+    let read = orca_files::read(&found, RULES).map_err(|fault| match fault.problems.is_empty() {
+        true => fault.into(),
+        false => refused(fault.problems, "nothing was sent", colour),
+    })?;
+    Ok(Written {
+        projects: read.projects,
+        settings: read.settings,
+        modules: read.modules,
+        sources: read.sources,
+        colour,
+    })
 }
 
 /// A failure that shows each problem in its file.
@@ -108,10 +113,10 @@ fn find(paths: &[PathBuf]) -> Result<Found, Failure> {
     if paths.is_empty() {
         let found = orca_files::in_directory(Path::new("."))?;
         if found.services.is_empty() {
-            let failure = Failure::input("there is no service.toml here, nor services/*/service.toml");
+            let failure = Failure::input("there is no service.toml or services/*/service.toml in this directory");
             return Err(instead(failure, Path::new("."))
-                .fix("change to the project's directory, or name a file or directory with -f")
-                .fix("start a new one: orca init"));
+                .fix("change to the project's directory, or specify a file or directory with -f")
+                .fix("create a project: orca init"));
         }
         return Ok(found);
     }
@@ -122,11 +127,10 @@ fn find(paths: &[PathBuf]) -> Result<Found, Failure> {
             let found = orca_files::in_directory(path)?;
             if found.services.is_empty() && found.settings.is_none() {
                 let place = path.display();
-                let failure =
-                    Failure::input(format!("there is no service.toml in {place}, nor services/*/service.toml"));
+                let failure = Failure::input(format!("there is no service.toml or services/*/service.toml in {place}"));
                 return Err(instead(failure, path)
-                    .fix("name another file or directory")
-                    .fix(format!("start a new one: orca init web --file {}", path.join(SERVICE_FILE).display())));
+                    .fix("specify another file or directory")
+                    .fix(format!("create a project: orca init web --file {}", path.join(SERVICE_FILE).display())));
             }
             all.services.extend(found.services);
             all.settings = all.settings.or(found.settings);

@@ -1,4 +1,4 @@
-//! What is logged, on standard error. `ORCA_LOG` says which part says how much: `debug`, or
+//! Logging to standard error. `ORCA_LOG` sets the level for each target, for example `debug` or
 //! `info,orca_control=trace,quinn=debug`.
 
 use std::io::{self, IsTerminal as _};
@@ -45,6 +45,6 @@ fn init(layer: Box<dyn Layer<Registry> + Send + Sync>, everything: Targets, limi
     };
     tracing_subscriber::registry().with(layer.with_filter(filter)).init();
     if let Some(problem) = problem {
-        tracing::error!(%problem, "ORCA_LOG is invalid; write for example `debug` or `info,orca_control=trace`");
+        tracing::error!(%problem, "ORCA_LOG is invalid; use a filter such as `debug` or `info,orca_control=trace`");
     }
 }

@@ -1,4 +1,4 @@
-//! Times and spans of time as people write and read them.
+//! Parses and formats timestamps and durations for the command line.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,7 +15,7 @@ pub fn now() -> Timestamp {
 
 /// `500ms`, `30s`, `10m`, `2h`, `7d`, `2w`, or several together: `1h30m`.
 pub fn parse_span(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("`{text}` is not a duration; write for example 30s, 10m, 2h or 7d");
+    let wrong = || format!("`{text}` is not a duration; use a value such as 30s, 10m, 2h or 7d");
     let mut rest = text.trim();
     let mut millis: u64 = 0;
     if rest.is_empty() {

@@ -1,5 +1,6 @@
-//! What a command says. Results go to standard output, everything else to standard error; with `--json`, results are
-//! lines of JSON with the version of their schema. Screens are made by pure functions from a [`Screen`] and values.
+//! Command output. Results go to standard output and everything else to standard error. With `--json`, each result is
+//! one line of JSON that includes its schema version. Text is rendered by pure functions from a [`Screen`] and the
+//! data.
 
 pub mod ask;
 pub mod backup;
@@ -36,7 +37,7 @@ const WIDTH: usize = 100;
 /// Of a status that is piped: the classic one, unless $COLUMNS says otherwise.
 const WIDTH_PIPED: usize = 80;
 
-/// Where and when a screen is looked at.
+/// The rendering context: terminal width, colour support, current time and time zone.
 #[derive(Debug, Clone)]
 pub struct Screen {
     pub width: usize,
@@ -157,8 +158,8 @@ impl Output {
             return Ok(());
         }
         if !self.can_ask {
-            return Err(Failure::input(format!("this needs confirmation: {question}"))
-                .why("there is no terminal on which to ask")
+            return Err(Failure::input(format!("confirmation is required: {question}"))
+                .why("cannot prompt without a terminal")
                 .fix("pass -y to confirm"));
         }
         self.complain(&format!("{question} [y/N] "));
@@ -166,7 +167,7 @@ impl Output {
         let read = io::stdin().read_line(&mut answer);
         match (read, answer.trim().to_ascii_lowercase().as_str()) {
             (Ok(_), "y" | "yes") => Ok(()),
-            _ => Err(Failure::general("nothing was done")),
+            _ => Err(Failure::general("cancelled; nothing was changed")),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! One command's conversation with a cluster: who is asked, and what it means when no answer comes.
+//! A command's connection to a cluster. It selects a server, resolves service names and turns transport errors into
+//! failures with a next step.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -45,7 +46,7 @@ pub struct Session {
     learning: Mutex<JoinSet<()>>,
 }
 
-/// What may come on a stream: what was asked for, or why not.
+/// A message on a stream: an item or a refusal.
 #[derive(Debug)]
 enum Said<T> {
     Refused { refused: Refused },
@@ -66,7 +67,7 @@ impl<'de, T: DeserializeOwned> Visitor<'de> for SaidVisitor<T> {
     type Value = Said<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an item of the stream, or why there is none")
+        f.write_str("a stream item or a refusal")
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Said<T>, E> {
@@ -111,13 +112,13 @@ impl Session {
             match tokio::net::lookup_host(address).await {
                 Ok(found) => resolved.extend(found),
                 Err(error) if addresses.len() == 1 => {
-                    return Err(Failure::new(Exit::Unreachable, format!("{address} cannot be looked up"))
+                    return Err(Failure::new(Exit::Unreachable, format!("cannot resolve {address}"))
                         .why(error.to_string())
                         .fix(
-                            "write an address as HOST:PORT; correct it with `orca context add`, or set ORCA_ADDRESS",
+                            "addresses have the form HOST:PORT; correct it with `orca context add`, or set ORCA_ADDRESS",
                         ));
                 }
-                Err(error) => tracing::warn!(%address, %error, "cannot be looked up"),
+                Err(error) => tracing::warn!(%address, %error, "cannot resolve the address"),
             }
         }
         let endpoint = Endpoint::client(access).map_err(|error| Failure::from_error(Exit::General, &error))?;
@@ -140,7 +141,7 @@ impl Session {
                 && !servers.is_empty()
                 && let Err(failure) = around.file().and_then(|file| file.learn(&name, servers.clone()))
             {
-                tracing::debug!(%failure, "the servers of the cluster cannot be written down");
+                tracing::debug!(%failure, "cannot save the cluster's server list");
             }
             let mut resolved = Vec::new();
             for server in servers {
@@ -163,7 +164,7 @@ impl Session {
         // QUIC takes a port that nobody holds for one from which nothing has come yet, for seconds.
         let connected = tokio::select! {
             connected = &mut connecting => connected,
-            () = self.nobody_here() => return Err(self.unreachable("nothing listens there")),
+            () = self.nobody_here() => return Err(self.unreachable("nothing is listening on that address")),
         };
         connected.map(drop).map_err(|error| self.failure(error))
     }
@@ -197,7 +198,7 @@ impl Session {
                 Err(error) => return Err(nobody_leads.map_or_else(|| self.failure(error), Failure::from)),
             }
         }
-        Err(nobody_leads.map_or_else(|| Failure::new(Exit::NoQuorum, "no server takes this request"), Failure::from))
+        Err(nobody_leads.map_or_else(|| Failure::new(Exit::NoQuorum, "no server accepted this request"), Failure::from))
     }
 
     /// Fails if the server in use would ignore a part of the request because it does not know that part.
@@ -288,8 +289,8 @@ impl Session {
 
     pub fn failure(&self, error: ClientError) -> Failure {
         match error {
-            ClientError::NoAddress => self.unreachable("the context names no address"),
-            ClientError::Deadline(_) => self.unreachable("no answer in time"),
+            ClientError::NoAddress => self.unreachable("the context has no address"),
+            ClientError::Deadline(_) => self.unreachable("the connection timed out"),
             ClientError::Dial(error) => self.not_dialed(&error),
             ClientError::Request(error) => self.broken(&error),
         }
@@ -297,24 +298,25 @@ impl Session {
 
     fn not_dialed(&self, error: &DialError) -> Failure {
         match error {
-            DialError::Silent { .. } => self.unreachable("no answer in time"),
+            DialError::Silent { .. } => self.unreachable("the connection timed out"),
             DialError::Unreachable { source, .. } => self.unreachable(source),
-            DialError::Unavailable { reason, .. } => {
-                Failure::new(Exit::Unreachable, format!("the control plane at {} is not open", self.where_to()))
-                    .why(reason.clone())
-                    .fix(
-                        "running services are not affected; try again later: it opens by itself when the cause is gone",
-                    )
-            }
+            DialError::Unavailable { reason, .. } => Failure::new(
+                Exit::Unreachable,
+                format!("the control plane at {} is unavailable", self.where_to()),
+            )
+            .why(reason.clone())
+            .fix(
+                "running services are not affected; try again later: it restarts automatically once the cause is fixed",
+            ),
             DialError::Busy { .. } => self.unreachable("it has too many connections; try again in a moment"),
             DialError::Stranger {
                 stranger: untimely @ (Stranger::TooEarly { .. } | Stranger::TooLate { .. }), ..
             } => Failure::new(
                 Exit::Unreachable,
-                format!("the certificate of {} is not valid at this machine's time", self.where_to()),
+                format!("the certificate of {} is not valid according to this machine's clock", self.where_to()),
             )
             .why(untimely.to_string())
-            .fix("check the clock of this machine with `date`; `timedatectl set-ntp true` keeps it right"),
+            .fix("check the clock of this machine with `date`; `timedatectl set-ntp true` keeps it synchronized"),
             DialError::Stranger { stranger, .. } => {
                 let mut failure =
                     Failure::new(Exit::Unreachable, format!("the server at {} cannot be trusted", self.where_to()))
@@ -329,7 +331,9 @@ impl Session {
                     Origin::Variable(_) => {
                         "check that $ORCA_ADDRESS and $ORCA_TOKEN belong to the same cluster".to_owned()
                     }
-                    Origin::Data(_) => "another server listens there; choose another address with --listen".to_owned(),
+                    Origin::Data(_) => {
+                        "another server is listening on that address; choose another address with --listen".to_owned()
+                    }
                 })
             }
             DialError::Refused { reason, .. } => {
@@ -338,7 +342,7 @@ impl Session {
                     .fix("ask an administrator for a token: orca token create NAME --role ROLE")
             }
             DialError::Incompatible { source, .. } => {
-                Failure::new(Exit::General, "this orca and the server are incompatible").why(source.to_string())
+                Failure::new(Exit::General, "this orca binary is incompatible with the server").why(source.to_string())
             }
             DialError::Token(_) | DialError::Local { .. } => Failure::from_error(Exit::General, error),
         }
@@ -349,7 +353,7 @@ impl Session {
         let fix = if here {
             "start a server: orca server (or `orca up DIR`); for another cluster: orca context use NAME"
         } else {
-            "check that a server runs there, and that UDP and TCP to that port are open"
+            "check that a server is running there, and that UDP and TCP to that port are open"
         };
         Failure::new(Exit::Unreachable, format!("no server can be reached at {}", self.where_to()))
             .why(why.to_string())
@@ -366,7 +370,7 @@ impl Session {
         match error {
             StreamError::Deadline(deadline) => Failure::new(
                 Exit::TimedOut,
-                format!("no answer within {} s; the request may still be carried out", deadline.as_secs()),
+                format!("no response within {} s; the request may still be carried out", deadline.as_secs()),
             )
             .fix("check with `orca status` before trying again, or use a longer --timeout"),
             StreamError::Lost(_) => Failure::from_error(Exit::Unreachable, error)
@@ -387,13 +391,13 @@ impl Session {
     }
 }
 
-/// The messages of a stream, one after the other.
+/// Receives the messages of a response stream.
 #[derive(Debug)]
 pub struct Following {
     receiver: Receiver,
 }
 
-/// How a stream went wrong.
+/// The error of a response stream.
 #[derive(Debug)]
 pub enum Broken {
     Refused(Failure),
@@ -447,7 +451,7 @@ impl Broken {
     }
 }
 
-/// What a command is about.
+/// The service or project that a command acts on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Aim {
     Service(ServiceName, Option<ReplicaId>),
@@ -511,7 +515,7 @@ pub fn pick<'a>(
                 Failure::input(format!("`{project}/` is a whole project, but this command needs one service"));
             return Err(match own.is_empty() {
                 true => failure.fix(elsewhere),
-                false => failure.fix(format!("write one of {}", own.join(", "))),
+                false => failure.fix(format!("specify one of {}", own.join(", "))),
             });
         }
         ServiceArg::Replica { project: Some(project), service, replica } => {
@@ -538,7 +542,7 @@ pub fn pick<'a>(
         several => {
             let names: Vec<String> = several.iter().map(ToString::to_string).collect();
             Err(Failure::input(format!("several projects have a service `{wanted}`"))
-                .fix(format!("write one of {}", names.join(", "))))
+                .fix(format!("specify one of {}", names.join(", "))))
         }
     }
 }
@@ -546,8 +550,8 @@ pub fn pick<'a>(
 /// The server answered something else than what was asked: it is of another version, or it is a bug.
 pub fn unexpected(response: &Response) -> Failure {
     // Not what it says: there may be a token in it.
-    tracing::debug!(kind = ?std::mem::discriminant(response), "unexpected");
-    Failure::general("the server's answer does not match the request")
+    tracing::debug!(kind = ?std::mem::discriminant(response), "unexpected response");
+    Failure::general("the server's response does not match the request")
         .fix("compare `orca version` with the server's version; if they are the same, report this as a bug")
 }
 
@@ -652,7 +656,7 @@ mod tests {
         check(
             "shop/",
             &known,
-            "2: `shop/` is a whole project, but this command needs one service (write one of shop/api, shop/blog, \
+            "2: `shop/` is a whole project, but this command needs one service (specify one of shop/api, shop/blog, \
              shop/db)",
         );
         check("x/", &[], "2: `x/` is a whole project, but this command needs one service (look elsewhere)");
@@ -667,7 +671,7 @@ mod tests {
         check(
             "api",
             &["blog/api", "shop/api"],
-            "2: several projects have a service `api` (write one of blog/api, shop/api)",
+            "2: several projects have a service `api` (specify one of blog/api, shop/api)",
         );
         check("apj", &["shop/api"], "5: there is no service `apj` (did you mean `api`?)");
         check("x", &[], "5: there is no service `x` (look elsewhere)");

@@ -1,9 +1,9 @@
-//! The terminal dashboard without the terminal. A [`Model`] takes facts about the cluster and keys, and answers with
-//! [`Intent`]s: what the loop around it is to do. [`draw`] paints a model. There is no I/O here and no clock, so that each
-//! view can be tested as text, and a frame costs no more than what is visible.
+//! The terminal dashboard, without I/O. A [`Model`] consumes cluster updates and key presses, and returns [`Intent`]s
+//! for the event loop to execute. [`draw`] renders a model. There is no I/O and no clock here, so each view can be
+//! tested as text, and the cost of a frame depends only on the visible rows.
 //!
-//! Long texts (a service in detail, `why`) come from outside as lines: they are those of the command line, and neither
-//! can say something else than the other.
+//! The caller supplies long texts (service details, `why`) as lines. They come from the CLI's renderers, so the
+//! dashboard and the CLI cannot disagree.
 
 mod log;
 mod model;
@@ -21,7 +21,7 @@ pub use rows::{CertificateRow, SecretRow, WebhookRow};
 
 use orca_cluster::id::{ReplicaId, ServiceName};
 
-/// What the loop is to do.
+/// An action for the event loop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Intent {
     Quit,
@@ -36,7 +36,7 @@ pub enum Intent {
     Shell(ServiceName, Option<ReplicaId>),
 }
 
-/// What can be done to a service.
+/// An operation on a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     Restart,

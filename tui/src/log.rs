@@ -1,4 +1,4 @@
-//! The lines of replicas: as many as one reads, the newest at the bottom.
+//! A bounded buffer of replica log lines, with the newest at the bottom.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ const LINES_MAX: usize = 5_000;
 /// Characters of a line that are kept: a few screens of them.
 const LINE_MAX: usize = 8_000;
 
-/// Whose lines are read.
+/// Selects the logs to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogsOf {
     pub service: ServiceName,

@@ -1,4 +1,4 @@
-//! What is known, what is looked at, and what a person is about to do.
+//! The state of the dashboard: cluster data, the stack of views and pending input.
 
 mod command;
 pub mod draw;
@@ -28,7 +28,7 @@ const PLACES_MAX: usize = 32;
 /// A rollout that ended is still among the rollouts for this long.
 const ROLLOUT_SHOWN_MS: u64 = 15 * 60 * 1_000;
 
-/// What does not change while it runs.
+/// Settings that are fixed for the lifetime of the dashboard.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
     pub colour: bool,
@@ -36,7 +36,7 @@ pub struct Setup {
     pub date: fn(Timestamp) -> String,
 }
 
-/// Who looks.
+/// The authenticated user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Me {
     pub name: String,
@@ -44,7 +44,7 @@ pub struct Me {
     pub project: Option<Label>,
 }
 
-/// What is asked for once, and again when an event says that it has changed.
+/// Data that is requested once, and again when an event reports a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Load {
     Secrets,
@@ -55,7 +55,7 @@ pub enum Load {
     Spec(ServiceName),
 }
 
-/// Something that has become known.
+/// An update from the cluster or the event loop.
 #[derive(Debug)]
 pub enum Fact {
     Me(Me),
@@ -85,7 +85,7 @@ pub enum Fact {
     Failed(String),
 }
 
-/// What was asked for.
+/// The loading state of requested rows.
 #[derive(Debug)]
 pub enum Known<T> {
     NotYet,
@@ -111,7 +111,7 @@ impl<T> Known<T> {
     }
 }
 
-/// A view, and where in it one is.
+/// A view with its filter, sort order, selection and scroll position.
 #[derive(Debug)]
 pub struct Place {
     pub view: View,
@@ -137,7 +137,7 @@ impl Place {
     }
 }
 
-/// What keys mean at the moment.
+/// The input mode, which determines the meaning of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mode {
     Browse,
@@ -459,12 +459,12 @@ impl Model {
         match &self.place().view {
             View::Services => "Nothing is deployed. Start with `orca init`, then `orca deploy`.".to_owned(),
             View::Replicas(_) => "no replicas".to_owned(),
-            View::Rollouts => "Nothing is being rolled out, and nothing was in the last 15 minutes.".to_owned(),
+            View::Rollouts => "No rollouts are in progress or finished in the last 15 minutes.".to_owned(),
             View::Nodes => "no nodes".to_owned(),
             View::Events => "no events".to_owned(),
             View::Secrets => self.secrets.instead("No secrets are set."),
             View::Certificates => self.certificates.instead("No service has a domain."),
-            View::Webhooks => self.webhooks.instead("No push to a repository changes anything: `orca webhooks add`."),
+            View::Webhooks => self.webhooks.instead("No webhooks are configured. Add one with `orca webhooks add`."),
             View::Logs(_) | View::Page(_) | View::Help => String::new(),
         }
     }

@@ -1,4 +1,4 @@
-//! Text of several screens: a service in detail, why, its specification.
+//! Scrollable text pages: service details, the diagnosis and the specification.
 
 use orca_cluster::id::ServiceName;
 use ratatui::text::Line;

@@ -1,4 +1,4 @@
-//! Text on its way to the screen: styles, columns and line breaks, and what a terminal must never obey.
+//! Text rendering: styles, truncation, line wrapping and removal of control sequences.
 
 use ratatui::buffer::Buffer;
 use ratatui::style::{Color, Modifier, Style};

@@ -1,4 +1,4 @@
-//! Rows that come ready to be shown.
+//! Table rows that the caller prepares for display.
 
 use orca_cluster::id::ServiceName;
 use orca_cluster::time::Timestamp;

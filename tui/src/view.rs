@@ -1,4 +1,4 @@
-//! Tables: which columns each view has, what stands in them, and how they share the width.
+//! Table views: their columns, cell contents and column widths.
 
 mod cells;
 mod columns;
@@ -15,7 +15,7 @@ use crate::paint::contains;
 use crate::rows::{CertificateRow, SecretRow, WebhookRow};
 use crate::words;
 
-/// What one looks at.
+/// A screen of the dashboard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum View {
     Services,
@@ -31,7 +31,7 @@ pub enum View {
     Help,
 }
 
-/// Whose replicas.
+/// Selects the replicas to list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Of {
     All,
@@ -53,7 +53,7 @@ pub enum Item<'a> {
     Webhook(&'a WebhookRow),
 }
 
-/// Which row it is, whatever else about it changes.
+/// The stable identity of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Key {
     Service(ServiceName),
@@ -63,7 +63,7 @@ pub enum Key {
     Name(String),
 }
 
-/// By what rows are put in order, each with a capital letter. The order of names is the one they come in.
+/// A sort order, selected with a capital letter. Rows arrive sorted by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sort {
     Name,

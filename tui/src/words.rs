@@ -1,4 +1,4 @@
-//! The words and colours of the command line. `orca` has a test that both say the same.
+//! The status labels and colours that the CLI also uses. A test in `orca` checks that both agree.
 
 use std::time::Duration;
 
@@ -53,19 +53,19 @@ pub fn phase(replica: &ReplicaStatus) -> (Style, String) {
     let word = match replica.phase {
         Phase::Ready if replica.once => "running once",
         Phase::Ready if replica.leaving => "draining",
-        Phase::Unknown => "unknown, its node is silent",
+        Phase::Unknown => "unknown, node unreachable",
         phase => phase_word(phase),
     };
     (style, replica.pulling.map_or_else(|| word.to_owned(), |pulling| pulling.to_string()))
 }
 
-/// `alive`, `silent for 12s`, and whether it gives up its replicas.
+/// `alive`, `unreachable (12s)`, and whether the node is draining.
 pub fn condition(node: &NodeStatus, silent: Option<Duration>) -> (Style, String) {
-    let silent = || silent.map_or_else(|| "ever".to_owned(), age);
+    let silent = || silent.map_or_else(String::new, |span| format!(" ({})", age(span)));
     let (style, word) = match node.condition {
         NodeCondition::Alive => (GREEN, "alive".to_owned()),
-        NodeCondition::Suspect => (YELLOW, format!("silent for {}", silent())),
-        NodeCondition::Dead => (RED, format!("dead, silent for {}", silent())),
+        NodeCondition::Suspect => (YELLOW, format!("unreachable{}", silent())),
+        NodeCondition::Dead => (RED, format!("dead{}", silent())),
         NodeCondition::Unheard => (YELLOW, "no report yet".to_owned()),
     };
     match (node.duty, node.replicas) {

@@ -1,4 +1,4 @@
-//! Each view as it is seen on a terminal of 80 columns, and what keys do.
+//! Snapshots of each view on an 80-column terminal, and tests of the key bindings.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -98,9 +98,9 @@ fn services_say_how_they_are_and_why() {
         &mut model,
         12,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                        alice, deployer
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Services  4
-            | SERVICE         STATE          READY   REQ/S   AGE  WHAT RUNS, OR WHY NOT
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
             | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
             | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
             | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
@@ -113,9 +113,9 @@ fn services_say_how_they_are_and_why() {
         "#]],
     );
     expect![[r#"
-        | main  3 nodes, 4 services  1 in trouble                                                                                                        alice, deployer
+        | main  3 nodes, 4 services  1 unhealthy                                                                                                         alice, deployer
         | Services  4
-        | SERVICE         STATE          READY   REQ/S      P99    5XX    CPU   MEMORY   AGE  WHAT RUNS, OR WHY NOT
+        | SERVICE         STATE          READY   REQ/S      P99    5XX    CPU   MEMORY   AGE  SOURCE OR ERROR
         | ● blog/front    running          0/0                                                ghcr.io/org/blog@0123456789ab v1
         | ● shop/api      running          3/3    12.4    41 ms      2   0.36    144Mi   10m  myorg/api:1.4.3 v5
         | ◐ shop/web      updating         1/2                           0.36    144Mi   11m  ./web.wasm v2
@@ -128,9 +128,9 @@ fn services_say_how_they_are_and_why() {
         &mut model,
         9,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                        alice, deployer
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Services  4
-            | SERVICE         STATE          READY   REQ/S   AGE  WHAT RUNS, OR WHY NOT
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
             | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
             | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
             | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
@@ -149,9 +149,9 @@ fn the_selected_row_is_said_in_full() {
         &mut model,
         16,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Services  4
-            | SERVICE         STATE          READY   REQ/S   AGE  WHAT RUNS, OR WHY NOT
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
             | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
             | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
             | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
@@ -177,9 +177,9 @@ fn replicas_are_listed_of_all_of_a_service_or_of_a_node() {
         &mut model,
         12,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Replicas  7
-            | REPLICA         NODE        STATE              AGE  ADDRESS, OR WHAT IS WRONG
+            | REPLICA         NODE        STATE              AGE  ADDRESS OR ERROR
             | shop/api/r1     n1          ready              11m  172.18.0.4:8080
             | shop/api/r2     n2          ready              11m  172.18.0.4:8080
             | shop/api/r3     n3          ready              11m  172.18.0.4:8080
@@ -196,9 +196,9 @@ fn replicas_are_listed_of_all_of_a_service_or_of_a_node() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Replicas on n1  3
-            | REPLICA         NODE        STATE              AGE  ADDRESS, OR WHAT IS WRONG
+            | REPLICA         NODE        STATE              AGE  ADDRESS OR ERROR
             | shop/api/r1     n1          ready              11m  172.18.0.4:8080
             | shop/web/r5     n1          ready              11m  172.18.0.4:8080
             | shop/worker/r9  n1          backing off        12s  it exits with code 1 afte…
@@ -216,11 +216,11 @@ fn nodes_say_what_they_have() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Nodes  3
             | NODE  STATE               ROLE             REPLICAS    CPU        MEMORY FREE
             | n1    alive               server, leads           4      8        9Gi of 16Gi
-            | n2    silent for 12s      server                  4      8        9Gi of 16Gi
+            | n2    unreachable (12s)   server                  4      8        9Gi of 16Gi
             | n3    alive               server                  4      8        9Gi of 16Gi
             |
             | enter replicas  esc back  / filter  : go to  ? help
@@ -236,9 +236,9 @@ fn a_rollout_is_seen_while_it_goes_and_for_a_while_after() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Rollouts  2
-            | SERVICE      STATE          NEW REPLICAS       FOR  WAITS FOR, OR HOW IT ENDED
+            | SERVICE      STATE          NEW REPLICAS       AGE  STATUS OR RESULT
             | ● shop/api   running        3 replaced        10m…  done in 11.6s; 48,211 req…
             | ◐ shop/web   updating       ■■■■■····· 1/2      4s
             |
@@ -258,9 +258,9 @@ fn events_come_first_and_the_first_stays_selected() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Events  2
-            | AGE   WHAT                SERVICE                   HOW, AND BY WHOM
+            | AGE   EVENT               SERVICE                   DETAILS
             | 1m    deployed            shop/api                  v5: image myorg/api:1.4.3…
             | 1m    node-alive                                    n1 is back
             |
@@ -275,9 +275,9 @@ fn events_come_first_and_the_first_stays_selected() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Events  3
-            | AGE   WHAT                SERVICE                   HOW, AND BY WHOM
+            | AGE   EVENT               SERVICE                   DETAILS
             | 1m    replica-exited      shop/worker               r9 exited with code 1
             | 1m    deployed            shop/api                  v5: image myorg/api:1.4.3…
             | 1m    node-alive                                    n1 is back
@@ -290,9 +290,9 @@ fn events_come_first_and_the_first_stays_selected() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Events  1  /api
-            | AGE   WHAT                SERVICE                   HOW, AND BY WHOM
+            | AGE   EVENT               SERVICE                   DETAILS
             | 1m    deployed            shop/api                  v5: image myorg/api:1.4.3…
             |
             |
@@ -320,7 +320,7 @@ fn secrets_certificates_and_webhooks_are_rows() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                        alice, deployer
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Secrets  3
             | SECRET       VERSION   SET  BY              USED BY
             | shop/DB_URL        3    2h  alice           shop/api, shop/worker
@@ -346,9 +346,9 @@ fn secrets_certificates_and_webhooks_are_rows() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                        alice, deployer
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Certificates  1
-            | HOST                 LEFT  WHAT IS WRONG, OR NEXT
+            | HOST                 LEFT  STATUS
             | shop.example.com      60d  renews in 30d
             |
             |
@@ -371,7 +371,7 @@ fn secrets_certificates_and_webhooks_are_rows() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                        alice, deployer
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Webhooks  1
             | WEBHOOK  TARGET                 LAST  OUTCOME
             | infra    shop                     1m  deployed 2 services
@@ -405,7 +405,7 @@ fn logs_are_followed_until_one_scrolls() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Logs of shop/api  following
             | r2 | request 25    done�
             | r1 | request 26    done�
@@ -421,8 +421,8 @@ fn logs_are_followed_until_one_scrolls() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
-            | Logs of shop/api  stopped here; G follows again
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Logs of shop/api  paused; press G to follow
             | 2026-01-31 14:02:04 r2 | request 23    done�
             | 2026-01-31 14:02:05 r1 | request 24    done�
             | 2026-01-31 14:02:06 r2 | request 25    done�
@@ -436,8 +436,8 @@ fn logs_are_followed_until_one_scrolls() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
-            | Logs of shop/api  stopped here; G follows again  /request 2
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Logs of shop/api  paused; press G to follow  /request 2
             | 2026-01-31 14:01:43 r1 | request 2    done�
             | 2026-01-31 14:02:01 r1 | request 20    done�
             | 2026-01-31 14:02:02 r2 | request 21    done�
@@ -462,7 +462,7 @@ fn long_lines_are_cut_or_broken_also_between_wide_characters() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Logs of blog/front  following
             | r1 | 日本語のログ とても長い行です とても長い行です とても長い行です とても長…
             |
@@ -477,7 +477,7 @@ fn long_lines_are_cut_or_broken_also_between_wide_characters() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Logs of blog/front  following
             | r1 | 日本語のログ とても長い行です とても長い行です とても長い行です
             | とても長い行です とても長い行です とても長い行です
@@ -500,7 +500,7 @@ fn a_page_is_scrolled_to_its_end_and_no_further() {
         &mut model,
         7,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | line 10
             | line 11
             | line 12
@@ -514,7 +514,7 @@ fn a_page_is_scrolled_to_its_end_and_no_further() {
         &mut model,
         7,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | line 26
             | line 27
             | line 28
@@ -534,9 +534,9 @@ fn nothing_is_changed_without_a_yes() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                        alice, deployer
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Services  1  /worker
-            | SERVICE         STATE          READY   REQ/S   AGE  WHAT RUNS, OR WHY NOT
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
             | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
             |
             |
@@ -549,13 +549,13 @@ fn nothing_is_changed_without_a_yes() {
         &mut model,
         8,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                        alice, deployer
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Services  1  /worker
-            | SERVICE         STATE          READY   REQ/S   AGE  WHAT RUNS, OR WHY NOT
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
             | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
             |
             |
-            | nothing was done
+            | cancelled
             | enter open  l logs  d why  s shell  r restart  / filter  : go to  ? help
         "#]],
     );
@@ -575,9 +575,9 @@ fn nothing_is_changed_without_a_yes() {
         &mut model,
         10,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                        alice, deployer
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Services  1  /worker
-            | SERVICE         STATE          READY   REQ/S   AGE  WHAT RUNS, OR WHY NOT
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
             | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
             |
             |
@@ -597,8 +597,8 @@ fn commands_are_completed() {
         &mut model,
         6,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
-            | SERVICE         STATE          READY   REQ/S   AGE  WHAT RUNS, OR WHY NOT
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
             | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
             | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
             | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
@@ -613,11 +613,11 @@ fn commands_are_completed() {
         &mut model,
         6,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                          alice, viewer
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | no lines yet
             |
             |
-            | there is no `evnets`: did you mean `events`?
+            | unknown command `evnets`: did you mean `events`?
             | w wrap  t times  p previous  esc back  / filter  : go to  ? help
         "#]],
     );
@@ -632,22 +632,21 @@ fn help_lists_what_one_may_do() {
         &mut model,
         24,
         &expect![[r#"
-            | main  3 nodes, 4 services  1 in trouble                        alice, deployer
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Keys and commands
-            | enter             open what is selected; from a service on to its replicas,
-            |                   from a replica to its logs
-            | esc, q            back; in the first view, q quits
+            | enter             open the selection: a service, then its replicas, then logs
+            | esc, q            go back; q quits in the first view
             | j k g G           down, up, first, last; arrows and page keys too
-            | /                 show only what has this text
+            | /                 filter by text
             | l                 logs of all replicas, or of the selected one
-            | p                 logs with those of replicas that are gone
-            | d                 why the service is as it is, and what to do
-            | s                 a shell in a replica
-            | y                 the service's specification
-            | r                 restart the service, after a question
-            | ctrl-d            remove the service, after a question
+            | p                 logs, including those of past replicas
+            | d                 diagnose the service and suggest a fix
+            | s                 open a shell in a replica
+            | y                 show the service's specification
+            | r                 restart the service, after confirmation
+            | ctrl-d            remove the service, after confirmation
             | N S R P E C M A   sort by name, state, requests, p99, errors, CPU, memory,
-            |                   age; again: backwards
+            |                   age; repeat to reverse
             | w t               in logs: wrap long lines, show times
             | :services         also :replicas :rollouts :nodes :events :secrets :certs
             |                   :webhooks
@@ -655,6 +654,7 @@ fn help_lists_what_one_may_do() {
             |                   completes
             | :scale 3          also :restart :redeploy :stop :start :promote :rollback :rm
             | :q, ctrl-c        quit
+            |
             | esc back  / filter  : go to  ? help
         "#]],
     );
@@ -675,7 +675,7 @@ fn a_lost_connection_is_said_with_its_age() {
         6,
         &expect![[r#"
             | main  no connection since 14:02:11 (21s): nothing listens there; reconnecting
-            | SERVICE         STATE          READY   REQ/S   AGE  WHAT RUNS, OR WHY NOT
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
             | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
             | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
             | ◐ shop/web      updating         1/2           12m  ./web.wasm v2
@@ -724,7 +724,7 @@ fn no_size_is_too_small_and_nothing_is_in_colour_without_colours() {
     press(&mut model, "n<esc><esc>");
     expect![[r#"
         |main  3 nodes, 4 se…
-        |SERVICE     WHAT RU…
+        |SERVICE     SOURCE …
         |● blog/fr…  ghcr.io…
         |● shop/api  myorg/a…
         |enter open  ? help
@@ -747,7 +747,7 @@ fn the_largest_cluster_is_filtered_and_sorted() {
         &expect![[r#"
             | main  20 nodes, 500 services                                     alice, viewer
             | Services  20  /project-3/
-            | SERVICE                   STATE          READY  WHAT RUNS, OR WHY NOT
+            | SERVICE                   STATE          READY  SOURCE OR ERROR
             | ● project-3/service-453   running          4/4  ghcr.io/org/service:1.4.2 v3
             | ● project-3/service-303   running          4/4  ghcr.io/org/service:1.4.2 v3
             | ● project-3/service-153   running          4/4  ghcr.io/org/service:1.4.2 v3
@@ -762,7 +762,7 @@ fn the_largest_cluster_is_filtered_and_sorted() {
         &expect![[r#"
             | main  20 nodes, 500 services                                     alice, viewer
             | Replicas  2,000
-            | REPLICA                       STATE             ADDRESS, OR WHAT IS WRONG
+            | REPLICA                       STATE             ADDRESS OR ERROR
             | project-9/service-484/r1936   ready             172.18.0.4:8080
             | project-9/service-484/r1937   ready             172.18.0.4:8080
             | project-9/service-484/r1938   ready             172.18.0.4:8080

@@ -1,29 +1,31 @@
-//! One `orca server` takes over from another on the same machine without refusing a connection: the new process asks
-//! over a Unix socket in the data directory, the old one closes its store and gives its listening sockets away, the
-//! new one opens the store and begins to accept, and only then does the old one stop accepting and finish what it has.
-//! In between both hold the same sockets, so a connection is always accepted or waits in the backlog.
+//! Hands the listening sockets of one `orca server` to another on the same machine without refusing a connection.
+//!
+//! The successor sends a request over a Unix socket in the data directory. The predecessor closes its store and sends
+//! its listening sockets. The successor opens the store and starts accepting; only then does the predecessor stop
+//! accepting and drain. In between, both hold the same sockets, so every connection is accepted or waits in the
+//! backlog.
 //!
 //! ```text
-//!   new                                   old
-//!    │── asks ────────────────────────────▶│ control plane and agent end, the proxy goes on
+//!   successor                             predecessor
+//!    │── request ─────────────────────────▶│ stops control plane and agent; the proxy keeps running
 //!    │◀────────────────── listening sockets│
 //!    │ opens the store                     │
-//!    │── goes on ─────────────────────────▶│
-//!    │◀────────────────────────── may go on│
-//!    │◀────────────────────────── legacy, …│ again and again
+//!    │── commit ──────────────────────────▶│
+//!    │◀─────────────────── commit confirmed│
+//!    │◀───────────────────── traffic counts│ repeatedly
 //!    │ loads modules, applies its tables   │
-//!    │── serves ──────────────────────────▶│ accepts no more, drains
-//!    │◀─────────────────────── last legacy │
+//!    │── serving ─────────────────────────▶│ stops accepting, drains
+//!    │◀─────────────── final traffic counts│
 //!    │                                     │ exits
 //! ```
 //!
-//! If the new one dies on the way, the old one goes on serving by the tables it has, and can be asked again. The new one
-//! accepts nothing before both know that it goes on: until then it may find that it cannot, or the old one that it has
-//! waited for too long, and what either of them had accepted would be lost.
+//! If the successor dies, the predecessor keeps serving with its current routing tables and accepts another request.
+//! The successor accepts no connections until both sides have committed: before that, it may still fail or the
+//! predecessor may time out, and accepted connections would be lost.
 //!
-//! From then on nobody but the new one speaks for this node. What the old one has and what it counts is told to it, and it
-//! reports that as its own: or a replica would be stopped under the requests that the old one has given it, and a receipt
-//! would lack the requests that have ended there.
+//! After the commit, only the successor reports for this node. The predecessor sends it its in-flight requests and
+//! traffic counts, which the successor reports as its own. Otherwise a replica could be stopped while it handles
+//! requests from the predecessor, and receipts would miss the requests that finished there.
 
 use std::fs;
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
@@ -68,39 +70,39 @@ const TELL_MAX: Duration = Duration::from_secs(10);
 /// A legacy, written out: some two thousand bytes for each revision that was ever served, and as much as a report may be.
 const LEGACY_BYTES_MAX: usize = 16 << 20;
 
-/// Where a successor knocks.
+/// The Unix socket on which a server receives handover requests.
 #[derive(Debug)]
 pub struct Door {
     listener: tokio::net::UnixListener,
 }
 
-/// A successor that has asked.
+/// A process that has requested a handover.
 #[derive(Debug)]
 pub struct Successor {
     stream: UnixStream,
     takes_https: bool,
 }
 
-/// A successor that goes on: it may accept connections at any moment.
+/// The connection to a successor that has committed and may start accepting at any moment.
 #[derive(Debug)]
 pub struct Heir(tokio::net::UnixStream);
 
-/// What a predecessor gave.
+/// The sockets received from a predecessor, and the connection to it.
 #[derive(Debug)]
 pub struct Inheritance {
     pub listeners: Listeners,
     predecessor: Predecessor,
 }
 
-/// Who goes on serving until it is told that it need not.
+/// The connection to the previous server before the commit. That server keeps serving until it is released.
 #[derive(Debug)]
 pub struct Predecessor(UnixStream);
 
-/// The same, when it knows that its successor goes on.
+/// The connection to the previous server after the commit.
 #[derive(Debug)]
 pub struct Ancestor(OwnedWriteHalf);
 
-/// The process of a predecessor. Unlike a process id, it never comes to mean another process.
+/// The process of a predecessor. Unlike a process id, this handle never refers to another process.
 #[derive(Debug)]
 pub struct Process(AsyncFd<OwnedFd>);
 
@@ -148,7 +150,7 @@ impl Door {
             match asked.await {
                 Ok((stream, asks)) if asks == *ASKS => return Ok(Successor { stream, takes_https: true }),
                 Ok((stream, asks)) if asks == *ASKED_BEFORE => return Ok(Successor { stream, takes_https: false }),
-                Ok(_) | Err(_) => warn!("a process connected but did not ask for a handover"),
+                Ok(_) | Err(_) => warn!("a process connected but did not request a handover"),
             }
         }
     }
@@ -232,7 +234,7 @@ pub async fn ask(data: &Path) -> io::Result<Option<Inheritance>> {
     .await
 }
 
-/// What came of asking.
+/// The response to a handover request.
 enum Asked {
     Given(Inheritance),
     SentAway,
@@ -327,7 +329,7 @@ async fn keep_up(mut words: OwnedReadHalf, left: watch::Sender<Legacy>) {
         }
     };
     if !left.borrow().is_final {
-        warn!(%error, "the predecessor stopped before it had drained: receipts of this time will say \"at least\"");
+        warn!(%error, "the predecessor stopped before it had drained: receipts for this period will show minimum counts");
     }
     left.send_modify(Legacy::end);
 }

@@ -169,7 +169,7 @@ fn repeat_with_sudo(args: &InstallArgs, output: &Output) -> Result<ExitCode, Fai
 fn open_firewall(needs: &[firewall::Need], output: &Output) -> Result<Vec<String>, Failure> {
     let found = firewall::inspect(needs)?;
     if found.active.is_empty() {
-        output.warn("--open-firewall changes nothing, because neither ufw nor firewalld is active");
+        output.warn("--open-firewall has no effect, because neither ufw nor firewalld is active");
         return Ok(Vec::new());
     }
     let rules: Vec<Rule> = found.gaps.into_iter().map(|gap| gap.rule).collect();
@@ -215,11 +215,11 @@ async fn save_context(
 /// Checks the preconditions before anything is changed.
 fn check_machine(server: &ServerArgs) -> Result<(), Failure> {
     if !Path::new(SYSTEMD).exists() {
-        return Err(Failure::general("this machine is not run by systemd")
-            .fix("have its service manager run `orca server` as root"));
+        return Err(Failure::general("this machine does not use systemd")
+            .fix("configure its service manager to run `orca server` as root"));
     }
     if server.take_over {
-        return Err(Failure::input("a service cannot start with --take-over").fix("leave it out"));
+        return Err(Failure::input("a service cannot start with --take-over").fix("omit --take-over"));
     }
     Ok(())
 }
@@ -243,8 +243,9 @@ fn prepare_data(data: &Path) -> Result<(), Failure> {
     check_unused(data).map_err(|failure| failure.fix("pass the flags of that server to `orca install-service`"))?;
     migrate::transfer(data);
     if data.exists() {
-        fs::set_permissions(data, fs::Permissions::from_mode(0o700))
-            .map_err(|error| Failure::general(format!("cannot protect {}", data.display())).why(error.to_string()))?;
+        fs::set_permissions(data, fs::Permissions::from_mode(0o700)).map_err(|error| {
+            Failure::general(format!("cannot set the permissions of {}", data.display())).why(error.to_string())
+        })?;
     }
     place::lock(data).map(drop)
 }
@@ -266,8 +267,9 @@ fn create_log_directory(server: &ServerArgs) -> Result<(), Failure> {
 
 /// The path of this binary, or of its copy in a place where no build replaces it.
 fn install_program() -> Result<PathBuf, Failure> {
-    let failed =
-        |error: std::io::Error| Failure::general(format!("orca cannot be copied to {PROGRAM}")).why(error.to_string());
+    let failed = |error: std::io::Error| {
+        Failure::general(format!("cannot copy the orca binary to {PROGRAM}")).why(error.to_string())
+    };
     let ours = std::env::current_exe().map_err(failed)?;
     if PROGRAMS.iter().any(|place| ours.starts_with(place)) {
         return Ok(ours);
@@ -311,7 +313,7 @@ fn show(report: &Report, is_new: bool, output: &Output) {
     if let Some(cluster) = cluster {
         output.print(&format!("This machine is a node of cluster `{cluster}`.\n"));
     }
-    output.print(&format!("{} is installed, and starts with the machine.\n", file.display()));
+    output.print(&format!("{} is installed and starts at boot.\n", file.display()));
     if let Some(context) = context {
         output.print(&format!("Your context for this cluster is `{context}`; `orca` works without sudo.\n"));
     }

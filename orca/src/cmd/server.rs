@@ -82,10 +82,10 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
             introduce(&server, &founded, output);
         }
         for address in &server.proxy {
-            info!(%address, "proxy listens");
+            info!(%address, "proxy is listening");
         }
         for address in server.dataplane.secure_addresses() {
-            info!(%address, "proxy listens for HTTPS");
+            info!(%address, "proxy is listening for HTTPS");
         }
         listeners::store(&server.dataplane);
         stop::report_previous(&server.data);

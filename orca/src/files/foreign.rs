@@ -1,10 +1,10 @@
-//! Files of other tools, which people give us because they have them: what it is, and how to go on from there.
+//! Recognizes the configuration files of other tools, and suggests how to migrate from each.
 
 use std::path::Path;
 
 use crate::exit::Failure;
 
-/// A file of another tool.
+/// The format of another tool's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Foreign {
     Compose,
@@ -47,8 +47,8 @@ pub fn refuse(path: &Path, text: Option<&str>) -> Option<Failure> {
 pub fn beside(directory: &Path) -> Option<String> {
     let found = BESIDE.iter().find(|name| directory.join(name).is_file())?;
     let foreign = by_name(Path::new(found))?;
-    let then = if foreign == Foreign::Compose { "; `orca import compose` writes a service.toml from it" } else { "" };
-    Some(format!("there is {found}, {}, which Orca does not read{then}", foreign.what()))
+    let then = if foreign == Foreign::Compose { "; `orca import compose` converts it to a service.toml" } else { "" };
+    Some(format!("found {found}, {}, which Orca does not read{then}", foreign.what()))
 }
 
 fn by_name(path: &Path) -> Option<Foreign> {
@@ -110,15 +110,15 @@ impl Foreign {
             Foreign::Dockerfile => "a Dockerfile",
             Foreign::Procfile => "a Procfile",
             Foreign::Fly => "a Fly.io file",
-            Foreign::Nomad => "a file for HashiCorp's tools",
-            Foreign::Variables => "a file of variables",
+            Foreign::Nomad => "a HashiCorp configuration file",
+            Foreign::Variables => "an environment file",
             Foreign::Module => "a WebAssembly module",
         }
     }
 
     fn why(self) -> &'static str {
         match self {
-            Foreign::Compose => "Orca reads service.toml, and can write it from a Compose project",
+            Foreign::Compose => "Orca reads service.toml, and can generate it from a Compose project",
             Foreign::Kubernetes
             | Foreign::Kamal
             | Foreign::Yaml
@@ -127,34 +127,33 @@ impl Foreign {
             | Foreign::Fly
             | Foreign::Nomad => "Orca reads service.toml, and cannot import other formats yet",
             Foreign::Dockerfile => "Orca runs images, but cannot build them yet",
-            Foreign::Variables => "it sets variables, but names no service",
+            Foreign::Variables => "it sets variables, but defines no service",
             Foreign::Module => "a service.toml lists the modules to run and their routes",
         }
     }
 
     fn steps(self) -> &'static [&'static str] {
         match self {
-            Foreign::Compose => &[
-                "write the service.toml that means the same: `orca import compose`",
-                "then deploy that: `orca deploy`",
-            ],
+            Foreign::Compose => {
+                &["generate an equivalent service.toml: `orca import compose`", "then deploy it: `orca deploy`"]
+            }
             Foreign::Kubernetes
             | Foreign::Kamal
             | Foreign::Yaml
             | Foreign::Json
             | Foreign::Procfile
             | Foreign::Fly
-            | Foreign::Nomad => &["start a service.toml: `orca init web` (`orca init` lists more examples)"],
+            | Foreign::Nomad => &["create a service.toml: `orca init web` (`orca init` lists more examples)"],
             Foreign::Dockerfile => &[
                 "build the image: `docker build -t NAME .`",
-                "start a service.toml with `orca init web`, and write `image = \"NAME\"` into it",
+                "create a service.toml with `orca init web`, and set `image = \"NAME\"` in it",
             ],
             Foreign::Variables => &[
                 "import them as secrets: `orca secrets import FILE --project PROJECT`",
-                "or write them below `[service.env]` in service.toml",
+                "or add them under `[service.env]` in service.toml",
             ],
             Foreign::Module => {
-                &["start a service.toml with `orca init wasm`, and write `module = \"./NAME.wasm\"` into it"]
+                &["create a service.toml with `orca init wasm`, and set `module = \"./NAME.wasm\"` in it"]
             }
         }
     }
@@ -182,7 +181,7 @@ mod tests {
             ("x.yml", "- a\n", Some("YAML")),
             ("service.toml", "{ \"services\": {} }", Some("JSON")),
             ("Dockerfile", "FROM nginx", Some("a Dockerfile")),
-            (".env", "A=1", Some("a file of variables")),
+            (".env", "A=1", Some("an environment file")),
             ("fly.toml", "app = \"x\"", Some("a Fly.io file")),
             ("hello.wasm", "", Some("a WebAssembly module")),
             ("service.toml", "project = \"a:b\"\n[[service]]\n", None),
@@ -202,7 +201,7 @@ mod tests {
         let told = beside(directory.path()).unwrap();
         assert_eq!(
             told,
-            "there is docker-compose.yml, a Compose file (YAML), which Orca does not read; `orca import compose` writes a service.toml from it"
+            "found docker-compose.yml, a Compose file (YAML), which Orca does not read; `orca import compose` converts it to a service.toml"
         );
     }
 }

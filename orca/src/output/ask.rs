@@ -1,4 +1,4 @@
-//! What `ask` says: prose if a model wrote some, the causes with their fixes, and the evidence by its numbers.
+//! The output of `ask`: the model's text if there is any, the causes with their fixes, and the numbered evidence.
 
 use std::time::Duration;
 

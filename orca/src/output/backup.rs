@@ -1,4 +1,4 @@
-//! Backups, as people are shown them.
+//! Renders backups for `backup list`, `status` and `why`.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ pub fn list(screen: &Screen, listed: &BackupList, all: bool) -> Vec<Text> {
             1 => Text::of(Ink::Dim, "1 backup"),
             several => Text::of(Ink::Dim, format!("{several} backups")),
         };
-        let node = volume.node.clone().unwrap_or_else(|| "of no service here".to_owned());
+        let node = volume.node.clone().unwrap_or_else(|| "not used in this cluster".to_owned());
         vec![
             Text::of(Ink::Bold, volume.backup.volume.to_string()),
             Text::of(Ink::Dim, node),
@@ -43,7 +43,7 @@ pub fn list(screen: &Screen, listed: &BackupList, all: bool) -> Vec<Text> {
     for (row, volume) in rows.into_iter().zip(&listed.volumes) {
         lines.push(row);
         if let Some(failure) = &volume.backup.record.failure {
-            let text = format!("  not backed up {} ago: {}", screen.ago(failure.at), failure.why);
+            let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.why);
             lines.push(Text::of(Ink::Red, text));
         }
         if let Some(warning) = newest(volume).and_then(Snapshot::warning) {
@@ -75,7 +75,7 @@ fn of_state(screen: &Screen, state: &StateBackups, all: bool) -> Vec<Text> {
     }
     let mut lines = vec![line];
     if let Some(failure) = &record.failure {
-        let text = format!("  not backed up {} ago: {}", screen.ago(failure.at), failure.why);
+        let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.why);
         lines.push(Text::of(Ink::Red, text));
     }
     for backup in backups.iter().filter(|_| all) {
@@ -125,10 +125,10 @@ pub fn troubled(services: &[ServiceStatus]) -> Option<Text> {
         let text =
             format!("  the last backup of {} is not a point-in-time copy", count(inexact.len() as u64, "volume"));
         return (!inexact.is_empty())
-            .then(|| Text::of(Ink::Yellow, text).and(Ink::Dim, ": `orca backup list` says why"));
+            .then(|| Text::of(Ink::Yellow, text).and(Ink::Dim, ": see `orca backup list` for details"));
     }
-    let text = format!("  backups fail for {}", count(troubled, "volume"));
-    Some(Text::of(Ink::Red, text).and(Ink::Dim, ": `orca backup list` says why"))
+    let text = format!("  backups are failing for {}", count(troubled, "volume"));
+    Some(Text::of(Ink::Red, text).and(Ink::Dim, ": see `orca backup list` for details"))
 }
 
 fn warning(backup: &VolumeBackup) -> Option<String> {
@@ -163,7 +163,7 @@ pub fn of_service(screen: &Screen, backup: &VolumeBackup) -> Text {
         text = text.and(Ink::Yellow, format!("; warning: {warning}"));
     }
     if *lost {
-        text = text.and(Ink::Red, "; not restored yet since the cluster was made anew from its saved state");
+        text = text.and(Ink::Red, "; not yet restored after the cluster was recreated from its saved state");
     }
     if let Some(failure) = failure {
         text = text.and(Ink::Red, format!("; failed {} ago: {}", screen.ago(failure.at), failure.why));

@@ -1,10 +1,10 @@
-//! A block of lines that is drawn again in its place.
+//! A block of terminal lines that is redrawn in place.
 
 use std::io::{self, Write as _};
 
 use super::text::Text;
 
-/// Where a block is drawn.
+/// The stream on which a block is drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     Out,

@@ -1,4 +1,4 @@
-//! Events and log lines, one line each.
+//! Renders events and log records, one line each.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! What `history` shows: revisions, and what each rollout cost those who used the service meanwhile.
+//! The output of `history`: revisions, and the effect of each rollout on traffic.
 
 use orca_cluster::human::{count, grouped, latency, short_source};
 use orca_cluster::id::ServiceName;
@@ -13,7 +13,7 @@ use crate::moment;
 const INDENT: usize = 6;
 const NOT_COUNTED: &str = "not counted";
 /// Why there may have been more than was counted.
-const MISSING: &str = "a proxy was restarted or silent, so its last counts are missing";
+const MISSING: &str = "a proxy was restarted or unreachable, so its last counts are missing";
 
 pub fn history(screen: &Screen, service: &ServiceName, revisions: &[RevisionInfo], receipts: &[Receipt]) -> Vec<Text> {
     let mut lines = vec![Text::of(Ink::Bold, service.to_string())];
@@ -186,7 +186,7 @@ mod tests {
         let mut receipt = receipt(4, Outcome::Done, None);
         receipt.during.at_least = true;
         expect![[r#"
-            done in 11.6s; at least 48,211 requests, 0 5xx (before: 0), p99 41 ms (before: 40 ms), 0 cut (a proxy was restarted or silent, so its last counts are missing), 2h ago
+            done in 11.6s; at least 48,211 requests, 0 5xx (before: 0), p99 41 ms (before: 40 ms), 0 cut (a proxy was restarted or unreachable, so its last counts are missing), 2h ago
         "#]].assert_eq(&show(&[receipt_line(&screen(), &receipt)]));
     }
 
@@ -249,7 +249,7 @@ mod tests {
                     before  1m     no requests
                     during  1m          48,211    0    0  41 ms  at least
                     after   10.0s  no requests
-                    at least: a proxy was restarted or silent, so its last counts are missing
+                    at least: a proxy was restarted or unreachable, so its last counts are missing
                 v3  2026-01-31 12:02:11  alice  deploy  myorg/api:1.4.1  x3
                   done in 11.6s, 0 replicas replaced, 2h ago
                     before         not counted

@@ -1,4 +1,4 @@
-//! Jobs and their runs, as tables.
+//! The tables of jobs and their runs.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub fn list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
         let next = job.retry.or(job.next);
         vec![
             Text::plain(job.service.to_string()),
-            Text::plain(job.schedule.clone().unwrap_or_else(|| "when asked".to_owned())),
+            Text::plain(job.schedule.clone().unwrap_or_else(|| "on demand".to_owned())),
             Text::plain(next.map_or_else(String::new, |at| match at <= screen.now {
                 true => "now".to_owned(),
                 false => format!("in {}", age(at.since(screen.now))),
@@ -58,10 +58,10 @@ fn what(attempt: &AttemptStatus) -> String {
     let what = match &attempt.purpose {
         Purpose::Release => format!("release command of {revision}"),
         Purpose::Job { due: Some(due) } => format!("{revision}, due {}", due.to_minute()),
-        Purpose::Job { due: None } => format!("{revision}, asked for"),
+        Purpose::Job { due: None } => format!("{revision}, started manually"),
         Purpose::Command { command } => format!("`{}`", command.join(" ")),
     };
-    if *tries > 1 { format!("{what}, try {tries}") } else { what }
+    if *tries > 1 { format!("{what}, attempt {tries}") } else { what }
 }
 
 fn ending(screen: &Screen, attempt: &AttemptStatus) -> Text {
@@ -76,7 +76,7 @@ fn ending(screen: &Screen, attempt: &AttemptStatus) -> Text {
             Some(node) => {
                 Text::of(Ink::Cyan, format!("running on {node} for {}", took(screen.now.since(attempt.asked))))
             }
-            None => Text::of(Ink::Yellow, "waits to be started"),
+            None => Text::of(Ink::Yellow, "waiting to start"),
         },
     }
 }

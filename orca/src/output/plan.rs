@@ -1,4 +1,4 @@
-//! What a deploy would do, as a table.
+//! The table of changes that a deploy would apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,14 +28,14 @@ pub fn plan(generation: Generation, changes: &Changes<'_>, settings: &[String]) 
     let mut head = count(created + removed + changed, "service");
     if !replaced.is_empty() {
         let replicas: u64 = replaced.iter().map(|spec| u64::from(spec.replicas)).sum();
-        let pace = if replaced.iter().all(|spec| one_by_one(spec)) { " one by one" } else { "" };
+        let pace = if replaced.iter().all(|spec| one_by_one(spec)) { " one at a time" } else { "" };
         head.push_str(&format!(", {} replaced{pace}", count(replicas, "replica")));
     }
     head.push_str(&format!(", {created} created, {removed} removed"));
     let mut lines = vec![Text::of(Ink::Bold, "Plan").and(Ink::Plain, format!(" (index {generation}): {head}"))];
     let of_cluster = (!settings.is_empty()).then(|| {
         let name = Text::of(Ink::Yellow, "~ cluster.toml");
-        vec![name, Text::plain(settings.join(", ")), Text::of(Ink::Dim, "the whole cluster's settings")]
+        vec![name, Text::plain(settings.join(", ")), Text::of(Ink::Dim, "cluster-wide settings")]
     });
     let of_services = changes.iter().filter_map(|(name, (what, spec))| row(name, what, *spec));
     let rows = of_cluster.into_iter().chain(of_services).collect();
@@ -49,9 +49,9 @@ pub fn plan(generation: Generation, changes: &Changes<'_>, settings: &[String]) 
 
 /// That some services stay without being in the files, if there are any.
 pub fn unlisted(names: &BTreeSet<ServiceName>) -> Option<Text> {
-    let (they, them) = if names.len() == 1 { ("it is", "it") } else { ("they are", "them") };
+    let them = if names.len() == 1 { "it" } else { "them" };
     let all = names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let text = format!("not in the files, left as {they}: {all} (`orca deploy --prune` removes {them})");
+    let text = format!("not in the files, left unchanged: {all} (`orca deploy --prune` removes {them})");
     (!names.is_empty()).then(|| Text::of(Ink::Yellow, text))
 }
 
@@ -63,7 +63,7 @@ pub fn taken_away(lost: &BTreeMap<ServiceName, BTreeSet<Allowance>>) -> Option<S
     let words = |wanted: &BTreeSet<Allowance>| wanted.iter().map(Allowance::as_str).collect::<Vec<_>>().join(", ");
     let each: Vec<String> = lost.iter().map(|(name, wanted)| format!("{name} ({})", words(wanted))).collect();
     let (is, it) =
-        if lost.len() == 1 { ("a service has", "it keeps running") } else { ("services have", "they keep running") };
+        if lost.len() == 1 { ("a service uses", "it keeps running") } else { ("services use", "they keep running") };
     Some(format!(
         "cluster.toml no longer allows host access that {is}: {}; {it}, but the next deploy will be refused",
         each.join(", ")
@@ -81,15 +81,13 @@ pub fn untrusted(hosts: &BTreeMap<String, Untrusted>) -> Vec<Text> {
     let line = |(why, hosts): (Untrusted, Vec<&str>)| {
         let what = match why {
             Untrusted::NoEmail => {
-                "no certificate is ordered. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of \
+                "no certificate is requested. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of \
                  the certificate authority; behind a proxy that has a certificate, set `tls = \"off\"`"
             }
             Untrusted::NotPublic => {
-                "public authorities certify no such name. Use a public domain, or give `tls` your own certificate"
+                "public CAs do not issue certificates for this name. Use a public domain, or set `tls` to your own certificate"
             }
-            Untrusted::Wildcard => {
-                "the certificate of a wildcard cannot be ordered yet. Give `tls` your own certificate"
-            }
+            Untrusted::Wildcard => "wildcard certificates cannot be requested yet. Set `tls` to your own certificate",
         };
         let mut names = hosts.iter().take(NAMED_MAX).copied().collect::<Vec<_>>().join(", ");
         if let more @ 1.. = hosts.len().saturating_sub(NAMED_MAX) {
@@ -116,7 +114,7 @@ fn opened(changes: &Changes<'_>) -> Vec<Text> {
             };
             if is_news {
                 let clients = match exposure.from.is_empty() {
-                    true => "every client; `from` can limit that".to_owned(),
+                    true => "all clients; use `from` to restrict access".to_owned(),
                     false => exposure.from.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
                 };
                 lines.push(Text::of(Ink::Yellow, format!("  {name} opens port {port} on every node, for {clients}")));
@@ -202,8 +200,8 @@ fn row(name: &ServiceName, what: &ServiceOutcome, spec: Option<&Service>) -> Opt
 /// When a job runs.
 fn job(spec: &Service) -> String {
     match spec.schedules.first() {
-        Some(schedule) => format!("a job, due `{}`", schedule.cron),
-        None => "a job, runs when asked".to_owned(),
+        Some(schedule) => format!("job, scheduled `{}`", schedule.cron),
+        None => "job, runs on demand".to_owned(),
     }
 }
 
@@ -267,7 +265,7 @@ fn strategy(strategy: Strategy) -> String {
         Strategy::Recreate => "stop old, then start new".to_owned(),
         Strategy::BlueGreen => "start all new, move all traffic at once, drain old".to_owned(),
         Strategy::Canary { weight } => {
-            format!("start one new, give it {weight}% of the requests, wait for `orca promote`")
+            format!("start one new replica, send it {weight}% of the requests, wait for `orca promote`")
         }
     }
 }
@@ -333,7 +331,7 @@ mod tests {
             (&old, (&ServiceOutcome::Removed, None)),
         ]);
         expect![[r#"
-            Plan (index 4182): 3 services, 3 replicas replaced one by one, 1 created, 1 removed
+            Plan (index 4182): 3 services, 3 replicas replaced one at a time, 1 created, 1 removed
               ~ shop/api  myorg/api:1.4.2 -> 1.4.3, env LEVEL changed  start new, move traffic, drain old
               + shop/db   postgres:17                                  1 replica
               - shop/old  no longer in the files                       drain and stop; volumes are kept
@@ -357,7 +355,7 @@ mod tests {
         let widened = ["allow_host /srv added".to_owned()];
         expect![[r#"
             Plan (index 4182): 0 services, 0 created, 0 removed
-              ~ cluster.toml  allow_host /srv added  the whole cluster's settings
+              ~ cluster.toml  allow_host /srv added  cluster-wide settings
         "#]]
         .assert_eq(&show(&plan(Generation(4182), &Changes::new(), &widened)));
         let nothing: Changes<'_> = BTreeMap::from([(&cron, (&same, None))]);
@@ -438,8 +436,8 @@ mod tests {
         let told = |names: &[&str]| unlisted(&names.iter().map(|text| name(text)).collect());
         assert!(told(&[]).is_none());
         expect![[r#"
-            not in the files, left as it is: shop/old (`orca deploy --prune` removes it)
-            not in the files, left as they are: shop/old, shop/older (`orca deploy --prune` removes them)
+            not in the files, left unchanged: shop/old (`orca deploy --prune` removes it)
+            not in the files, left unchanged: shop/old, shop/older (`orca deploy --prune` removes them)
         "#]]
         .assert_eq(&show(&[told(&["shop/old"]).unwrap(), told(&["shop/old", "shop/older"]).unwrap()]));
     }
@@ -453,9 +451,9 @@ mod tests {
             hosts(Untrusted::Wildcard, &["*.example.com"]),
         ];
         expect![[r#"
-            browsers will not trust a.example.com, b.example.com, c.example.com and 1 more: no certificate is ordered. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of the certificate authority; behind a proxy that has a certificate, set `tls = "off"`
-            browsers will not trust shop.test: public authorities certify no such name. Use a public domain, or give `tls` your own certificate
-            browsers will not trust *.example.com: the certificate of a wildcard cannot be ordered yet. Give `tls` your own certificate
+            browsers will not trust a.example.com, b.example.com, c.example.com and 1 more: no certificate is requested. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of the certificate authority; behind a proxy that has a certificate, set `tls = "off"`
+            browsers will not trust shop.test: public CAs do not issue certificates for this name. Use a public domain, or set `tls` to your own certificate
+            browsers will not trust *.example.com: wildcard certificates cannot be requested yet. Set `tls` to your own certificate
         "#]].assert_eq(&show(&untrusted(&all.concat().into_iter().collect())));
     }
 
@@ -467,7 +465,7 @@ mod tests {
             (name("pola/w"), BTreeSet::from([allowance("/srv/share")])),
             (name("shop/db"), BTreeSet::from([allowance("/srv/db"), allowance("network")])),
         ]);
-        expect![[r#"cluster.toml no longer allows host access that services have: pola/w (/srv/share), shop/db (/srv/db, network); they keep running, but the next deploy will be refused"#]]
+        expect![[r#"cluster.toml no longer allows host access that services use: pola/w (/srv/share), shop/db (/srv/db, network); they keep running, but the next deploy will be refused"#]]
             .assert_eq(&taken_away(&lost).unwrap());
     }
 }

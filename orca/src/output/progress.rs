@@ -1,5 +1,5 @@
-//! A rollout as it is watched: what is new in it, and what to draw while it goes on. Made from what the cluster reports
-//! and from nothing else, so killing the command line changes nothing.
+//! Displays the progress of a rollout, as a log of changes or as a redrawn block. It only reads the cluster's reports,
+//! so killing the CLI does not affect the rollout.
 
 mod ending;
 
@@ -21,7 +21,7 @@ use crate::moment;
 /// Which services start only when which others are ready.
 pub type Needs = BTreeMap<ServiceName, BTreeSet<ServiceName>>;
 
-/// One service's rollout, as far as it was seen.
+/// The observed state of one service's rollout.
 #[derive(Debug)]
 struct Track {
     awaited: Awaited,
@@ -45,7 +45,7 @@ struct Seen {
     gone: Option<Timestamp>,
 }
 
-/// All that one command waits for.
+/// Tracks all rollouts that one command waits for.
 #[derive(Debug)]
 pub struct Tracker {
     started: Timestamp,
@@ -165,12 +165,12 @@ impl Track {
                 && let Some(exit) = &replica.last_exit
             {
                 let how = if exit.out_of_memory {
-                    "was killed for its memory".to_owned()
+                    "ran out of memory and was killed".to_owned()
                 } else {
                     format!("exited with code {}", exit.code)
                 };
                 let span = moment::took(std::time::Duration::from_millis(exit.after_ms));
-                let last = exit.last_lines.last().map(|line| format!("; its last line: {line}")).unwrap_or_default();
+                let last = exit.last_lines.last().map(|line| format!("; last log line: {line}")).unwrap_or_default();
                 say(Some(replica), Ink::Red, format!("{how} after {span}{last}"));
             }
             if let (Some(service), Some(trouble)) = (service, &replica.trouble)
@@ -186,7 +186,7 @@ impl Track {
             let leaves = replica.leaving && before.is_none_or(|before| !before.leaving);
             let busy = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
             if leaves && !(first && before.is_none()) {
-                let text = if replica.once { "runs once, to its end".to_owned() } else { draining(busy) };
+                let text = if replica.once { "running to completion".to_owned() } else { draining(busy) };
                 say(Some(replica), Ink::Plain, text);
             }
             let seen = self.seen.entry(replica.id).or_insert_with(|| Seen {
@@ -213,7 +213,7 @@ impl Track {
             && !self.latest.as_ref().is_some_and(back)
         {
             let because = service.rollout.as_ref().and_then(|rollout| rollout.because.clone()).unwrap_or_default();
-            say(None, Ink::Red, format!("going back to {}: {because}", service.revision));
+            say(None, Ink::Red, format!("rolling back to {}: {because}", service.revision));
         }
         // Of one that is removed, the last that was seen stays.
         if let Some(service) = service {
@@ -250,7 +250,7 @@ impl Track {
         if let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.back) {
             let because = rollout.because.clone().unwrap_or_default();
             lines.push(
-                Text::of(Ink::Yellow, format!("{}going back to {}: ", " ".repeat(indent), service.revision))
+                Text::of(Ink::Yellow, format!("{}rolling back to {}: ", " ".repeat(indent), service.revision))
                     .and(Ink::Plain, because),
             );
         }
@@ -275,7 +275,7 @@ fn new_replica_news(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut say
     if let Some(reason) = &now.unasked
         && before.is_none_or(|before| before.unasked.is_none())
     {
-        say(Ink::Yellow, format!("uses the node's copy of the image, which could not be pulled: {reason}"));
+        say(Ink::Yellow, format!("using the node's cached image because the pull failed: {reason}"));
     }
     let phase = before.map(|before| before.phase);
     if phase == Some(now.phase) {
@@ -284,7 +284,7 @@ fn new_replica_news(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut say
     match now.phase {
         Phase::Ready if now.once => say(Ink::Plain, "running".to_owned()),
         Phase::Ready => say(Ink::Green, ready_words(now)),
-        Phase::Unknown => say(Ink::Yellow, "its node is silent".to_owned()),
+        Phase::Unknown => say(Ink::Yellow, "its node is unreachable".to_owned()),
         Phase::Unready => say(Ink::Red, "no longer ready".to_owned()),
         Phase::Pulling | Phase::Starting => {
             let word = phase_word(now.phase);
@@ -497,7 +497,7 @@ mod tests {
         story.push_str(&show(&tracker.draw(&screen())));
         story.push_str(&show(&tracker.heartbeat(&screen())));
         expect![[r#"
-            shop/worker r9 on n1: exited with code 1 after 0.3s; its last line: no DATABASE_URL
+            shop/worker r9 on n1: exited with code 1 after 0.3s; last log line: no DATABASE_URL
               n1  backing off: it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
               waiting for r9 to become ready, 41s so far; times out after 2m
             shop/worker: still waiting after 41s: for r9 to become ready, 41s so far; times out after 2m
@@ -508,7 +508,7 @@ mod tests {
         let stopped = tracker.explain(Failure::new(Exit::TimedOut, "not settled after 41s"), &screen());
         expect![[r#"
             error: not settled after 41s
-              why   shop/worker waits for r9 to become ready, 41s so far; times out after 2m
+              why   shop/worker is waiting for r9 to become ready, 41s so far; times out after 2m
                     shop/worker: it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
               logs  no DATABASE_URL
               fix   read its last lines for the reason; more with `orca logs shop/worker`

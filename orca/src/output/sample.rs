@@ -1,4 +1,4 @@
-//! A small world to look at in tests: a shop with an API that is being updated and a worker that crashes.
+//! Sample data for tests: a shop with an API that is being updated and a worker that crashes.
 
 use jiff::tz::TimeZone;
 use std::collections::BTreeMap;

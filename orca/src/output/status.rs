@@ -1,4 +1,4 @@
-//! What `status`, `ps`, `nodes` and `top` show.
+//! The output of `status`, `ps`, `nodes` and `top`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -67,7 +67,8 @@ fn outdated_secrets(service: &ServiceStatus) -> Option<Text> {
 /// What a node cannot write, though all that runs there goes on.
 fn unwritten(node: &NodeStatus) -> Vec<Text> {
     let Some(facts) = &node.facts else { return Vec::new() };
-    let ledger = facts.fault.iter().map(|fault| format!("its ledger, so nothing new starts there: {fault}"));
+    let ledger =
+        facts.fault.iter().map(|fault| format!("its local state file, so no new replicas start on it: {fault}"));
     let all = ledger.chain(facts.unwritten.iter().cloned());
     all.map(|what| Text::of(Ink::Yellow, format!("  {} cannot write {what}", node.name))).collect()
 }
@@ -261,7 +262,7 @@ pub fn nodes(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
 pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     let rows = nodes.iter().map(|node| {
         let heard =
-            node.last_heard.map_or_else(|| "never heard".to_owned(), |at| format!("heard {} ago", screen.ago(at)));
+            node.last_heard.map_or_else(|| "never seen".to_owned(), |at| format!("seen {} ago", screen.ago(at)));
         let mut row = vec![
             Text::plain(node.name.clone()),
             condition(screen, node),
@@ -288,8 +289,8 @@ fn condition(screen: &Screen, node: &NodeStatus) -> Text {
             (Ink::Yellow, "restarting".to_owned())
         }
         NodeCondition::Alive => (Ink::Green, "alive".to_owned()),
-        NodeCondition::Suspect => (Ink::Yellow, format!("silent for {}", heard(screen, node))),
-        NodeCondition::Dead => (Ink::Red, format!("dead, silent for {}", heard(screen, node))),
+        NodeCondition::Suspect => (Ink::Yellow, unreachable(screen, node)),
+        NodeCondition::Dead => (Ink::Red, format!("dead, {}", unreachable(screen, node))),
         NodeCondition::Unheard => (Ink::Yellow, "no report yet".to_owned()),
     };
     let duty = match (node.duty, node.replicas) {
@@ -323,8 +324,8 @@ fn labels(facts: &Facts) -> Text {
     Text::of(Ink::Dim, labels.join(" "))
 }
 
-fn heard(screen: &Screen, node: &NodeStatus) -> String {
-    node.last_heard.map_or_else(|| "ever".to_owned(), |at| screen.ago(at))
+fn unreachable(screen: &Screen, node: &NodeStatus) -> String {
+    node.last_heard.map_or_else(|| "unreachable".to_owned(), |at| format!("unreachable for {}", screen.ago(at)))
 }
 
 /// One service in detail.
@@ -436,7 +437,8 @@ pub fn diagnosis(found: &Diagnosis) -> Vec<Text> {
 fn port_traffic(traffic: &PortTraffic) -> Text {
     let mut text = Text::plain(count(traffic.connections.saturating_add(traffic.forwarded), "connection"));
     if traffic.packets > 0 {
-        let packets = format!(", {} and {} by the kernel", count(traffic.packets, "packet"), megabytes(traffic.bytes));
+        let packets =
+            format!(", {} and {} forwarded by the kernel", count(traffic.packets, "packet"), megabytes(traffic.bytes));
         text = text.and(Ink::Dim, packets);
     }
     for (reason, dropped) in traffic.drops.iter().filter(|(_, dropped)| **dropped > 0) {
@@ -453,16 +455,16 @@ fn schedule(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Text {
         text = text.and(Ink::Dim, format!(", next {}", date(next)));
     }
     if let Some(Run { due, replica }) = &record.run {
-        return text.and(Ink::Cyan, format!(", that of {} is on {replica}", date(*due)));
+        return text.and(Ink::Cyan, format!(", the run due {} is running on {replica}", date(*due)));
     }
     let Some(LastRun { due, replica: _, ending }) = &record.last else { return text };
     let (ink, how) = match ending {
-        RunEnding::Done => (Ink::Dim, "done".to_owned()),
+        RunEnding::Done => (Ink::Dim, "succeeded".to_owned()),
         RunEnding::Failed { reason } => (Ink::Red, format!("failed: {reason}")),
         RunEnding::Skipped { reason } => (Ink::Yellow, format!("skipped: {reason}")),
         RunEnding::Unknown { reason } => (Ink::Yellow, format!("unknown: {reason}")),
     };
-    text.and(Ink::Plain, format!(", that of {} ", date(*due))).and(ink, how)
+    text.and(Ink::Plain, format!(", the run due {} ", date(*due))).and(ink, how)
 }
 
 fn digest_text(digest: Option<&str>) -> String {
@@ -520,7 +522,7 @@ pub fn phase(replica: &ReplicaStatus) -> (Ink, String) {
     let word = match replica.phase {
         Phase::Ready if replica.once => "running once",
         Phase::Ready if replica.leaving => "draining",
-        Phase::Unknown => "unknown, its node is silent",
+        Phase::Unknown => "unknown, node unreachable",
         phase => phase_word(phase),
     };
     (ink, replica.pulling.map_or_else(|| word.to_owned(), |pulling| pulling.to_string()))
@@ -561,10 +563,12 @@ fn restarts(replica: &ReplicaStatus) -> Text {
 pub fn waits(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<String> {
     let forward = service.rollout.as_ref().filter(|rollout| !rollout.back);
     let words = |reason: &Waiting| {
-        let Waiting::ForReady { replica, trouble, .. } = reason else { return waiting(screen, nodes, reason) };
+        let Waiting::ForReady { replica, trouble, .. } = reason else {
+            return waiting(screen, nodes, &service.replicas, reason);
+        };
         let replica = service.replicas.iter().find(|known| known.id == *replica);
         let Some((rollout, replica)) = forward.zip(replica).filter(|(rollout, it)| it.placed >= rollout.started) else {
-            return waiting(screen, nodes, reason);
+            return waiting(screen, nodes, &service.replicas, reason);
         };
         if replica.phase == Phase::Pulling && trouble.is_none() {
             let what = if service.module { "module" } else { "image" };
@@ -573,7 +577,7 @@ pub fn waits(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> 
         // As the rollout counts it.
         let since = replica.placed + Duration::from_millis(replica.pulled.map_or(0, |pulled| pulled.millis));
         let reason = Waiting::ForReady { replica: replica.id, since, trouble: trouble.clone() };
-        let text = waiting(screen, nodes, &reason);
+        let text = waiting(screen, nodes, &service.replicas, &reason);
         match rollout.ready_timeout_secs {
             _ if replica.phase == Phase::Pulling => text,
             0 => text,
@@ -583,9 +587,12 @@ pub fn waits(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> 
     service.waiting.iter().map(words).collect()
 }
 
-fn waiting(screen: &Screen, nodes: &[NodeStatus], waiting: &Waiting) -> String {
-    let named =
-        |id: &NodeId| nodes.iter().find(|node| node.id == *id).map_or_else(|| id.to_string(), |node| node.name.clone());
+fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], waiting: &Waiting) -> String {
+    // An id would be mistaken for the name of another node, so a node whose name is unknown is not identified.
+    let named = |id: NodeId| {
+        let listed = nodes.iter().find(|node| node.id == id).map(|node| &node.name);
+        listed.or_else(|| replicas.iter().find(|replica| replica.node == id).map(|replica| &replica.node_name))
+    };
     match waiting {
         Waiting::ForReady { replica, since, trouble } => {
             let mut text = format!("for {replica} to become ready, {} so far", screen.ago(*since));
@@ -595,28 +602,31 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], waiting: &Waiting) -> String {
             if let Some(at) = trouble.as_ref().and_then(|trouble| trouble.retry_at) {
                 let left = at.since(screen.now);
                 if left > Duration::ZERO {
-                    text.push_str(&format!("; next try in {}", moment::took(left)));
+                    text.push_str(&format!("; retrying in {}", moment::took(left)));
                 }
             }
             text
         }
         Waiting::ForRoom { refused } => {
-            let reasons: Vec<String> = refused.iter().map(|(node, why)| format!("{}: {why}", named(node))).collect();
+            let reasons: Vec<String> = refused
+                .iter()
+                .map(|(node, why)| named(*node).map_or_else(|| why.to_string(), |name| format!("{name}: {why}")))
+                .collect();
             match reasons.as_slice() {
-                [] => "for a node it could run on: there is none".to_owned(),
-                reasons => format!("for room on a node ({})", reasons.join("; ")),
+                [] => "for an eligible node: none exists".to_owned(),
+                reasons => format!("for capacity on a node ({})", reasons.join("; ")),
             }
         }
-        Waiting::ForNode { node, last_heard } => match last_heard {
-            Some(at) => format!(
-                "for node {}, silent for {}; another replica cannot take what it holds",
-                named(node),
-                screen.ago(*at)
-            ),
-            None => format!("for the first report of node {}; another replica cannot take what it holds", named(node)),
-        },
+        Waiting::ForNode { node, last_heard } => {
+            let node = named(*node).map_or_else(|| "its node".to_owned(), |name| format!("node {name}"));
+            let awaited = match last_heard {
+                Some(at) => format!("{node}, unreachable for {}", screen.ago(*at)),
+                None => format!("the first report of {node}"),
+            };
+            format!("for {awaited}; no other replica can take over its resources")
+        }
         Waiting::ForDependency { service } => format!("for `{service}`, on which it depends, to become ready"),
-        Waiting::ForAttempt { number } => format!("for attempt {number} to end"),
+        Waiting::ForAttempt { number } => format!("for attempt {number} to finish"),
         Waiting::ForDrain { replica, in_flight, until } => {
             let left = until.since(screen.now).as_secs();
             format!("for {replica} to finish {}, at most {left}s more", count(*in_flight, "connection"))
@@ -632,15 +642,15 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], waiting: &Waiting) -> String {
             if *until <= screen.now && requests < requests_min =>
         {
             format!(
-                "for the verdict on {revision}: too few requests, {requests} of {requests_min}; it gets {weight}% of the \
-                 requests; send more, or run `orca promote` or `orca rollback`"
+                "for the evaluation of {revision}: too few requests, {requests} of {requests_min}; it gets {weight}% of \
+                 the requests; send more, or run `orca promote` or `orca rollback`"
             )
         }
         Waiting::ForMeasurement { revision, weight, until, requests, .. } => {
             let left = until.since(screen.now).as_secs();
             let answered = count(*requests, "request");
             format!(
-                "for the verdict on {revision}, due in {left}s; it gets {weight}% of the requests, {answered} so far"
+                "for the evaluation of {revision}, due in {left}s; it gets {weight}% of the requests, {answered} so far"
             )
         }
     }
@@ -649,7 +659,7 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], waiting: &Waiting) -> String {
 /// What keeps a replica, in a few words; `orca why` has the rest.
 pub fn cause(cause: &Cause) -> String {
     match cause {
-        Cause::NoEngine { .. } => "no Docker engine answers".to_owned(),
+        Cause::NoEngine { .. } => "the Docker engine is not responding".to_owned(),
         Cause::ImageMissing { image, present: false } => format!("image {image} does not exist"),
         Cause::ImageMissing { image, present: true } => format!("image {image} is not in its registry"),
         Cause::ImageGone { image, .. } => format!("the earlier image of {image} no longer exists"),
@@ -660,14 +670,14 @@ pub fn cause(cause: &Cause) -> String {
         Cause::NoSuchCommand { command, .. } => format!("`{command}` cannot be run"),
         Cause::SecretMissing { name } => format!("secret {name} is not set"),
         Cause::TooLong(too_long) => too_long.to_string(),
-        Cause::PortTaken { port, by } => format!("port {port} is taken by {by}"),
+        Cause::PortTaken { port, by } => format!("port {port} is in use by {by}"),
         Cause::VolumeBusy { volume, by } => format!("volume {volume} is in use by {by}"),
         Cause::VolumeMissing { location } => format!("{location} is missing"),
         Cause::DiskFull { .. } => "the disk is full".to_owned(),
         Cause::Refused { .. } => "the engine refuses to start it".to_owned(),
         Cause::Unreadable { .. } => "the engine cannot inspect its container".to_owned(),
         Cause::ModuleInvalid { .. } => "its module cannot be run".to_owned(),
-        Cause::ModuleMissing { .. } => "no control node has its module".to_owned(),
+        Cause::ModuleMissing { .. } => "no server has its module".to_owned(),
         Cause::Exited => "it exited".to_owned(),
         Cause::Vanished | Cause::Lost => "its container was removed".to_owned(),
         Cause::Disconnected { network, .. } => format!("its container was disconnected from the network {network}"),
@@ -793,7 +803,7 @@ mod tests {
         status.services[1].backups = vec![shared, sample::unbacked("shop/files")];
         let shown = show(&cluster(&screen(), &status));
         let lines: Vec<&str> = shown.lines().filter(|line| line.contains("backup")).collect();
-        assert_eq!(lines, ["  backups fail for 2 volumes: `orca backup list` says why"]);
+        assert_eq!(lines, ["  backups are failing for 2 volumes: see `orca backup list` for details"]);
     }
 
     #[test]
@@ -820,16 +830,16 @@ mod tests {
         let nodes = [first, agent, learner];
         expect![[r#"
             nodes
-              n1  alive            server, leads    127.0.0.1:6880  4 replicas  heard 0s ago  orca   Docker 29.1
-              n2  alive, draining  agent            10.0.0.6        4 replicas  heard 0s ago  orca   Docker 29.1
-              n3  silent for 5s    server, no vote  127.0.0.1:6880  4 replicas  heard 5s ago
+              n1  alive               server, leads    127.0.0.1:6880  4 replicas  seen 0s ago  orca   Docker 29.1
+              n2  alive, draining     agent            10.0.0.6        4 replicas  seen 0s ago  orca   Docker 29.1
+              n3  unreachable for 5s  server, no vote  127.0.0.1:6880  4 replicas  seen 5s ago
         "#]]
         .assert_eq(&format!("nodes\n{}", show(&members(&Screen { width: 130, ..screen() }, &nodes))));
         expect![[r#"
             nodes
-              n1  alive            server, leads    127.0.0.1:6880  4 replicas  Docker 29.1
-              n2  alive, draining  agent            10.0.0.6        4 replicas  Docker 29.1
-              n3  silent for 5s    server, no vote  127.0.0.1:6880  4 replicas
+              n1  alive               server, leads    127.0.0.1:6880  4 replicas
+              n2  alive, draining     agent            10.0.0.6        4 replicas
+              n3  unreachable for 5s  server, no vote  127.0.0.1:6880  4 replicas
         "#]]
         .assert_eq(&format!("nodes\n{}", show(&members(&Screen { width: 80, ..screen() }, &nodes))));
     }
@@ -867,9 +877,9 @@ mod tests {
         let lines: Vec<Text> = records.iter().map(|record| schedule(&screen(), "* * * * *", record)).collect();
         expect![[r#"
             * * * * *, next 2026-01-31 14:02:11
-            * * * * *, next 2026-01-31 14:02:11, that of 2026-01-31 14:01:11 is on r1
-            * * * * *, next 2026-01-31 14:02:11, that of 2026-01-31 14:01:11 done
-            * * * * *, next 2026-01-31 14:02:11, that of 2026-01-31 14:01:11 failed: exit code 1
+            * * * * *, next 2026-01-31 14:02:11, the run due 2026-01-31 14:01:11 is running on r1
+            * * * * *, next 2026-01-31 14:02:11, the run due 2026-01-31 14:01:11 succeeded
+            * * * * *, next 2026-01-31 14:02:11, the run due 2026-01-31 14:01:11 failed: exit code 1
         "#]]
         .assert_eq(&show(&lines));
     }
@@ -881,9 +891,9 @@ mod tests {
         api.replicas[1].phase = Phase::Pulling;
         api.replicas[1].pulling = Some(Pulling { bytes: 12_400_000, total: Some(80_100_000) });
         expect![[r#"
-            shop/api  r1  n1  v5  unknown, its node is silent  172.18.0.4:8080  0.12 CPU, 48Mi  1s
-            shop/api  r2  n1  v5  pulling 12.4 of 80.1 MB      172.18.0.4:8080  0.12 CPU, 48Mi  1s
-            shop/api  r3  n1  v5  ready                        172.18.0.4:8080  0.12 CPU, 48Mi  1s
+            shop/api  r1  n1  v5  unknown, node unreachable  172.18.0.4:8080  0.12 CPU, 48Mi  1s
+            shop/api  r2  n1  v5  pulling 12.4 of 80.1 MB    172.18.0.4:8080  0.12 CPU, 48Mi  1s
+            shop/api  r3  n1  v5  ready                      172.18.0.4:8080  0.12 CPU, 48Mi  1s
         "#]]
         .assert_eq(&show(&replicas(&screen(), &[api], true)));
     }
@@ -939,21 +949,21 @@ mod tests {
             measured(sample::NOW, 7),
         ];
         let nodes = [sample::node()];
-        let text: Vec<String> = reasons.iter().map(|reason| waiting(&screen(), &nodes, reason)).collect();
+        let text: Vec<String> = reasons.iter().map(|reason| waiting(&screen(), &nodes, &[], reason)).collect();
         expect![[r#"
             for r7 to become ready, 12s so far
-            for room on a node (n1: memory: 1Gi needed, 256Mi of 2Gi unreserved)
-            for a node it could run on: there is none
-            for node n2, silent for 1m 30s; another replica cannot take what it holds
+            for capacity on a node (n1: memory: 1Gi needed, 256Mi of 2Gi unreserved)
+            for an eligible node: none exists
+            for its node, unreachable for 1m 30s; no other replica can take over its resources
             for `db`, on which it depends, to become ready
-            for attempt 4 to end
+            for attempt 4 to finish
             for r3 to finish 31 connections, at most 20s more
             for r3 to stop
             for the proxies to apply the new routes
             for shop/cart to become ready and take over shop.example.com/cart/*
             for your decision: v5 gets 20% of the requests; `orca promote` or `orca rollback`
-            for the verdict on v5, due in 250s; it gets 20% of the requests, 1,200 requests so far
-            for the verdict on v5: too few requests, 7 of 20; it gets 20% of the requests; send more, or run `orca promote` or `orca rollback`"#]]
+            for the evaluation of v5, due in 250s; it gets 20% of the requests, 1,200 requests so far
+            for the evaluation of v5: too few requests, 7 of 20; it gets 20% of the requests; send more, or run `orca promote` or `orca rollback`"#]]
         .assert_eq(&text.join("\n"));
     }
 }

@@ -1,5 +1,5 @@
-//! Text with colours and a known width. Screens are built from it as values, so that a test can look at one without a
-//! terminal, and so that what came from elsewhere can never move the cursor.
+//! Styled text with a known display width. Output is built from these values so that tests need no terminal, and so
+//! that untrusted text cannot inject control sequences.
 
 use std::fmt::Write as _;
 
@@ -112,7 +112,7 @@ impl Text {
     }
 }
 
-/// Which side the cells of a column keep to.
+/// The alignment of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     Left,

@@ -1,4 +1,4 @@
-//! What `why` says: the cause, what was seen, what to do.
+//! The output of `why`: the cause, the evidence and the fix.
 
 use orca_cluster::status::{ServiceState, ServiceStatus};
 use orca_cluster::waiting::Waiting;

@@ -1,4 +1,4 @@
-//! What can be typed after a colon, and how it is completed.
+//! Parses and completes the commands that are typed after a colon.
 
 use orca_cluster::id::ServiceName;
 
@@ -8,7 +8,7 @@ use crate::model::Model;
 use crate::page::Page;
 use crate::view::{Of, View};
 
-/// What a line means.
+/// A parsed command line.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Command {
     Nothing,
@@ -76,15 +76,15 @@ impl Model {
                     let known = WORDS.iter().map(|word| word.word).filter(|word| self.offers(word));
                     let hint = orca_cluster::spec::toml::suggestion(first, known);
                     Command::Wrong(format!(
-                        "there is no `{first}`: {}",
-                        hint.unwrap_or_else(|| "? lists all".to_owned())
+                        "unknown command `{first}`: {}",
+                        hint.unwrap_or_else(|| "press ? for help".to_owned())
                     ))
                 }
             };
         };
         let service = || match rest.first().filter(|text| text.parse::<u32>().is_err()) {
             Some(name) => self.named(name),
-            None => self.target().map(|(service, _)| service).ok_or_else(|| format!("write {first} SERVICE")),
+            None => self.target().map(|(service, _)| service).ok_or_else(|| format!("usage: {first} SERVICE")),
         };
         let change = |change: Change| service().map_or_else(Command::Wrong, |service| Command::Change(service, change));
         let open =
@@ -110,11 +110,11 @@ impl Model {
             "rm" => change(Change::Remove),
             "scale" => match rest.last().and_then(|last| last.parse().ok()) {
                 Some(replicas) => change(Change::Scale(replicas)),
-                None => Command::Wrong("write scale NUMBER, or scale SERVICE NUMBER".to_owned()),
+                None => Command::Wrong("usage: scale NUMBER, or scale SERVICE NUMBER".to_owned()),
             },
             "help" => Command::Open(View::Help),
             "quit" => Command::Quit,
-            _ => Command::Wrong(format!("there is no `{first}` here")),
+            _ => Command::Wrong(format!("`{first}` is not available here")),
         }
     }
 
@@ -130,7 +130,7 @@ impl Model {
         match found.as_slice() {
             [one] => Ok((*one).clone()),
             [] => Err(format!("there is no service `{text}`")),
-            [first, ..] => Err(format!("several projects have a service `{text}`; write {first} for one")),
+            [first, ..] => Err(format!("several projects have a service `{text}`; use a full name such as {first}")),
         }
     }
 

@@ -1,4 +1,4 @@
-//! One frame. From top to bottom: the cluster, the view, its rows, what there is to say, and the keys.
+//! Renders one frame. From top to bottom: cluster header, view title, rows, notice and key hints.
 
 use orca_cluster::human::{age, count, grouped};
 use ratatui::Frame;
@@ -22,7 +22,7 @@ const TITLE_FROM: u16 = 8;
 const DETAIL_FROM: u16 = 16;
 const DETAIL: u16 = 2;
 
-/// Where what is. Empty where there is no room.
+/// The layout of a frame. An area is empty if it does not fit.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Areas {
     header: Rect,
@@ -109,7 +109,7 @@ fn header(model: &Model, buffer: &mut Buffer, area: Rect) {
         spans.push(Span::styled(format!("  {nodes}, {}", count(model.services.len() as u64, "service")), DIM));
         match model.troubled() {
             0 => {}
-            troubled => spans.push(Span::styled(format!("  {troubled} in trouble"), RED)),
+            troubled => spans.push(Span::styled(format!("  {troubled} unhealthy"), RED)),
         }
     } else {
         spans.push(Span::styled("  connecting", DIM));
@@ -147,7 +147,7 @@ fn title(model: &Model, buffer: &mut Buffer, area: Rect) {
         View::Webhooks => "Webhooks".to_owned(),
         View::Logs(of) => {
             let replica = of.replica.map(|replica| format!("/{replica}")).unwrap_or_default();
-            let past = if of.past { ", with replicas that are gone" } else { "" };
+            let past = if of.past { ", including past replicas" } else { "" };
             format!("Logs of {}{replica}{past}", of.service)
         }
         // Their first line names the service.
@@ -158,9 +158,9 @@ fn title(model: &Model, buffer: &mut Buffer, area: Rect) {
     };
     let mut spans = vec![Span::styled(name, CYAN)];
     let more = match &place.view {
-        View::Logs(_) if model.log.ended.is_some() => "  to the end".to_owned(),
+        View::Logs(_) if model.log.ended.is_some() => "  ended".to_owned(),
         View::Logs(_) if model.log.is_followed() => "  following".to_owned(),
-        View::Logs(_) => "  stopped here; G follows again".to_owned(),
+        View::Logs(_) => "  paused; press G to follow".to_owned(),
         view if view.is_table() => format!("  {}", grouped(model.items().len() as u64)),
         _ => String::new(),
     };
@@ -223,7 +223,7 @@ fn logs(model: &Model, buffer: &mut Buffer, area: Rect) {
     if rows.is_empty() {
         let text = match &model.log.ended {
             Some(why) => why.clone(),
-            None if model.log.len() > 0 => format!("no line has `{}`", model.place().filter),
+            None if model.log.len() > 0 => format!("no lines match `{}`", model.place().filter),
             None => "no lines yet".to_owned(),
         };
         return lines(buffer, area, wrap(&Line::from(Span::styled(text, DIM)), width).iter());
@@ -320,24 +320,24 @@ fn keys(model: &Model) -> Vec<(&'static str, &'static str)> {
 
 pub(crate) fn help(model: &Model) -> Vec<Line<'static>> {
     let mut rows: Vec<(&str, &str)> = vec![
-        ("enter", "open what is selected; from a service on to its replicas, from a replica to its logs"),
-        ("esc, q", "back; in the first view, q quits"),
+        ("enter", "open the selection: a service, then its replicas, then logs"),
+        ("esc, q", "go back; q quits in the first view"),
         ("j k g G", "down, up, first, last; arrows and page keys too"),
-        ("/", "show only what has this text"),
+        ("/", "filter by text"),
         ("l", "logs of all replicas, or of the selected one"),
-        ("p", "logs with those of replicas that are gone"),
-        ("d", "why the service is as it is, and what to do"),
+        ("p", "logs, including those of past replicas"),
+        ("d", "diagnose the service and suggest a fix"),
     ];
     if model.may_change() {
         rows.extend([
-            ("s", "a shell in a replica"),
-            ("y", "the service's specification"),
-            ("r", "restart the service, after a question"),
-            ("ctrl-d", "remove the service, after a question"),
+            ("s", "open a shell in a replica"),
+            ("y", "show the service's specification"),
+            ("r", "restart the service, after confirmation"),
+            ("ctrl-d", "remove the service, after confirmation"),
         ]);
     }
     rows.extend([
-        ("N S R P E C M A", "sort by name, state, requests, p99, errors, CPU, memory, age; again: backwards"),
+        ("N S R P E C M A", "sort by name, state, requests, p99, errors, CPU, memory, age; repeat to reverse"),
         ("w t", "in logs: wrap long lines, show times"),
         (":services", "also :replicas :rollouts :nodes :events :secrets :certs :webhooks"),
         (":logs NAME", "also :why :history, and a service's name alone; tab completes"),

@@ -1,4 +1,4 @@
-//! What keys do. Those of k9s, where it has one for the same thing.
+//! Key bindings. They follow k9s where it has an equivalent.
 
 use orca_cluster::human::count;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
@@ -32,7 +32,7 @@ impl Model {
                 vec![Intent::Change(service, change)]
             }
             Mode::Ask(..) => {
-                self.say("nothing was done", false);
+                self.say("cancelled", false);
                 Vec::new()
             }
         };
@@ -181,13 +181,13 @@ impl Model {
         let known = self.service(&service);
         let replicas = count(known.map_or(0, |known| known.replicas.len() as u64), "replica");
         let question = match change {
-            Change::Restart => format!("Restart {service}, its {replicas} one after the other?"),
+            Change::Restart => format!("Restart {service} ({replicas}, one at a time)?"),
             Change::Redeploy => format!("Pull the image of {service} again and replace its {replicas}?"),
             Change::Stop => format!("Stop {service} and its {replicas}?"),
             Change::Start => format!("Start {service}?"),
             Change::Scale(to) => format!("Scale {service} to {}?", count(to, "replica")),
-            Change::Promote => format!("Let the canary of {service} take over?"),
-            Change::Rollback => format!("Roll {service} back to the revision before?"),
+            Change::Promote => format!("Promote the canary of {service}?"),
+            Change::Rollback => format!("Roll {service} back to the previous revision?"),
             Change::Remove => format!("Remove {service} and its {replicas} (its volumes are kept)?"),
         };
         self.mode = Mode::Ask(question, service, change);

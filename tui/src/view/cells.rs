@@ -1,4 +1,5 @@
-//! What stands in the columns of each view. The last says what is wrong, if anything is: one always sees why.
+//! The cell contents of each view. The last column shows the error, if there is one, so that the cause is always
+//! visible.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -72,7 +73,7 @@ impl<'a> Item<'a> {
                 cells.push(text(PLAIN, format!("{} of {}", facts.memory_available, facts.memory)));
                 cells.push(text(PLAIN, facts.disk_available.to_string()));
                 cells.push(match (&facts.fault, facts.unwritten.first(), &facts.containers) {
-                    (Some(fault), _, _) => text(YELLOW, clean(&format!("cannot write its ledger: {fault}"))),
+                    (Some(fault), _, _) => text(YELLOW, clean(&format!("cannot write its local state file: {fault}"))),
                     (None, Some(what), _) => text(YELLOW, clean(&format!("cannot write {what}"))),
                     (None, None, Engine::Unreachable { reason }) => {
                         text(YELLOW, clean(&format!("no Docker: {reason}")))

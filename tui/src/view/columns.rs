@@ -1,5 +1,6 @@
-//! How columns share the width: the first is as wide as its longest name, the last has what is left, and in between the
-//! widths are fixed, so that nothing moves while numbers change. Where there is no room, columns go, the least needed first.
+//! Column layout. The first column fits its longest name and the last takes the remaining width. The others have fixed
+//! widths, so that nothing moves when numbers change. On a narrow terminal, the least important columns are dropped
+//! first.
 
 use super::{Sort, View};
 
@@ -48,7 +49,7 @@ const SERVICES: &[Column] = &[
     by(right("CPU", 5, 8), Sort::Cpu),
     by(right("MEMORY", 7, 7), Sort::Memory),
     by(right("AGE", 4, 3), Sort::Age),
-    left("WHAT RUNS, OR WHY NOT", 0, 0),
+    left("SOURCE OR ERROR", 0, 0),
 ];
 
 const REPLICAS: &[Column] = &[
@@ -61,7 +62,7 @@ const REPLICAS: &[Column] = &[
     right("BUSY", 5, 6),
     right("RESTARTS", 8, 3),
     by(right("AGE", 4, 1), Sort::Age),
-    left("ADDRESS, OR WHAT IS WRONG", 0, 0),
+    left("ADDRESS OR ERROR", 0, 0),
 ];
 
 const ROLLOUTS: &[Column] = &[
@@ -69,8 +70,8 @@ const ROLLOUTS: &[Column] = &[
     left("STATE", 13, 2),
     left("REVISION", 11, 4),
     left("NEW REPLICAS", 16, 1),
-    right("FOR", 4, 3),
-    left("WAITS FOR, OR HOW IT ENDED", 0, 0),
+    right("AGE", 4, 3),
+    left("STATUS OR RESULT", 0, 0),
 ];
 
 const NODES: &[Column] = &[
@@ -84,14 +85,13 @@ const NODES: &[Column] = &[
     left("ADDRESS, VERSION, LABELS", 0, 6),
 ];
 
-const EVENTS: &[Column] =
-    &[left("AGE", 4, 0), left("WHAT", 18, 0), left("SERVICE", 24, 1), left("HOW, AND BY WHOM", 0, 0)];
+const EVENTS: &[Column] = &[left("AGE", 4, 0), left("EVENT", 18, 0), left("SERVICE", 24, 1), left("DETAILS", 0, 0)];
 
 const SECRETS: &[Column] =
     &[left("SECRET", 40, 0), right("VERSION", 7, 2), right("SET", 4, 1), left("BY", 14, 3), left("USED BY", 0, 1)];
 
 const CERTIFICATES: &[Column] =
-    &[left("HOST", 44, 0), right("LEFT", 7, 0), left("ISSUER", 28, 1), left("WHAT IS WRONG, OR NEXT", 0, 0)];
+    &[left("HOST", 44, 0), right("LEFT", 7, 0), left("ISSUER", 28, 1), left("STATUS", 0, 0)];
 
 const WEBHOOKS: &[Column] = &[
     left("WEBHOOK", 24, 0),
@@ -172,10 +172,10 @@ mod tests {
             shown.map(|(column, _)| column.head).collect::<Vec<_>>().join(" ")
         };
         expect_test::expect![[r#"
-            160: SERVICE STATE READY REQ/S P99 5XX CPU MEMORY AGE WHAT RUNS, OR WHY NOT
-            80: SERVICE STATE READY REQ/S AGE WHAT RUNS, OR WHY NOT
-            40: SERVICE WHAT RUNS, OR WHY NOT
-            20: SERVICE WHAT RUNS, OR WHY NOT
+            160: SERVICE STATE READY REQ/S P99 5XX CPU MEMORY AGE SOURCE OR ERROR
+            80: SERVICE STATE READY REQ/S AGE SOURCE OR ERROR
+            40: SERVICE SOURCE OR ERROR
+            20: SERVICE SOURCE OR ERROR
         "#]]
         .assert_eq(&[160, 80, 40, 20].map(|width| format!("{width}: {}\n", heads(width))).concat());
         (0..200).for_each(|width| drop(heads(width)));

@@ -1,4 +1,4 @@
-//! Clusters to look at: a small one where something is wrong, and the largest there is. The bench looks at them, too.
+//! Sample clusters for tests and benchmarks: a small one with a failing service, and one of the maximum size.
 
 #![allow(dead_code, reason = "not all that look at this world need everything of it")]
 

@@ -219,7 +219,7 @@ pub fn open(needs: &[Need], rules: &[Rule]) -> Result<(), Failure> {
 pub fn remove(is_selected: impl Fn(&Rule) -> bool) -> Result<usize, Failure> {
     let (selected, others): (Vec<Rule>, Vec<Rule>) = recorded()?.into_iter().partition(is_selected);
     for rule in &selected {
-        let manual = format!("start the firewall and repeat this, or remove the rule yourself and delete {RECORD}");
+        let manual = format!("start the firewall and try again, or remove the rule manually and delete {RECORD}");
         rule.apply(Change::Remove).map_err(|failure| failure.fix(manual))?;
     }
     record(&others)?;
@@ -235,7 +235,7 @@ fn recorded() -> Result<Vec<Rule>, Failure> {
     let unreadable = |why: String| {
         Failure::general(format!("cannot read {RECORD}"))
             .why(why)
-            .fix("delete it; the firewall rules that Orca added then have to be removed by hand")
+            .fix("delete it; the firewall rules that Orca added must then be removed manually")
     };
     match std::fs::read(RECORD) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unreadable(error.to_string())),

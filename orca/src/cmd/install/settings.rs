@@ -45,7 +45,7 @@ pub fn merge(earlier: Option<&ServerArgs>, args: &InstallArgs, has_log_format: b
     });
     let kept = flatten(kept);
     let server = parse(&[kept.clone(), flatten(given)].concat())
-        .map_err(|why| Failure::input("the given flags do not fit the settings of the installed unit").why(why))?;
+        .map_err(|why| Failure::input("the given flags conflict with the settings of the installed unit").why(why))?;
     Ok(Merged { server, kept })
 }
 

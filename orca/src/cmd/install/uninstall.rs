@@ -50,7 +50,7 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
         && fs::canonicalize(own).ok() != fs::canonicalize(given).ok()
     {
         return Err(Failure::input(format!("the installed unit uses {}, not {}", own.display(), given.display()))
-            .fix("leave out --data-dir"));
+            .fix("omit --data-dir"));
     }
     server.data_dir = server.data_dir.or_else(|| args.data_dir.clone());
     let data = server.data_dir.clone().unwrap_or_else(|| super::DATA.into());

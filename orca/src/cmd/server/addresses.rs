@@ -46,7 +46,7 @@ pub fn check_mesh_port(listen: SocketAddr) -> Result<(), Failure> {
     if Mesh::has_free_port(SocketAddr::new(listen.ip(), mesh_port(listen))) {
         return Ok(());
     }
-    Err(Failure::general("all UDP ports of the mesh are in use")
+    Err(Failure::general("all mesh UDP ports are in use")
         .why("each earlier process of this server keeps one until its connections to other nodes have closed")
         .fix("wait for those connections to close, or restart the server, which closes them"))
 }

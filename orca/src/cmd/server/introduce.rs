@@ -1,4 +1,4 @@
-//! The message to the founder of a cluster, shown once.
+//! The message that is shown once after a cluster has been bootstrapped or restored.
 
 use std::io::{self, IsTerminal as _};
 
@@ -10,7 +10,7 @@ use super::Server;
 use crate::context::{Credential, write_founded};
 use crate::output::Output;
 
-/// What the founder must know: the token, shown once, and what to keep safe.
+/// Shows the admin token once, and names the key file to back up.
 pub fn introduce(server: &Server, founded: &Founded, output: &Output) {
     let is_said = say(server, founded, output);
     // Else the next start says it again.
@@ -19,15 +19,17 @@ pub fn introduce(server: &Server, founded: &Founded, output: &Output) {
     }
 }
 
-/// Whether the founder now has access to the cluster.
+/// Returns whether the operator now has access to the cluster.
 fn say(server: &Server, founded: &Founded, output: &Output) -> bool {
     let name = founded.name.as_str();
-    let how = if founded.is_restored { "restored" } else { "founded" };
+    let how = if founded.is_restored { "restored" } else { "bootstrapped" };
     output.complain(&format!("cluster `{name}` {how} in {}\n", server.data.display()));
     match write_founded(name, server.address().into_iter().collect(), Credential::Identity(&founded.user)) {
-        Ok(contexts) => output.complain(&format!("  access for this user is saved in {}\n", contexts.display())),
+        Ok(contexts) => output.complain(&format!("  credentials for this user are saved in {}\n", contexts.display())),
         // A service may have no home. The cluster is there all the same, and the token below opens it.
-        Err(failure) => output.complain(&format!("  access for this user could not be saved: {}\n", failure.message)),
+        Err(failure) => {
+            output.complain(&format!("  credentials for this user could not be saved: {}\n", failure.message))
+        }
     }
     if let Some(key) = &founded.unseal_key {
         output.complain(&format!(
@@ -36,15 +38,15 @@ fn say(server: &Server, founded: &Founded, output: &Output) -> bool {
         ));
     }
     if io::stderr().is_terminal() {
-        output.complain(&format!("  administrator's token, shown only once: {}\n", *founded.token));
+        output.complain(&format!("  admin token, shown only once: {}\n", *founded.token));
         return true;
     }
     // Nobody may be reading: it would stay in a journal, or wherever this goes, for more than its owner to find.
     let file = Layout::new(&server.data).admin().join("token");
     let text = Zeroizing::new(format!("{}\n", *founded.token));
     match private::replace(&file, text.as_bytes()) {
-        Ok(()) => output.complain(&format!("  administrator's token: saved in {}\n", file.display())),
-        Err(error) => output.complain(&format!("  administrator's token could not be saved: {error}\n")),
+        Ok(()) => output.complain(&format!("  admin token: saved in {}\n", file.display())),
+        Err(error) => output.complain(&format!("  admin token could not be saved: {error}\n")),
     }
     file.exists()
 }

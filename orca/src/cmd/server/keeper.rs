@@ -1,4 +1,4 @@
-//! The control plane behind the ports of this node: opened, kept, and opened again for as long as it cannot be.
+//! Supervises the control plane of this node, and restarts it with backoff when it fails.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::exit::{Exit, Failure};
 const REOPEN_PAUSE: Duration = Duration::from_secs(1);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(15);
 
-/// How the control plane of this node stands.
+/// The state of this node's control plane.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
     Opening,
@@ -23,9 +23,9 @@ pub enum Standing {
     Failed { why: String },
 }
 
-/// Keeps a control plane behind the ports. One that cannot be opened, or cannot go on, is opened again and again: a
-/// disk that was full may have room, a key may be put back. What runs is not touched meanwhile, and requests are
-/// served by the routes there are; nothing can be changed, and clients are told why.
+/// Runs the control plane behind the API ports. A control plane that fails is reopened indefinitely, because the cause
+/// (a full disk, a missing key) may be fixed. Meanwhile services keep running and requests use the existing routes;
+/// changes are refused, and clients receive the reason.
 pub struct Keeper {
     pub config: orca_control::Config,
     pub front: Front,
@@ -53,7 +53,7 @@ impl Keeper {
             let why = match attempt {
                 Ok((control, handle)) => {
                     if !said.is_empty() {
-                        info!("the control plane is open");
+                        info!("the control plane has started");
                     }
                     self.standing.send_replace(Standing::Open);
                     let begun = Instant::now();
@@ -76,7 +76,7 @@ impl Keeper {
             if said != why {
                 error!(
                     why,
-                    "the control plane cannot open: running services are not affected, but nothing can be changed; \
+                    "the control plane cannot start: running services are not affected, but nothing can be changed; \
                      Orca retries until the cause is fixed"
                 );
                 said.clone_from(&why);

@@ -16,7 +16,7 @@ const CONNECTIONS_MIN: u64 = 64;
 /// Disables core dumps, which would contain decrypted keys.
 pub fn forbid_core() {
     if let Err(error) = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }) {
-        warn!(%error, "core dumps cannot be switched off: after a crash, a core file may contain keys");
+        warn!(%error, "cannot disable core dumps: after a crash, a core file may contain keys");
     }
 }
 
@@ -24,7 +24,7 @@ pub fn forbid_core() {
 pub fn raise_files_max() {
     let given = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: given.maximum, ..given }) {
-        warn!(%error, files = given.current, "the limit of open files cannot be raised: the proxy will accept fewer \
+        warn!(%error, files = given.current, "cannot raise the open file limit: the proxy will accept fewer \
                                               connections");
     }
 }
@@ -38,7 +38,7 @@ pub fn enough_files() -> Result<(), Failure> {
     Err(Failure::general(format!(
         "this process may open only {files} files, but the server needs at least {FILES_RESERVED}"
     ))
-    .why("the store, the container engine, the CLI and each request need some")
+    .why("the store, the container engine, the CLI and each request use file descriptors")
     .fix("raise the limit: `ulimit -n 65536` in the shell, or LimitNOFILE=65536 in the systemd unit"))
 }
 

@@ -1,6 +1,7 @@
-//! Gives memory back. The allocator keeps what was freed, for each thread's arena apart, and after hundreds of services
-//! were deployed that is most of what the process has. When the process has grown, what is free in it goes back to the
-//! system; while it does not grow, nothing is done.
+//! Returns free memory to the operating system.
+//!
+//! The allocator retains freed memory in each thread's arena. After hundreds of deploys, that is most of the process's
+//! resident memory. The heap is trimmed only after the process has grown.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(15);
 /// Growth since the last time that is worth walking through everything that is free, which takes some milliseconds.
 const GROWTH_BYTES: u64 = 8 << 20;
 
-/// What is to be done after each look.
+/// Decides when to trim the heap.
 #[derive(Debug, Default)]
 struct Trimming {
     /// The least that was resident since the last time, or right after it.
@@ -44,7 +45,7 @@ pub async fn keep_small() {
                 return;
             }
             let after = resident().unwrap_or(before);
-            debug!(before, after, "memory was returned");
+            debug!(before, after, "released free memory");
             trimming.done(after);
         }
     }

@@ -1,4 +1,5 @@
-//! Where a server keeps what it has on this machine, unless it is told another place, and that it is there alone.
+//! The data directory of a server: its default location, its lock and permissions, its address files and the unseal
+//! key.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Read as _};
@@ -30,7 +31,7 @@ pub fn lock(data: &Path) -> Result<File, Failure> {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
             let failure = Failure::general(format!("{} is in use by another server", data.display()));
-            let address = written_address(data).map(|address| format!("it listens on {address}"));
+            let address = written_address(data).map(|address| format!("it is listening on {address}"));
             return Err(address.into_iter().fold(failure, Failure::why).fix(
                 "stop that server, take over from it with `orca server --take-over`, or choose another --data-dir DIR",
             ));
@@ -67,8 +68,8 @@ const ADDRESS_BYTES_MAX: u64 = 64;
 /// on it: a full disk is no obstacle.
 pub fn write_address(data: &Path, address: SocketAddr) {
     if let Err(error) = private::replace(&data.join(ADDRESS_FILE), format!("{address}\n").as_bytes()) {
-        warn!(%error, "`orca up` can find this server only with the same --listen: the file `address` cannot be \
-                       written");
+        warn!(%error, "cannot write the file `address`: `orca up` will find this server only with the same \
+                       --listen");
     }
 }
 

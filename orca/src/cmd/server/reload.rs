@@ -134,12 +134,12 @@ impl Main {
         let began = Instant::now();
         while inode().is_ok_and(|now| now == before) {
             if test_kill_process(successor).is_err() {
-                return Err(io::Error::other("the process exited before it served"));
+                return Err(io::Error::other("the process exited before it started serving"));
             }
             if began.elapsed() > TAKE_OVER_MAX {
                 kill_process(successor, Signal::KILL)?;
                 return Err(io::Error::other(format!(
-                    "the process did not serve within {} s",
+                    "the process did not start serving within {} s",
                     TAKE_OVER_MAX.as_secs()
                 )));
             }

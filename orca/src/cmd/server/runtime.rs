@@ -63,7 +63,7 @@ fn module_memory(args: &ServerArgs, machine: &Machine) -> Memory {
     if memory >= machine.memory {
         warn!(
             %memory, machine = %machine.memory,
-            "--module-memory is as large as the memory of this machine or its control group: modules can use it up, \
+            "--module-memory is at least the total memory of this machine or its cgroup: modules can exhaust it, \
              and the kernel may then kill this server"
         );
     }

@@ -36,7 +36,7 @@ fn move_out(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
             Some(outside)
         }
         Err(error) => {
-            warn!(%error, "the sealing key stays in the data directory; choose a writable place with --unseal-key");
+            warn!(%error, "the sealing key stays in the data directory; choose a writable location with --unseal-key");
             None
         }
     }
@@ -46,7 +46,7 @@ fn relocate(link: &Path, data: &Path, unseal_key: &Path) -> io::Result<PathBuf> 
     let key = private::read(link).map_err(io::Error::other)?;
     let outside = std::path::absolute(place(unseal_key, &key))?;
     if outside.starts_with(std::path::absolute(data)?) {
-        return Err(io::Error::other(format!("{} is inside it", unseal_key.display())));
+        return Err(io::Error::other(format!("{} is inside the data directory", unseal_key.display())));
     }
     // The copy is durable before the rename replaces the original, so the key can be read after a crash at any point.
     private::replace(&outside, &key).map_err(|error| io::Error::other(orca_wire::cause::chain(&error)))?;

@@ -80,7 +80,7 @@ impl Server {
         let dataplane = listeners::open(args.into(), listeners, stored, workers)
             .and_then(|listeners| start_proxy(args, listen, listeners, &modules, workers))
             .map_err(|error| {
-                failed(&error).fix("choose where the proxy listens with --http ADDR:PORT and --https ADDR:PORT")
+                failed(&error).fix("choose the proxy's listen addresses with --http ADDR:PORT and --https ADDR:PORT")
             })?;
 
         let goal = Agent::recall(&agent_directory);

@@ -1,10 +1,11 @@
-//! Stopping without dropping a request.
+//! Graceful shutdown without dropping requests.
 //!
-//! No process accepts between this one and the next, so all waiting that can be done with open listeners comes first:
+//! No process accepts connections between this one and the next, so as much waiting as possible happens while the
+//! listeners are still open:
 //!
 //! 1. Everything keeps running until no slow request is in flight.
 //! 2. The control plane stops and keep-alive connections are closed. The proxy still accepts.
-//! 3. The listeners close, and the requests that began a moment ago finish. The rest are streams and are closed.
+//! 3. The listeners close, and recently started requests finish. The remaining streams are closed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -138,7 +139,7 @@ pub fn report_previous(data: &Path) {
 pub async fn end_control(ending: &CancellationToken, control: JoinHandle<Result<(), Failure>>) {
     ending.cancel();
     if !control.is_finished() && timeout(CONTROL_STOP_MAX, control).await.is_err() {
-        warn!("the control plane does not stop; a write to its disk may be blocked");
+        warn!("the control plane did not stop in time; a write to its disk may be blocked");
     }
 }
 
@@ -148,10 +149,10 @@ pub async fn end_within(max: Duration, ending: impl Future<Output = ()>) {
     tokio::select! {
         ended = timeout(max, ending) => {
             if ended.is_err() {
-                warn!("not everything stopped within {} s; exiting anyway", max.as_secs());
+                warn!("shutdown did not complete within {} s; exiting anyway", max.as_secs());
             }
         }
-        () = signals.told() => info!("second signal: exiting at once"),
+        () = signals.told() => info!("received a second signal; exiting immediately"),
     }
 }
 

@@ -1,5 +1,5 @@
-//! The life of a process after a successor has asked to take over: it serves until the successor does, and then for as long
-//! as any of its connections is open. The protocol is in [`handover`](crate::cmd::handover).
+//! The predecessor's side of a handover. It serves until the successor does, and then drains for as long as any of its
+//! connections is open. The `handover` module defines the protocol.
 
 use std::time::Duration;
 
@@ -70,8 +70,8 @@ impl Server {
                     Ok(heir) => break Some(heir),
                     Err(error) => warn!(
                         %error,
-                        "the successor does not serve; this process keeps serving with its current routes, but without \
-                         control plane and agent: start `orca server --take-over` again"
+                        "the successor failed; this process keeps serving with its current routes, but without \
+                         a control plane or agent; run `orca server --take-over` again"
                     ),
                 }
                 // Nobody else is to begin here while this process serves. It may be somebody else's already.
@@ -79,7 +79,7 @@ impl Server {
                 match door.asked().await {
                     Ok(next) => successor = next,
                     Err(error) => {
-                        warn!(%error, "handovers are no longer possible: the socket for them cannot be used");
+                        warn!(%error, "handovers are no longer possible: the handover socket cannot be used");
                         break None;
                     }
                 }
@@ -151,7 +151,7 @@ impl Estate {
 
 async fn tell(heir: Heir, estate: Estate) {
     if let Err(error) = heir.follow(|| estate.left()).await {
-        warn!(%error, "the successor cannot be told which requests are unfinished here");
+        warn!(%error, "failed to report in-flight requests to the successor");
     }
 }
 

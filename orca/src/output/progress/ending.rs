@@ -1,4 +1,4 @@
-//! What to print when a rollout is over: the receipt, the failure, or what continues after the wait has ended.
+//! The result of a rollout: its receipt, its failure, or the work that continues after the command stops waiting.
 
 use orca_cluster::human::{grouped, latency, short_source};
 use orca_cluster::id::{Revision, ServiceName};
@@ -27,7 +27,7 @@ impl Tracker {
     /// Says of a command that stops waiting what it has waited for, and what keeps that.
     pub fn explain(&self, mut failure: Failure, screen: &Screen) -> Failure {
         for (name, track) in self.tracks.iter().filter(|(_, track)| track.verdict == Verdict::Going) {
-            failure = failure.why(format!("{name} waits {}", track.reasons(screen)));
+            failure = failure.why(format!("{name} is waiting {}", track.reasons(screen)));
             let why = track.latest.as_ref().and_then(|service| service.why.as_ref());
             if let Some(why) = why.filter(|why| why.code != Code::Starting) {
                 failure = failure.why(format!("{name}: {}", why.cause)).evidence(&why.evidence);
@@ -116,7 +116,7 @@ impl Track {
         let cause = self.failure(name).and_then(|failure| failure.why.first().cloned()).unwrap_or_default();
         let word = match self.verdict {
             Verdict::RolledBack => "rolled back",
-            Verdict::Overtaken => "overtaken",
+            Verdict::Overtaken => "superseded",
             Verdict::Going | Verdict::Done | Verdict::Canary | Verdict::Degraded => "failed",
         };
         Text::of(Ink::Red, word).and(Ink::Plain, format!(": {cause}"))
@@ -168,13 +168,13 @@ impl Track {
         };
         let (Some(service), Exit::RolledBack) = (&self.latest, exit) else {
             let first = self.receipt().is_some_and(|receipt| receipt.outcome == Outcome::Failed);
-            let end = if first { "there is no earlier version to go back to" } else { "the service is degraded" };
+            let end = if first { "there is no earlier version to roll back to" } else { "the service is degraded" };
             return format!("{what}; {end}");
         };
         let serves = format!("{} ({})", short_source(&service.source), service.revision);
         let switched = self.was_canary || self.receipt().is_none_or(|receipt| receipt.replaced > 0);
         if switched {
-            format!("{what} and was rolled back; {serves} serves again")
+            format!("{what} and was rolled back; {serves} is serving again")
         } else {
             format!("{what}; no traffic was moved, {serves} still serves all of it")
         }
@@ -237,7 +237,7 @@ fn canary_lines(name: &ServiceName, front: &str, track: &Track) -> Vec<Text> {
     vec![
         Text::plain(front)
             .and(Ink::Magenta, "Canary")
-            .and(Ink::Plain, format!(" {revision}is ready and gets its share of the requests.")),
+            .and(Ink::Plain, format!(" {revision}is ready and is receiving its share of the requests.")),
         Text::of(
             Ink::Dim,
             format!("Accept: orca promote {name}.  Undo: orca rollback {name}.  Inspect: orca status {name}"),
@@ -302,7 +302,7 @@ mod tests {
         assert_eq!(failure.exit, Exit::RolledBack);
         assert_eq!(
             failure.message,
-            "the canary shop/api v5 failed and was rolled back; myorg/api:1.4.2 (v4) serves again"
+            "the canary shop/api v5 failed and was rolled back; myorg/api:1.4.2 (v4) is serving again"
         );
     }
 
@@ -353,13 +353,13 @@ mod tests {
         .assert_eq(&show(&tracker.take(&over)));
         assert!(tracker.take(&over).is_empty(), "once");
         expect![[r#"
-            error: shop/db v1 did not become ready; there is no earlier version to go back to
+            error: shop/db v1 did not become ready; there is no earlier version to roll back to
               why   no Docker engine answers on its node
               more  orca logs shop/db
-            error: shop/api v1 did not become ready; there is no earlier version to go back to
+            error: shop/api v1 did not become ready; there is no earlier version to roll back to
               why   it depends on `db`, which is not ready
               more  orca logs shop/api
-            error: shop/worker v1 did not become ready; there is no earlier version to go back to
+            error: shop/worker v1 did not become ready; there is no earlier version to roll back to
               why   it depends on `api`, which is not ready
               more  orca logs shop/worker     exit code 8
         "#]]
