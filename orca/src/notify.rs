@@ -32,7 +32,7 @@ static HAS_RESIGNED: AtomicBool = AtomicBool::new(false);
 
 /// Says that the server serves, and goes on to say that it is alive for as long as its tasks run.
 pub fn ready() {
-    say("READY=1");
+    notify("READY=1");
     let Some(max) = std::env::var(WATCHDOG).ok().and_then(|text| text.parse().ok()).filter(|max| *max > 0) else {
         return;
     };
@@ -41,23 +41,23 @@ pub fn ready() {
     tokio::spawn(async move {
         loop {
             often.tick().await;
-            say("WATCHDOG=1");
+            notify("WATCHDOG=1");
         }
     });
 }
 
 pub fn stopping() {
-    say("STOPPING=1");
+    notify("STOPPING=1");
 }
 
 /// The line that `systemctl status` shows.
 pub fn status(text: &str) {
-    say(&format!("STATUS={text}"));
+    notify(&format!("STATUS={text}"));
 }
 
 /// The process must be a child of systemd. Otherwise systemd does not wait for it to stop before it sends SIGKILL.
 pub fn main_process(pid: Pid) {
-    say(&format!("MAINPID={}", pid.as_raw_nonzero()));
+    notify(&format!("MAINPID={}", pid.as_raw_nonzero()));
 }
 
 /// Sends nothing from now on.
@@ -68,7 +68,7 @@ pub fn resign() {
 /// Has systemd keep these open until the service is stopped. It ignores those that it already has.
 pub fn store(name: &str, descriptors: &[BorrowedFd<'_>]) {
     for some in descriptors.chunks(DESCRIPTORS_MAX) {
-        say_with(&format!("FDSTORE=1\nFDNAME={name}"), some);
+        notify_with(&format!("FDSTORE=1\nFDNAME={name}"), some);
     }
 }
 
@@ -96,11 +96,11 @@ fn passed<'a>(pid: &str, count: &str, names: &'a str) -> Vec<&'a str> {
     if is_ours { names } else { Vec::new() }
 }
 
-fn say(what: &str) {
-    say_with(what, &[]);
+fn notify(what: &str) {
+    notify_with(what, &[]);
 }
 
-fn say_with(what: &str, descriptors: &[BorrowedFd<'_>]) {
+fn notify_with(what: &str, descriptors: &[BorrowedFd<'_>]) {
     let Some(socket) = std::env::var_os(SOCKET).filter(|_| !HAS_RESIGNED.load(Ordering::Relaxed)) else { return };
     if let Err(error) = send(&socket, what, descriptors) {
         warn!(%error, what, "failed to notify systemd");

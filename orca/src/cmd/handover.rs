@@ -51,22 +51,22 @@ use tokio::time::{interval, timeout};
 use tracing::{debug, warn};
 
 const SOCKET: &str = "handover";
-const ASKS: &[u8; 16] = b"orca handover 4\n";
+const REQUEST: &[u8; 16] = b"orca handover 4\n";
 /// What a process asks that knows of no HTTPS: it is given only what it can serve.
-const ASKED_BEFORE: &[u8; 16] = b"orca handover 3\n";
-const GOES_ON: &[u8; 1] = b"g";
-const MAY_GO_ON: &[u8; 1] = b"m";
-const SERVES: &[u8; 1] = b"s";
+const REQUEST_V3: &[u8; 16] = b"orca handover 3\n";
+const COMMIT: &[u8; 1] = b"g";
+const COMMIT_CONFIRMED: &[u8; 1] = b"m";
+const SERVING: &[u8; 1] = b"s";
 /// Listening sockets that are given at once; Linux allows 253 in a message.
 const SOCKETS_MAX: usize = 252;
 /// Of each kind: one for each core and address.
 pub const SOCKETS_EACH_MAX: usize = SOCKETS_MAX / 2;
 /// How long the old one may take to close its store, and the new one to know whether it goes on.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two words about what is left; as often as a node reports while a replica drains.
-const TELL_INTERVAL: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// For the new one to take what it is told. It has nothing else to do for it than to read.
-const TELL_MAX: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A legacy, written out: some two thousand bytes for each revision that was ever served, and as much as a report may be.
 const LEGACY_BYTES_MAX: usize = 16 << 20;
 
@@ -137,19 +137,19 @@ impl Door {
     }
 
     /// Waits for a successor. What knocks and does not ask is sent away.
-    pub async fn asked(&self) -> io::Result<Successor> {
+    pub async fn accept(&self) -> io::Result<Successor> {
         loop {
             let (stream, _) = self.listener.accept().await?;
             let stream = stream.into_std()?;
             let asked = blocking(move || {
                 prepare(&stream)?;
-                let mut asks = [0; ASKS.len()];
+                let mut asks = [0; REQUEST.len()];
                 (&stream).read_exact(&mut asks)?;
                 Ok((stream, asks))
             });
             match asked.await {
-                Ok((stream, asks)) if asks == *ASKS => return Ok(Successor { stream, takes_https: true }),
-                Ok((stream, asks)) if asks == *ASKED_BEFORE => return Ok(Successor { stream, takes_https: false }),
+                Ok((stream, asks)) if asks == *REQUEST => return Ok(Successor { stream, takes_https: true }),
+                Ok((stream, asks)) if asks == *REQUEST_V3 => return Ok(Successor { stream, takes_https: false }),
                 Ok(_) | Err(_) => warn!("a process connected but did not request a handover"),
             }
         }
@@ -172,8 +172,8 @@ impl Successor {
                 return Err(io::Error::other("there are too many listening sockets to hand over"));
             }
             rustix::net::sendmsg(&stream, &[IoSlice::new(said)], &mut ancillary, SendFlags::empty())?;
-            expect(&stream, GOES_ON)?;
-            (&stream).write_all(MAY_GO_ON)?;
+            expect(&stream, COMMIT)?;
+            (&stream).write_all(COMMIT_CONFIRMED)?;
             Ok(stream)
         });
         Ok(Heir(into_async(given.await?)?))
@@ -184,30 +184,30 @@ impl Heir {
     /// Tells what is left so far until the heir serves. There is no going back while it lives, so it may take its time; if
     /// it does not live, this is an error.
     pub async fn serves(&mut self, left: impl Fn() -> Legacy) -> io::Result<()> {
-        let mut ticks = interval(TELL_INTERVAL);
+        let mut ticks = interval(REPORT_INTERVAL);
         let mut said = [0];
         loop {
             tokio::select! {
-                read = self.0.read_exact(&mut said) => return read.and_then(|_| is_word(said, SERVES)),
-                _ = ticks.tick() => self.tell(&left()).await?,
+                read = self.0.read_exact(&mut said) => return read.and_then(|_| is_word(said, SERVING)),
+                _ = ticks.tick() => self.report(&left()).await?,
             }
         }
     }
 
     /// Tells what is left until nothing is added to it any more.
     pub async fn follow(mut self, left: impl Fn() -> Legacy) -> io::Result<()> {
-        let mut ticks = interval(TELL_INTERVAL);
+        let mut ticks = interval(REPORT_INTERVAL);
         loop {
             ticks.tick().await;
             let left = left();
-            timeout(TELL_MAX, self.tell(&left)).await??;
+            timeout(REPORT_TIMEOUT, self.report(&left)).await??;
             if left.is_final {
                 return Ok(());
             }
         }
     }
 
-    async fn tell(&mut self, left: &Legacy) -> io::Result<()> {
+    async fn report(&mut self, left: &Legacy) -> io::Result<()> {
         let text = serde_json::to_vec(left)?;
         self.0.write_u32(u32::try_from(text.len()).map_err(io::Error::other)?).await?;
         self.0.write_all(&text).await
@@ -215,15 +215,15 @@ impl Heir {
 }
 
 /// Asks the server of this data directory to hand over; nothing if none runs.
-pub async fn ask(data: &Path) -> io::Result<Option<Inheritance>> {
+pub async fn request(data: &Path) -> io::Result<Option<Inheritance>> {
     let path = data.join(SOCKET);
     blocking(move || {
-        let asked = ask_with(ASKS, &path)?;
+        let asked = request_with(REQUEST, &path)?;
         match asked {
             // One that knows of no HTTPS has sent us away.
-            Some(Asked::SentAway) => match ask_with(ASKED_BEFORE, &path)? {
+            Some(Asked::Rejected) => match request_with(REQUEST_V3, &path)? {
                 Some(Asked::Given(given)) => Ok(Some(given)),
-                Some(Asked::SentAway) | None => {
+                Some(Asked::Rejected) | None => {
                     Err(io::Error::other("the running server stopped instead of handing over"))
                 }
             },
@@ -237,10 +237,10 @@ pub async fn ask(data: &Path) -> io::Result<Option<Inheritance>> {
 /// The response to a handover request.
 enum Asked {
     Given(Inheritance),
-    SentAway,
+    Rejected,
 }
 
-fn ask_with(words: &[u8], path: &Path) -> io::Result<Option<Asked>> {
+fn request_with(words: &[u8], path: &Path) -> io::Result<Option<Asked>> {
     let predecessor = match UnixStream::connect(path) {
         Ok(stream) => stream,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
@@ -262,7 +262,7 @@ fn ask_with(words: &[u8], path: &Path) -> io::Result<Option<Asked>> {
     );
     let received = match received {
         Ok(received) if received.bytes > 0 => received,
-        Ok(_) | Err(rustix::io::Errno::CONNRESET) => return Ok(Some(Asked::SentAway)),
+        Ok(_) | Err(rustix::io::Errno::CONNRESET) => return Ok(Some(Asked::Rejected)),
         Err(error) => return Err(error.into()),
     };
     let sockets = ancillary.drain().filter_map(|message| match message {
@@ -280,7 +280,7 @@ fn ask_with(words: &[u8], path: &Path) -> io::Result<Option<Asked>> {
 }
 
 impl Inheritance {
-    pub fn take_apart(self) -> (Listeners, Predecessor) {
+    pub fn into_parts(self) -> (Listeners, Predecessor) {
         (self.listeners, self.predecessor)
     }
 }
@@ -288,17 +288,17 @@ impl Inheritance {
 impl Predecessor {
     /// From when on there is no way back: an error if the predecessor has ended, or has given up waiting and is to be
     /// left in peace. What it leaves is kept up with until it has drained, or has ended.
-    pub async fn goes_on(self) -> io::Result<(Ancestor, watch::Receiver<Legacy>)> {
+    pub async fn commit(self) -> io::Result<(Ancestor, watch::Receiver<Legacy>)> {
         let stream = blocking(move || {
             let Predecessor(stream) = self;
-            (&stream).write_all(GOES_ON)?;
-            expect(&stream, MAY_GO_ON)?;
+            (&stream).write_all(COMMIT)?;
+            expect(&stream, COMMIT_CONFIRMED)?;
             Ok(stream)
         });
         let (mut words, voice) = into_async(stream.await?)?.into_split();
         // Before there is anybody to report without it: counters that became smaller would be taken for lost ones.
-        let (left, legacy) = watch::channel(timeout(PATIENCE, hear(&mut words)).await??);
-        tokio::spawn(keep_up(words, left));
+        let (left, legacy) = watch::channel(timeout(STEP_TIMEOUT, read_report(&mut words)).await??);
+        tokio::spawn(follow_reports(words, left));
         Ok((Ancestor(voice), legacy))
     }
 }
@@ -313,17 +313,17 @@ impl Ancestor {
     }
 
     /// Tells it that it is not needed any more, and is to drain.
-    pub async fn let_go(mut self) {
-        if let Err(error) = self.0.write_all(SERVES).await {
+    pub async fn release(mut self) {
+        if let Err(error) = self.0.write_all(SERVING).await {
             debug!(%error, "the predecessor has already stopped");
         }
     }
 }
 
 /// Until the predecessor has ended.
-async fn keep_up(mut words: OwnedReadHalf, left: watch::Sender<Legacy>) {
+async fn follow_reports(mut words: OwnedReadHalf, left: watch::Sender<Legacy>) {
     let error = loop {
-        match hear(&mut words).await {
+        match read_report(&mut words).await {
             Ok(said) => drop(left.send_replace(said)),
             Err(error) => break error,
         }
@@ -334,7 +334,7 @@ async fn keep_up(mut words: OwnedReadHalf, left: watch::Sender<Legacy>) {
     left.send_modify(Legacy::end);
 }
 
-async fn hear(words: &mut OwnedReadHalf) -> io::Result<Legacy> {
+async fn read_report(words: &mut OwnedReadHalf) -> io::Result<Legacy> {
     let length = usize::try_from(words.read_u32().await?).map_err(io::Error::other)?;
     if length > LEGACY_BYTES_MAX {
         return Err(io::Error::other(format!("a message of {length} bytes is too large")));
@@ -356,8 +356,8 @@ fn is_word(said: [u8; 1], word: &[u8; 1]) -> io::Result<()> {
 
 fn prepare(stream: &UnixStream) -> io::Result<()> {
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))
+    stream.set_read_timeout(Some(STEP_TIMEOUT))?;
+    stream.set_write_timeout(Some(STEP_TIMEOUT))
 }
 
 fn into_async(stream: UnixStream) -> io::Result<tokio::net::UnixStream> {
@@ -401,13 +401,13 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             // As a process of before does: it sends away who asks for more than it knows.
             loop {
-                let successor = door.asked().await.unwrap();
+                let successor = door.accept().await.unwrap();
                 if !successor.takes_https {
                     return successor.give(both(listener)).await;
                 }
             }
         });
-        let (listeners, predecessor) = ask(data.path()).await.unwrap().unwrap().take_apart();
+        let (listeners, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
         assert_eq!((listeners.http.len(), listeners.https.len(), path.exists()), (1, 0, true));
         drop(predecessor);
         old.await.unwrap().unwrap_err();
@@ -416,17 +416,17 @@ mod tests {
     #[tokio::test]
     async fn the_same_sockets_listen_on_in_the_successor_which_hears_what_is_left() {
         let data = tempfile::tempdir().unwrap();
-        assert!(ask(data.path()).await.unwrap().is_none());
+        assert!(request(data.path()).await.unwrap().is_none());
         let door = Door::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let old = tokio::spawn(async move {
-            let successor = door.asked().await?;
+            let successor = door.accept().await?;
             successor.give(both(listener)).await
         });
         // Connected before anybody accepts: it waits in the backlog for whoever is left.
         let early = std::net::TcpStream::connect(address).unwrap();
-        let (listeners, predecessor) = ask(data.path()).await.unwrap().unwrap().take_apart();
+        let (listeners, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
         assert_eq!(listeners.http[0].local_addr().unwrap(), address);
         assert_eq!(listeners.https.len(), 1);
         let busy = watch::Sender::new(3);
@@ -437,7 +437,7 @@ mod tests {
             told.send_replace(1);
             heir.follow(|| left(*told.borrow())).await
         });
-        let (ancestor, mut legacy) = predecessor.goes_on().await.unwrap();
+        let (ancestor, mut legacy) = predecessor.commit().await.unwrap();
         assert_eq!(*legacy.borrow(), left(3), "known before anything is accepted");
         let (accepted, _) = listeners.http[0].accept().unwrap();
         assert_eq!(accepted.peer_addr().unwrap(), early.local_addr().unwrap());
@@ -445,7 +445,7 @@ mod tests {
         hears(&mut legacy, |said| *said == left(2)).await;
         assert!(!old.is_finished());
 
-        ancestor.let_go().await;
+        ancestor.release().await;
         hears(&mut legacy, |said| *said == left(1)).await;
         busy.send_replace(0);
         hears(&mut legacy, |said| said.is_final).await;
@@ -461,11 +461,11 @@ mod tests {
         let door = Door::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let old = tokio::spawn(async move {
-            let mut heir = door.asked().await?.give(both(listener)).await?;
+            let mut heir = door.accept().await?.give(both(listener)).await?;
             heir.serves(|| left(3)).await
         });
-        let (_, predecessor) = ask(data.path()).await.unwrap().unwrap().take_apart();
-        let (_ancestor, mut legacy) = predecessor.goes_on().await.unwrap();
+        let (_, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
+        let (_ancestor, mut legacy) = predecessor.commit().await.unwrap();
         old.abort();
         hears(&mut legacy, |said| said.is_final).await;
         let traffic = Traffic { started: Timestamp(3), gaps: 1, ..Traffic::default() };
@@ -481,8 +481,8 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let door = Door::open(data.path()).unwrap();
         let path = data.path().join(SOCKET);
-        let dies = tokio::task::spawn_blocking(move || UnixStream::connect(path).unwrap().write_all(ASKS));
-        let successor = door.asked().await.unwrap();
+        let dies = tokio::task::spawn_blocking(move || UnixStream::connect(path).unwrap().write_all(REQUEST));
+        let successor = door.accept().await.unwrap();
         dies.await.unwrap().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         successor.give(both(listener)).await.unwrap_err();
@@ -495,11 +495,11 @@ mod tests {
         let door = Door::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let old = tokio::spawn(async move {
-            let mut heir = door.asked().await?.give(both(listener)).await?;
+            let mut heir = door.accept().await?.give(both(listener)).await?;
             heir.serves(|| left(3)).await
         });
-        let (_, predecessor) = ask(data.path()).await.unwrap().unwrap().take_apart();
-        let (ancestor, _legacy) = predecessor.goes_on().await.unwrap();
+        let (_, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
+        let (ancestor, _legacy) = predecessor.commit().await.unwrap();
         drop(ancestor);
         timeout(LONGEST, old).await.unwrap().unwrap().unwrap_err();
     }
@@ -509,10 +509,10 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let door = Door::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let old = tokio::spawn(async move { door.asked().await });
+        let old = tokio::spawn(async move { door.accept().await });
         let asking = tokio::spawn({
             let data = data.path().to_owned();
-            async move { ask(&data).await }
+            async move { request(&data).await }
         });
         let Successor { stream, .. } = old.await.unwrap().unwrap();
         // What `give` does first, and then no more.
@@ -525,7 +525,7 @@ mod tests {
             Ok(())
         });
         giving.await.unwrap();
-        let (_, predecessor) = asking.await.unwrap().unwrap().unwrap().take_apart();
-        predecessor.goes_on().await.unwrap_err();
+        let (_, predecessor) = asking.await.unwrap().unwrap().unwrap().into_parts();
+        predecessor.commit().await.unwrap_err();
     }
 }

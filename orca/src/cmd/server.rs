@@ -97,7 +97,7 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
         notify::ready();
         let asked = async {
             match &door {
-                Ok(door) => door.asked().await,
+                Ok(door) => door.accept().await,
                 Err(_) => std::future::pending().await,
             }
         };

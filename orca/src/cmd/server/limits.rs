@@ -14,7 +14,7 @@ const FILES_PER_CONNECTION: u64 = 2;
 const CONNECTIONS_MIN: u64 = 64;
 
 /// Disables core dumps, which would contain decrypted keys.
-pub fn forbid_core() {
+pub fn disable_core_dumps() {
     if let Err(error) = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }) {
         warn!(%error, "cannot disable core dumps: after a crash, a core file may contain keys");
     }
@@ -30,7 +30,7 @@ pub fn raise_files_max() {
 }
 
 /// Fails if the limit is so low that the server could accept a connection but not open a certificate for it.
-pub fn enough_files() -> Result<(), Failure> {
+pub fn check_files_max() -> Result<(), Failure> {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     if files >= FILES_RESERVED {
         return Ok(());

@@ -34,7 +34,7 @@ impl Trimming {
 }
 
 /// Looks now and then, for ever.
-pub async fn keep_small() {
+pub async fn trim_periodically() {
     let mut trimming = Trimming::default();
     loop {
         sleep(LOOK_EVERY).await;

@@ -23,10 +23,10 @@ use tracing::info;
 use super::addresses::{api_address, check_mesh_port, mesh_config};
 use super::control_plane::{Plane, agent_identity, control_config};
 use super::keeper::{Standing, decided};
-use super::limits::{connections_max, enough_files, forbid_core, raise_files_max};
+use super::limits::{check_files_max, connections_max, disable_core_dumps, raise_files_max};
 use super::place::{self, default_data_dir, lock};
 use super::runtime::start_modules;
-use super::stop::end_control;
+use super::stop::stop_control;
 use super::{Server, listeners, memory, reload, sealing};
 use crate::cli::ServerArgs;
 use crate::cmd::handover::{self, Inheritance};
@@ -44,9 +44,9 @@ impl Server {
         // Before a child process can inherit them.
         let stored = notify::take_stored();
         reload::name_process();
-        forbid_core();
+        disable_core_dumps();
         raise_files_max();
-        enough_files()?;
+        check_files_max()?;
         let data = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
         let config = control_config(args, &data)?;
         let listen = config.listen_quic;
@@ -65,7 +65,7 @@ impl Server {
                 if agent_directory.exists() {
                     prepared = Some(start_modules(args, &agent_directory, &machine)?);
                 }
-                handover::ask(&data).await.map_err(|error| failed(&error))?
+                handover::request(&data).await.map_err(|error| failed(&error))?
             }
             false => None,
         };
@@ -75,7 +75,7 @@ impl Server {
             prepared.map_or_else(|| start_modules(args, &agent_directory, &machine), Ok)?;
         let mesh = modules.mesh.clone();
         // The proxy's port comes before the control plane: it is the likeliest to be taken, and nothing has been made yet.
-        let (listeners, predecessor) = inheritance.map(Inheritance::take_apart).unzip();
+        let (listeners, predecessor) = inheritance.map(Inheritance::into_parts).unzip();
         let workers = machine.threads().get();
         let dataplane = listeners::open(args.into(), listeners, stored, workers)
             .and_then(|listeners| start_proxy(args, listen, listeners, &modules, workers))
@@ -111,7 +111,7 @@ impl Server {
             legacy: None,
         };
         // For as long as the process lives; there is nothing to end.
-        tokio::spawn(memory::keep_small());
+        tokio::spawn(memory::trim_periodically());
         let begun = async {
             let (ancestor, legacy) = match predecessor {
                 // The proxy accepts connections once the agent has started. A successor that cannot continue must fail
@@ -120,7 +120,7 @@ impl Server {
                     let decided = timeout(DECISION_MAX, decided(&mut control, &mut stands)).await;
                     decided.unwrap_or(Ok(()))?;
                     reload::check_control(&stands.borrow())?;
-                    Some(predecessor.goes_on().await.map_err(|error| failed(&error))?)
+                    Some(predecessor.commit().await.map_err(|error| failed(&error))?)
                 }
                 None => None,
             }
@@ -138,7 +138,7 @@ impl Server {
                     }
                     ended = agent.ended() => return Err(failed(&ended)),
                 }
-                ancestor.let_go().await;
+                ancestor.release().await;
                 info!("took over from the previous server");
             }
             Ok::<_, Failure>((agent, legacy, predecessor))
@@ -148,7 +148,7 @@ impl Server {
             Err(failure) => {
                 // Finish the requests that were already accepted.
                 dataplane.shutdown(FAILED_START_GRACE).await;
-                end_control(&ending, control).await;
+                stop_control(&ending, control).await;
                 return Err(failure);
             }
         };

@@ -56,7 +56,7 @@ impl Server {
             dataplane, mesh, agent, control, ending, predecessor, lock, data, control_address, _modules, ..
         } = self;
         let drain = Drain { dataplane: &dataplane, mesh: &mesh, predecessor: predecessor.as_ref(), data: &data };
-        end_within(STOP_MAX, drain.run(end_control(&ending, control))).await;
+        stop_within(STOP_MAX, drain.run(stop_control(&ending, control))).await;
         drop(agent);
         if let Some(address) = control_address {
             place::forget_address(&data, address);
@@ -136,7 +136,7 @@ pub fn report_previous(data: &Path) {
     }
 }
 
-pub async fn end_control(ending: &CancellationToken, control: JoinHandle<Result<(), Failure>>) {
+pub async fn stop_control(ending: &CancellationToken, control: JoinHandle<Result<(), Failure>>) {
     ending.cancel();
     if !control.is_finished() && timeout(CONTROL_STOP_MAX, control).await.is_err() {
         warn!("the control plane did not stop in time; a write to its disk may be blocked");
@@ -144,7 +144,7 @@ pub async fn end_control(ending: &CancellationToken, control: JoinHandle<Result<
 }
 
 /// Waits for an end in good order, but no longer than it may take, and not when somebody asks again.
-pub async fn end_within(max: Duration, ending: impl Future<Output = ()>) {
+pub async fn stop_within(max: Duration, ending: impl Future<Output = ()>) {
     let mut signals = Signals::new();
     tokio::select! {
         ended = timeout(max, ending) => {
@@ -163,6 +163,6 @@ mod tests {
     #[tokio::test]
     async fn an_end_that_never_comes_is_not_waited_for() {
         let patience = Duration::from_secs(20);
-        timeout(patience, end_within(Duration::ZERO, std::future::pending())).await.unwrap();
+        timeout(patience, stop_within(Duration::ZERO, std::future::pending())).await.unwrap();
     }
 }

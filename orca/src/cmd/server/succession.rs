@@ -14,7 +14,7 @@ use tracing::{info, warn};
 use super::Server;
 use super::place::lock;
 use super::signals::Signals;
-use super::stop::{Drain, STOP_MAX, end_control, end_within};
+use super::stop::{Drain, STOP_MAX, stop_control, stop_within};
 use crate::cmd::handover::{Door, Heir, Successor};
 use crate::notify;
 
@@ -46,7 +46,7 @@ impl Server {
         // Containers find services until the successor answers them.
         let resolver = agent.leave();
         let forwarded = resolver.forwarded();
-        end_control(&ending, control).await;
+        stop_control(&ending, control).await;
         let mut held = Some(held);
         let mut estate = Estate { dataplane: dataplane.clone(), forwarded: forwarded.clone(), before, lost: 0 };
         let mut telling = None;
@@ -76,7 +76,7 @@ impl Server {
                 }
                 // Nobody else is to begin here while this process serves. It may be somebody else's already.
                 held = lock(&data).ok();
-                match door.asked().await {
+                match door.accept().await {
                     Ok(next) => successor = next,
                     Err(error) => {
                         warn!(%error, "handovers are no longer possible: the handover socket cannot be used");
@@ -110,7 +110,7 @@ impl Server {
                     forwarded.drain(Duration::ZERO).await;
                     told(&mut telling).await;
                 };
-                end_within(STOP_MAX, ending).await;
+                stop_within(STOP_MAX, ending).await;
             }
         }
     }
