@@ -8,14 +8,16 @@ mod files;
 mod log;
 mod moment;
 mod notify;
+mod options;
 mod output;
 mod session;
 
 use std::process::ExitCode;
 
 use clap::FromArgMatches as _;
-use cli::{Cli, Command, Global, mistake};
+use cli::{Cli, Command, dispatch, mistake};
 use exit::{Exit, Failure};
+use options::Global;
 use output::Output;
 
 /// Turns of the runtime in which connections say that they are closed: one sends the packet, the others are for tasks
@@ -69,7 +71,7 @@ fn misunderstood(error: &clap::Error, tree: &clap::Command) -> ExitCode {
 
 fn run(cli: Cli, output: &Output) -> Result<ExitCode, Failure> {
     let command = match cli.command {
-        Command::Server(command) => return cmd::serve(command, &cli.global, output),
+        Command::Server(command) => return dispatch::serve(command, &cli.global, output),
         Command::Client(command) => command,
     };
     log::init_for_command(output.verbose);
@@ -78,7 +80,7 @@ fn run(cli: Cli, output: &Output) -> Result<ExitCode, Failure> {
         .enable_all()
         .build()
         .map_err(|error| Failure::from_error(Exit::General, &error))?;
-    let ended = runtime.block_on(cmd::run(command, &cli.global, output));
+    let ended = runtime.block_on(dispatch::run(command, &cli.global, output));
     // The connections of the command are dropped by now. Their drivers still have to tell the servers, which would
     // otherwise keep a place for each until it has been silent for too long.
     runtime.block_on(async {

@@ -3,6 +3,7 @@
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
+use crate::cmd::secrets::value_in_arguments;
 use crate::exit::Failure;
 
 /// Flags of every command that take the next word as their value.
@@ -287,28 +288,6 @@ fn is_name(word: &str) -> bool {
 
 fn project_of(name: &str) -> &str {
     name.split('/').next().unwrap_or(name)
-}
-
-/// A secret's value on the command line. It is not said again: this may be on a screen that others see.
-pub fn value_in_arguments(named: &str) -> Failure {
-    let name = named.split(['=', ':']).next().unwrap_or_default();
-    let is_name = |name: &str| {
-        let first = name.bytes().next();
-        first.is_some_and(|c| c.is_ascii_alphabetic() || c == b'_')
-            && name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
-    };
-    let project = named.contains('/').then(|| name.split_once('/')).flatten();
-    let name = match project {
-        Some((project, name)) if is_name(name) && self::is_name(project) => format!("{project}/{name}"),
-        Some(_) => "NAME".to_owned(),
-        None if is_name(name) => name.to_owned(),
-        None => "NAME".to_owned(),
-    };
-    Failure::input("do not pass the value of a secret as an argument; nothing was set")
-        .why("everyone on this machine can see arguments (`ps`), and the shell keeps them in its history")
-        .fix(format!("type it at a prompt, which hides it: orca secrets set {name}"))
-        .fix(format!("or pipe it in: orca secrets set {name} < FILE"))
-        .fix("for several, import a file of NAME=value lines: orca secrets import FILE")
 }
 
 /// `exec` without `--` before the command, or with flags of Docker's.

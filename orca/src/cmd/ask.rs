@@ -1,24 +1,53 @@
 //! `ask` and `generate`: in people's own words.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Args;
 use orca_cluster::generate::{Draft, draft};
 use orca_cluster::id::Label;
 use orca_wire::message::client::{Answered, Ask, Conversation, Generate, Generated, Request, Response};
 use serde::Serialize;
 
 use super::{done, init, opened};
-use crate::cli::{AskArgs, GenerateArgs, Global};
 use crate::exit::{Exit, Failure};
+use crate::options::Global;
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, ask as screen};
 use crate::session::unexpected;
 
 /// Longer than a server lets a model write.
 const ANSWER: Duration = Duration::from_secs(100);
+
+#[derive(Debug, Clone, Args)]
+pub struct AskArgs {
+    /// The question; services, nodes and domains may be named
+    pub question: Vec<String>,
+    /// Show the built-in answer only, also if cluster.toml names a model
+    #[arg(long)]
+    pub no_model: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct GenerateArgs {
+    /// What should run
+    #[arg(required = true)]
+    pub wanted: Vec<String>,
+    /// Write it to this file instead of printing it
+    #[arg(short, long, value_name = "FILE")]
+    pub file: Option<PathBuf>,
+    /// Replace the file if it exists
+    #[arg(long, requires = "file")]
+    pub force: bool,
+    /// The project it is for [default: the name of the directory]
+    #[arg(short, long)]
+    pub project: Option<Label>,
+    /// Use templates only, also if cluster.toml names a model
+    #[arg(long)]
+    pub no_model: bool,
+}
 
 pub async fn ask(args: AskArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let session = opened(global, global.timeout.or(Some(ANSWER))).await?;

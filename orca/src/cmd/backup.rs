@@ -1,8 +1,10 @@
 //! `backup`: volumes and the cluster's state, into a restic repository and back.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use clap::{Args, Subcommand};
 use orca_cluster::backup::Snapshot;
 use orca_cluster::id::ServiceName;
 use orca_cluster::secret::Opaque;
@@ -14,9 +16,9 @@ use serde::Serialize;
 use super::snapshot::from_backup;
 use super::wait::{Limit, STARTS_MAX, reconnect};
 use super::{done, opened, terminal};
-use crate::cli::{BackupKeyArgs, BackupListArgs, BackupRestoreArgs, Backups, Global, ServiceArg};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::{Global, ServiceArg};
 use crate::output::backup as screen;
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, megabytes};
@@ -28,6 +30,70 @@ const ANSWER_MAX: Duration = Duration::from_secs(10 * 60);
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 /// The outcome of an operation whose command stops waiting.
 const CONTINUES: &str = "a running operation continues in the cluster, and a queued one is cancelled";
+
+#[derive(Debug, Subcommand)]
+pub enum Backups {
+    /// Back up the volumes of a service, or all that there are and the cluster's own state
+    Create(BackupCreateArgs),
+    /// Show what is backed up, when, and whether it can be restored
+    List(BackupListArgs),
+    /// Replace the volumes of a service by a backup, or write the cluster's own state to a file; a service is stopped for it, and
+    /// started again
+    Restore(BackupRestoreArgs),
+    /// Restore the newest backups on trial, and check the whole repository
+    Drill(BackupArgs),
+    /// Show the key of the repository, without which no backup can be read
+    Key(BackupKeyArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupCreateArgs {
+    /// Only this service [default: all that have volumes, and the cluster's own state]
+    pub service: Option<ServiceArg>,
+    /// Skip this volume, as VOLUME or PROJECT/VOLUME; can be repeated
+    #[arg(long, value_name = "VOLUME")]
+    pub exclude: Vec<String>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupArgs {
+    /// Only this service [default: all that have volumes, and the cluster's own state]
+    pub service: Option<ServiceArg>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupListArgs {
+    /// Only this service, with all its backups
+    pub service: Option<ServiceArg>,
+    /// Show every backup of every volume
+    #[arg(short, long)]
+    pub all: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupRestoreArgs {
+    #[arg(required_unless_present = "state")]
+    pub service: Option<ServiceArg>,
+    /// Write the cluster's own state to this file instead, and change nothing
+    #[arg(long, value_name = "FILE", conflicts_with = "service")]
+    pub state: Option<PathBuf>,
+    /// Restore on this node, and run the service there [default: the node of its volumes]
+    #[arg(long, conflicts_with = "state")]
+    pub node: Option<String>,
+    /// With --node: also if the old node was not removed; its copy is kept as superseded
+    #[arg(long, requires = "node")]
+    pub force: bool,
+    /// The beginning of its ID, as `orca backup list --all` shows it [default: the newest]
+    #[arg(long, value_name = "ID")]
+    pub snapshot: Option<String>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupKeyArgs {
+    /// Use this key from now on, such as that of a repository of another cluster: from standard input, or a prompt
+    #[arg(long)]
+    pub set: bool,
+}
 
 pub async fn run(command: Backups, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let session = opened(global, global.timeout.or(Some(ANSWER_MAX))).await?;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
+use clap::{Args, Subcommand};
 use orca_cluster::certificate::Untrusted;
 use orca_cluster::human::age;
 use orca_cluster::status::certificate::{CertificateStatus, Origin};
@@ -10,12 +11,11 @@ use orca_cluster::time::Timestamp;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use super::secrets::changed;
 use super::tui::page::line;
-use super::{done, session};
-use crate::cli::{Certs, CertsTrustArgs, Global};
+use super::{changed, done, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::Global;
 use crate::output::text::{Ink, Side, Text, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
@@ -25,6 +25,30 @@ const AUTHORITIES: &str = "/usr/local/share/ca-certificates";
 const UPDATE: &str = "update-ca-certificates";
 /// A certificate with less left is worth a look: it should have been renewed.
 const DAYS_LOW: u64 = 7;
+
+#[derive(Debug, Subcommand)]
+pub enum Certs {
+    /// Order a certificate now, after you have fixed what was wrong
+    Retry(CertsRetryArgs),
+    /// Make this machine accept the cluster's certificates for localhost
+    Trust(CertsTrustArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct CertsRetryArgs {
+    /// The host, as `orca certs` shows it [default: all whose last order failed]
+    pub host: Option<String>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct CertsTrustArgs {
+    /// Print the authority's certificate (PEM) and change nothing
+    #[arg(long)]
+    pub print: bool,
+    /// Print the authority that certifies the HTTP API, for `curl --cacert`
+    #[arg(long, conflicts_with = "print")]
+    pub api: bool,
+}
 
 pub async fn run(command: Option<Certs>, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;

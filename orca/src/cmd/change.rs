@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use clap::Args;
 use orca_cluster::human::count;
 use orca_cluster::id::{Generation, Label, Revision, ServiceName};
 use orca_cluster::status::verdict::{Awaited, Verdict};
@@ -10,11 +11,69 @@ use serde::Serialize;
 
 use super::settle;
 use super::{done, patient_session};
-use crate::cli::{self, ChangeArgs, Global, PromoteArgs, RmArgs, RollbackArgs, ScaleArgs, ServiceArg, Wait};
 use crate::exit::{Exit, Failure};
+use crate::options::{Global, ServiceArg, Wait};
 use crate::output::Output;
 use crate::output::text::Text;
 use crate::session::{Aim, Session, unexpected};
+
+#[derive(Debug, Clone, Args)]
+pub struct ChangeArgs {
+    /// `service`, `project/service`, or `project/` for all of its services
+    pub service: ServiceArg,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct ScaleArgs {
+    /// `service`, or `project/service`
+    pub service: ServiceArg,
+    /// The number of replicas
+    pub replicas: u32,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct PromoteArgs {
+    /// `service`, or `project/service`
+    pub service: ServiceArg,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct RollbackArgs {
+    /// `service`, or `project/service`
+    pub service: ServiceArg,
+    /// The revision to go back to [default: the last different configuration]
+    #[arg(long, value_name = "REVISION")]
+    pub to: Option<Revision>,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct RmArgs {
+    /// `service`, `project/service`, or `project/` for all of its services
+    pub service: ServiceArg,
+    #[command(flatten)]
+    pub removal: Removal,
+}
+
+/// How to remove something.
+#[derive(Debug, Clone, Args)]
+pub struct Removal {
+    /// Remove its volumes too, with all their data
+    #[arg(long)]
+    pub volumes: bool,
+    #[command(flatten)]
+    pub wait: Wait,
+    /// Show what would be removed, without removing it
+    #[arg(long)]
+    pub dry_run: bool,
+}
 
 #[derive(Debug, Serialize)]
 struct Changed<'a> {
@@ -184,7 +243,7 @@ pub async fn rollback(args: RollbackArgs, global: &Global, output: &Output) -> R
 }
 
 pub async fn remove(args: RmArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
-    let RmArgs { service, removal: cli::Removal { volumes, wait, dry_run } } = args;
+    let RmArgs { service, removal: Removal { volumes, wait, dry_run } } = args;
     let session = patient_session(global).await?;
     let aim = session.aim(&service).await?;
     let names = aim.services();
@@ -211,7 +270,7 @@ pub async fn remove(args: RmArgs, global: &Global, output: &Output) -> Result<Ex
         output.notice(&Text::plain(format!("Would remove {what}")));
         if output.json {
             match &aim {
-                Aim::Service(name, _) => output.object("plan", &Removal { service: name, replicas, volumes }),
+                Aim::Service(name, _) => output.object("plan", &ServiceRemoval { service: name, replicas, volumes }),
                 Aim::Project(project, services) => {
                     output.object("plan", &ProjectRemoval { project, services, replicas, volumes });
                 }
@@ -225,7 +284,7 @@ pub async fn remove(args: RmArgs, global: &Global, output: &Output) -> Result<Ex
 }
 
 #[derive(Debug, Serialize)]
-struct Removal<'a> {
+struct ServiceRemoval<'a> {
     service: &'a ServiceName,
     replicas: usize,
     volumes: bool,

@@ -2,14 +2,20 @@
 
 use std::process::ExitCode;
 
+use clap::Args;
+
 use super::done;
-use crate::cli::{self, CompletionsArgs};
 use crate::exit::Failure;
 use crate::output::Output;
 
-pub fn run(args: &CompletionsArgs, output: &Output) -> Result<ExitCode, Failure> {
+#[derive(Debug, Clone, Args)]
+pub struct CompletionsArgs {
+    pub shell: clap_complete::Shell,
+}
+
+pub fn run(args: &CompletionsArgs, mut tree: clap::Command, output: &Output) -> Result<ExitCode, Failure> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut cli::command(), "orca", &mut script);
+    clap_complete::generate(args.shell, &mut tree, "orca", &mut script);
     output.print(&String::from_utf8_lossy(&script));
     done()
 }

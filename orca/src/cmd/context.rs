@@ -1,20 +1,53 @@
 //! `context`: which cluster commands go to.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::{Args, Subcommand};
 use orca_wire::Access;
 use orca_wire::identity::Identity;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
 use super::{done, terminal};
-use crate::cli::{ContextAddArgs, ContextUseArgs, Contexts};
 use crate::context::{Chosen, Credential, Origin, Surroundings, parse_token, with_port};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::output::Output;
 use crate::output::text::{Ink, Side, Text, table};
 use crate::session::Session;
+
+#[derive(Debug, Subcommand)]
+pub enum Contexts {
+    /// Add a cluster; its token comes from standard input, a prompt or $ORCA_TOKEN
+    Add(ContextAddArgs),
+    /// Use this context from now on
+    Use(ContextUseArgs),
+    /// List contexts
+    List,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct ContextAddArgs {
+    pub name: String,
+    /// The address of any of its nodes; may be given several times
+    #[arg(short, long = "address", value_name = "HOST:PORT", required = true)]
+    pub addresses: Vec<String>,
+    /// A directory with an identity, instead of a token
+    #[arg(long, value_name = "DIR")]
+    pub identity: Option<PathBuf>,
+    /// Add it, but keep using the current context
+    #[arg(long)]
+    pub keep_current: bool,
+    /// Overwrite a context of the same name
+    #[arg(long)]
+    pub replace: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct ContextUseArgs {
+    pub name: String,
+}
 
 pub async fn run(command: Contexts, output: &Output) -> Result<ExitCode, Failure> {
     match command {

@@ -2,8 +2,10 @@
 //! nor a server that runs: on the machine itself, neither is needed.
 
 use std::io;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::{Args, Subcommand};
 use orca_agent::Switch;
 use orca_cluster::xdp::DeviceHook;
 use orca_wire::message::client::{Request, Response};
@@ -11,11 +13,32 @@ use serde::Serialize;
 
 use super::server::place;
 use super::{done, session};
-use crate::cli::{DataPlaneArgs, DataPlanes, Global};
 use crate::exit::{Exit, Failure};
+use crate::options::Global;
 use crate::output::Output;
 use crate::output::text::{Ink, Side, Text, table};
 use crate::session::unexpected;
+
+#[derive(Debug, Subcommand)]
+pub enum DataPlanes {
+    /// Show for each node whether the kernel or Orca's process serves exposed ports, and why
+    Status,
+    /// Remove all that Orca has in a node's kernel; its process serves exposed ports then. Connections that the kernel carried
+    /// end, and clients have to connect again
+    Off(DataPlaneArgs),
+    /// Let a node's kernel serve exposed ports again; connections that exist go on
+    On(DataPlaneArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct DataPlaneArgs {
+    /// The node's name or number, as `orca nodes` shows it [default: this machine, which needs neither a running server nor a
+    /// leader, but root]
+    pub node: Option<String>,
+    /// The data directory of this machine's node [default: that of `orca server`]
+    #[arg(long, value_name = "DIR", conflicts_with = "node")]
+    pub data_dir: Option<PathBuf>,
+}
 
 pub async fn run(command: Option<DataPlanes>, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {

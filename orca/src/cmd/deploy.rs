@@ -1,9 +1,11 @@
 //! `deploy` and `plan`: from files to a cluster that runs what they say.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Args;
 use orca_cluster::certificate::Untrusted;
 use orca_cluster::command::put::{PutOutcome, ServiceOutcome};
 use orca_cluster::human::count;
@@ -17,9 +19,9 @@ use tokio::time::{Instant, sleep};
 
 use super::settle::{self, Ended, Patience};
 use super::{done, patient_session, session};
-use crate::cli::{DeployArgs, Files, Global, PlanArgs, ServiceArg};
 use crate::exit::{Exit, Failure};
 use crate::files::{self, Written};
+use crate::options::{Global, ServiceArg, Wait};
 use crate::output::progress::Needs;
 use crate::output::schedule::{self, NextRuns};
 use crate::output::text::{Ink, Text};
@@ -28,6 +30,49 @@ use crate::session::{Session, pick, unexpected};
 
 /// Between two looks at nodes that have not told of their engine yet.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct DeployArgs {
+    /// Only these services [default: all in the files]
+    #[arg(value_name = "SERVICE")]
+    pub services: Vec<ServiceArg>,
+    #[command(flatten)]
+    pub files: Files,
+    #[command(flatten)]
+    pub wait: Wait,
+    /// Show the plan and do nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct PlanArgs {
+    /// Only these services [default: all in the files]
+    #[arg(value_name = "SERVICE")]
+    pub services: Vec<ServiceArg>,
+    #[command(flatten)]
+    pub files: Files,
+    /// Exit with 3 if anything would change
+    #[arg(long)]
+    pub exit_code: bool,
+}
+
+/// Where the files are.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Files {
+    /// A service.toml, or a directory [default: ./service.toml and ./services/*/service.toml]
+    #[arg(short, long = "file", value_name = "PATH")]
+    pub files: Vec<PathBuf>,
+    /// Remove services of these projects that are not in the files
+    #[arg(long)]
+    pub prune: bool,
+    /// Deploy only if the cluster's state is still at this index, as `orca plan` printed it
+    #[arg(long, value_name = "N")]
+    pub if_index: Option<Generation>,
+    /// Replace a deploy of the same service that is still running
+    #[arg(long)]
+    pub replace: bool,
+}
 
 /// How to deploy what was read.
 #[derive(Debug, Clone, Default)]

@@ -3,10 +3,11 @@
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use clap::Args;
 use orca_agent::docker::socket_from_environment;
 use orca_cluster::doctor::{self, Finding};
 use orca_cluster::replica::Engine;
@@ -17,12 +18,19 @@ use serde::Serialize;
 use super::server::place::default_data_dir;
 use super::server::{PORT_PUBLIC, PORT_UNPRIVILEGED};
 use super::{chosen, done, install};
-use crate::cli::{DoctorArgs, Global};
 use crate::context::Surroundings;
 use crate::exit::{Exit, Failure};
+use crate::options::Global;
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, megabytes};
 use crate::session::{Session, unexpected};
+
+#[derive(Debug, Clone, Args)]
+pub struct DoctorArgs {
+    /// Also check this key file, of a server on this machine
+    #[arg(long, value_name = "FILE")]
+    pub unseal_key: Option<PathBuf>,
+}
 
 pub async fn run(args: DoctorArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
@@ -59,7 +67,7 @@ pub async fn run(args: DoctorArgs, global: &Global, output: &Output) -> Result<E
     if bad > 0 { Ok(Exit::General.into()) } else { done() }
 }
 
-pub(super) fn lines(finding: &Finding) -> Vec<Text> {
+pub fn lines(finding: &Finding) -> Vec<Text> {
     let (ink, mark) = match (finding.ok, &finding.fix) {
         (true, None) => (Ink::Green, "✔"),
         (true, Some(_)) => (Ink::Yellow, "–"),

@@ -1,8 +1,10 @@
 //! `env`: preview environments.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::{Args, Subcommand};
 use orca_cluster::human::age;
 use orca_cluster::id::{Generation, Label};
 use orca_cluster::preview::Wish;
@@ -14,12 +16,65 @@ use serde::Serialize;
 use super::secrets::{GLOBAL, import};
 use super::settle;
 use super::{done, patient_session, session};
-use crate::cli::{EnvCreateArgs, EnvRmArgs, Envs, Global};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::{Global, Wait};
 use crate::output::text::{Ink, Side, Text, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
+
+#[derive(Debug, Subcommand)]
+pub enum Envs {
+    /// Create a preview of a project, or update it and renew its time
+    Create(EnvCreateArgs),
+    /// List previews, and how long each still exists
+    List,
+    /// Remove a preview with its volumes
+    Rm(EnvRmArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct EnvCreateArgs {
+    /// What it is called: pr-123 makes shop-pr-123 of shop, and pr-123.shop.example.com of shop.example.com
+    pub name: Label,
+    /// The project to copy
+    #[arg(long, value_name = "PROJECT")]
+    pub from: Label,
+    /// Remove it after this long: 12h, 3d
+    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, default_value = "3d")]
+    pub ttl: Duration,
+    /// Run another image for a service; may be given several times
+    #[arg(long = "image", value_name = "SERVICE=IMAGE", value_parser = service_image)]
+    pub images: Vec<(Label, String)>,
+    /// Also run jobs and modules by their schedules
+    #[arg(long)]
+    pub schedules: bool,
+    /// Give the preview its own secrets from a .env file, or from standard input with `-`
+    #[arg(long, value_name = "FILE")]
+    pub secrets: Option<PathBuf>,
+    /// Inherit this secret although it connects the preview to the original's data; may be given several times
+    #[arg(long, value_name = "SECRET")]
+    pub inherit: Vec<String>,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+/// The part before the first `=` is the service: no name has one.
+fn service_image(text: &str) -> Result<(Label, String), String> {
+    let (service, image) = text.split_once('=').ok_or("write SERVICE=IMAGE, such as api=myorg/api:pr-123")?;
+    Ok((Label::new(service).map_err(|error| error.to_string())?, image.to_owned()))
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct EnvRmArgs {
+    /// Its name, or that of its project, as `orca env list` shows them
+    pub name: Label,
+    /// The project it is a copy of, if several have a preview of this name
+    #[arg(long, value_name = "PROJECT")]
+    pub from: Option<Label>,
+    #[command(flatten)]
+    pub wait: Wait,
+}
 
 pub async fn run(command: Envs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {

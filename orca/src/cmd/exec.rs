@@ -3,6 +3,8 @@
 use std::io;
 use std::process::ExitCode;
 
+use clap::Args;
+use orca_cluster::id::ReplicaId;
 use orca_cluster::secret::Opaque;
 use orca_wire::Stream;
 use orca_wire::message::agent::{ExecInput, ExecOutput};
@@ -12,12 +14,27 @@ use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{session, terminal};
-use crate::cli::{ExecArgs, Global};
 use crate::exit::{Exit, Failure};
+use crate::options::{Global, ServiceArg};
 use crate::session::{Following, Session};
 
 /// Read from the terminal at a time: a pasted page.
 const CHUNK: usize = 16 * 1024;
+
+#[derive(Debug, Clone, Args)]
+pub struct ExecArgs {
+    /// `service`, `project/service`, or with a replica: `service/r12`
+    pub service: ServiceArg,
+    /// Run it in this replica: r12 [default: one that is ready]
+    #[arg(long, value_name = "REPLICA")]
+    pub replica: Option<ReplicaId>,
+    /// Do not give it a terminal
+    #[arg(short = 'T', long)]
+    pub no_tty: bool,
+    /// The command and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub command: Vec<String>,
+}
 
 pub async fn run(args: ExecArgs, global: &Global) -> Result<ExitCode, Failure> {
     let ExecArgs { service, replica, no_tty, command } = args;

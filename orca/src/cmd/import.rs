@@ -7,13 +7,13 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use clap::{Args, Subcommand};
 use orca_cluster::human::count;
 use orca_cluster::spec::toml::{FILE_BYTES_MAX, SourceFile};
 use orca_compose::{Files, Imported, Note, PathKind, Request, Weight, import, plain};
 use serde::Serialize;
 
 use super::done;
-use crate::cli::ImportComposeArgs;
 use crate::exit::{Exit, Failure};
 use crate::files;
 use crate::moment;
@@ -26,6 +26,37 @@ const OVERRIDES: [&str; 4] =
     ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 /// Largest file that becomes a part of the deploy.
 const CONTENT_BYTES_MAX: u64 = 256 << 10;
+
+#[derive(Debug, Subcommand)]
+pub enum Imports {
+    /// Write the service.toml that means the same as a Compose project, and list everything that differs
+    Compose(ImportComposeArgs),
+}
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct ImportComposeArgs {
+    /// A Compose file, or a directory with one [default: the one here]
+    #[arg(value_name = "PATH", conflicts_with = "files")]
+    pub path: Option<PathBuf>,
+    /// A Compose file; of several, the later ones win
+    #[arg(short, long = "file", value_name = "FILE")]
+    pub files: Vec<PathBuf>,
+    /// The file to write, or `-` for standard output [default: service.toml beside the Compose file]
+    #[arg(short, long, value_name = "FILE")]
+    pub output: Option<PathBuf>,
+    /// Include the services of this profile; `*` is all of them
+    #[arg(long = "profile", value_name = "NAME")]
+    pub profiles: Vec<String>,
+    /// Write nothing; exit with 3 if the file is not what would be written
+    #[arg(long, conflicts_with_all = ["force", "secrets"])]
+    pub check: bool,
+    /// Also write the values of secrets to this new file, for `orca secrets import`
+    #[arg(long, value_name = "FILE")]
+    pub secrets: Option<PathBuf>,
+    /// Replace the file if it exists
+    #[arg(long)]
+    pub force: bool,
+}
 
 pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Failure> {
     let paths = if args.files.is_empty() { find(args.path.as_deref())? } else { args.files.clone() };
@@ -382,7 +413,7 @@ mod tests {
     fn a_directory_is_read_as_compose_reads_it_and_nothing_is_overwritten() {
         let tree = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(tree.path().join(name), text).unwrap();
-        let output = Output::new(&crate::cli::Global { quiet: true, ..Default::default() });
+        let output = Output::new(&crate::options::Global { quiet: true, ..Default::default() });
         let none = compose(args(tree.path()), &output).unwrap_err();
         assert!(none.message.contains("there is no Compose file"), "{none}");
 
@@ -418,7 +449,7 @@ mod tests {
     fn a_wrong_file_is_shown_with_its_mistake() {
         let tree = tempfile::tempdir().unwrap();
         fs::write(tree.path().join("compose.yaml"), "\u{feff}services:\r\n  web:\r\n    imgae: web\r\n").unwrap();
-        let output = Output::new(&crate::cli::Global::default());
+        let output = Output::new(&crate::options::Global::default());
         let failure = compose(args(tree.path()), &output).unwrap_err();
         assert_eq!(failure.exit, Exit::Input);
         assert!(

@@ -2,20 +2,43 @@
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::ValueEnum as _;
+use clap::{Args, ValueEnum};
 use orca_cluster::generate::templates;
 use orca_cluster::id::Label;
 use serde::Serialize;
 
 use super::done;
-use crate::cli::{InitArgs, Template};
 use crate::exit::Failure;
 use crate::files;
 use crate::output::Output;
 use crate::output::text::{Ink, Side, Text, table};
+
+#[derive(Debug, Clone, Args)]
+pub struct InitArgs {
+    /// The template to start from; without it, the templates are listed
+    pub template: Option<Template>,
+    /// The file to write
+    #[arg(short, long, value_name = "FILE", default_value = "service.toml")]
+    pub file: PathBuf,
+    /// Replace the file if it exists
+    #[arg(long)]
+    pub force: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Template {
+    Web,
+    Wasm,
+    Static,
+    Postgres,
+    Redis,
+    Worker,
+    Wordpress,
+    N8n,
+}
 
 /// What a template is, and what to do once it is written.
 struct Starter {

@@ -6,6 +6,7 @@ mod wait;
 
 use std::process::ExitCode;
 
+use clap::{Args, Subcommand};
 use orca_cluster::id::ServiceName;
 use orca_cluster::state::attempt::Purpose;
 use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
@@ -13,14 +14,60 @@ use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
 use self::wait::{Kind, Run, Signals};
-use super::{done, logs, patient_session, session};
-use crate::cli::{Global, JobLogsArgs, JobRunArgs, Jobs, LogsArgs, RunArgs, ServiceArg};
+use super::logs::{self, LogsArgs};
+use super::{done, patient_session, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::{Global, ServiceArg, ServiceArgs};
 use crate::output::Output;
 use crate::output::job as screen;
 use crate::output::text::{Ink, Text};
 use crate::session::{Session, unexpected};
+
+#[derive(Debug, Clone, Args)]
+pub struct RunArgs {
+    /// `service`, or `project/service`
+    pub service: ServiceArg,
+    /// The command and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub command: Vec<String>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Jobs {
+    /// Run a job now, show its output, and end with its exit code
+    Run(JobRunArgs),
+    /// List jobs: when each runs next, and how its last run ended
+    Ls,
+    /// Show the output of a job's last run
+    Logs(JobLogsArgs),
+    /// List the last runs of a job, or the release commands of a service
+    History(ServiceArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct JobRunArgs {
+    /// `job`, or `project/job`
+    pub service: ServiceArg,
+    /// Return at once; the cluster runs it
+    #[arg(long)]
+    pub detach: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct JobLogsArgs {
+    /// `job`, or `project/job`
+    pub service: ServiceArg,
+    /// Of this attempt, by its number in `orca job history` [default: the last]
+    #[arg(long, value_name = "NUMBER")]
+    pub attempt: Option<u64>,
+    /// Keep printing new lines as they come
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Put the time in front of each line
+    #[arg(short, long)]
+    pub timestamps: bool,
+}
 
 pub async fn run(command: Jobs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Args;
 use orca_cluster::id::NodeId;
 use orca_cluster::secret::Opaque;
 use orca_cluster::state::NodeRole;
@@ -21,10 +22,11 @@ use orca_wire::{Access, Client, Endpoint, Plane};
 use tokio::net::UdpSocket;
 
 use super::server::{self, place};
+use super::server_arguments::ServerArgs;
 use super::terminal;
-use crate::cli::{JoinArgs, ServerArgs};
 use crate::context::with_port;
 use crate::exit::{Exit, Failure};
+use crate::options::node_role;
 use crate::output::Output;
 use crate::output::text::Text;
 use crate::session::unexpected;
@@ -37,6 +39,30 @@ const PORT: u16 = 6880;
 
 /// For the leader to try this machine's address, and for an election meanwhile.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Clone, Args)]
+pub struct JoinArgs {
+    /// Any server of the cluster
+    #[arg(value_name = "HOST[:PORT]")]
+    pub leader: String,
+    /// The token that `orca token create --join` printed [default: ORCA_TOKEN, else a prompt]
+    #[arg(long)]
+    pub token: Option<String>,
+    /// Make it a server, which keeps the cluster's state [default: the first three machines are servers]
+    #[arg(long = "server", conflicts_with = "agent")]
+    pub as_server: bool,
+    /// Make it an agent, which only runs services
+    #[arg(long)]
+    pub agent: bool,
+    #[command(flatten)]
+    pub server: ServerArgs,
+}
+
+impl JoinArgs {
+    pub fn role(&self) -> Option<NodeRole> {
+        node_role(self.as_server, self.agent)
+    }
+}
 
 /// What a machine has become.
 #[derive(Debug)]

@@ -1,12 +1,14 @@
 //! `logs` and `events`: lines as they come, until there are no more or the reader has seen enough.
 
 use std::process::ExitCode;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::Args;
 use jiff::tz::TimeZone;
 use orca_cluster::event::Event;
-use orca_cluster::id::ServiceName;
+use orca_cluster::id::{Label, ReplicaId, ServiceName};
 use orca_cluster::time::Timestamp;
 use orca_wire::message::agent::LogLine;
 use orca_wire::message::client::{EventsQuery, LogsQuery, Request};
@@ -16,11 +18,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::session;
-use super::status::stopped;
-use crate::cli::{EventsArgs, Global, LogsArgs, Tail};
+use super::{session, stopped};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::{Global, ServiceArg};
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, event as screen};
 use crate::session::{Aim, Broken, Session};
@@ -31,6 +32,66 @@ const TAIL_FOLLOWING: u32 = 100;
 const PAUSE: Duration = Duration::from_millis(500);
 /// Lines of a service that wait to be shown: few, as each of hundreds may have them.
 const LINES_WAITING_MAX: usize = 16;
+
+#[derive(Debug, Clone, Args)]
+pub struct LogsArgs {
+    /// `service`, `project/service`, `project/` for all of its services, or with a replica: `service/r12`
+    pub service: ServiceArg,
+    /// Keep printing new lines as they come
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Show lines from this time on: 10m, 1w, 2026-01-31 (local time), 2026-01-31T14:00:00Z
+    #[arg(long, value_name = "WHEN")]
+    pub since: Option<String>,
+    /// Show only the last lines: a number, or `all` [default: 100 when following, else all]
+    #[arg(short = 'n', long, value_name = "LINES")]
+    pub tail: Option<Tail>,
+    /// Show only this replica: r12
+    #[arg(long, value_name = "REPLICA")]
+    pub replica: Option<ReplicaId>,
+    /// Show only lines that contain this text
+    #[arg(long, value_name = "TEXT")]
+    pub grep: Option<String>,
+    /// Put the time in front of each line
+    #[arg(short, long)]
+    pub timestamps: bool,
+}
+
+/// How much of the end of a log is shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tail {
+    All,
+    Lines(u32),
+}
+
+impl FromStr for Tail {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Tail, String> {
+        match text {
+            "all" => Ok(Tail::All),
+            _ => text.parse().map(Tail::Lines).map_err(|_| "write a number of lines, or `all`".to_owned()),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct EventsArgs {
+    /// Show only events of this service
+    pub service: Option<ServiceArg>,
+    /// Show only events of this project
+    #[arg(short, long)]
+    pub project: Option<Label>,
+    /// Show events from this time on: 10m, 1w, 2026-01-31 (local time), 2026-01-31T14:00:00Z
+    #[arg(long, value_name = "WHEN")]
+    pub since: Option<String>,
+    /// Show only the last events, this many
+    #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 50)]
+    pub last: u32,
+    /// Keep printing new events as they happen
+    #[arg(short, long)]
+    pub follow: bool,
+}
 
 pub async fn logs(args: LogsArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let LogsArgs { service, follow, since, tail, replica, grep, timestamps } = args;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::{Args, Subcommand};
 use orca_cluster::human::count;
 use orca_cluster::id::{Generation, ServiceName};
 use orca_cluster::state::NodeDuty;
@@ -16,13 +17,11 @@ use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::secrets::changed;
-use super::status::stopped;
 use super::wait::{GaveUp, Limit};
-use super::{done, patient_session, session, volume};
-use crate::cli::{DrainArgs, Global, NodeArgs, NodeRmArgs, Wait};
+use super::{changed, done, patient_session, session, stopped, volume};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::{Global, Wait};
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, status as screen};
 use crate::session::{Session, unexpected};
@@ -30,9 +29,43 @@ use crate::session::{Session, unexpected};
 /// Between two looks at a node that is being drained.
 const AGAIN: Duration = Duration::from_millis(500);
 
+#[derive(Debug, Subcommand)]
+pub enum Nodes {
+    /// Remove a node: its replicas move to other nodes first
+    Rm(NodeRmArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct NodeArgs {
+    /// The node's name or number, as `orca nodes` shows it
+    pub node: String,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct DrainArgs {
+    /// The node's name or number, as `orca nodes` shows it
+    pub node: String,
+    /// Also move its volumes to other nodes; their services stop for the final copy
+    #[arg(long, conflicts_with = "detach")]
+    pub move_volumes: bool,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct NodeRmArgs {
+    /// The node's name or number, as `orca nodes` shows it
+    pub node: String,
+    /// Shut it out at once: for a node that is lost, or not to be trusted
+    #[arg(long)]
+    pub force: bool,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
 pub async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Nodes {
+    struct NodeList {
         cluster_version: ClusterVersion,
         nodes: Vec<NodeStatus>,
     }
@@ -42,7 +75,7 @@ pub async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure>
     };
     let cluster_version = nodes.first().map(|node| node.cluster_version).unwrap_or_default();
     if output.json {
-        output.object("nodes", &Nodes { cluster_version, nodes });
+        output.object("nodes", &NodeList { cluster_version, nodes });
     } else {
         output.lines(&screen::members(&output.screen(moment::now()), &nodes));
         output.lines(&[Text::of(Ink::Dim, version_line(cluster_version, &nodes))]);

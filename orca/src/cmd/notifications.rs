@@ -2,16 +2,23 @@
 
 use std::process::ExitCode;
 
+use clap::Subcommand;
 use orca_cluster::doctor::Finding;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
 use super::{done, session};
-use crate::cli::{Global, Notifications};
 use crate::exit::{Exit, Failure};
+use crate::options::Global;
 use crate::output::Output;
 use crate::output::text::Text;
 use crate::session::unexpected;
+
+#[derive(Debug, Subcommand)]
+pub enum Notifications {
+    /// Send a test message to every receiver in `[[notify]]` and `[observability]`
+    Test,
+}
 
 pub async fn run(command: Notifications, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]

@@ -3,16 +3,26 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use clap::Args;
 use orca_cluster::human::count;
 use orca_cluster::id::Label;
 use orca_cluster::status::{ServiceState, ServiceStatus};
 use serde::Serialize;
 
-use super::{change, done, session};
-use crate::cli::{DownArgs, Global, RmArgs, ServiceArg};
+use super::change::{self, Removal, RmArgs};
+use super::{done, session};
 use crate::exit::Failure;
+use crate::options::{Global, ServiceArg};
 use crate::output::Output;
 use crate::output::text::{Ink, Side, Text, table};
+
+#[derive(Debug, Clone, Args)]
+pub struct DownArgs {
+    /// The project; `orca ls` lists them
+    pub project: Label,
+    #[command(flatten)]
+    pub removal: Removal,
+}
 
 #[derive(Debug, Serialize)]
 struct Projects<'a> {

@@ -3,8 +3,10 @@
 
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
+use std::str::FromStr;
 use std::sync::Arc;
 
+use clap::Args;
 use orca_cluster::id::ServiceName;
 use orca_cluster::secret::Opaque;
 use orca_wire::Stream;
@@ -16,14 +18,41 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::session;
-use crate::cli::{Global, ProxyArgs, ProxyPorts};
 use crate::exit::{Exit, Failure};
+use crate::options::{Global, ServiceArg};
 use crate::output::Output;
 use crate::output::text::Text;
 use crate::session::{Following, Session};
 
 /// Read from a client at a time.
 const CHUNK: usize = 32 * 1024;
+
+#[derive(Debug, Clone, Args)]
+pub struct ProxyArgs {
+    /// `service`, `project/service`, or with a replica: `service/r12`
+    pub service: ServiceArg,
+    /// The port of the container, and before it the port of this machine, if that is to be another one; 0 is any that is free
+    #[arg(value_name = "[LOCAL:]PORT")]
+    pub ports: ProxyPorts,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProxyPorts {
+    pub local: u16,
+    pub port: u16,
+}
+
+impl FromStr for ProxyPorts {
+    type Err = String;
+    fn from_str(text: &str) -> Result<ProxyPorts, String> {
+        let number = |text: &str| text.parse::<u16>().map_err(|_| format!("`{text}` is not a port"));
+        let (local, port) = text.split_once(':').unwrap_or((text, text));
+        match (number(local)?, number(port)?) {
+            (_, 0) => Err("port 0 leads nowhere".to_owned()),
+            (local, port) => Ok(ProxyPorts { local, port }),
+        }
+    }
+}
 
 #[derive(Debug, Serialize)]
 struct Proxying<'a> {

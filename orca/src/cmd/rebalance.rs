@@ -4,6 +4,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Args;
 use orca_cluster::human::count;
 use orca_cluster::id::ReplicaId;
 use orca_cluster::status::moves::{MoveState, MoveStatus};
@@ -11,16 +12,24 @@ use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::status::stopped;
 use super::wait::{GaveUp, Limit};
-use super::{done, patient_session};
-use crate::cli::{Global, RebalanceArgs};
+use super::{done, patient_session, stopped};
 use crate::exit::{Exit, Failure};
+use crate::options::{Global, Wait};
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, rebalance as screen};
 use crate::session::{Session, unexpected};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, Args)]
+pub struct RebalanceArgs {
+    #[command(flatten)]
+    pub wait: Wait,
+    /// Show the plan without moving anything
+    #[arg(long)]
+    pub dry_run: bool,
+}
 
 /// The last line of `--json`.
 #[derive(Serialize)]

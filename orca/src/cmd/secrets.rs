@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, IsTerminal as _, Read as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use clap::{Args, Subcommand};
 use orca_cluster::command::Refusal;
 use orca_cluster::human::count;
 use orca_cluster::id::{Label, ServiceName};
@@ -16,11 +17,10 @@ use orca_wire::message::client::{Request, Response, SecretInfo, SetSecret};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
-use super::{change, done, patient_session, session, terminal};
-use crate::cli::mistake::value_in_arguments;
-use crate::cli::{Global, ProjectArgs, SecretImportArgs, SecretRmArgs, SecretScopeArgs, SecretSetArgs, Secrets};
+use super::{change, changed, done, patient_session, session, terminal};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::Global;
 use crate::output::text::{Ink, Side, Text, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
@@ -29,6 +29,67 @@ pub const GLOBAL: SecretScopeArgs = SecretScopeArgs { project: None, settings: f
 
 /// Largest value or .env file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Debug, Subcommand)]
+pub enum Secrets {
+    /// Set a secret; its value comes from standard input or a prompt
+    Set(SecretSetArgs),
+    /// List names, versions and the services that use them, never values
+    List(ProjectArgs),
+    /// Remove a secret
+    Rm(SecretRmArgs),
+    /// Set every NAME=value of a file
+    Import(SecretImportArgs),
+    /// Seal secrets again under new data keys; restarts nothing
+    Rotate(ProjectArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct ProjectArgs {
+    /// Use this project's secrets [default: all]
+    #[arg(short, long)]
+    pub project: Option<Label>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SecretScopeArgs {
+    /// Use this project's secrets [default: the global secrets, which every project can read]
+    #[arg(short, long)]
+    pub project: Option<Label>,
+    /// Use the secrets that only cluster.toml and webhooks can read
+    #[arg(long, conflicts_with = "project")]
+    pub settings: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SecretSetArgs {
+    /// Letters, digits and underscores
+    pub name: String,
+    /// Store the exact bytes of this file, or of standard input for `-`
+    #[arg(long)]
+    pub file: Option<PathBuf>,
+    /// Restart the services that run with an older value, and wait for them
+    #[arg(long, conflicts_with = "settings")]
+    pub restart: bool,
+    #[command(flatten)]
+    pub scope: SecretScopeArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SecretRmArgs {
+    pub name: String,
+    #[command(flatten)]
+    pub scope: SecretScopeArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SecretImportArgs {
+    /// A .env file, or `-` for standard input
+    #[arg(default_value = "-")]
+    pub file: PathBuf,
+    #[command(flatten)]
+    pub scope: SecretScopeArgs,
+}
 
 pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {
@@ -81,6 +142,30 @@ pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<E
         }
         Secrets::Rotate(ProjectArgs { project }) => rotate(&session(global).await?, output, project).await,
     }
+}
+
+/// A secret's value on the command line. It is not said again: this may be on a screen that others see.
+pub fn value_in_arguments(named: &str) -> Failure {
+    let name = named.split(['=', ':']).next().unwrap_or_default();
+    let is_name = |name: &str| {
+        let first = name.bytes().next();
+        first.is_some_and(|c| c.is_ascii_alphabetic() || c == b'_')
+            && name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
+    };
+    let is_project =
+        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+    let project = named.contains('/').then(|| name.split_once('/')).flatten();
+    let name = match project {
+        Some((project, name)) if is_name(name) && is_project(project) => format!("{project}/{name}"),
+        Some(_) => "NAME".to_owned(),
+        None if is_name(name) => name.to_owned(),
+        None => "NAME".to_owned(),
+    };
+    Failure::input("do not pass the value of a secret as an argument; nothing was set")
+        .why("everyone on this machine can see arguments (`ps`), and the shell keeps them in its history")
+        .fix(format!("type it at a prompt, which hides it: orca secrets set {name}"))
+        .fix(format!("or pipe it in: orca secrets set {name} < FILE"))
+        .fix("for several, import a file of NAME=value lines: orca secrets import FILE")
 }
 
 fn secret_name(scope: &SecretScopeArgs, text: &str) -> Result<SecretName, Failure> {
@@ -196,28 +281,6 @@ fn summary(names: &[SecretName]) -> String {
     let running = if is_for_services { ". Running services keep the old value until `orca restart`" } else { "" };
     let whose = if names.iter().any(SecretName::is_global) { ", for every project to read" } else { "" };
     format!("{what}{whose}{running}")
-}
-
-/// The answer to a change that is not waited for.
-pub fn changed(output: &Output, response: Response, text: &str) -> Result<ExitCode, Failure> {
-    #[derive(Serialize)]
-    struct Changed {
-        index: orca_cluster::id::Generation,
-        changed: bool,
-    }
-    let (index, changed) = match response {
-        Response::Done { generation } => (generation, true),
-        Response::Unchanged { generation } => (generation, false),
-        other => return Err(unexpected(&other)),
-    };
-    if output.json {
-        output.object("change", &Changed { index, changed });
-    } else if changed {
-        output.print(&format!("{text}.\n"));
-    } else {
-        output.print(&format!("Nothing to change (index {index})\n"));
-    }
-    done()
 }
 
 async fn removable(session: &Session, name: &SecretName) -> Result<(), Failure> {

@@ -15,11 +15,11 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at, sleep, sleep_until};
 
-use super::status::history_of;
+use super::history_of;
 use super::wait::{GaveUp, Limit, RECONNECT_PAUSE};
-use crate::cli::{Global, Wait};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::{Global, Wait};
 use crate::output::Output;
 use crate::output::board::{Board, Place};
 use crate::output::progress::{Needs, Tracker};
@@ -216,7 +216,7 @@ pub async fn settle(
 }
 
 /// As [`settle`], for a command that has waited before.
-pub(super) async fn within(
+pub async fn within(
     session: &Session,
     output: &Output,
     awaited: Vec<(ServiceName, Awaited)>,

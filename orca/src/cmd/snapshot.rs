@@ -1,9 +1,10 @@
 //! `snapshot`: the cluster's state as one file.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use clap::{Args, Subcommand};
 use orca_cluster::human::count;
 use orca_cluster::id::ServiceName;
 use orca_cluster::time::Timestamp;
@@ -12,16 +13,43 @@ use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
 use super::server::{control_config, place};
+use super::server_arguments::ServerArgs;
 use super::{done, session};
-use crate::cli::{Global, SnapshotRestoreArgs, SnapshotSaveArgs};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::Global;
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, megabytes};
 use crate::session::{Session, unexpected};
 
 /// Kept ready for what is announced; more than this is only taken when it comes.
 const ROOM_MAX: u64 = 64 << 20;
+
+#[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "there is one of it in each process")]
+pub enum Snapshots {
+    /// Write the cluster's state to a file: services, secrets (sealed), tokens, history
+    Save(SnapshotSaveArgs),
+    /// Make a server from such a file, in an empty data directory; other machines join it again
+    Restore(SnapshotRestoreArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SnapshotRestoreArgs {
+    /// The file that `orca snapshot save` wrote, or that comes from a backup
+    pub file: PathBuf,
+    #[command(flatten)]
+    pub server: ServerArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SnapshotSaveArgs {
+    /// The file to write
+    pub file: PathBuf,
+    /// Replace the file if it exists
+    #[arg(long)]
+    pub force: bool,
+}
 
 pub async fn save(args: &SnapshotSaveArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let SnapshotSaveArgs { file, force } = args;

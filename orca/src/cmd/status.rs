@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Args;
 use orca_cluster::id::{Label, ServiceName};
 use orca_cluster::state::Receipt;
 use orca_cluster::status::{ReplicaStatus, ServiceStatus, Status};
@@ -12,9 +13,9 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use super::server::Signals;
-use super::{done, session};
-use crate::cli::{Global, PsArgs, ServiceArg, ServiceArgs, StatusArgs, TopArgs, WhyArgs};
+use super::{done, history_of, session, stopped};
 use crate::exit::{Exit, Failure};
+use crate::options::{Global, ServiceArg, ServiceArgs};
 use crate::output::board::{Board, Place};
 use crate::output::text::{Ink, Text};
 use crate::output::{Output, Screen, history as history_screen, status as screen, why as why_screen};
@@ -22,6 +23,36 @@ use crate::session::{Aim, Session, unexpected};
 
 /// Between two looks.
 const AGAIN: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Args)]
+pub struct StatusArgs {
+    /// `service`, `project/service`, or `project/` for all of its services
+    pub service: Option<ServiceArg>,
+    /// Show it again whenever it changes
+    #[arg(short, long)]
+    pub follow: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct PsArgs {
+    /// Only this service's
+    pub service: Option<ServiceArg>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct TopArgs {
+    /// Show only this service
+    pub service: Option<ServiceArg>,
+    /// Print once and exit
+    #[arg(long)]
+    pub once: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct WhyArgs {
+    /// `service`, `project/service`, or `project/` for all of its services
+    pub service: ServiceArg,
+}
 
 pub async fn status(args: StatusArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
@@ -159,20 +190,6 @@ fn gist(status: &Status) -> Vec<String> {
     nodes.chain(services).collect()
 }
 
-/// What a command that never ends by itself says when it is ended.
-pub fn stopped(output: &Output) -> ExitCode {
-    #[derive(Serialize)]
-    struct Stopped {
-        outcome: &'static str,
-        exit_code: u8,
-    }
-    let exit = Exit::Interrupted;
-    if output.json {
-        output.object("result", &Stopped { outcome: "interrupted", exit_code: exit.code() });
-    }
-    exit.into()
-}
-
 pub async fn ps(args: PsArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     let view = named(&session, args.service.as_ref()).await?;
@@ -259,14 +276,4 @@ pub async fn history(args: ServiceArgs, global: &Global, output: &Output) -> Res
         output.lines(&history_screen::history(&screen, &service, &revisions, &receipts));
     }
     done()
-}
-
-pub async fn history_of(
-    session: &Session,
-    service: &ServiceName,
-) -> Result<(Vec<RevisionInfo>, Vec<Receipt>), Failure> {
-    match session.ask(&Request::History { service: service.clone() }).await? {
-        Response::History { revisions, receipts, .. } => Ok((revisions, receipts)),
-        other => Err(unexpected(&other)),
-    }
 }

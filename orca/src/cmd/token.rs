@@ -2,22 +2,68 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
+use std::time::Duration;
 
+use clap::{Args, Subcommand};
 use orca_cluster::human::age;
+use orca_cluster::id::Label;
 use orca_cluster::secret::{TokenId, shown_name};
 use orca_cluster::state::Role;
 use orca_cluster::time::Timestamp;
 use orca_wire::message::client::{CreateToken, Request, Response, TokenInfo};
 use serde::Serialize;
 
-use super::secrets::changed;
-use super::{done, session};
-use crate::cli::{Global, TokenCreateArgs, Tokens, node_role};
+use super::{changed, done, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::{Global, RoleArg, node_role};
 use crate::output::text::{Ink, Side, Text, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
+
+#[derive(Debug, Subcommand)]
+pub enum Tokens {
+    /// Create a token; it is shown once
+    Create(TokenCreateArgs),
+    /// List tokens, never their secret parts
+    List,
+    /// Revoke a token
+    Revoke(TokenRevokeArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct TokenCreateArgs {
+    /// The person or program it is for, in a-z, 0-9, dots, hyphens and underscores
+    #[arg(required_unless_present = "join", conflicts_with = "join")]
+    pub name: Option<String>,
+    /// What it may do
+    #[arg(long, value_enum, required_unless_present = "join", conflicts_with = "join")]
+    pub role: Option<RoleArg>,
+    /// Limit it to this project
+    #[arg(short, long, conflicts_with = "join")]
+    pub project: Option<Label>,
+    /// How long it is valid: 24h, 90d [default: until it is revoked]
+    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, conflicts_with = "join")]
+    pub expires: Option<Duration>,
+    /// Let one machine join the cluster, and print the command for it
+    #[arg(long)]
+    pub join: bool,
+    /// With --join: the machine becomes a server, which keeps the cluster's state [default: the first three are servers]
+    #[arg(long = "server", requires = "join", conflicts_with = "agent")]
+    pub as_server: bool,
+    /// With --join: the machine becomes an agent, which only runs services
+    #[arg(long, requires = "join")]
+    pub agent: bool,
+    /// With --join: how long the machine has time to join
+    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, requires = "join", default_value = "1h")]
+    pub ttl: Duration,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct TokenRevokeArgs {
+    /// Its ID or name, as `orca token list` shows them
+    pub id: String,
+}
 
 pub async fn run(command: Tokens, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;

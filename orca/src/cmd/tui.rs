@@ -19,9 +19,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use super::{session, terminal};
-use crate::cli::Global;
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::Global;
 use crate::output::Output;
 use feed::{Link, News};
 use page::Pages;

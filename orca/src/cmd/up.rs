@@ -4,10 +4,11 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Args;
 use orca_cluster::command::Refusal;
 use orca_cluster::id::ServiceName;
 use orca_cluster::secret::SecretName;
@@ -18,14 +19,15 @@ use orca_wire::message::client::{Request, SetSecret};
 use tracing::Level;
 
 use super::server::{self, Server};
+use super::server_arguments::ServerArgs;
 use super::settle::{Patience, Urls};
-use super::{deploy, done, status};
-use crate::cli::{Global, UpArgs};
+use super::{deploy, done, status, stopped};
 use crate::context::{Chosen, Origin, Surroundings, choose};
 use crate::exit::{Exit, Failure};
 use crate::files::{self, Written};
 use crate::log;
 use crate::moment;
+use crate::options::Global;
 use crate::output::text::Text;
 use crate::output::{Output, status as screen};
 use crate::session::Session;
@@ -34,6 +36,21 @@ use crate::session::Session;
 const SECRET_BYTES: usize = 16;
 /// A server that has just started knows within this where its proxy listens and whether Docker answers.
 const TOLD_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Args)]
+pub struct UpArgs {
+    /// The project's directory
+    #[arg(default_value = ".", value_name = "DIR")]
+    pub dir: PathBuf,
+    #[command(flatten)]
+    pub server: ServerArgs,
+    /// Set a random value for each secret that the project uses and that is not set yet
+    #[arg(long)]
+    pub generate_secrets: bool,
+    /// Return once the project runs, instead of following its status (implied by --json)
+    #[arg(long)]
+    pub no_follow: bool,
+}
 
 pub fn run(args: UpArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     log::init_for_server(args.server.log_format, Level::WARN);
@@ -79,7 +96,7 @@ pub fn run(args: UpArgs, global: &Global, output: &Output) -> Result<ExitCode, F
         // Who ends the server is not told that the deploy goes on without them.
         let patience = patience.uninterrupted();
         let deployed = tokio::select! {
-            told = server.until_told() => told.map(|()| Some(status::stopped(output))),
+            told = server.until_told() => told.map(|()| Some(stopped(output))),
             ended = bring_up(&session, written, &args, patience, output) => ended.map(|()| None),
         };
         // Once it serves, being interrupted is how it ends.

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::Args;
 use hyper::{Request, StatusCode};
 use minisign_verify::{PublicKey, Signature};
 use orca_cluster::human::count;
@@ -17,8 +18,8 @@ use orca_wire::message::client::{Request as Asked, Response};
 use serde::Serialize;
 
 use super::{done, session};
-use crate::cli::{Global, UpdateArgs};
 use crate::exit::Failure;
+use crate::options::Global;
 use crate::output::Output;
 use crate::output::text::{Ink, Side, Text, table};
 use crate::session::unexpected;
@@ -28,6 +29,20 @@ const ANSWER_MAX: Duration = Duration::from_secs(20);
 /// What was compiled in by `cargo xtask dist`: the address of the list, and the key that signs it.
 const INDEX: Option<&str> = option_env!("ORCA_RELEASE_INDEX");
 const KEY: Option<&str> = option_env!("ORCA_RELEASE_KEY");
+
+#[derive(Debug, Clone, Args)]
+pub struct UpdateArgs {
+    /// Only say whether there is a newer version, and how to install it
+    #[arg(long, required = true)]
+    pub check: bool,
+    /// Where releases are: the directory, or its releases.txt [default: `index` under [update] in cluster.toml]
+    #[arg(long, value_name = "URL")]
+    pub from: Option<String>,
+    /// The public key (minisign) that must have signed the index: the key itself, or a file with it
+    /// [default: `key` under [update] in cluster.toml]
+    #[arg(long, value_name = "KEY")]
+    pub key: Option<String>,
+}
 
 #[derive(Debug, Serialize)]
 struct Checked<'a> {

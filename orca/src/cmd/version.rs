@@ -6,8 +6,8 @@ use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
 use super::{done, session};
-use crate::cli::Global;
 use crate::exit::Failure;
+use crate::options::Global;
 use crate::output::Output;
 use crate::output::text::{Ink, Text};
 

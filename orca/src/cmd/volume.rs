@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use clap::{Args, Subcommand};
 use orca_cluster::backup::VolumeName;
 use orca_cluster::command::volume::Deletion;
 use orca_cluster::id::{Generation, ServiceName};
@@ -14,13 +15,12 @@ use orca_wire::message::client::{Request, Response};
 use orca_wire::message::volume::{MoveStep, Moved, VolumeRequest};
 use serde::Serialize;
 
-use super::secrets::changed;
 use super::settle::{self, Ended};
 use super::wait::{Limit, STARTS_MAX, reconnect};
-use super::{done, patient_session, session};
-use crate::cli::{Global, VolumeMoveArgs, VolumeRmArgs, Volumes};
+use super::{changed, done, patient_session, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
+use crate::options::Global;
 use crate::output::board::{Board, Place};
 use crate::output::progress::Needs;
 use crate::output::text::{Ink, Text};
@@ -31,6 +31,42 @@ use crate::session::{Broken, Session, unexpected};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const WHERE_IS_IT: &str = "`orca volume ls` shows where the data is, and its services start there automatically; if it \
                            has not moved, repeat the command";
+
+#[derive(Debug, Subcommand)]
+pub enum Volumes {
+    /// List volumes with their node, status and retained copies
+    #[command(alias = "list")]
+    Ls,
+    /// Delete an unused volume or retained copies, or let the services of a missing or lost volume start empty
+    Rm(VolumeRmArgs),
+    /// Move volumes and their services to another node; the services stop only for the final copy
+    Move(VolumeMoveArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct VolumeRmArgs {
+    /// `volume`, or `project/volume`
+    pub volume: String,
+    /// Delete only retained copies, and keep the current one
+    #[arg(long)]
+    pub retained: bool,
+    /// Only the retained copies on this node
+    #[arg(long, requires = "retained")]
+    pub node: Option<String>,
+    /// Only the retained copies of this generation
+    #[arg(long, value_name = "NUMBER", requires = "retained")]
+    pub generation: Option<u32>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct VolumeMoveArgs {
+    /// A service or a volume; all volumes of a service, and the services that share them, move together
+    #[arg(value_name = "SERVICE_OR_VOLUME")]
+    pub name: String,
+    /// The name or number of the target node
+    #[arg(long, alias = "node", value_name = "NODE")]
+    pub to: String,
+}
 
 pub async fn run(command: Volumes, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {

@@ -2,20 +2,75 @@
 
 use std::process::ExitCode;
 
-use orca_cluster::secret::TokenId;
+use clap::{Args, Subcommand};
+use orca_cluster::secret::{SecretName, TokenId};
 use orca_cluster::webhook::Ending;
 use orca_cluster::webhook::delivery::Commit;
+use orca_cluster::webhook::repo::{Branch, Repo};
 use orca_wire::message::client::{NewWebhook, Request, Response, WebhookInfo};
 use serde::Serialize;
 
-use super::secrets::changed;
-use super::{done, session, terminal};
-use crate::cli::{Global, WebhookAddArgs, WebhookTestArgs, Webhooks};
+use super::{changed, done, session, terminal};
 use crate::exit::Failure;
 use crate::moment;
+use crate::options::{Global, RoleArg};
 use crate::output::text::{Ink, Side, Text, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
+
+#[derive(Debug, Subcommand)]
+pub enum Webhooks {
+    /// Create a webhook, and print what the Git host needs to know
+    Add(WebhookAddArgs),
+    /// List webhooks, and what came of the last push
+    List,
+    /// Remove a webhook
+    Rm(WebhookArgs),
+    /// Show what a push would do now
+    Test(WebhookTestArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct WebhookAddArgs {
+    /// `owner/name` on GitHub, or an https:// or ssh:// address
+    pub repo: Repo,
+    /// The service that a push redeploys; with --infra, what the webhook is called
+    #[arg(required_unless_present = "infra")]
+    pub service: Option<String>,
+    /// Deploy the projects that are in the repository
+    #[arg(long)]
+    pub infra: bool,
+    /// Only pushes to this branch count
+    #[arg(long, default_value_t)]
+    pub branch: Branch,
+    /// With --infra: the directory of the repository that the projects are in [default: its root]
+    #[arg(long, value_name = "DIR", requires = "infra")]
+    pub path: Option<String>,
+    /// With --infra: the secret with which a private repository is read, a token or an SSH key
+    #[arg(long, value_name = "SECRET", requires = "infra")]
+    pub credential: Option<SecretName>,
+    /// What pushes may do
+    #[arg(long, value_enum, default_value = "deployer")]
+    pub role: RoleArg,
+    /// Ask for the secret that deliveries are signed with, instead of creating one
+    #[arg(long)]
+    pub own_secret: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct WebhookArgs {
+    /// Its name or ID, as `orca webhooks list` shows it
+    pub webhook: String,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct WebhookTestArgs {
+    /// Its name or ID, as `orca webhooks list` shows it
+    pub webhook: String,
+    /// Do it, even if the branch has nothing new or was rewritten
+    #[arg(long)]
+    pub deploy: bool,
+}
 
 pub async fn run(command: Webhooks, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {

@@ -1,0 +1,82 @@
+//! Calls the function that executes a parsed command.
+
+use std::process::ExitCode;
+
+use super::{ClientCommand, ServerCommand};
+use crate::cmd::import::Imports;
+use crate::cmd::node::Nodes;
+use crate::cmd::snapshot::Snapshots;
+use crate::cmd::{
+    ask, backup, certs, change, complete, context, dataplane, deploy, doctor, env, exec, import, init, install, job,
+    join, logs, node, notifications, project, proxy, rebalance, secrets, server, snapshot, status, token, tui, up,
+    update, version, volume, webhooks,
+};
+use crate::exit::Failure;
+use crate::options::Global;
+use crate::output::Output;
+
+/// Runs a command that starts a server. These commands create their own runtime.
+pub fn serve(command: ServerCommand, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+    match command {
+        ServerCommand::Server(args) => server::run(&args, output),
+        ServerCommand::Join(args) => join::run(&args, output),
+        ServerCommand::Up(args) => up::run(args, global, output),
+    }
+}
+
+/// Runs a client command on the runtime of the caller.
+pub async fn run(command: ClientCommand, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+    match command {
+        ClientCommand::Init(args) => init::run(&args, output),
+        ClientCommand::Import { command: Imports::Compose(args) } => import::compose(args, output),
+        ClientCommand::Deploy(args) => deploy::run(args, global, output).await,
+        ClientCommand::Plan(args) => deploy::plan(args, global, output).await,
+        ClientCommand::Redeploy(args) => change::redeploy(args, global, output).await,
+        ClientCommand::Scale(args) => change::scale(args, global, output).await,
+        ClientCommand::Stop(args) => change::stop(args, global, output).await,
+        ClientCommand::Start(args) => change::start(args, global, output).await,
+        ClientCommand::Restart(args) => change::restart(args, global, output).await,
+        ClientCommand::Rm(args) => change::remove(args, global, output).await,
+        ClientCommand::Promote(args) => change::promote(args, global, output).await,
+        ClientCommand::Rollback(args) => change::rollback(args, global, output).await,
+        ClientCommand::Status(args) => status::status(args, global, output).await,
+        ClientCommand::Ps(args) => status::ps(args, global, output).await,
+        ClientCommand::Nodes => node::list(global, output).await,
+        ClientCommand::Node { command: Nodes::Rm(args) } => node::remove(args, global, output).await,
+        ClientCommand::Drain(args) => node::drain(args, global, output).await,
+        ClientCommand::Undrain(args) => node::undrain(&args, global, output).await,
+        ClientCommand::Rebalance(args) => rebalance::run(&args, global, output).await,
+        ClientCommand::Dataplane { command } => dataplane::run(command, global, output).await,
+        ClientCommand::Snapshot { command: Snapshots::Save(args) } => snapshot::save(&args, global, output).await,
+        ClientCommand::Snapshot { command: Snapshots::Restore(args) } => snapshot::restore(&args, output).await,
+        ClientCommand::Backup { command } => backup::run(command, global, output).await,
+        ClientCommand::Volume { command } => volume::run(command, global, output).await,
+        ClientCommand::Top(args) => status::top(args, global, output).await,
+        ClientCommand::Why(args) => status::why(args, global, output).await,
+        ClientCommand::Ask(args) => ask::ask(args, global, output).await,
+        ClientCommand::Generate(args) => ask::generate(args, global, output).await,
+        ClientCommand::History(args) => status::history(args, global, output).await,
+        ClientCommand::Logs(args) => logs::logs(args, global, output).await,
+        ClientCommand::Events(args) => logs::events(args, global, output).await,
+        ClientCommand::Exec(args) => exec::run(args, global).await,
+        ClientCommand::Proxy(args) => proxy::run(args, global, output).await,
+        ClientCommand::Ls => project::list(global, output).await,
+        ClientCommand::Down(args) => project::down(args, global, output).await,
+        ClientCommand::Job { command } => job::run(command, global, output).await,
+        ClientCommand::Run(args) => job::run_command(args, global, output).await,
+        ClientCommand::Env { command } => env::run(command, global, output).await,
+        ClientCommand::Secrets { command } => secrets::run(command, global, output).await,
+        ClientCommand::Token { command } => token::run(command, global, output).await,
+        ClientCommand::Certs { command } => certs::run(command, global, output).await,
+        ClientCommand::Webhooks { command } => webhooks::run(command, global, output).await,
+        ClientCommand::Notify { command } => notifications::run(command, global, output).await,
+        ClientCommand::Doctor(args) => doctor::run(args, global, output).await,
+        ClientCommand::Context { command } => context::run(command, output).await,
+        ClientCommand::InstallService(args) => install::run(*args, output).await,
+        ClientCommand::Uninstall(args) => install::uninstall::run(&args, output),
+        ClientCommand::Completions(args) => complete::run(&args, super::command(), output),
+        ClientCommand::Version => version::run(global, output).await,
+        ClientCommand::Tui => tui::run(global, output).await,
+        ClientCommand::Update(args) => update::run(&args, global, output).await,
+    }
+}
