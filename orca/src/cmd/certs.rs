@@ -11,7 +11,6 @@ use orca_cluster::time::Timestamp;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use super::tui::page::line;
 use super::{changed, done, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
@@ -82,19 +81,7 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
     done()
 }
 
-/// The same for the dashboard.
-pub fn dashboard(screen: &Screen, certificates: Vec<CertificateStatus>) -> Vec<orca_tui::CertificateRow> {
-    let row = |certificate: CertificateStatus| orca_tui::CertificateRow {
-        issuer: line(&issuer(&certificate)),
-        next: line(&trouble(screen, &certificate).unwrap_or_else(|| next(screen, &certificate))),
-        host: certificate.host,
-        services: certificate.services,
-        not_after: certificate.not_after,
-    };
-    certificates.into_iter().map(row).collect()
-}
-
-fn issuer(certificate: &CertificateStatus) -> Text {
+pub fn issuer(certificate: &CertificateStatus) -> Text {
     match (&certificate.issuer, certificate.origin) {
         (Some(issuer), _) => Text::plain(issuer.clone()),
         (None, Origin::Own) => Text::of(Ink::Red, "the service's own, which cannot be read"),
@@ -103,7 +90,7 @@ fn issuer(certificate: &CertificateStatus) -> Text {
 }
 
 /// How its last order failed.
-fn trouble(screen: &Screen, certificate: &CertificateStatus) -> Option<Text> {
+pub fn trouble(screen: &Screen, certificate: &CertificateStatus) -> Option<Text> {
     let failure = certificate.failure.as_ref()?;
     let ago = screen.ago(failure.at);
     Some(Text::of(Ink::Red, failure.problem.to_string()).and(Ink::Dim, format!(", {ago} ago: {}", failure.detail)))
@@ -138,7 +125,7 @@ fn is_local(host: &str) -> bool {
 }
 
 /// What happens next, or why nothing does.
-fn next(screen: &Screen, certificate: &CertificateStatus) -> Text {
+pub fn next(screen: &Screen, certificate: &CertificateStatus) -> Text {
     let within = |at: Timestamp| match at <= screen.now {
         true => "now".to_owned(),
         false => format!("in {}", age(at.since(screen.now))),

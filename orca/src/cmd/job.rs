@@ -2,6 +2,7 @@
 
 mod attached;
 mod logged;
+mod run;
 mod wait;
 
 use std::process::ExitCode;
@@ -13,8 +14,9 @@ use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use self::wait::{Kind, Run, Signals};
+use self::run::{Kind, Run};
 use super::logs::{self, LogsArgs};
+use super::wait::Limit;
 use super::{done, patient_session, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
@@ -92,10 +94,10 @@ pub async fn run_command(args: RunArgs, global: &Global, output: &Output) -> Res
     let RunArgs { service, command } = args;
     let session = patient_session(global).await?;
     let (service, _) = session.resolve(&service).await?;
-    let signals = Signals::listen()?;
+    let limit = Limit::start(global.timeout);
     let number = ask(&session, &service, command, true).await?;
     let run = Run { session: &session, output, service, kind: Kind::Command, timeout: global.timeout };
-    run.wait(number, signals).await
+    run.wait(number, limit).await
 }
 
 async fn run_job(args: JobRunArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
@@ -113,10 +115,10 @@ async fn run_job(args: JobRunArgs, global: &Global, output: &Output) -> Result<E
         }
         return done();
     }
-    let signals = Signals::listen()?;
+    let limit = Limit::start(global.timeout);
     let number = ask(&session, &service, Vec::new(), true).await?;
     let run = Run { session: &session, output, service, kind: Kind::Job, timeout: global.timeout };
-    run.wait(number, signals).await
+    run.wait(number, limit).await
 }
 
 #[derive(Debug, Serialize)]

@@ -2,7 +2,7 @@
 //! different. What is decided is in `orca-tui`.
 
 mod feed;
-pub mod page;
+mod page;
 mod screen;
 
 use std::process::ExitCode;

@@ -45,6 +45,11 @@ impl Limit {
         Limit { started: Instant::now(), timeout, signals: None }
     }
 
+    /// Counts the timeout from now. Signals that have already arrived stay pending.
+    pub fn restart_timeout(&mut self) {
+        self.started = Instant::now();
+    }
+
     pub fn has_timeout(&self) -> bool {
         self.timeout.is_some()
     }

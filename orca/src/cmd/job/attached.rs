@@ -13,7 +13,7 @@ use orca_wire::stream::Item;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::wait::{Abandoned, Outcome, POLL_INTERVAL, Run};
+use super::run::{Abandoned, Outcome, POLL_INTERVAL, Run};
 use crate::moment;
 
 /// How long the node keeps the output for a client that resumes.

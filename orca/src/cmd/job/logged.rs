@@ -9,7 +9,7 @@ use orca_wire::message::agent::{LogLine, LogStream};
 use orca_wire::message::client::{LogsQuery, Request};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::wait::{Outcome, POLL_INTERVAL, Run};
+use super::run::{Outcome, POLL_INTERVAL, Run};
 use crate::exit::{Exit, Failure};
 use crate::output::text::{Ink, Text};
 use crate::session::Following;

@@ -1,69 +1,23 @@
 //! Waits for a job or a one-off command. The exit code is 0 only if it succeeded and all of its output was shown.
 
-use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use orca_cluster::human::age;
 use orca_cluster::id::ServiceName;
 use orca_cluster::state::attempt::AttemptResult;
-use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::client::Request;
 use serde::Serialize;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
+use super::run::{Abandoned, Kind, Outcome, POLL_INTERVAL, Run};
 use super::{attached, logged};
+use crate::cmd::wait::{GaveUp, Limit};
 use crate::exit::{Exit, Failure};
-use crate::output::Output;
 use crate::output::text::{Ink, Text};
-use crate::session::{Session, unexpected};
 
-/// Between two requests for the status of an attempt.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the cluster may be unavailable, unless `--timeout` is given.
-const RECONNECT_TIME_MAX: Duration = Duration::from_secs(60);
 /// For the request that stops an interrupted command; enough for a leader change.
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
-
-#[derive(Debug)]
-pub struct Run<'a> {
-    pub session: &'a Session,
-    pub output: &'a Output,
-    pub service: ServiceName,
-    pub kind: Kind,
-    pub timeout: Option<Duration>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    Job,
-    Command,
-}
-
-/// SIGINT and SIGTERM. They are registered before the request, so that neither leaves a command running unnoticed.
-#[derive(Debug)]
-pub struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-/// An attempt that has finished.
-#[derive(Debug)]
-pub struct Outcome {
-    pub result: AttemptResult,
-    /// Why the output may be incomplete.
-    pub loss: Option<String>,
-}
-
-/// Why the wait ended before the attempt did.
-#[derive(Debug)]
-pub enum Abandoned {
-    Signal,
-    Timeout,
-    Unwritable(io::Error),
-    Cluster(Failure),
-}
 
 /// The result for `--json`.
 #[derive(Debug, Serialize)]
@@ -77,30 +31,16 @@ struct Ended<'a> {
     output_incomplete: Option<&'a str>,
 }
 
-impl From<Failure> for Abandoned {
-    fn from(failure: Failure) -> Abandoned {
-        Abandoned::Cluster(failure)
-    }
-}
-
-impl Signals {
-    pub fn listen() -> Result<Signals, Failure> {
-        let listen =
-            |kind| signal(kind).map_err(|error| Failure::general("signals cannot be received").why(error.to_string()));
-        Ok(Signals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
-    }
-}
-
 impl Run<'_> {
-    pub async fn wait(&self, number: u64, mut signals: Signals) -> Result<ExitCode, Failure> {
-        let abandoned = tokio::select! {
-            followed = Box::pin(self.follow(number)) => match followed {
-                Ok((last, outcome)) => return self.end(last, &outcome),
-                Err(abandoned) => abandoned,
-            },
-            _ = signals.interrupt.recv() => Abandoned::Signal,
-            _ = signals.terminate.recv() => Abandoned::Signal,
-            () = sleep(self.timeout.unwrap_or_default()), if self.timeout.is_some() => Abandoned::Timeout,
+    /// The caller starts `limit` before it requests the run, so that no signal leaves a command running unnoticed. The
+    /// timeout counts from this call.
+    pub async fn wait(&self, number: u64, mut limit: Limit) -> Result<ExitCode, Failure> {
+        limit.restart_timeout();
+        let abandoned = match limit.run(Box::pin(self.follow(number))).await {
+            Ok(Ok((last, outcome))) => return self.end(last, &outcome),
+            Ok(Err(abandoned)) => abandoned,
+            Err(GaveUp::Interrupted) => Abandoned::Signal,
+            Err(GaveUp::TimedOut(_)) => Abandoned::Timeout,
         };
         Err(self.abandon(number, abandoned).await)
     }
@@ -200,39 +140,6 @@ impl Run<'_> {
     async fn stop(&self, attempt: u64) -> bool {
         let request = Request::StopAttempt { service: self.service.clone(), attempt };
         matches!(timeout(STOP_TIME_MAX, Box::pin(self.request(&request))).await, Ok(Ok(_)))
-    }
-
-    pub async fn attempt(&self, number: u64) -> Result<AttemptStatus, Failure> {
-        let attempt = self.attempts().await?.attempts.into_iter().find(|attempt| attempt.number == number);
-        attempt.ok_or_else(|| Failure::general(format!("attempt {number} of {} is forgotten", self.service)))
-    }
-
-    async fn attempts(&self) -> Result<ServiceAttempts, Failure> {
-        match self.request(&Request::Attempts { service: Some(self.service.clone()) }).await? {
-            Response::Attempts { mut services } if services.len() == 1 => Ok(services.remove(0)),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Sends an idempotent request, and repeats it while the cluster is unavailable.
-    async fn request(&self, request: &Request) -> Result<Response, Failure> {
-        let started = Instant::now();
-        loop {
-            let failure = match self.session.ask(request).await {
-                Ok(response) => return Ok(response),
-                Err(failure) => failure,
-            };
-            // A server that loses its leader during a request cancels the stream, which is a general failure.
-            let is_transient =
-                [Exit::Unreachable, Exit::NoQuorum, Exit::TimedOut, Exit::General].contains(&failure.exit);
-            if !is_transient || started.elapsed() >= self.timeout.unwrap_or(RECONNECT_TIME_MAX) {
-                return Err(failure);
-            }
-            if failure.exit == Exit::TimedOut {
-                self.session.leave_server();
-            }
-            sleep(POLL_INTERVAL).await;
-        }
     }
 }
 

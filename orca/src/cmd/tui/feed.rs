@@ -8,9 +8,10 @@ use orca_cluster::event::Event;
 use orca_cluster::id::{Revision, ServiceName};
 use orca_cluster::spec::Service;
 use orca_cluster::state::Receipt;
+use orca_cluster::status::certificate::CertificateStatus;
 use orca_cluster::time::Timestamp;
 use orca_cluster::webhook::Ending;
-use orca_tui::{Change, Fact, Load, LogRow, LogsOf, Me, SecretRow, Stream, WebhookRow};
+use orca_tui::{CertificateRow, Change, Fact, Load, LogRow, LogsOf, Me, SecretRow, Stream, WebhookRow};
 use orca_wire::message::agent::{LogLine, LogStream};
 use orca_wire::message::client::{EventsQuery, LogsQuery, Progress, Request, Response, RevisionInfo, WebhookInfo};
 use orca_wire::stream::StreamError;
@@ -18,6 +19,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
+use super::page;
 use crate::cmd::certs;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
@@ -202,7 +204,7 @@ async fn ask(session: &Session, what: &Load) -> Result<Option<Fact>, Failure> {
             Response::Certificates { certificates, .. } => {
                 let now = crate::moment::now();
                 let screen = Screen { width: 0, colour: true, now, zone: jiff::tz::TimeZone::system() };
-                Fact::Certificates(certs::dashboard(&screen, certificates))
+                Fact::Certificates(certificates.into_iter().map(|one| certificate(&screen, one)).collect())
             }
             other => return Err(unexpected(&other)),
         },
@@ -213,6 +215,17 @@ async fn ask(session: &Session, what: &Load) -> Result<Option<Fact>, Failure> {
         // Pages are written outside the model.
         Load::History(_) | Load::Spec(_) => return Ok(None),
     }))
+}
+
+fn certificate(screen: &Screen, certificate: CertificateStatus) -> CertificateRow {
+    let next = certs::trouble(screen, &certificate).unwrap_or_else(|| certs::next(screen, &certificate));
+    CertificateRow {
+        issuer: page::line(&certs::issuer(&certificate)),
+        next: page::line(&next),
+        host: certificate.host,
+        services: certificate.services,
+        not_after: certificate.not_after,
+    }
 }
 
 fn webhook(webhook: WebhookInfo) -> WebhookRow {

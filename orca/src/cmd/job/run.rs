@@ -1,0 +1,92 @@
+//! The state of one run of a job or a one-off command, and the status requests that all readers of its output share.
+
+use std::io;
+use std::time::Duration;
+
+use orca_cluster::id::ServiceName;
+use orca_cluster::state::attempt::AttemptResult;
+use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_wire::message::client::{Request, Response};
+use tokio::time::{Instant, sleep};
+
+use crate::exit::{Exit, Failure};
+use crate::output::Output;
+use crate::session::{Session, unexpected};
+
+/// Between two requests for the status of an attempt.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the cluster may be unavailable, unless `--timeout` is given.
+const RECONNECT_TIME_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub struct Run<'a> {
+    pub session: &'a Session,
+    pub output: &'a Output,
+    pub service: ServiceName,
+    pub kind: Kind,
+    pub timeout: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Job,
+    Command,
+}
+
+/// An attempt that has finished.
+#[derive(Debug)]
+pub struct Outcome {
+    pub result: AttemptResult,
+    /// Why the output may be incomplete.
+    pub loss: Option<String>,
+}
+
+/// Why the wait ended before the attempt did.
+#[derive(Debug)]
+pub enum Abandoned {
+    Signal,
+    Timeout,
+    Unwritable(io::Error),
+    Cluster(Failure),
+}
+
+impl From<Failure> for Abandoned {
+    fn from(failure: Failure) -> Abandoned {
+        Abandoned::Cluster(failure)
+    }
+}
+
+impl Run<'_> {
+    pub async fn attempt(&self, number: u64) -> Result<AttemptStatus, Failure> {
+        let attempt = self.attempts().await?.attempts.into_iter().find(|attempt| attempt.number == number);
+        attempt.ok_or_else(|| Failure::general(format!("attempt {number} of {} is forgotten", self.service)))
+    }
+
+    pub async fn attempts(&self) -> Result<ServiceAttempts, Failure> {
+        match self.request(&Request::Attempts { service: Some(self.service.clone()) }).await? {
+            Response::Attempts { mut services } if services.len() == 1 => Ok(services.remove(0)),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Sends an idempotent request, and repeats it while the cluster is unavailable.
+    pub async fn request(&self, request: &Request) -> Result<Response, Failure> {
+        let started = Instant::now();
+        loop {
+            let failure = match self.session.ask(request).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
+            };
+            // A server that loses its leader during a request cancels the stream, which is a general failure.
+            let is_transient =
+                [Exit::Unreachable, Exit::NoQuorum, Exit::TimedOut, Exit::General].contains(&failure.exit);
+            if !is_transient || started.elapsed() >= self.timeout.unwrap_or(RECONNECT_TIME_MAX) {
+                return Err(failure);
+            }
+            if failure.exit == Exit::TimedOut {
+                self.session.leave_server();
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
