@@ -291,21 +291,28 @@ pub fn command() -> clap::Command {
 }
 
 #[cfg(test)]
+mod reference;
+
+#[cfg(test)]
 mod tests {
-    use super::examples::{EXAMPLES, examples};
-    use super::help::WITHOUT_DATA;
-    use super::*;
     use clap::FromArgMatches as _;
 
-    fn leaves(command: &clap::Command, path: &str, found: &mut Vec<(String, clap::Command)>) {
-        if command.get_subcommands().next().is_none() || !examples(path).is_empty() {
-            found.push((path.to_owned(), command.clone()));
+    use super::examples::EXAMPLES;
+    use super::help::{WITHOUT_DATA, is_runnable, shown_examples, subcommand_path};
+    use super::*;
+
+    /// Every command and subcommand with its path, including the top-level command.
+    fn all_commands() -> Vec<(String, clap::Command)> {
+        let mut tree = command();
+        tree.build();
+        let (mut unvisited, mut found) = (vec![(String::new(), tree)], Vec::new());
+        while let Some((path, command)) = unvisited.pop() {
+            unvisited.extend(
+                command.get_subcommands().map(|below| (subcommand_path(&path, below.get_name()), below.clone())),
+            );
+            found.push((path, command));
         }
-        for below in command.get_subcommands() {
-            let path =
-                if path.is_empty() { below.get_name().to_owned() } else { format!("{path} {}", below.get_name()) };
-            leaves(below, &path, found);
-        }
+        found
     }
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {
@@ -314,30 +321,50 @@ mod tests {
     }
 
     #[test]
-    fn every_leaf_has_a_sentence_examples_that_parse_its_exit_codes_and_json_where_it_prints_data() {
-        let mut tree = command();
-        tree.build();
-        let mut found = Vec::new();
-        leaves(&tree, "", &mut found);
-        assert!(found.len() >= EXAMPLES.len());
-        for (path, mut leaf) in found {
-            assert!(leaf.get_about().is_some(), "{path} has no sentence");
-            let help = leaf.render_long_help().to_string();
-            assert!(help.contains("Exit codes:") && help.contains("    0  done"), "{path} does not say its exit codes");
-            assert_eq!(help.contains("--json"), !WITHOUT_DATA.contains(&path.as_str()), "{path}: {help}");
-            assert!(!examples(&path).is_empty(), "{path} has no example");
-            for example in examples(&path) {
-                let parsed = parse(example).unwrap_or_else(|error| panic!("{example}: {error}"));
+    fn every_command_has_examples_in_its_help_and_each_example_parses() {
+        let all = all_commands();
+        for (path, _) in EXAMPLES {
+            assert!(all.iter().any(|(known, _)| known == path), "`{path}` has examples, but is not a command");
+        }
+        for (path, mut command) in all {
+            let examples = shown_examples(&command, &path);
+            assert!(!examples.is_empty(), "`{path}` has no example");
+            // The width of the terminal determines where lines are wrapped.
+            let help = command.render_long_help().to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+            for example in examples {
+                assert!(example.starts_with(&format!("orca {path}")), "`{example}` is not an example of `{path}`");
+                assert!(help.contains(example), "the help of `{path}` lacks `{example}`");
+                parse(example).unwrap_or_else(|error| panic!("{example}: {error}"));
+            }
+        }
+    }
+
+    #[test]
+    fn every_command_and_argument_has_a_description() {
+        for (path, command) in all_commands() {
+            assert!(command.get_about().is_some(), "`{path}` has no summary");
+            for argument in command.get_arguments() {
+                assert!(argument.get_help().is_some(), "{} of `{path}` has no help", argument.get_id());
+            }
+        }
+    }
+
+    #[test]
+    fn every_runnable_command_documents_its_exit_codes_and_its_json_support() {
+        for (path, mut command) in all_commands().into_iter().filter(|(_, command)| is_runnable(command)) {
+            let has_json = !WITHOUT_DATA.contains(&path.as_str());
+            let help = command.render_long_help().to_string();
+            assert!(help.contains("Exit codes:\n    0  "), "`{path}` does not list its exit codes");
+            assert_eq!(help.contains("--json"), has_json, "{path}: {help}");
+            for example in shown_examples(&command, &path) {
                 let with_json = match example.split_once(" -- ") {
                     Some((before, after)) => format!("{before} --json -- {after}"),
-                    None if example.contains("--json") => (*example).to_owned(),
+                    None if example.contains("--json") => example.to_owned(),
                     None => format!("{example} --json"),
                 };
-                assert!(parse(&with_json).is_ok_and(|cli| cli.global.json), "{path} does not know --json");
-                assert_eq!(parsed.command.prints_data(), !WITHOUT_DATA.contains(&path.as_str()), "{path}");
-            }
-            for argument in leaf.get_arguments().filter(|argument| !argument.is_positional()) {
-                assert!(argument.get_help().is_some(), "{path} {} has no help", argument.get_id());
+                let parsed = parse(&with_json).unwrap_or_else(|error| panic!("{with_json}: {error}"));
+                assert!(parsed.global.json, "`{path}` ignores --json");
+                assert_eq!(parsed.command.prints_data(), has_json, "{path}");
             }
         }
     }
@@ -402,7 +429,6 @@ mod tests {
 
     #[test]
     fn every_command_that_a_message_names_exists() {
-        use clap::CommandFactory as _;
         let all = Cli::command();
         assert_eq!(unknown(&all, "token frob").unwrap(), "`orca token` has no `frob`");
         assert_eq!(unknown(&all, "deploy --frob").unwrap(), "`orca deploy` has no --frob");
@@ -417,9 +443,9 @@ mod tests {
                 continue;
             }
             let text = std::fs::read_to_string(&path).unwrap_or_default();
-            // Tests invent commands, and one file is about the commands of others.
+            // Tests invent commands, and the usage hints in `cli/` contain placeholders for commands.
             let text = text.split("#[cfg(test)]").next().unwrap_or_default();
-            if path.file_name().is_some_and(|name| name == "tests.rs" || name == "mistake.rs") {
+            if path.ends_with("tests.rs") || path.parent().is_some_and(|parent| parent.ends_with("src/cli")) {
                 continue;
             }
             for words in named(text) {

@@ -1,7 +1,8 @@
 //! The examples in `--help`. They are data, so that a test can parse each of them.
 
-/// What people type, by command.
+/// The examples of each command, by its path. The empty path is the top-level command.
 pub const EXAMPLES: &[(&str, &[&str])] = &[
+    ("", &["orca init web", "orca up", "orca status"]),
     ("server", &["orca server", "orca server --data-dir /srv/orca --http 0.0.0.0:80 --listen 10.0.0.5:6880"]),
     ("join", &["orca join 10.0.0.5:6880", "orca join 10.0.0.5:6880 --agent --label zone=eu-1"]),
     ("up", &["orca up examples/hello", "orca up --no-follow"]),

@@ -1,93 +1,186 @@
-//! Adds examples, exit codes and environment variables to the help that clap generates.
+//! Completes the help that clap generates: command groups, examples, exit codes and environment variables.
+//!
+//! clap cannot group subcommands under headings, so the top-level help uses a template. Names and summaries still come
+//! from the parser; only the assignment to groups is written here.
 
 use clap::ArgAction;
 
 use super::examples::examples;
 use crate::exit::Exit;
 
-/// Commands that print no data: `--json` is refused, and not in their help.
+/// The heading and the commands of each group, in the order of the help.
+pub const GROUPS: &[(&str, &[&str])] = &[
+    ("Project", &["init", "import", "generate", "up", "plan", "deploy", "ls", "down", "env"]),
+    ("Service", &["scale", "start", "stop", "restart", "redeploy", "promote", "rollback", "rm"]),
+    ("Job and Access", &["run", "job", "exec", "proxy"]),
+    ("Monitoring", &["status", "ps", "logs", "events", "history", "top", "tui"]),
+    ("Troubleshooting", &["why", "ask", "doctor"]),
+    ("Storage", &["volume", "backup", "snapshot"]),
+    ("Security", &["secrets", "token", "certs"]),
+    ("Integration", &["webhooks", "notify"]),
+    ("Cluster", &["nodes", "node", "drain", "undrain", "rebalance", "dataplane"]),
+    ("Server", &["server", "join", "install-service", "uninstall", "update"]),
+    ("Client", &["context", "completions", "version"]),
+];
+
+/// Commands without JSON output. They reject `--json`, and their help omits it.
 pub const WITHOUT_DATA: [&str; 5] = ["server", "join", "exec", "completions", "tui"];
 
-const ENVIRONMENT: &str = "Environment:
-  ORCA_CONTEXT     the file with the contexts, instead of ~/.config/orca/contexts.toml
-  ORCA_ADDRESS     HOST:PORT of a server, instead of a context's
-  ORCA_TOKEN       a token, instead of a context's
-  ORCA_UNSEAL_KEY  for a server: the unseal key, instead of a file
-  ORCA_ACME_ROOT   for a server: a PEM file with the authority that certifies your own ACME server
-  ORCA_LOG         what is logged, such as debug or info,orca_control=trace
-  DOCKER_HOST      the Docker engine's socket, unix:///var/run/docker.sock unless it is set
-  NO_COLOR         no colours";
+/// Commands that pass on the exit code of the process in the container.
+pub const WITH_PROCESS_EXIT_CODE: [&str; 3] = ["exec", "run", "job run"];
 
+/// Each environment variable with its description.
+pub const ENVIRONMENT: &[(&str, &str)] = &[
+    ("ORCA_CONTEXT", "Contexts file to use instead of ~/.config/orca/contexts.toml"),
+    ("ORCA_ADDRESS", "Server address (HOST:PORT); overrides the context"),
+    ("ORCA_TOKEN", "Access token; overrides the context"),
+    ("ORCA_UNSEAL_KEY", "Server only: unseal key to use instead of the key file"),
+    ("ORCA_ACME_ROOT", "Server only: PEM file with the CA certificate of a private ACME server"),
+    ("ORCA_LOG", "Log filter, such as debug or info,orca_control=trace"),
+    ("DOCKER_HOST", "Docker socket; unix:///var/run/docker.sock by default"),
+    ("NO_COLOR", "Disable coloured output"),
+];
+
+/// Adds the help texts to the top-level command and to all commands below it.
 pub fn complete(tree: clap::Command) -> clap::Command {
-    complete_help(tree.after_help(ENVIRONMENT), "")
+    let template = template(&tree);
+    complete_command(tree.help_template(template), "")
 }
 
-fn complete_help(command: clap::Command, path: &str) -> clap::Command {
-    let names: Vec<String> = command.get_subcommands().map(|leaf| leaf.get_name().to_owned()).collect();
-    // One that others are below may do something by itself.
-    let command = if examples(path).is_empty() { command } else { command.after_help(after_help(path)) };
-    if names.is_empty() {
-        return if WITHOUT_DATA.contains(&path) { hide_json(command) } else { command };
+/// The path of a subcommand, such as `job run`. The path of the top-level command is empty.
+pub fn subcommand_path(parent: &str, name: &str) -> String {
+    if parent.is_empty() { name.to_owned() } else { format!("{parent} {name}") }
+}
+
+/// Whether the command can be run without a subcommand.
+pub fn is_runnable(command: &clap::Command) -> bool {
+    !command.is_subcommand_required_set()
+}
+
+fn template(tree: &clap::Command) -> String {
+    let (header, literal) = (tree.get_styles().get_header(), tree.get_styles().get_literal());
+    let width = tree.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
+    let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
+    for (heading, names) in GROUPS {
+        text.push_str(&format!("{header}{heading} Commands:{header:#}\n"));
+        for command in names.iter().filter_map(|name| tree.find_subcommand(name)) {
+            let (name, summary) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
+            text.push_str(&format!("  {literal}{name:<width$}{literal:#}  {summary}\n"));
+        }
+        text.push('\n');
     }
+    text.push_str(&format!("{header}Options:{header:#}\n{{options}}{{after-help}}"));
+    text
+}
+
+fn complete_command(command: clap::Command, path: &str) -> clap::Command {
+    let names: Vec<String> = command.get_subcommands().map(|below| below.get_name().to_owned()).collect();
+    let text = after_help(&command, path);
+    let command = command.after_help(text);
+    let command = if WITHOUT_DATA.contains(&path) { hide_json(command) } else { command };
     names.into_iter().fold(command, |command, name| {
-        let below = if path.is_empty() { name.clone() } else { format!("{path} {name}") };
-        command.mut_subcommand(name, |leaf| complete_help(leaf, &below))
+        let path = subcommand_path(path, &name);
+        command.mut_subcommand(name, |below| complete_command(below, &path))
     })
 }
 
-/// An argument of its own in the place of the one that every command inherits, which cannot be hidden for one of them.
+/// Replaces the inherited `--json` with a hidden one, because clap cannot hide a global option for one command.
 fn hide_json(command: clap::Command) -> clap::Command {
-    let refused =
-        clap::Arg::new("json").long("json").action(ArgAction::SetTrue).help("Refused: there is no data to print");
-    command.arg(refused.hide(true))
+    let json = clap::Arg::new("json").long("json").action(ArgAction::SetTrue);
+    command.arg(json.help("Not supported: this command has no JSON output").hide(true))
 }
 
-fn after_help(path: &str) -> String {
+fn after_help(command: &clap::Command, path: &str) -> String {
     let mut text = String::from("Examples:\n");
-    for example in examples(path) {
+    for example in shown_examples(command, path) {
         text.push_str(&format!("  {example}\n"));
     }
-    text.push_str("\nExit codes:\n");
-    for exit in exits(path) {
-        text.push_str(&format!("  {:>3}  {}\n", exit.code(), exit.meaning()));
+    if path.is_empty() {
+        text.push_str("\nEnvironment:\n");
+        for (name, description) in ENVIRONMENT {
+            text.push_str(&format!("  {name:<15}  {description}\n"));
+        }
     }
-    if matches!(path, "exec" | "run" | "job run") {
-        text.push_str("  else the command's own\n");
+    if is_runnable(command) {
+        text.push_str("\nExit codes:\n");
+        for exit in exits(path) {
+            text.push_str(&format!("  {:>3}  {}\n", exit.code(), exit.meaning()));
+        }
+    }
+    if WITH_PROCESS_EXIT_CODE.contains(&path) {
+        text.push_str("  else the exit code of the process in the container\n");
     }
     text
 }
 
-/// How a command can end, besides what every command can.
-fn exits(path: &str) -> Vec<Exit> {
+/// The examples of a command. A command that has none shows the first example of each subcommand.
+pub fn shown_examples(command: &clap::Command, path: &str) -> Vec<&'static str> {
+    let first = |below: &clap::Command| examples(&subcommand_path(path, below.get_name())).first().copied();
+    match examples(path) {
+        [] => command.get_subcommands().filter_map(first).collect(),
+        own => own.to_vec(),
+    }
+}
+
+/// The exit codes of the command at `path`, in ascending order.
+pub fn exits(path: &str) -> Vec<Exit> {
     let mut exits = vec![Exit::Done, Exit::General, Exit::Input];
-    let asks = [Exit::Unauthorised, Exit::Unreachable];
+    let connects = [Exit::Unauthorised, Exit::Unreachable];
     let names = [Exit::NotFound];
     let changes = [Exit::Conflict, Exit::TimedOut, Exit::NoQuorum];
     let rolls = [Exit::RolledBack, Exit::Degraded];
     match path {
         "init" | "completions" | "version" | "server" | "doctor" => {}
-        "generate" => exits.extend(asks),
+        "generate" => exits.extend(connects),
         "import compose" => exits.push(Exit::Changes),
-        "install-service" | "join" | "tui" => exits.extend(asks),
+        "install-service" | "join" | "tui" => exits.extend(connects),
         "uninstall" => exits.extend([Exit::Unauthorised, Exit::NotFound]),
-        "context add" => exits.extend(asks.into_iter().chain([Exit::Conflict])),
-        "rebalance" => exits.extend(asks.into_iter().chain(changes)),
-        "secrets set" => exits.extend(asks.iter().chain(&names).chain(&changes).chain(&rolls).copied()),
+        "context add" => exits.extend(connects.into_iter().chain([Exit::Conflict])),
+        "rebalance" => exits.extend(connects.into_iter().chain(changes)),
+        "secrets set" => exits.extend(connects.iter().chain(&names).chain(&changes).chain(&rolls).copied()),
         "context use" | "context list" => exits.extend(names),
-        "plan" => exits.extend(asks.iter().chain(&names).copied().chain([Exit::Changes, Exit::Conflict])),
+        "plan" => exits.extend(connects.iter().chain(&names).copied().chain([Exit::Changes, Exit::Conflict])),
         "deploy" | "volume move" | "env create" | "up" | "redeploy" | "restart" | "scale" | "rollback" | "promote"
         | "start" => {
-            exits.extend(asks.iter().chain(&names).chain(&changes).chain(&rolls).copied());
+            exits.extend(connects.iter().chain(&names).chain(&changes).chain(&rolls).copied());
         }
         "stop" | "rm" | "env rm" | "down" | "run" | "job run" | "secrets rm" | "secrets import" | "secrets rotate"
         | "token create" | "token revoke" | "webhooks add" | "webhooks rm" | "webhooks test" | "certs retry"
         | "volume rm" | "drain" | "undrain" | "node rm" | "dataplane off" | "dataplane on" | "backup create"
         | "backup restore" | "backup drill" | "backup key" => {
-            exits.extend(asks.iter().chain(&names).chain(&changes).copied())
+            exits.extend(connects.iter().chain(&names).chain(&changes).copied())
         }
-        _ => exits.extend(asks.iter().chain(&names).copied()),
+        _ => exits.extend(connects.iter().chain(&names).copied()),
     }
     exits.push(Exit::Interrupted);
     exits.sort();
     exits
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_visible_command_is_in_exactly_one_group() {
+        let tree = super::super::command();
+        let visible = tree.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut visible: Vec<&str> = visible.map(clap::Command::get_name).collect();
+        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible);
+    }
+
+    #[test]
+    fn the_top_level_help_lists_each_command_on_one_line_of_80_columns() {
+        let help = super::super::command().render_help().to_string();
+        for (heading, names) in GROUPS {
+            let (_, rest) = help.split_once(&format!("\n{heading} Commands:\n")).expect(heading);
+            let lines: Vec<&str> = rest.lines().take_while(|line| !line.is_empty()).collect();
+            let listed: Vec<&str> = lines.iter().filter_map(|line| line.split_whitespace().next()).collect();
+            assert_eq!(listed, *names);
+            assert!(lines.iter().all(|line| line.len() <= 80), "{lines:#?}");
+        }
+    }
 }
