@@ -45,7 +45,7 @@ use crate::options::{Global, ServiceArgs};
 #[command(
     name = "orca",
     version,
-    about = "Runs containers and Wasm services on your own servers",
+    about = "Run containers and Wasm services on your own servers",
     arg_required_else_help = true,
     disable_help_subcommand = true,
     max_term_width = 100
@@ -66,116 +66,122 @@ pub enum Command {
     Client(ClientCommand),
 }
 
-// A server runs in the process.
+// Commands that run a server in this process.
 #[derive(Debug, Subcommand)]
 pub enum ServerCommand {
-    /// Run a server: control plane, agent and proxy of this machine
+    /// Run the control plane, agent and proxy on this machine
     Server(ServerArgs),
-    /// Make this machine a node of a cluster, and run it
+    /// Join this machine to a cluster and run it as a node
     Join(JoinArgs),
-    /// Start a server if none runs, deploy a project, print its URLs and follow its status
+    /// Deploy a project locally, starting a server if needed
+    ///
+    /// Prints the URLs of the services and then follows their status
     Up(UpArgs),
 }
 
-// It asks a server, or nobody.
+// Commands that send requests to a server, or need none.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
-    /// Write a starter service.toml
+    /// Create a service.toml from a template
     Init(InitArgs),
-    /// Write the service.toml for a project of another tool
+    /// Convert the project of another tool to a service.toml
     Import {
         #[command(subcommand)]
         command: Imports,
     },
-    /// Make the cluster run what the files say
+    /// Deploy services from configuration files
     Deploy(DeployArgs),
-    /// Show what a deploy would do, without doing it
+    /// Show the changes that a deploy would apply
     Plan(PlanArgs),
     /// Pull the image again and replace all replicas
     Redeploy(ChangeArgs),
-    /// Show services, their state, and the reason for it
+    /// Show the status of services and the cause of any problem
     Status(StatusArgs),
     /// List replicas
     Ps(PsArgs),
     /// List projects
     Ls,
-    /// Show the output of replicas
+    /// Show the logs of a service or project
     Logs(LogsArgs),
     /// Run a command in a running replica
     Exec(ExecArgs),
-    /// Open a port of this machine that leads to a service
+    /// Forward a local port to a service
     Proxy(ProxyArgs),
-    /// Run a command once, in a new container with a service's image and settings
+    /// Run a one-off command in a new container
+    ///
+    /// The container uses the image and settings of the service
     Run(RunArgs),
-    /// Run jobs, and see how their runs ended
+    /// Run jobs and show their history and logs
     Job {
         #[command(subcommand)]
         command: Jobs,
     },
     /// Change the number of replicas
     Scale(ScaleArgs),
-    /// Stop a service or a project, and keep its specification
+    /// Stop a service or project and keep its specification
     Stop(ChangeArgs),
     /// Start a stopped service or project
     Start(ChangeArgs),
-    /// Replace all replicas, a few at a time
+    /// Replace all replicas with a rolling restart
     Restart(ChangeArgs),
     /// Remove a service or a project
     Rm(RmArgs),
     /// Remove a project
     Down(DownArgs),
-    /// Let the canary take over
+    /// Promote a canary revision and complete its rollout
     Promote(PromoteArgs),
-    /// Go back to an earlier revision
+    /// Roll back to an earlier revision
     Rollback(RollbackArgs),
-    /// List a service's revisions and what their rollouts cost
+    /// List the revisions of a service with rollout statistics
     History(ServiceArgs),
-    /// Copy a project for a while, under names of its own: preview environments
+    /// Manage preview environments (temporary project copies)
     Env {
         #[command(subcommand)]
         command: Envs,
     },
-    /// Set and list secrets; their values are never shown
+    /// Manage secrets; their values are never shown
     Secrets {
         #[command(subcommand)]
         command: Secrets,
     },
-    /// Create and revoke tokens of people and programs
+    /// Manage access tokens and join tokens
     Token {
         #[command(subcommand)]
         command: Tokens,
     },
-    /// Show certificates, and what stands in the way of missing ones
+    /// List TLS certificates and issuance errors
     Certs {
         #[command(subcommand)]
         command: Option<Certs>,
     },
-    /// Deploy when somebody pushes to a Git repository
+    /// Manage webhooks that deploy on a Git push
     Webhooks {
         #[command(subcommand)]
         command: Webhooks,
     },
-    /// Check who is told of events outside the cluster
+    /// Test notification channels
     Notify {
         #[command(subcommand)]
         command: Notifications,
     },
-    /// Show what happened and who did it
+    /// Show the event log of the cluster
     Events(EventsArgs),
-    /// List nodes: what each is to the cluster, and whether it answers
+    /// List nodes with their role and status
     Nodes,
-    /// Change which nodes the cluster has
+    /// Manage the nodes of the cluster
     Node {
         #[command(subcommand)]
         command: Nodes,
     },
-    /// Move all replicas off a node, for maintenance
+    /// Move all replicas off a node for maintenance
     Drain(DrainArgs),
-    /// Let a drained node take replicas again
+    /// Allow replicas on a drained node again
     Undrain(NodeArgs),
-    /// Move replicas to less loaded nodes, after showing the plan
+    /// Move replicas to less loaded nodes
+    ///
+    /// Shows the plan and prompts for confirmation first
     Rebalance(RebalanceArgs),
-    /// Show or switch what the kernel of a node does for exposed ports
+    /// Show, enable or disable eBPF forwarding on a node
     Dataplane {
         #[command(subcommand)]
         command: Option<DataPlanes>,
@@ -185,47 +191,51 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: Volumes,
     },
-    /// Back up the volumes of services, and restore them
+    /// Back up and restore volumes and the cluster state
     Backup {
         #[command(subcommand)]
         command: Backups,
     },
-    /// Save the cluster's state
+    /// Save or restore a snapshot of the cluster state
     Snapshot {
         #[command(subcommand)]
         command: Snapshots,
     },
-    /// Show usage and traffic as they change
+    /// Show live resource usage and traffic
     Top(TopArgs),
-    /// Say what is wrong with a service, and what to do about it
+    /// Diagnose a service and suggest a fix
     Why(WhyArgs),
-    /// Ask what is wrong in your own words; without a question: what is wrong now
+    /// Diagnose the cluster from a question in plain language
+    ///
+    /// Without a question, reports the current problems
     Ask(AskArgs),
-    /// Write a service.toml for what you describe
+    /// Generate a service.toml from a description
     Generate(GenerateArgs),
-    /// Check this machine and the cluster
+    /// Check this machine and the cluster for problems
     Doctor(DoctorArgs),
-    /// Choose the cluster that commands go to
+    /// Manage connections to clusters
     Context {
         #[command(subcommand)]
         command: Contexts,
     },
-    /// Run Orca on this machine from now on, as a systemd service
+    /// Install Orca as a systemd service on this machine
     InstallService(Box<InstallArgs>),
-    /// Remove the systemd service, its routes, eBPF programs and firewall rules
+    /// Remove the systemd service and its network configuration
+    ///
+    /// The network configuration consists of routes, eBPF programs and firewall rules
     Uninstall(UninstallArgs),
-    /// Print completions for a shell
+    /// Print a shell completion script
     Completions(CompletionsArgs),
-    /// Print versions
+    /// Print the client and server versions
     Version,
-    /// Open the dashboard: services, logs, events and rollouts as they change
+    /// Open a live dashboard of services, logs, events and rollouts
     Tui,
-    /// Look for a newer version of Orca
+    /// Check for a newer version of Orca
     Update(UpdateArgs),
 }
 
 impl Command {
-    /// Whether it prints data, so that `--json` means something.
+    /// Whether the command supports `--json`.
     pub fn prints_data(&self) -> bool {
         let command = match self {
             Command::Server(ServerCommand::Server(_) | ServerCommand::Join(_)) => return false,

@@ -1,4 +1,5 @@
-//! What each command does. Parsing is over, the cluster is known, and output is printed elsewhere.
+//! The commands. Each module defines the arguments of its commands and executes them. This module holds the helpers
+//! that they share: connecting to the cluster and printing common results.
 
 pub mod ask;
 pub mod backup;
@@ -54,12 +55,12 @@ use crate::options::Global;
 use crate::output::Output;
 use crate::session::{Session, unexpected};
 
-/// For commands whose `--timeout` is about one answer.
+/// Connects for a command whose `--timeout` applies to each response.
 async fn session(global: &Global) -> Result<Session, Failure> {
     opened(global, global.timeout).await
 }
 
-/// For commands whose `--timeout` is about waiting for the cluster to settle.
+/// Connects for a command whose `--timeout` applies to the wait for a change to complete.
 async fn patient_session(global: &Global) -> Result<Session, Failure> {
     opened(global, None).await
 }

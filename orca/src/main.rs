@@ -1,4 +1,4 @@
-//! The one binary. Parses, sets up the log, runs one command, and says how it ended.
+//! The `orca` binary. Parses the command line, sets up logging, runs one command and returns its exit code.
 
 mod cli;
 mod cmd;
@@ -25,7 +25,7 @@ use output::Output;
 const FAREWELL_TURNS: usize = 8;
 
 fn main() -> ExitCode {
-    // Not a command: a server starts it, and speaks to it in no language of people.
+    // Internal entry points: a server starts these subprocesses, and they are not part of the command line interface.
     if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_agent::wasm::COMPILER_ARGUMENT) {
         return orca_agent::wasm::compile_modules();
     }
@@ -59,7 +59,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// A command line that cannot be parsed: in our words where they help more than clap's.
+/// Reports a usage error, with a specific hint if there is one and with clap's message otherwise.
 fn misunderstood(error: &clap::Error, tree: &clap::Command) -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let Some(failure) = mistake::explain(error, &arguments, tree) else { error.exit() };

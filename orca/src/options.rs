@@ -15,22 +15,22 @@ use crate::moment;
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "General options")]
 pub struct Global {
-    /// The context to use, by name; `orca context list` shows them
+    /// Context to use; `orca context list` lists the contexts
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,
-    /// Print JSON, including the version of its schema
+    /// Print JSON, including its schema version
     #[arg(long, global = true)]
     pub json: bool,
-    /// Print results and errors only
+    /// Print only results and errors
     #[arg(short, long, global = true)]
     pub quiet: bool,
-    /// Print more detail (-vv: also what goes over the network)
+    /// Print more detail; -vv also logs network traffic
     #[arg(short, long, global = true, action = ArgAction::Count)]
     pub verbose: u8,
-    /// Answer every question with yes
+    /// Skip confirmation prompts
     #[arg(short, long, global = true)]
     pub yes: bool,
-    /// Stop waiting after this long: 30s, 10m
+    /// Maximum time to wait, such as 30s or 10m
     #[arg(long, global = true, value_name = "SPAN", value_parser = moment::parse_span)]
     pub timeout: Option<Duration>,
 }
@@ -40,14 +40,14 @@ pub struct Wait {
     /// Wait until the change is complete (the default)
     #[arg(long, conflicts_with = "detach")]
     pub wait: bool,
-    /// Return at once; the cluster completes the change
+    /// Return immediately; the change continues in the cluster
     #[arg(long)]
     pub detach: bool,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct ServiceArgs {
-    /// `service`, or `project/service`
+    /// Service, as `service` or `project/service`
     pub service: ServiceArg,
 }
 
@@ -77,12 +77,12 @@ impl From<RoleArg> for Role {
     }
 }
 
-/// A service as people name it: alone, with its project, or with a replica.
+/// A service, project or replica as written on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServiceArg {
     Bare(Label),
     Full(ServiceName),
-    /// All of a project: `shop/`.
+    /// All services of a project: `shop/`.
     Project(Label),
     Replica {
         project: Option<Label>,
@@ -111,9 +111,9 @@ impl FromStr for ServiceArg {
                 Some(replica) => {
                     Ok(ServiceArg::Replica { project: Some(label(project)?), service: label(service)?, replica })
                 }
-                None => Err(format!("`{last}` is not a replica; write one such as r12")),
+                None => Err(format!("`{last}` is not a replica ID; expected an ID such as r12")),
             },
-            _ => Err("write `service`, `project/service` or `project/service/r12`".to_owned()),
+            _ => Err("expected `service`, `project/service` or `project/service/r12`".to_owned()),
         }
     }
 }
@@ -132,7 +132,7 @@ impl fmt::Display for ServiceArg {
     }
 }
 
-/// What a machine is to become, if a flag said so.
+/// The role selected by `--server` or `--agent`, if any.
 pub fn node_role(server: bool, agent: bool) -> Option<NodeRole> {
     match (server, agent) {
         (true, _) => Some(NodeRole::Server),

@@ -1,5 +1,5 @@
-//! Command lines that cannot be parsed and whose author can be helped: the words of Docker, Compose, Kubernetes and
-//! Kamal, values where a secret would be seen, commands without `--` in front. For the rest clap says it well enough.
+//! Hints for common usage errors: commands of Docker, Compose, Kubernetes and Kamal, secret values passed as arguments,
+//! and a missing `--` before a command. All other usage errors keep clap's message.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
@@ -10,7 +10,7 @@ use crate::exit::Failure;
 const GLOBAL_WITH_VALUE: [&str; 2] = ["--context", "--timeout"];
 const PROJECT_FLAGS: [&str; 2] = ["-p", "--project"];
 
-/// What other tools call it, and what to type here; `NAME` stands for what was named.
+/// Command names of other tools, and the equivalent Orca commands. `NAME` is replaced with the user's argument.
 struct Word {
     theirs: &'static [&'static str],
     here: &'static [&'static str],
@@ -20,11 +20,11 @@ const fn word(theirs: &'static [&'static str], here: &'static [&'static str]) ->
     Word { theirs, here }
 }
 
-const DEPLOY: &[&str] = &["deploy the services in service.toml: orca deploy", "start a new file: orca init"];
+const DEPLOY: &[&str] = &["deploy the services in service.toml: orca deploy", "create a service.toml: orca init"];
 const LOOK: &[&str] = &["list services: orca status", "list their replicas: orca ps"];
-const REMOVE: &[&str] = &["remove a service: orca rm NAME", "all of a project: orca rm PROJECT/"];
+const REMOVE: &[&str] = &["remove a service: orca rm NAME", "remove a whole project: orca rm PROJECT/"];
 const IN_THE_FILE: &[&str] = &["change it in service.toml, then: orca deploy"];
-const CHECK: &[&str] = &["check the files and see what would change: orca plan"];
+const CHECK: &[&str] = &["validate the files and preview the changes: orca plan"];
 const SHELL: &[&str] = &["open a shell in a replica: orca exec NAME -- sh"];
 const NOT_NEEDED: &[&str] =
     &["not needed: each project has its own network, and its services reach each other by name"];
@@ -34,27 +34,30 @@ const COMMANDS: &[Word] = &[
     word(&["apply", "create", "stack", "launch", "setup", "reload", "upgrade"], DEPLOY),
     word(&["list", "get", "services", "service", "svc", "details", "containers", "container", "pods"], LOOK),
     word(&["delete", "remove", "destroy", "undeploy", "teardown"], REMOVE),
-    word(&["describe", "inspect"], &["state of a service: orca status NAME", "what is wrong with it: orca why NAME"]),
+    word(
+        &["describe", "inspect"],
+        &["show the status of a service: orca status NAME", "diagnose a problem: orca why NAME"],
+    ),
     word(
         &["pull"],
         &[
-            "a deploy pulls images that a node lacks: orca deploy",
+            "missing images are pulled during a deploy: orca deploy",
             "pull a tag again and replace the replicas: orca redeploy NAME",
         ],
     ),
-    word(&["push"], &["push the image with docker, name it in service.toml, then: orca deploy"]),
+    word(&["push"], &["push the image with docker, set `image` in service.toml, then: orca deploy"]),
     word(
         &["build"],
         &[
             "Orca cannot build images yet: docker build -t IMAGE .",
-            "write `image = \"IMAGE\"` into service.toml, then: orca deploy",
+            "set `image = \"IMAGE\"` in service.toml, then: orca deploy",
         ],
     ),
-    word(&["convert"], &["write the service.toml that a Compose file means: orca import compose"]),
+    word(&["convert"], &["convert a Compose file to a service.toml: orca import compose"]),
     word(&["config", "validate", "lint", "check", "diff"], CHECK),
     word(&["kill"], &["stop a service: orca stop NAME"]),
     word(&["pause", "unpause"], &["stop a service: orca stop NAME", "start it again: orca start NAME"]),
-    word(&["stats"], &["show what services use: orca top"]),
+    word(&["stats"], &["show resource usage: orca top"]),
     word(&["attach", "log"], &["follow the output of a service: orca logs NAME -f"]),
     word(&["cp"], &["copy a file out of a replica: orca exec NAME -- cat FILE > FILE"]),
     word(&["port"], &["show a service and its URLs: orca status NAME"]),
@@ -70,28 +73,28 @@ const COMMANDS: &[Word] = &[
             "list earlier rollouts: orca history NAME",
         ],
     ),
-    word(&["undo", "revert"], &["go back to the previous revision: orca rollback NAME"]),
+    word(&["undo", "revert"], &["roll back to the previous revision: orca rollback NAME"]),
     word(&["edit", "patch", "set", "expose", "autoscale", "annotate"], IN_THE_FILE),
-    word(&["cordon"], &["move everything off a node, for maintenance: orca drain NAME"]),
-    word(&["uncordon"], &["let a drained node take replicas again: orca undrain NAME"]),
+    word(&["cordon"], &["move all replicas off a node for maintenance: orca drain NAME"]),
+    word(&["uncordon"], &["allow replicas on a drained node again: orca undrain NAME"]),
     word(&["taint", "label", "machine", "machines"], NODES),
     word(&["dump"], &["back up volumes: orca backup create", "save the cluster's state: orca snapshot save FILE"]),
     word(&["shell", "sh", "bash", "ssh", "console"], SHELL),
     word(&["secret"], &["list secrets: orca secrets list", "set one: orca secrets set KEY --project PROJECT"]),
     word(&["cert", "certificate", "certificates", "tls", "ssl", "acme"], &["list certificates: orca certs"]),
-    word(&["audit"], &["show what happened, and who did it: orca events"]),
+    word(&["audit"], &["show the event log: orca events"]),
     word(
         &["login", "logout", "registry"],
         &[
-            "a cluster: orca context add NAME --address HOST:PORT",
-            "a registry: write `[service.registry]` with `username` and `password` into service.toml",
+            "connect to a cluster: orca context add NAME --address HOST:PORT",
+            "authenticate to a registry: add `[service.registry]` with `username` and `password` to service.toml",
         ],
     ),
     word(&["daemon", "serve", "agent"], &["run a server: orca server"]),
-    word(&["new"], &["start a new file: orca init"]),
+    word(&["new"], &["create a service.toml: orca init"]),
     word(&["wait"], &["a deploy waits by default; to follow it again: orca status -f"]),
     word(&["health", "info"], &["check this machine and the cluster: orca doctor"]),
-    word(&["help"], &["every command: orca --help", "one of them: orca COMMAND --help"]),
+    word(&["help"], &["list all commands: orca --help", "show the help of a command: orca COMMAND --help"]),
 ];
 
 /// Words that only say which tool is meant; what follows them is the command.
@@ -118,7 +121,7 @@ const TOKENS: &[Word] = &[
 
 const NODE: &[Word] = &[
     word(&["ls", "list", "ps", "status"], NODES),
-    word(&["add", "create", "join"], &["let a machine join the cluster: orca token create --join"]),
+    word(&["add", "create", "join"], &["create a join token for a new machine: orca token create --join"]),
     word(&["remove", "delete"], &["orca node rm NAME"]),
     word(&["drain"], &["orca drain NAME"]),
 ];
@@ -129,11 +132,11 @@ const CONTEXTS: &[Word] = &[
     word(&["create", "new"], &["orca context add NAME --address HOST:PORT"]),
     word(
         &["rm", "delete", "remove"],
-        &["remove it from ~/.config/orca/contexts.toml, or from the file that $ORCA_CONTEXT names"],
+        &["remove it from ~/.config/orca/contexts.toml, or from the file specified by $ORCA_CONTEXT"],
     ),
 ];
 
-/// What was typed, taken apart.
+/// A command line, split into the command path and the remaining words.
 struct Typed<'a> {
     /// The commands down to the one whose arguments are wrong.
     path: Vec<&'a str>,
@@ -172,7 +175,7 @@ impl<'a> Typed<'a> {
     }
 }
 
-/// What to tell about a command line that was refused, if it is more than clap does.
+/// Explains a usage error. Returns `None` if clap's own message is sufficient.
 pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) -> Option<Failure> {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.as_str()),
@@ -216,18 +219,18 @@ pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) 
                     let command = typed.path[0];
                     is_path.then(|| {
                         Failure::input(format!("`{value}` is not a valid service name"))
-                            .why("name files and directories with -f")
+                            .why("specify files and directories with -f")
                             .fix(format!("orca {command} -f {}", quoted(value)))
                     })
                 }
                 ["up"] if matches!(argument, "-d" | "--detach") => Some(
                     Failure::input("`orca up` stays in the foreground, because it includes the server")
                         .fix("run the server separately, for example with systemd: orca server")
-                        .fix("then deploy; the command ends when everything runs: orca deploy"),
+                        .fix("then deploy; the command exits when all services are running: orca deploy"),
                 ),
                 ["rm"] if matches!(argument, "-f" | "--force") => {
                     Some(Failure::input(format!("`orca rm` has no `{argument}`")).fix(format!(
-                        "to answer its question with yes: {}",
+                        "to skip the confirmation prompt: {}",
                         line("orca rm", typed.names(), "NAME", " -y")
                     )))
                 }
@@ -236,7 +239,7 @@ pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) 
                     Some(
                         Failure::input(format!("`orca {command}` needs the name of a service"))
                             .fix(format!("orca {command} NAME"))
-                            .fix("list the names: orca status"),
+                            .fix("list services: orca status"),
                     )
                 }
                 _ => None,
@@ -265,7 +268,7 @@ fn foreign(words: &[Word], word: &str, after: Vec<&str>) -> Option<Failure> {
         return TOOLS.contains(&word).then(|| {
             // One that Orca has too, or nothing.
             let ours = match meant == word {
-                true => "every command: orca --help".to_owned(),
+                true => "list all commands: orca --help".to_owned(),
                 false if meant == "up" => DEPLOY[0].to_owned(),
                 false => format!("without `{word}`: orca {meant} --help"),
             };
@@ -278,7 +281,7 @@ fn foreign(words: &[Word], word: &str, after: Vec<&str>) -> Option<Failure> {
         }
         _ => (*here).to_owned(),
     });
-    Some(known.fold(failure.why("Orca has another name for it"), Failure::fix))
+    Some(known.fold(failure.why("Orca uses a different command for this"), Failure::fix))
 }
 
 /// Whether it can be put where a service's name goes.
@@ -319,9 +322,9 @@ fn without_dashes(typed: &Typed<'_>) -> Option<Failure> {
     };
     let failure = match (theirs.first(), service) {
         (Some(flag), _) => Failure::input(format!("`orca exec` has no `{flag}`"))
-            .why("the command gets a terminal if you have one, and all that you type or pipe in"),
+            .why("standard input is always forwarded, and a terminal is allocated automatically"),
         (None, Some(_)) => Failure::input("write `--` before the command to run")
-            .why("orca reads the words and flags before it; the command and its arguments follow it"),
+            .why("`--` separates Orca's own arguments from the command and its arguments"),
         (None, None) => Failure::input("`orca exec` needs a service, then `--`, then a command to run in it"),
     };
     Some(failure.fix(line))
@@ -352,14 +355,14 @@ fn no_number(typed: &Typed<'_>) -> Option<Failure> {
             true => format!("orca scale {name} {number}"),
             false => "orca scale NAME 3".to_owned(),
         });
-        return Some(lines.fold(failure.why("write two arguments, without `=`"), Failure::fix));
+        return Some(lines.fold(failure.why("pass them as two arguments, without `=`"), Failure::fix));
     }
     let name = names.iter().find(|word| is_name(word) && !numbers(word)).copied().unwrap_or("NAME");
     let number = asked.into_iter().chain(names.iter().copied()).find(|word| numbers(word)).unwrap_or("3");
     let wrong = names.iter().filter(|word| **word != name).find(|word| !numbers(word));
     let negative = typed.rest.iter().find(|word| word.starts_with('-') && numbers(&word[1..]));
     let failure = match (wrong, negative) {
-        (Some(wrong), _) => failure.why(format!("`{wrong}` is not a number: write digits")),
+        (Some(wrong), _) => failure.why(format!("`{wrong}` is not a number; use digits")),
         (None, Some(wrong)) => failure.why(format!("`{wrong}` is negative; `0` stops all replicas")),
         (None, None) => failure,
     };
@@ -414,7 +417,7 @@ mod tests {
             "orca kubectl get pods",
             expect![[r#"
             error: there is no command `kubectl`
-              why   Orca has another name for it
+              why   Orca uses a different command for this
               fix   list services: orca status
                     list their replicas: orca ps
         "#]],
@@ -423,9 +426,9 @@ mod tests {
             "orca --context prod delete shop/web",
             expect![[r#"
             error: there is no command `delete`
-              why   Orca has another name for it
+              why   Orca uses a different command for this
               fix   remove a service: orca rm shop/web
-                    all of a project: orca rm shop/
+                    remove a whole project: orca rm shop/
         "#]],
         );
         check(
@@ -433,21 +436,21 @@ mod tests {
             expect![[r#"
             error: `orca up` stays in the foreground, because it includes the server
               fix   run the server separately, for example with systemd: orca server
-                    then deploy; the command ends when everything runs: orca deploy
+                    then deploy; the command exits when all services are running: orca deploy
         "#]],
         );
         check(
             "orca rm -f web",
             expect![[r#"
             error: `orca rm` has no `-f`
-              fix   to answer its question with yes: orca rm web -y
+              fix   to skip the confirmation prompt: orca rm web -y
         "#]],
         );
         check(
             "orca secrets ls",
             expect![[r#"
             error: there is no command `ls`
-              why   Orca has another name for it
+              why   Orca uses a different command for this
               fix   orca secrets list
         "#]],
         );
@@ -455,7 +458,7 @@ mod tests {
             "orca deploy ./docker-compose.yml",
             expect![[r#"
             error: `./docker-compose.yml` is not a valid service name
-              why   name files and directories with -f
+              why   specify files and directories with -f
               fix   orca deploy -f ./docker-compose.yml
         "#]],
         );
@@ -464,7 +467,7 @@ mod tests {
             expect![[r#"
             error: `orca restart` needs the name of a service
               fix   orca restart NAME
-                    list the names: orca status
+                    list services: orca status
         "#]],
         );
         // Ours with a slip in it is for clap.
@@ -526,10 +529,10 @@ mod tests {
             "orca secrets set DB_URL hunter2",
             expect![[r#"
             error: do not pass the value of a secret as an argument; nothing was set
-              why   everyone on this machine can see arguments (`ps`), and the shell keeps them in its history
-              fix   type it at a prompt, which hides it: orca secrets set DB_URL
+              why   arguments are visible to all users of this machine (`ps`) and are saved in the shell history
+              fix   enter it at a hidden prompt: orca secrets set DB_URL
                     or pipe it in: orca secrets set DB_URL < FILE
-                    for several, import a file of NAME=value lines: orca secrets import FILE
+                    to set several secrets, import a file of NAME=value lines: orca secrets import FILE
         "#]],
         );
         for line in [
@@ -554,7 +557,7 @@ mod tests {
             "orca exec web ls -la",
             expect![[r#"
             error: write `--` before the command to run
-              why   orca reads the words and flags before it; the command and its arguments follow it
+              why   `--` separates Orca's own arguments from the command and its arguments
               fix   orca exec web -- ls -la
         "#]],
         );
@@ -562,7 +565,7 @@ mod tests {
             "orca exec -it web sh",
             expect![[r#"
             error: `orca exec` has no `-it`
-              why   the command gets a terminal if you have one, and all that you type or pipe in
+              why   standard input is always forwarded, and a terminal is allocated automatically
               fix   orca exec web -- sh
         "#]],
         );
@@ -570,7 +573,7 @@ mod tests {
             "orca exec web",
             expect![[r#"
             error: write `--` before the command to run
-              why   orca reads the words and flags before it; the command and its arguments follow it
+              why   `--` separates Orca's own arguments from the command and its arguments
               fix   orca exec web -- sh
         "#]],
         );
@@ -585,7 +588,7 @@ mod tests {
             "orca exec --replica r3 -T shop/web psql -c select&1",
             expect![[r#"
             error: write `--` before the command to run
-              why   orca reads the words and flags before it; the command and its arguments follow it
+              why   `--` separates Orca's own arguments from the command and its arguments
               fix   orca exec --replica r3 -T shop/web -- psql -c 'select&1'
         "#]],
         );
@@ -597,7 +600,7 @@ mod tests {
             "orca scale web two",
             expect![[r#"
             error: `orca scale` needs a service and a number of replicas
-              why   `two` is not a number: write digits
+              why   `two` is not a number; use digits
               fix   orca scale web 3
         "#]],
         );
@@ -605,7 +608,7 @@ mod tests {
             "orca scale web=2",
             expect![[r#"
             error: `orca scale` needs a service and a number of replicas
-              why   write two arguments, without `=`
+              why   pass them as two arguments, without `=`
               fix   orca scale web 2
         "#]],
         );
@@ -613,7 +616,7 @@ mod tests {
             "orca scale web=2 shop/db=3",
             expect![[r#"
             error: `orca scale` needs a service and a number of replicas
-              why   write two arguments, without `=`
+              why   pass them as two arguments, without `=`
               fix   orca scale web 2
                     orca scale shop/db 3
         "#]],

@@ -1,4 +1,4 @@
-//! `ask` and `generate`: in people's own words.
+//! `ask` and `generate`: diagnose the cluster or generate a service.toml from plain-language input.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,28 +23,28 @@ const ANSWER: Duration = Duration::from_secs(100);
 
 #[derive(Debug, Clone, Args)]
 pub struct AskArgs {
-    /// The question; services, nodes and domains may be named
+    /// Question, which can mention services, nodes and domains
     pub question: Vec<String>,
-    /// Show the built-in answer only, also if cluster.toml names a model
+    /// Use only the built-in diagnosis, even if cluster.toml configures a language model
     #[arg(long)]
     pub no_model: bool,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct GenerateArgs {
-    /// What should run
+    /// Description of the services to run
     #[arg(required = true)]
     pub wanted: Vec<String>,
-    /// Write it to this file instead of printing it
+    /// Write the result to this file instead of standard output
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// Replace the file if it exists
+    /// Overwrite the file if it exists
     #[arg(long, requires = "file")]
     pub force: bool,
-    /// The project it is for [default: the name of the directory]
+    /// Project name [default: the directory name]
     #[arg(short, long)]
     pub project: Option<Label>,
-    /// Use templates only, also if cluster.toml names a model
+    /// Use only templates, even if cluster.toml configures a language model
     #[arg(long)]
     pub no_model: bool,
 }
@@ -114,7 +114,7 @@ pub async fn generate(args: GenerateArgs, global: &Global, output: &Output) -> R
         }
     };
     #[derive(Serialize)]
-    struct Wrote<'a> {
+    struct GenerateOutput<'a> {
         #[serde(flatten)]
         generated: &'a Generated,
         written: Option<&'a Path>,
@@ -123,7 +123,7 @@ pub async fn generate(args: GenerateArgs, global: &Global, output: &Output) -> R
         init::write(path, &generated.file, args.force)?;
     }
     if output.json {
-        output.object("generated", &Wrote { generated: &generated, written: path });
+        output.object("generated", &GenerateOutput { generated: &generated, written: path });
         return done();
     }
     match path {

@@ -1,4 +1,4 @@
-//! `backup`: volumes and the cluster's state, into a restic repository and back.
+//! `backup`: backs up volumes and the cluster state to a restic repository, and restores them.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -33,22 +33,22 @@ const CONTINUES: &str = "a running operation continues in the cluster, and a que
 
 #[derive(Debug, Subcommand)]
 pub enum Backups {
-    /// Back up the volumes of a service, or all that there are and the cluster's own state
+    /// Back up the volumes of one service, or all volumes and the cluster state
     Create(BackupCreateArgs),
-    /// Show what is backed up, when, and whether it can be restored
+    /// List backups with their time and verification status
     List(BackupListArgs),
-    /// Replace the volumes of a service by a backup, or write the cluster's own state to a file; a service is stopped for it, and
-    /// started again
+    /// Restore the volumes of a service from a backup, or write the cluster state to a file. The service is stopped
+    /// during the restore and then started again
     Restore(BackupRestoreArgs),
-    /// Restore the newest backups on trial, and check the whole repository
+    /// Test a restore of the latest backups and check the whole repository
     Drill(BackupArgs),
-    /// Show the key of the repository, without which no backup can be read
+    /// Show or set the repository key, which is required to read any backup
     Key(BackupKeyArgs),
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct BackupCreateArgs {
-    /// Only this service [default: all that have volumes, and the cluster's own state]
+    /// Only this service [default: all services with volumes, and the cluster state]
     pub service: Option<ServiceArg>,
     /// Skip this volume, as VOLUME or PROJECT/VOLUME; can be repeated
     #[arg(long, value_name = "VOLUME")]
@@ -57,13 +57,13 @@ pub struct BackupCreateArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct BackupArgs {
-    /// Only this service [default: all that have volumes, and the cluster's own state]
+    /// Only this service [default: all services with volumes, and the cluster state]
     pub service: Option<ServiceArg>,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct BackupListArgs {
-    /// Only this service, with all its backups
+    /// Show all backups of this service only
     pub service: Option<ServiceArg>,
     /// Show every backup of every volume
     #[arg(short, long)]
@@ -72,25 +72,26 @@ pub struct BackupListArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct BackupRestoreArgs {
+    /// Service whose volumes are restored
     #[arg(required_unless_present = "state")]
     pub service: Option<ServiceArg>,
-    /// Write the cluster's own state to this file instead, and change nothing
+    /// Write the cluster state to this file instead of restoring volumes; the cluster is not changed
     #[arg(long, value_name = "FILE", conflicts_with = "service")]
     pub state: Option<PathBuf>,
-    /// Restore on this node, and run the service there [default: the node of its volumes]
+    /// Restore to this node and run the service there [default: the node that holds its volumes]
     #[arg(long, conflicts_with = "state")]
     pub node: Option<String>,
-    /// With --node: also if the old node was not removed; its copy is kept as superseded
+    /// With --node: restore even if the old node was not removed; its copy is kept as superseded
     #[arg(long, requires = "node")]
     pub force: bool,
-    /// The beginning of its ID, as `orca backup list --all` shows it [default: the newest]
+    /// Backup ID or a prefix of it, as listed by `orca backup list --all` [default: the latest backup]
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct BackupKeyArgs {
-    /// Use this key from now on, such as that of a repository of another cluster: from standard input, or a prompt
+    /// Replace the key with one from standard input or a prompt, for example to read the repository of another cluster
     #[arg(long)]
     pub set: bool,
 }
@@ -108,8 +109,8 @@ pub async fn run(command: Backups, global: &Global, output: &Output) -> Result<E
             } else if made.is_good && !made.has_state && !output.json {
                 output.notice(&Text::of(
                     Ink::Dim,
-                    "The key of the repository is in this cluster, sealed. Without the key nobody can read a backup: \
-                     `orca backup key` displays it to an administrator; keep it elsewhere.",
+                    "The repository key is stored encrypted in this cluster, and backups cannot be read without it. \
+                     An administrator can display it with `orca backup key`; keep a copy outside the cluster.",
                 ));
             }
             made.end()
@@ -132,7 +133,7 @@ async fn resolved(session: &Session, service: Option<&ServiceArg>) -> Result<Opt
     }
 }
 
-/// How it went as a whole.
+/// The overall result of a backup, drill or restore.
 struct Followed {
     /// Steps that end something for a volume.
     volumes: usize,
@@ -162,7 +163,7 @@ async fn repeat(session: &Session, output: &Output, request: &Request) -> Result
             Ok(followed) => return Ok(followed),
             Err(failure) => reconnect(session, output, failure).await.map_err(unknown)?,
         }
-        output.notice(&Text::plain("Starting again"));
+        output.notice(&Text::plain("Restarting the operation"));
     }
     follow(session, output, request).await.map_err(unknown)
 }
@@ -240,12 +241,17 @@ fn show(output: &Output, step: &BackupStep) {
                 );
                 output.lines(&[Text::of(Ink::Yellow, warning)]);
             }
-            let text = format!("{}: {} of {} is read and verified", snapshot.volume, snapshot.short_id(), at(snapshot));
+            let text = format!(
+                "{}: downloaded and verified backup {} from {}",
+                snapshot.volume,
+                snapshot.short_id(),
+                at(snapshot)
+            );
             return output.notice(&Text::of(Ink::Dim, text));
         }
         BackupStep::Restored(snapshot) => Text::of(Ink::Green, "✔ ")
             .and(Ink::Bold, snapshot.volume.to_string())
-            .and(Ink::Plain, format!("  is as of {}", at(snapshot))),
+            .and(Ink::Plain, format!("  restored to the backup from {}", at(snapshot))),
         BackupStep::Drilled { volume, drill } => {
             Text::new().and(Ink::Bold, volume.to_string()).and(Ink::Plain, "  ").then(screen::drill(&screen, drill))
         }
@@ -270,8 +276,7 @@ async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Resu
     if output.json {
         output.object("backups", &listed);
     } else if listed.repository.is_none() {
-        output
-            .notice(&Text::plain("This cluster makes no backups. Add `[backup]` to cluster.toml: see docs/backups.md"));
+        output.notice(&Text::plain("Backups are not configured. Add `[backup]` to cluster.toml: see docs/backups.md"));
     } else {
         let all = service.is_some() || args.all;
         output.lines(&screen::list(&output.screen(moment::now()), &listed, all));
@@ -293,11 +298,11 @@ async fn restore(
             return written.map_err(|gave_up| gave_up.failure("the download is cancelled"))?;
         }
         (Some(service), None) => session.resolve(&service).await?.0,
-        (None, None) => return Err(Failure::input("name a service, or a file with --state")),
+        (None, None) => return Err(Failure::input("specify a service, or a file with --state")),
     };
     let which = snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
     let on = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
-    output.confirm(&format!("Replace the volumes of {service} by {which}{on}?"))?;
+    output.confirm(&format!("Replace the volumes of {service} with {which}{on}?"))?;
     let target = node.map(|node| RestoreTarget { node, force });
     let events = format!("orca events {service}");
     let request = Request::RestoreBackup { service, snapshot, target };
@@ -332,7 +337,7 @@ async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result
         output.object("backup_key", &Key { repository: repository.as_deref(), key, former_key });
     };
     if args.set {
-        let key = terminal::secret("Key of the repository")?;
+        let key = terminal::secret("Repository key")?;
         let former = known.filter(|known| *known != *key);
         let set = ask(Some(Opaque(key.as_bytes().to_vec()))).await;
         // Only a refusal says that the key is as it was. After anything else, both are needed.
@@ -342,14 +347,14 @@ async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result
             _ if is_refused => {}
             former if output.json => show(None, former.as_deref()),
             Some(former) => {
-                let text = "What was backed up until now can only be read with the key until now. Keep it:";
+                let text = "Existing backups can only be read with the previous key. Keep a copy of it:";
                 output.notice(&Text::plain(text));
                 output.print(&format!("{former}\n"));
             }
             None => {}
         }
         set?;
-        output.notice(&Text::plain("Backups are encrypted and opened with the new key from now on"));
+        output.notice(&Text::plain("The new key is now used to encrypt and decrypt backups"));
         return done();
     }
     let none = || Failure::new(Exit::Conflict, "there is no key yet").fix("orca backup create");
@@ -360,7 +365,7 @@ async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result
     }
     output.print(&format!("{key}\n"));
     if let Some(repository) = repository {
-        let text = format!("It is the password for `restic -r {repository}`. Keep it where the cluster is not.");
+        let text = format!("This key is the password for `restic -r {repository}`. Keep a copy outside the cluster.");
         output.notice(&Text::of(Ink::Dim, text));
     }
     done()

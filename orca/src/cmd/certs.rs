@@ -1,4 +1,5 @@
-//! `certs`: who vouches for which host, until when, and what stands in the way.
+//! `certs`: lists each certificate's host, issuer, expiry and issuance errors, retries orders, and installs the cluster
+//! CA.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -27,24 +28,24 @@ const DAYS_LOW: u64 = 7;
 
 #[derive(Debug, Subcommand)]
 pub enum Certs {
-    /// Order a certificate now, after you have fixed what was wrong
+    /// Retry a failed certificate order immediately
     Retry(CertsRetryArgs),
-    /// Make this machine accept the cluster's certificates for localhost
+    /// Trust the cluster's certificates for localhost on this machine
     Trust(CertsTrustArgs),
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct CertsRetryArgs {
-    /// The host, as `orca certs` shows it [default: all whose last order failed]
+    /// Host name, as listed by `orca certs` [default: all hosts whose last order failed]
     pub host: Option<String>,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct CertsTrustArgs {
-    /// Print the authority's certificate (PEM) and change nothing
+    /// Print the CA certificate (PEM) instead of installing it
     #[arg(long)]
     pub print: bool,
-    /// Print the authority that certifies the HTTP API, for `curl --cacert`
+    /// Print the CA certificate of the HTTP API, for `curl --cacert`
     #[arg(long, conflicts_with = "print")]
     pub api: bool,
 }
@@ -84,8 +85,8 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
 pub fn issuer(certificate: &CertificateStatus) -> Text {
     match (&certificate.issuer, certificate.origin) {
         (Some(issuer), _) => Text::plain(issuer.clone()),
-        (None, Origin::Own) => Text::of(Ink::Red, "the service's own, which cannot be read"),
-        (None, _) => Text::of(Ink::Dim, "the cluster's own authority"),
+        (None, Origin::Own) => Text::of(Ink::Red, "custom certificate (unreadable)"),
+        (None, _) => Text::of(Ink::Dim, "cluster CA"),
     }
 }
 
@@ -131,28 +132,28 @@ pub fn next(screen: &Screen, certificate: &CertificateStatus) -> Text {
         false => format!("in {}", age(at.since(screen.now))),
     };
     match (certificate.origin, certificate.order_at) {
-        (Origin::Acme, _) if certificate.ordering => Text::of(Ink::Yellow, "being ordered"),
+        (Origin::Acme, _) if certificate.ordering => Text::of(Ink::Yellow, "order in progress"),
         (Origin::Acme, Some(at)) if certificate.failure.is_some() => {
-            Text::of(Ink::Yellow, format!("next try {}", within(at)))
+            Text::of(Ink::Yellow, format!("next attempt {}", within(at)))
         }
         (Origin::Acme, Some(at)) if certificate.issuer.is_some() => {
             Text::of(Ink::Dim, format!("renews {}", within(at)))
         }
-        (Origin::Acme, _) => Text::of(Ink::Yellow, "waits for its turn"),
+        (Origin::Acme, _) => Text::of(Ink::Yellow, "order queued"),
         (Origin::Own, _) => Text::of(Ink::Dim, "from the service's secrets"),
         (Origin::Edge, _) => match certificate.untrusted {
             None | Some(Untrusted::NotPublic) if is_local(&certificate.host) => {
-                Text::of(Ink::Dim, "a local name; `orca certs trust` makes browsers here accept it")
+                Text::of(Ink::Dim, "local name; run `orca certs trust` to trust it on this machine")
             }
             None | Some(Untrusted::NotPublic) => Text::of(
                 Ink::Dim,
-                "no authority certifies this name: use NAME.localhost, or bring a certificate with `tls`",
+                "no public CA issues certificates for this name; use NAME.localhost, or provide a certificate with `tls`",
             ),
             Some(Untrusted::NoEmail) => {
-                Text::of(Ink::Yellow, "set `acme_email` in cluster.toml to get one that browsers accept")
+                Text::of(Ink::Yellow, "set `acme_email` in cluster.toml to get a publicly trusted certificate")
             }
             Some(Untrusted::Wildcard) => {
-                Text::of(Ink::Yellow, "wildcards need a certificate of your own: `tls = { cert, key }`")
+                Text::of(Ink::Yellow, "wildcard domains require a custom certificate: `tls = { cert, key }`")
             }
         },
     }
@@ -171,7 +172,7 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
         other => return Err(unexpected(&other)),
     };
     let authority = authority.ok_or_else(|| {
-        Failure::new(Exit::Conflict, "the cluster has no authority of its own yet").fix("try again in a moment")
+        Failure::new(Exit::Conflict, "the cluster CA has not been created yet").fix("try again in a moment")
     })?;
     let only_prints = args.print || args.api;
     if only_prints && !output.json {
@@ -196,7 +197,7 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
         None => {
             let file = file.display();
             output.print(&format!(
-                "To make this machine accept the cluster's certificates for localhost:\n  orca certs trust --print | sudo \
+                "To trust the cluster's certificates for localhost on this machine:\n  orca certs trust --print | sudo \
                  tee {file} >/dev/null && sudo {UPDATE}\nOn macOS:\n  orca certs trust --print >orca.pem && sudo security \
                  add-trusted-cert -d -k /Library/Keychains/System.keychain orca.pem\n"
             ));
@@ -204,7 +205,7 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
     }
     output.notice(&Text::of(
         Ink::Dim,
-        "Firefox and Chromium on Linux have their own list: import the file in their settings, under certificates",
+        "Firefox and Chromium on Linux use their own trust store; import the file in their certificate settings",
     ));
     done()
 }
@@ -212,7 +213,7 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
 fn install(file: PathBuf, authority: &str) -> Result<PathBuf, Failure> {
     std::fs::write(&file, authority)
         .map_err(|error| Failure::general(format!("{} cannot be written", file.display())).why(error.to_string()))?;
-    let failed = |why: String| Failure::general(format!("`{UPDATE}` failed")).why(why).fix("run it by hand, as root");
+    let failed = |why: String| Failure::general(format!("`{UPDATE}` failed")).why(why).fix("run it manually as root");
     let updated = Command::new(UPDATE).output().map_err(|error| failed(error.to_string()))?;
     match updated.status.success() {
         true => Ok(file),
@@ -276,13 +277,13 @@ mod tests {
         ];
         let lines: String = rows(&screen, &certificates).iter().map(|line| line.render(false) + "\n").collect();
         expect![[r#"
-            shop.example.com   Let's Encrypt R11            62d left  renews in 32d
-            new.example.com    the cluster's own authority            next try in 57m
+            shop.example.com   Let's Encrypt R11  62d left  renews in 32d
+            new.example.com    cluster CA                   next attempt in 57m
               the name does not resolve, 3m ago: NXDOMAIN looking up A for new.example.com
-            api.example.com    the cluster's own authority            being ordered
-            intra.example.com  Example Corp CA              3d left   from the service's secrets
-            shop.localhost     the cluster's own authority            a local name; `orca certs trust` makes browsers here accept it
-            blog.example.com   the cluster's own authority            set `acme_email` in cluster.toml to get one that browsers accept
+            api.example.com    cluster CA                   order in progress
+            intra.example.com  Example Corp CA    3d left   from the service's secrets
+            shop.localhost     cluster CA                   local name; run `orca certs trust` to trust it on this machine
+            blog.example.com   cluster CA                   set `acme_email` in cluster.toml to get a publicly trusted certificate
         "#]]
         .assert_eq(&lines);
     }

@@ -1,4 +1,4 @@
-//! Commands that change a service, or all of a project, and wait until it has settled.
+//! Commands that change a service or all services of a project, and wait until the change is complete.
 
 use std::process::ExitCode;
 
@@ -19,7 +19,7 @@ use crate::session::{Aim, Session, unexpected};
 
 #[derive(Debug, Clone, Args)]
 pub struct ChangeArgs {
-    /// `service`, `project/service`, or `project/` for all of its services
+    /// Service, as `service` or `project/service`, or `project/` for all services of a project
     pub service: ServiceArg,
     #[command(flatten)]
     pub wait: Wait,
@@ -27,9 +27,9 @@ pub struct ChangeArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct ScaleArgs {
-    /// `service`, or `project/service`
+    /// Service, as `service` or `project/service`
     pub service: ServiceArg,
-    /// The number of replicas
+    /// Number of replicas
     pub replicas: u32,
     #[command(flatten)]
     pub wait: Wait,
@@ -37,7 +37,7 @@ pub struct ScaleArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct PromoteArgs {
-    /// `service`, or `project/service`
+    /// Service, as `service` or `project/service`
     pub service: ServiceArg,
     #[command(flatten)]
     pub wait: Wait,
@@ -45,9 +45,9 @@ pub struct PromoteArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct RollbackArgs {
-    /// `service`, or `project/service`
+    /// Service, as `service` or `project/service`
     pub service: ServiceArg,
-    /// The revision to go back to [default: the last different configuration]
+    /// Revision to roll back to [default: the most recent revision with a different configuration]
     #[arg(long, value_name = "REVISION")]
     pub to: Option<Revision>,
     #[command(flatten)]
@@ -56,21 +56,21 @@ pub struct RollbackArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct RmArgs {
-    /// `service`, `project/service`, or `project/` for all of its services
+    /// Service, as `service` or `project/service`, or `project/` for all services of a project
     pub service: ServiceArg,
     #[command(flatten)]
     pub removal: Removal,
 }
 
-/// How to remove something.
+/// The options that `rm` and `down` share.
 #[derive(Debug, Clone, Args)]
 pub struct Removal {
-    /// Remove its volumes too, with all their data
+    /// Also delete the volumes and all their data
     #[arg(long)]
     pub volumes: bool,
     #[command(flatten)]
     pub wait: Wait,
-    /// Show what would be removed, without removing it
+    /// List the affected services without removing them
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -83,7 +83,7 @@ struct Changed<'a> {
     revision: Option<Revision>,
 }
 
-/// One change, of one service or of all of a project: what to send for each, and what it has led to when it is over.
+/// A change to one service or to all services of a project. It sends one request per service and waits for the results.
 struct Change<'a> {
     session: &'a Session,
     output: &'a Output,

@@ -1,4 +1,4 @@
-//! `completions`: for shells.
+//! `completions`: prints a shell completion script.
 
 use std::process::ExitCode;
 
@@ -10,6 +10,7 @@ use crate::output::Output;
 
 #[derive(Debug, Clone, Args)]
 pub struct CompletionsArgs {
+    /// Shell to generate the script for
     pub shell: clap_complete::Shell,
 }
 

@@ -1,4 +1,4 @@
-//! `context`: which cluster commands go to.
+//! `context`: manages the saved connections to clusters.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,9 +19,9 @@ use crate::session::Session;
 
 #[derive(Debug, Subcommand)]
 pub enum Contexts {
-    /// Add a cluster; its token comes from standard input, a prompt or $ORCA_TOKEN
+    /// Add a context for a cluster; the token is read from standard input, a prompt or $ORCA_TOKEN
     Add(ContextAddArgs),
-    /// Use this context from now on
+    /// Set the current context
     Use(ContextUseArgs),
     /// List contexts
     List,
@@ -29,23 +29,25 @@ pub enum Contexts {
 
 #[derive(Debug, Clone, Args)]
 pub struct ContextAddArgs {
+    /// Context name
     pub name: String,
-    /// The address of any of its nodes; may be given several times
+    /// Address of any node in the cluster; can be repeated
     #[arg(short, long = "address", value_name = "HOST:PORT", required = true)]
     pub addresses: Vec<String>,
-    /// A directory with an identity, instead of a token
+    /// Authenticate with the identity in this directory instead of a token
     #[arg(long, value_name = "DIR")]
     pub identity: Option<PathBuf>,
-    /// Add it, but keep using the current context
+    /// Add the context without switching to it
     #[arg(long)]
     pub keep_current: bool,
-    /// Overwrite a context of the same name
+    /// Overwrite an existing context with the same name
     #[arg(long)]
     pub replace: bool,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct ContextUseArgs {
+    /// Context name
     pub name: String,
 }
 
@@ -54,7 +56,7 @@ pub async fn run(command: Contexts, output: &Output) -> Result<ExitCode, Failure
         Contexts::Add(args) => add(args, output).await,
         Contexts::Use(ContextUseArgs { name }) => {
             Surroundings::read().file()?.make_current(&name)?;
-            said(output, &name, "Commands now go there")
+            said(output, &name, "this is now the current context")
         }
         Contexts::List => list(output),
     }
@@ -89,7 +91,7 @@ async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure>
     let answer = match answer {
         // The server may be down, and up tomorrow. That it is another one, or lets nobody in with this, will not pass.
         Err(failure) if failure.exit != Exit::Unreachable || failure.stranger => {
-            return Err(failure.why(format!("so `{name}` was not added")));
+            return Err(failure.why(format!("the context `{name}` was not added")));
         }
         answer => answer,
     };
@@ -105,8 +107,8 @@ async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure>
         }
         Ok(_) => said(output, &name, "Added"),
         Err(failure) => {
-            let when = format!("when it answers, switch to it: orca context use {name}");
-            output.warn(&format!("`{name}` is added, but {}; {when}", failure.message));
+            let when = format!("when the cluster is reachable, switch to it: orca context use {name}");
+            output.warn(&format!("`{name}` was added, but {}; {when}", failure.message));
             done()
         }
     }

@@ -1,5 +1,5 @@
-//! `dataplane`: what the kernels of the nodes do for exposed ports. Whoever switches it off at night may have neither a leader
-//! nor a server that runs: on the machine itself, neither is needed.
+//! `dataplane`: shows, enables and disables eBPF forwarding of exposed ports. On the node itself it needs neither a
+//! leader nor a running server, because both may be unavailable during an incident.
 
 use std::io;
 use std::path::PathBuf;
@@ -21,21 +21,21 @@ use crate::session::unexpected;
 
 #[derive(Debug, Subcommand)]
 pub enum DataPlanes {
-    /// Show for each node whether the kernel or Orca's process serves exposed ports, and why
+    /// Show whether each node forwards exposed ports in the kernel or in userspace, and why
     Status,
-    /// Remove all that Orca has in a node's kernel; its process serves exposed ports then. Connections that the kernel carried
-    /// end, and clients have to connect again
+    /// Disable eBPF forwarding on a node and forward exposed ports in userspace. Connections forwarded by the kernel
+    /// are closed, and their clients must reconnect
     Off(DataPlaneArgs),
-    /// Let a node's kernel serve exposed ports again; connections that exist go on
+    /// Enable eBPF forwarding on a node; existing connections are not affected
     On(DataPlaneArgs),
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct DataPlaneArgs {
-    /// The node's name or number, as `orca nodes` shows it [default: this machine, which needs neither a running server nor a
-    /// leader, but root]
+    /// Node name or ID, as listed by `orca nodes` [default: this machine, which requires root but no running server or
+    /// leader]
     pub node: Option<String>,
-    /// The data directory of this machine's node [default: that of `orca server`]
+    /// Data directory of the node on this machine [default: the same as for `orca server`]
     #[arg(long, value_name = "DIR", conflicts_with = "node")]
     pub data_dir: Option<PathBuf>,
 }
@@ -101,7 +101,7 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &Global, output: &Output) -
             let switch = Switch::of(data.join("agent"));
             if !switch.has_node() {
                 let failure = Failure::new(Exit::NotFound, format!("this machine has no node in {}", data.display()));
-                return Err(failure.fix("name the node, or give its data directory with --data-dir"));
+                return Err(failure.fix("specify the node, or its data directory with --data-dir"));
             }
             switch.turn(on).and_then(|()| if on { Ok(()) } else { switch.clear() }).map_err(not_turned)?;
             ("this machine".to_owned(), None)
@@ -113,10 +113,10 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &Global, output: &Output) -
     }
     output.print(&match on {
         false => format!(
-            "The kernel of {node} has nothing of Orca's any more; Orca's process serves the exposed ports. Connections that \
-             the kernel carried end: their clients have to connect again.\n"
+            "Disabled eBPF forwarding on {node}; exposed ports are now forwarded in userspace. Connections that were \
+             forwarded by the kernel are closed, and their clients must reconnect.\n"
         ),
-        true => format!("The kernel of {node} may serve exposed ports again. Connections that exist go on.\n"),
+        true => format!("Enabled eBPF forwarding on {node}. Existing connections are not affected.\n"),
     });
     if let Some(how) = how.filter(|_| on) {
         output.notice(&Text::of(Ink::Dim, format!("{node} {how}")));
@@ -127,9 +127,10 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &Global, output: &Output) -
 fn not_turned(error: io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::PermissionDenied if !rustix::process::geteuid().is_root() => {
-            let failure = Failure::new(Exit::Unauthorised, "only root can switch the data plane of this machine");
-            failure.fix("repeat it with sudo, or name the node to ask the cluster")
+            let failure =
+                Failure::new(Exit::Unauthorised, "only root can enable or disable eBPF forwarding on this machine");
+            failure.fix("run the command with sudo, or specify the node to send the request through the cluster")
         }
-        _ => Failure::general("the data plane of this machine cannot be switched").why(error.to_string()),
+        _ => Failure::general("cannot change eBPF forwarding on this machine").why(error.to_string()),
     }
 }

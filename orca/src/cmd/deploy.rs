@@ -1,4 +1,4 @@
-//! `deploy` and `plan`: from files to a cluster that runs what they say.
+//! `deploy` and `plan`: read the configuration files, show the changes, and apply them to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -33,48 +33,48 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct DeployArgs {
-    /// Only these services [default: all in the files]
+    /// Services to include [default: all services in the files]
     #[arg(value_name = "SERVICE")]
     pub services: Vec<ServiceArg>,
     #[command(flatten)]
     pub files: Files,
     #[command(flatten)]
     pub wait: Wait,
-    /// Show the plan and do nothing
+    /// Show the plan without applying it
     #[arg(long)]
     pub dry_run: bool,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct PlanArgs {
-    /// Only these services [default: all in the files]
+    /// Services to include [default: all services in the files]
     #[arg(value_name = "SERVICE")]
     pub services: Vec<ServiceArg>,
     #[command(flatten)]
     pub files: Files,
-    /// Exit with 3 if anything would change
+    /// Exit with code 3 if the plan contains changes
     #[arg(long)]
     pub exit_code: bool,
 }
 
-/// Where the files are.
+/// The options that `deploy` and `plan` share.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Files {
-    /// A service.toml, or a directory [default: ./service.toml and ./services/*/service.toml]
+    /// A service.toml or a directory [default: ./service.toml and ./services/*/service.toml]
     #[arg(short, long = "file", value_name = "PATH")]
     pub files: Vec<PathBuf>,
-    /// Remove services of these projects that are not in the files
+    /// Remove services of these projects that are not defined in the files
     #[arg(long)]
     pub prune: bool,
-    /// Deploy only if the cluster's state is still at this index, as `orca plan` printed it
+    /// Deploy only if the cluster state is still at this index, as printed by `orca plan`
     #[arg(long, value_name = "N")]
     pub if_index: Option<Generation>,
-    /// Replace a deploy of the same service that is still running
+    /// Replace a deploy of the same service that is still in progress
     #[arg(long)]
     pub replace: bool,
 }
 
-/// How to deploy what was read.
+/// The options of a deploy, independent of the command that started it.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     pub services: Vec<ServiceArg>,
@@ -156,7 +156,7 @@ async fn look(session: &Session, output: &Output, written: &Written, options: &O
     Ok(outcome)
 }
 
-/// Makes the cluster run what was read, and waits until it does.
+/// Deploys the files and waits until the rollouts finish.
 pub async fn deploy(session: &Session, output: &Output, written: Written, options: &Options) -> Result<Ended, Failure> {
     let asked = Asked::of(&written, options)?;
     let (index, outcome) = asked.plan(session).await.map_err(|failure| written.place(failure))?;
@@ -268,7 +268,7 @@ pub fn no_engine(nodes: &[NodeStatus], containers: &[ServiceName]) -> Option<Fai
     }
     let names: Vec<String> = containers.iter().map(ToString::to_string).collect();
     let are = if names.len() == 1 { "is a container" } else { "are containers" };
-    let mut failure = Failure::general(format!("no Docker engine answers, but {} {are}", names.join(", ")));
+    let mut failure = Failure::general(format!("no Docker engine is reachable, but {} {are}", names.join(", ")));
     failure.why = reasons;
     Some(failure.fix("install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`)"))
 }
@@ -284,7 +284,7 @@ fn needs(projects: &[Project]) -> Needs {
     needs
 }
 
-/// What the cluster is asked to become.
+/// The desired state that a deploy sends to the cluster.
 enum Asked {
     /// With the settings in each: they count for every service that is deployed with them.
     Projects(Vec<Deploy>),
@@ -312,10 +312,10 @@ impl Asked {
                 only.entry(project.clone()).or_default().extend(own.map(|name| name.service.clone()));
                 continue;
             }
-            let (name, _) = pick(arg, known.iter(), "name another file or directory with -f")?;
+            let (name, _) = pick(arg, known.iter(), "specify another file or directory with -f")?;
             if !known.contains(&name) {
                 return Err(Failure::new(Exit::NotFound, format!("there is no service {name} in these files"))
-                    .fix("name another file or directory with -f"));
+                    .fix("specify another file or directory with -f"));
             }
             only.entry(name.project).or_default().push(name.service);
         }

@@ -1,4 +1,4 @@
-//! `doctor`: what is wrong with this machine and with the cluster, each with its fix.
+//! `doctor`: checks this machine and the cluster, and suggests a fix for each problem.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
@@ -27,7 +27,7 @@ use crate::session::{Session, unexpected};
 
 #[derive(Debug, Clone, Args)]
 pub struct DoctorArgs {
-    /// Also check this key file, of a server on this machine
+    /// Also check this unseal key file of a server on this machine
     #[arg(long, value_name = "FILE")]
     pub unseal_key: Option<PathBuf>,
 }

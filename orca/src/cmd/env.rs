@@ -25,51 +25,51 @@ use crate::session::{Session, unexpected};
 
 #[derive(Debug, Subcommand)]
 pub enum Envs {
-    /// Create a preview of a project, or update it and renew its time
+    /// Create a preview of a project, or update an existing preview and renew its lifetime
     Create(EnvCreateArgs),
-    /// List previews, and how long each still exists
+    /// List previews with their remaining lifetime
     List,
-    /// Remove a preview with its volumes
+    /// Remove a preview and its volumes
     Rm(EnvRmArgs),
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct EnvCreateArgs {
-    /// What it is called: pr-123 makes shop-pr-123 of shop, and pr-123.shop.example.com of shop.example.com
+    /// Preview name. With pr-123, project shop becomes shop-pr-123 and shop.example.com becomes pr-123.shop.example.com
     pub name: Label,
-    /// The project to copy
+    /// Project to copy
     #[arg(long, value_name = "PROJECT")]
     pub from: Label,
-    /// Remove it after this long: 12h, 3d
+    /// Time until the preview is removed, such as 12h or 3d
     #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, default_value = "3d")]
     pub ttl: Duration,
-    /// Run another image for a service; may be given several times
+    /// Override the image of a service; can be repeated
     #[arg(long = "image", value_name = "SERVICE=IMAGE", value_parser = service_image)]
     pub images: Vec<(Label, String)>,
-    /// Also run jobs and modules by their schedules
+    /// Also run scheduled jobs and modules
     #[arg(long)]
     pub schedules: bool,
-    /// Give the preview its own secrets from a .env file, or from standard input with `-`
+    /// Read secrets for the preview from a .env file, or from standard input with `-`
     #[arg(long, value_name = "FILE")]
     pub secrets: Option<PathBuf>,
-    /// Inherit this secret although it connects the preview to the original's data; may be given several times
+    /// Inherit this secret even though it gives the preview access to the original project's data; can be repeated
     #[arg(long, value_name = "SECRET")]
     pub inherit: Vec<String>,
     #[command(flatten)]
     pub wait: Wait,
 }
 
-/// The part before the first `=` is the service: no name has one.
+/// Splits at the first `=`, which a service name cannot contain.
 fn service_image(text: &str) -> Result<(Label, String), String> {
-    let (service, image) = text.split_once('=').ok_or("write SERVICE=IMAGE, such as api=myorg/api:pr-123")?;
+    let (service, image) = text.split_once('=').ok_or("expected SERVICE=IMAGE, such as api=myorg/api:pr-123")?;
     Ok((Label::new(service).map_err(|error| error.to_string())?, image.to_owned()))
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct EnvRmArgs {
-    /// Its name, or that of its project, as `orca env list` shows them
+    /// Name of the preview or of its project, as listed by `orca env list`
     pub name: Label,
-    /// The project it is a copy of, if several have a preview of this name
+    /// Original project, if several projects have a preview with this name
     #[arg(long, value_name = "PROJECT")]
     pub from: Option<Label>,
     #[command(flatten)]
@@ -110,7 +110,7 @@ async fn create(args: EnvCreateArgs, global: &Global, output: &Output) -> Result
     } else {
         // What has passed since is no reason to say two days instead of three.
         let left = age(preview.ends.since(moment::now()) + Duration::from_secs(1));
-        output.notice(&Text::of(Ink::Bold, preview.project.as_str()).and(Ink::Plain, format!(" exists for {left}")));
+        output.notice(&Text::of(Ink::Bold, preview.project.as_str()).and(Ink::Plain, format!(" expires in {left}")));
         for note in &notes {
             match note.strip_prefix("warning: ") {
                 Some(warning) => output.warn(warning),
@@ -197,7 +197,8 @@ fn find(previews: &[PreviewInfo], name: &Label, from: Option<&Label>) -> Result<
         [] => Err(Failure::new(Exit::NotFound, format!("there is no preview {name}")).fix("orca env list")),
         several => {
             let all: Vec<&str> = several.iter().map(|preview| preview.project.as_str()).collect();
-            Err(Failure::input(format!("{name} can mean {}", all.join(" or "))).fix("name the project with --from"))
+            Err(Failure::input(format!("{name} is ambiguous: it matches {}", all.join(" and ")))
+                .fix("specify the project with --from"))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `exec`: a command in a replica, as if it ran here. Its exit code is ours.
+//! `exec`: runs a command in a replica, forwards its input and output, and exits with its exit code.
 
 use std::io;
 use std::process::ExitCode;
@@ -23,15 +23,15 @@ const CHUNK: usize = 16 * 1024;
 
 #[derive(Debug, Clone, Args)]
 pub struct ExecArgs {
-    /// `service`, `project/service`, or with a replica: `service/r12`
+    /// Service or replica, as `service`, `project/service` or `service/r12`
     pub service: ServiceArg,
-    /// Run it in this replica: r12 [default: one that is ready]
+    /// Replica to run the command in, such as r12 [default: any ready replica]
     #[arg(long, value_name = "REPLICA")]
     pub replica: Option<ReplicaId>,
-    /// Do not give it a terminal
+    /// Do not allocate a terminal
     #[arg(short = 'T', long)]
     pub no_tty: bool,
-    /// The command and its arguments
+    /// Command to run, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }
@@ -79,14 +79,14 @@ async fn talk(session: &Session, stream: Stream, resizes: bool) -> Result<ExitCo
                 Ok(Some(ExecOutput::Failed { reason })) => {
                     return Err(Failure::general("the command could not be run").why(reason));
                 }
-                Ok(None) => return Err(Failure::general("the connection ended before the command did")),
+                Ok(None) => return Err(Failure::general("the connection closed before the command finished")),
                 Err(broken) => return Err(broken.into_failure(session)),
             },
             failed = &mut typing, if !typed => {
                 typed = true;
                 // What it still writes is worth more than why it takes nothing any more.
                 if let Err(error) = failed {
-                    tracing::info!(%error, "no more input");
+                    tracing::info!(%error, "stopped forwarding input");
                 }
             }
             _ = terminated.recv() => return Ok(Exit::Interrupted.into()),
@@ -96,7 +96,7 @@ async fn talk(session: &Session, stream: Stream, resizes: bool) -> Result<ExitCo
 }
 
 fn listen(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|error| Failure::general("signals cannot be received").why(error.to_string()))
+    signal(kind).map_err(|error| Failure::general("cannot install a signal handler").why(error.to_string()))
 }
 
 /// What is typed, and the window's size whenever it changes.
@@ -122,5 +122,5 @@ async fn pass_on(sender: &mut Sender, resizes: bool) -> io::Result<()> {
 
 fn write(out: &mut impl io::Write, bytes: &Opaque) -> Result<(), Failure> {
     let written = out.write_all(&bytes.0).and_then(|()| out.flush());
-    written.map_err(|error| Failure::general("its output cannot be written").why(error.to_string()))
+    written.map_err(|error| Failure::general("cannot write the output of the command").why(error.to_string()))
 }

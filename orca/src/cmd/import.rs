@@ -1,4 +1,5 @@
-//! `import`: projects of other tools become ours. What they mean is decided in `orca-compose`; here are the files.
+//! `import`: converts projects of other tools. `orca-compose` performs the conversion; this module reads and writes the
+//! files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -29,31 +30,31 @@ const CONTENT_BYTES_MAX: u64 = 256 << 10;
 
 #[derive(Debug, Subcommand)]
 pub enum Imports {
-    /// Write the service.toml that means the same as a Compose project, and list everything that differs
+    /// Convert a Compose project to a service.toml and list the differences in behaviour
     Compose(ImportComposeArgs),
 }
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct ImportComposeArgs {
-    /// A Compose file, or a directory with one [default: the one here]
+    /// Compose file, or a directory that contains one [default: the current directory]
     #[arg(value_name = "PATH", conflicts_with = "files")]
     pub path: Option<PathBuf>,
-    /// A Compose file; of several, the later ones win
+    /// Compose file; can be repeated, and later files override earlier ones
     #[arg(short, long = "file", value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// The file to write, or `-` for standard output [default: service.toml beside the Compose file]
+    /// Output file, or `-` for standard output [default: service.toml next to the Compose file]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
-    /// Include the services of this profile; `*` is all of them
+    /// Include the services of this profile; `*` includes all profiles
     #[arg(long = "profile", value_name = "NAME")]
     pub profiles: Vec<String>,
-    /// Write nothing; exit with 3 if the file is not what would be written
+    /// Do not write the output file; exit with code 3 if it is out of date
     #[arg(long, conflicts_with_all = ["force", "secrets"])]
     pub check: bool,
-    /// Also write the values of secrets to this new file, for `orca secrets import`
+    /// Also write secret values to this new file, for `orca secrets import`
     #[arg(long, value_name = "FILE")]
     pub secrets: Option<PathBuf>,
-    /// Replace the file if it exists
+    /// Overwrite the file if it exists
     #[arg(long)]
     pub force: bool,
 }
@@ -97,7 +98,7 @@ pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Fai
     };
     let next = next(&args, &target, &imported);
     if output.json {
-        output.object("import", &Wrote::new(&target, &imported, &next, to_output));
+        output.object("import", &ImportOutput::new(&target, &imported, &next, to_output));
         return done();
     }
     let mut lines = Vec::new();
@@ -126,7 +127,7 @@ pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Fai
 }
 
 #[derive(Serialize)]
-struct Wrote<'a> {
+struct ImportOutput<'a> {
     file: &'a Path,
     project: &'a str,
     services: usize,
@@ -138,9 +139,9 @@ struct Wrote<'a> {
     text: Option<&'a str>,
 }
 
-impl<'a> Wrote<'a> {
-    fn new(file: &'a Path, imported: &'a Imported, next: &'a [String], with_text: bool) -> Wrote<'a> {
-        Wrote {
+impl<'a> ImportOutput<'a> {
+    fn new(file: &'a Path, imported: &'a Imported, next: &'a [String], with_text: bool) -> ImportOutput<'a> {
+        ImportOutput {
             file,
             project: &imported.project,
             services: imported.services,
@@ -164,8 +165,8 @@ fn find(path: Option<&Path>) -> Result<Vec<PathBuf>, Failure> {
     let Some(file) = first(&FILES) else {
         let message = format!("there is no Compose file in {}", path.display());
         return Err(Failure::input(message)
-            .why(format!("it would be called {}", FILES.join(", ")))
-            .fix("name it: orca import compose -f FILE"));
+            .why(format!("expected one of {}", FILES.join(", ")))
+            .fix("specify the file: orca import compose -f FILE"));
     };
     Ok(std::iter::once(file).chain(first(&OVERRIDES)).collect())
 }
@@ -178,12 +179,12 @@ fn source(path: &Path) -> Result<SourceFile, Failure> {
 fn read(path: &Path) -> Result<String, String> {
     let text = files::text(path).map_err(|error| error.to_string())?;
     if text.len() > FILE_BYTES_MAX {
-        return Err(format!("it has more than {} KiB", FILE_BYTES_MAX >> 10));
+        return Err(format!("the file is larger than {} KiB", FILE_BYTES_MAX >> 10));
     }
     Ok(text)
 }
 
-/// The files of the project, for what the Compose files refer to.
+/// Resolves the paths in the Compose files relative to the project directory.
 struct Beside {
     directory: PathBuf,
 }
@@ -247,7 +248,7 @@ fn write(path: &Path, text: &str, force: bool, mode: u32) -> Result<(), Failure>
     options.write(true).create(true).truncate(true).create_new(!force).mode(mode);
     let mut file = options.open(path).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => Failure::input(format!("{} already exists", path.display()))
-            .fix("compare with it: orca import compose --check")
+            .fix("show the differences: orca import compose --check")
             .fix("write another file with --output, or replace this one with --force"),
         _ => failed(error),
     })?;
@@ -272,9 +273,9 @@ fn write_secrets(path: &Path, secrets: &BTreeMap<String, Option<String>>) -> Res
     let rest = if unknown.is_empty() {
         String::new()
     } else {
-        format!(" The files have no value for {}: set them yourself.", unknown.join(", "))
+        format!(" The Compose files contain no value for {}; set these manually.", unknown.join(", "))
     };
-    Ok(format!("Wrote {} with {known}; delete it once they are set.{rest}", path.display()))
+    Ok(format!("Wrote {} with {known}; delete the file after you import it.{rest}", path.display()))
 }
 
 /// The commands that make it run.
@@ -304,7 +305,7 @@ fn notes(notes: &[Note], width: usize) -> Vec<Text> {
     let mut lines = Vec::new();
     for (weight, title, ink) in [
         (Weight::ToDo, "To do", Ink::Yellow),
-        (Weight::Changed, "Different here", Ink::Cyan),
+        (Weight::Changed, "Different in Orca", Ink::Cyan),
         (Weight::NotNeeded, "Not needed", Ink::Dim),
     ] {
         let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
@@ -372,10 +373,10 @@ fn check(target: &Path, imported: &Imported, output: &Output) -> Result<ExitCode
         let mut lines = Vec::new();
         let file = target.display();
         match now {
-            None => lines.push(Text::plain(format!("{file} does not exist; the import would write it."))),
-            Some(_) if !changed => lines.push(Text::plain(format!("{file} is what the import writes."))),
+            None => lines.push(Text::plain(format!("{file} does not exist; the import would create it."))),
+            Some(_) if !changed => lines.push(Text::plain(format!("{file} is up to date."))),
             Some(now) => {
-                lines.push(Text::plain(format!("{file} differs from what the import writes:")));
+                lines.push(Text::plain(format!("{file} differs from the result of the import:")));
                 let (old, new): (Vec<&str>, Vec<&str>) = (now.lines().collect(), imported.text.lines().collect());
                 let only = |these: &[&str], those: &[&str], mark: char, ink: Ink| -> Vec<Text> {
                     let missing = these.iter().filter(|line| !line.trim().is_empty() && !those.contains(line));

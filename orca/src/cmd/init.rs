@@ -1,4 +1,4 @@
-//! `init`: a file to start from. Every template is parsed by a test, so none can be out of date.
+//! `init`: creates a service.toml from a template. A test parses every template, so they stay valid.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -18,12 +18,12 @@ use crate::output::text::{Ink, Side, Text, table};
 
 #[derive(Debug, Clone, Args)]
 pub struct InitArgs {
-    /// The template to start from; without it, the templates are listed
+    /// Template to use; omit it to list the templates
     pub template: Option<Template>,
-    /// The file to write
+    /// Output file
     #[arg(short, long, value_name = "FILE", default_value = "service.toml")]
     pub file: PathBuf,
-    /// Replace the file if it exists
+    /// Overwrite the file if it exists
     #[arg(long)]
     pub force: bool,
 }
@@ -40,7 +40,7 @@ pub enum Template {
     N8n,
 }
 
-/// What a template is, and what to do once it is written.
+/// A template with its description and the steps required before the first deploy.
 struct Starter {
     sentence: &'static str,
     text: &'static str,
@@ -86,7 +86,7 @@ impl Starter {
 
 pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Wrote<'a> {
+    struct InitOutput<'a> {
         file: &'a Path,
         next: &'a [String],
     }
@@ -100,7 +100,7 @@ pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
     write(path, &starter.text(&project), args.force)?;
     let next = starter.next(&project, path);
     if output.json {
-        output.object("file", &Wrote { file: path, next: &next });
+        output.object("file", &InitOutput { file: path, next: &next });
         return done();
     }
     output.print(&format!("Wrote {}.\n", path.display()));

@@ -11,22 +11,23 @@ use crate::options::node_role;
 
 #[derive(Debug, Clone, Args)]
 pub struct InstallArgs {
-    /// Join the cluster of this server first
+    /// Join the cluster of this server before installing the service
     #[arg(long, value_name = "HOST[:PORT]")]
     pub leader: Option<String>,
-    /// The token that `orca token create --join` printed [default: ORCA_TOKEN, else a prompt]
+    /// Join token from `orca token create --join` [default: ORCA_TOKEN, otherwise a prompt]
     #[arg(long, requires = "leader")]
     pub token: Option<String>,
-    /// With --leader: become a server, which keeps the cluster's state [default: the first three machines are servers]
+    /// With --leader: join as a server, which stores the cluster state [default: the first three machines become
+    /// servers]
     #[arg(long = "server", requires = "leader", conflicts_with = "agent")]
     pub as_server: bool,
-    /// With --leader: become an agent, which only runs services
+    /// With --leader: join as an agent, which only runs services
     #[arg(long, requires = "leader")]
     pub agent: bool,
-    /// Remove a label from the installed unit; may be given several times
+    /// Remove a label from the installed unit; can be repeated
     #[arg(long = "remove-label", value_name = "KEY")]
     pub remove_labels: Vec<String>,
-    /// Remove a trusted proxy from the installed unit; may be given several times
+    /// Remove a trusted proxy from the installed unit; can be repeated
     #[arg(long = "remove-trusted-proxy", value_name = "CIDR", value_parser = network)]
     pub remove_trusted_proxies: Vec<IpNet>,
     /// Discard the settings of the installed unit, except --data-dir and --unseal-key [default: keep them]
@@ -38,7 +39,7 @@ pub struct InstallArgs {
     /// Under sudo, do not start a new service and do not save a context for the invoking user
     #[arg(long)]
     pub no_context: bool,
-    /// Under sudo, the invoking user's file of contexts [default: ~/.config/orca/contexts.toml]
+    /// Under sudo, the contexts file of the invoking user [default: ~/.config/orca/contexts.toml]
     #[arg(long, value_name = "FILE")]
     pub context_file: Option<PathBuf>,
     #[command(flatten)]
@@ -47,10 +48,10 @@ pub struct InstallArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct UninstallArgs {
-    /// Also delete the data directory, after a confirmation
+    /// Also delete the data directory, after confirmation
     #[arg(long)]
     pub purge: bool,
-    /// The data directory, if no unit is installed [default: that of the unit, else /var/lib/orca]
+    /// Data directory to use if no unit is installed [default: the unit's directory, otherwise /var/lib/orca]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 }

@@ -28,45 +28,45 @@ use crate::session::{Session, unexpected};
 
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
-    /// `service`, or `project/service`
+    /// Service, as `service` or `project/service`
     pub service: ServiceArg,
-    /// The command and its arguments
+    /// Command to run, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Jobs {
-    /// Run a job now, show its output, and end with its exit code
+    /// Run a job now, show its output, and exit with its exit code
     Run(JobRunArgs),
-    /// List jobs: when each runs next, and how its last run ended
+    /// List jobs with their next run time and last result
     Ls,
-    /// Show the output of a job's last run
+    /// Show the output of the most recent run of a job
     Logs(JobLogsArgs),
-    /// List the last runs of a job, or the release commands of a service
+    /// List the recent runs of a job, or the release commands of a service
     History(ServiceArgs),
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct JobRunArgs {
-    /// `job`, or `project/job`
+    /// Job, as `job` or `project/job`
     pub service: ServiceArg,
-    /// Return at once; the cluster runs it
+    /// Return immediately; the job runs in the background
     #[arg(long)]
     pub detach: bool,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct JobLogsArgs {
-    /// `job`, or `project/job`
+    /// Job, as `job` or `project/job`
     pub service: ServiceArg,
-    /// Of this attempt, by its number in `orca job history` [default: the last]
+    /// Attempt number, as listed by `orca job history` [default: the most recent attempt]
     #[arg(long, value_name = "NUMBER")]
     pub attempt: Option<u64>,
-    /// Keep printing new lines as they come
+    /// Follow the log output
     #[arg(short, long)]
     pub follow: bool,
-    /// Put the time in front of each line
+    /// Prefix each line with its timestamp
     #[arg(short, long)]
     pub timestamps: bool,
 }
@@ -155,7 +155,7 @@ async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     if output.json {
         output.object("jobs", &Listed { jobs });
     } else if jobs.is_empty() {
-        output.notice(&Text::plain("There are no jobs; a `[[job]]` in service.toml makes one"));
+        output.notice(&Text::plain("There are no jobs; define one with `[[job]]` in service.toml"));
     } else {
         output.lines(&screen::list(&output.screen(moment::now()), &jobs));
     }

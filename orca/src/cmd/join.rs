@@ -1,5 +1,5 @@
-//! `orca join`: from a machine with nothing on it to a node of a cluster. One request with a join token; what comes back
-//! is kept in the data directory, and from then on `orca server` in that directory is that node.
+//! `join`: adds this machine to a cluster with one request and a join token. The issued identity is stored in the data
+//! directory, so a later `orca server` in that directory runs as the same node.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -42,16 +42,16 @@ const ANSWER_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Args)]
 pub struct JoinArgs {
-    /// Any server of the cluster
+    /// Address of any server in the cluster
     #[arg(value_name = "HOST[:PORT]")]
     pub leader: String,
-    /// The token that `orca token create --join` printed [default: ORCA_TOKEN, else a prompt]
+    /// Join token from `orca token create --join` [default: ORCA_TOKEN, otherwise a prompt]
     #[arg(long)]
     pub token: Option<String>,
-    /// Make it a server, which keeps the cluster's state [default: the first three machines are servers]
+    /// Join as a server, which stores the cluster state [default: the first three machines become servers]
     #[arg(long = "server", conflicts_with = "agent")]
     pub as_server: bool,
-    /// Make it an agent, which only runs services
+    /// Join as an agent, which only runs services
     #[arg(long)]
     pub agent: bool,
     #[command(flatten)]
@@ -64,29 +64,31 @@ impl JoinArgs {
     }
 }
 
-/// What a machine has become.
+/// The result of joining a cluster.
 #[derive(Debug)]
 pub struct Enrolled {
-    pub node: NodeId,
+    /// The name that this machine joined with. It is not known locally if the machine had already joined.
+    pub name: Option<String>,
     pub role: NodeRole,
     pub cluster: String,
     pub data: PathBuf,
-    /// It was a node of this cluster before it asked.
+    /// The machine was already a node of this cluster.
     pub already: bool,
 }
 
 pub fn run(args: &JoinArgs, output: &Output) -> Result<ExitCode, Failure> {
     let token = token(args.token.as_deref())?;
     let enrolled = server::block_on(enrol(&args.leader, &token, args.role(), &args.server))?;
-    let Enrolled { node, role, cluster, data, already } = enrolled;
+    let Enrolled { name, role, cluster, data, already } = enrolled;
     let what = match role {
         NodeRole::Server => "a server",
         NodeRole::Agent => "an agent",
     };
-    let joined = if already { "this machine is already" } else { "joined:" };
+    let joined = if already { "this machine is already" } else { "joined as" };
+    let named = name.map(|name| format!(" with the node name {name}")).unwrap_or_default();
     let lines = [
-        format!("{joined} {what} of cluster `{cluster}`, as node {node} (data in {})", data.display()),
-        "from now on, start it with `orca server`".to_owned(),
+        format!("{joined} {what} of cluster `{cluster}`{named} (data in {})", data.display()),
+        "to start this node again later, run `orca server`".to_owned(),
     ];
     lines.into_iter().for_each(|line| output.notice(&Text::plain(line)));
     server::run(&args.server, output)
@@ -122,7 +124,9 @@ pub async fn enrol(leader: &str, token: &str, role: Option<NodeRole>, args: &Ser
 
     let found = tokio::net::lookup_host(&leader).await.map(Iterator::collect::<Vec<_>>);
     let found: Vec<SocketAddr> = found.map_err(|error| {
-        Failure::input(format!("the server {leader} cannot be found")).why(error.to_string()).fix("write HOST:PORT")
+        Failure::input(format!("cannot resolve the server address {leader}"))
+            .why(error.to_string())
+            .fix("specify the address as HOST:PORT")
     })?;
     let listen =
         args.listen.or_else(|| found.iter().find_map(|leader| Some(SocketAddr::new(server::towards(*leader)?, PORT))));
@@ -135,8 +139,9 @@ pub async fn enrol(leader: &str, token: &str, role: Option<NodeRole>, args: &Ser
     // Before it is asked for: if the answer is lost, the same machine can ask again.
     let sealing = SealingKey::load_or_create(&layout.node()).map_err(|error| failed(&error))?;
     let key = KeyRequest::generate();
+    let name = args.name.clone().unwrap_or_else(server::host_name);
     let request = Request::Join(Box::new(Join {
-        name: args.name.clone().unwrap_or_else(server::host_name),
+        name: name.clone(),
         address: args.advertise.clone().unwrap_or_else(|| server::advertised(listen)),
         role,
         key: Opaque(key.request()),
@@ -158,8 +163,7 @@ pub async fn enrol(leader: &str, token: &str, role: Option<NodeRole>, args: &Ser
     };
     let identity = key.into_identity(&joined.issued).map_err(|error| failed(&error))?;
     keep(&data, &layout, listen, joined.role, &joined.servers, &identity)?;
-    let (node, role, cluster) = (joined.node, joined.role, joined.cluster);
-    Ok(Enrolled { node, role, cluster, data, already: false })
+    Ok(Enrolled { name: Some(name), role: joined.role, cluster: joined.cluster, data, already: false })
 }
 
 /// What is in the data directory, if that is a node of the same cluster; another's is refused.
@@ -168,7 +172,7 @@ fn already(layout: &Layout, token: &Token, data: &Path) -> Result<Option<Enrolle
     let other = |why: String| {
         Failure::general(format!("{place} contains the data of another cluster"))
             .why(why)
-            .fix("choose an empty directory with --data-dir DIR, or move this one away if it is not needed any more")
+            .fix("choose an empty directory with --data-dir DIR, or move this directory if it is no longer needed")
     };
     let identity = match Identity::load(&layout.node(), None, Timestamp(0)) {
         Ok(identity) => identity,
@@ -176,13 +180,19 @@ fn already(layout: &Layout, token: &Token, data: &Path) -> Result<Option<Enrolle
         Err(error) => return Err(other(error.to_string())),
     };
     if !identity.trusts(token.authority) {
-        return Err(other("the token was made by another cluster than this node's".to_owned()));
+        return Err(other("the token was issued by a different cluster than the one this node belongs to".to_owned()));
     }
-    let &orca_wire::Peer::Node { node, raft } = identity.peer() else {
-        return Err(other("its identity is not a node's".to_owned()));
+    let &orca_wire::Peer::Node { raft, .. } = identity.peer() else {
+        return Err(other("the stored identity is not a node identity".to_owned()));
     };
     let role = if raft.is_some() { NodeRole::Server } else { NodeRole::Agent };
-    Ok(Some(Enrolled { node, role, cluster: identity.cluster().to_string(), data: data.to_owned(), already: true }))
+    Ok(Some(Enrolled {
+        name: None,
+        role,
+        cluster: identity.cluster().to_string(),
+        data: data.to_owned(),
+        already: true,
+    }))
 }
 
 /// Writes down what this machine needs to be the node. The identity comes last: with it, it is one.
@@ -206,7 +216,10 @@ fn keep(
     kept().map_err(|error| {
         Failure::general(format!("the identity of this node could not be saved in {}", data.display()))
             .why(error.to_string())
-            .fix("make room or change the owner, and run the same command again: the token is still good for this machine")
+            .fix(
+                "free disk space or correct the directory's owner, then repeat the command; the token is still \
+                 valid for this machine",
+            )
     })
 }
 
@@ -222,8 +235,8 @@ async fn echo(socket: &UdpSocket) -> std::convert::Infallible {
 }
 
 fn unanswered(leader: &str, error: &ClientError) -> Failure {
-    Failure::from_error(Exit::General, error).why(format!("asked: {leader}")).fix(
-        "check that the server runs and listens on an address that this machine reaches (`orca server --listen \
-         ADDR:PORT`), and that a firewall lets UDP through",
+    Failure::from_error(Exit::General, error).why(format!("the join request was sent to {leader}")).fix(
+        "check that the server is running and listens on an address that this machine can reach (`orca server --listen \
+         ADDR:PORT`), and that the firewall allows UDP",
     )
 }

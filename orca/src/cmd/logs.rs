@@ -1,4 +1,4 @@
-//! `logs` and `events`: lines as they come, until there are no more or the reader has seen enough.
+//! `logs` and `events`: stream lines until the stream closes or the user interrupts it.
 
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -35,29 +35,30 @@ const LINES_WAITING_MAX: usize = 16;
 
 #[derive(Debug, Clone, Args)]
 pub struct LogsArgs {
-    /// `service`, `project/service`, `project/` for all of its services, or with a replica: `service/r12`
+    /// Service or replica, as `service`, `project/service` or `service/r12`, or `project/` for all services of a
+    /// project
     pub service: ServiceArg,
-    /// Keep printing new lines as they come
+    /// Follow the log output
     #[arg(short, long)]
     pub follow: bool,
-    /// Show lines from this time on: 10m, 1w, 2026-01-31 (local time), 2026-01-31T14:00:00Z
+    /// Show lines since this time, such as 10m, 1w, 2026-01-31 (local time) or 2026-01-31T14:00:00Z
     #[arg(long, value_name = "WHEN")]
     pub since: Option<String>,
-    /// Show only the last lines: a number, or `all` [default: 100 when following, else all]
+    /// Number of lines to show from the end of the log, or `all` [default: 100 when following, otherwise all]
     #[arg(short = 'n', long, value_name = "LINES")]
     pub tail: Option<Tail>,
-    /// Show only this replica: r12
+    /// Show only this replica, such as r12
     #[arg(long, value_name = "REPLICA")]
     pub replica: Option<ReplicaId>,
     /// Show only lines that contain this text
     #[arg(long, value_name = "TEXT")]
     pub grep: Option<String>,
-    /// Put the time in front of each line
+    /// Prefix each line with its timestamp
     #[arg(short, long)]
     pub timestamps: bool,
 }
 
-/// How much of the end of a log is shown.
+/// The number of lines to show from the end of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tail {
     All,
@@ -70,7 +71,7 @@ impl FromStr for Tail {
     fn from_str(text: &str) -> Result<Tail, String> {
         match text {
             "all" => Ok(Tail::All),
-            _ => text.parse().map(Tail::Lines).map_err(|_| "write a number of lines, or `all`".to_owned()),
+            _ => text.parse().map(Tail::Lines).map_err(|_| "expected a number of lines, or `all`".to_owned()),
         }
     }
 }
@@ -82,13 +83,13 @@ pub struct EventsArgs {
     /// Show only events of this project
     #[arg(short, long)]
     pub project: Option<Label>,
-    /// Show events from this time on: 10m, 1w, 2026-01-31 (local time), 2026-01-31T14:00:00Z
+    /// Show events since this time, such as 10m, 1w, 2026-01-31 (local time) or 2026-01-31T14:00:00Z
     #[arg(long, value_name = "WHEN")]
     pub since: Option<String>,
-    /// Show only the last events, this many
+    /// Number of recent events to show
     #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 50)]
     pub last: u32,
-    /// Keep printing new events as they happen
+    /// Follow new events
     #[arg(short, long)]
     pub follow: bool,
 }

@@ -1,5 +1,5 @@
-//! `nodes`, `drain`, `undrain` and `node rm`: the machines of the cluster. The cluster moves what has to move; the
-//! command follows it, and can be left at any time.
+//! `nodes`, `drain`, `undrain` and `node rm`. The cluster moves the replicas; the command only follows the progress and
+//! can be interrupted at any time.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -31,21 +31,21 @@ const AGAIN: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub enum Nodes {
-    /// Remove a node: its replicas move to other nodes first
+    /// Remove a node after moving its replicas to other nodes
     Rm(NodeRmArgs),
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct NodeArgs {
-    /// The node's name or number, as `orca nodes` shows it
+    /// Node name or ID, as listed by `orca nodes`
     pub node: String,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct DrainArgs {
-    /// The node's name or number, as `orca nodes` shows it
+    /// Node name or ID, as listed by `orca nodes`
     pub node: String,
-    /// Also move its volumes to other nodes; their services stop for the final copy
+    /// Also move the node's volumes to other nodes; their services stop during the final copy
     #[arg(long, conflicts_with = "detach")]
     pub move_volumes: bool,
     #[command(flatten)]
@@ -54,9 +54,9 @@ pub struct DrainArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct NodeRmArgs {
-    /// The node's name or number, as `orca nodes` shows it
+    /// Node name or ID, as listed by `orca nodes`
     pub node: String,
-    /// Shut it out at once: for a node that is lost, or not to be trusted
+    /// Remove the node immediately, for example if it is lost or compromised
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -82,7 +82,7 @@ pub async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure>
         if nodes.iter().filter(|node| node.votes).count() == 2 {
             output.notice(&Text::of(
                 Ink::Dim,
-                "With two servers, nothing can be changed while either of them is down. Add a third: orca token create --join",
+                "With two servers, the cluster is read-only while either of them is down. Add a third: orca token create --join",
             ));
         }
     }
@@ -100,7 +100,7 @@ fn version_line(current: ClusterVersion, nodes: &[NodeStatus]) -> String {
     match names.is_empty() {
         true => format!("Cluster version {current}; it is about to be raised to {newest}"),
         false => format!(
-            "Cluster version {current}; it is raised to {newest} when the new orca runs on {}",
+            "Cluster version {current}; it will be raised to {newest} when the new version of Orca runs on {}",
             names.join(", ")
         ),
     }
@@ -215,7 +215,7 @@ pub async fn undrain(args: &NodeArgs, global: &Global, output: &Output) -> Resul
     let session = session(global).await?;
     let node = named(&session.status(None).await?, &args.node)?.name.clone();
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Serve }).await?;
-    changed(output, response, &format!("{node} takes replicas again; what moved away stays where it is"))
+    changed(output, response, &format!("{node} accepts replicas again; replicas that were moved are not moved back"))
 }
 
 pub async fn remove(args: NodeRmArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
@@ -234,8 +234,8 @@ pub async fn remove(args: NodeRmArgs, global: &Global, output: &Output) -> Resul
     let replicas = count(replicas, "replica");
     if force {
         let question = format!(
-            "Shut {node} out at once? The cluster starts its {replicas} elsewhere. If the machine still runs, it \
-             stops them as soon as it reaches a server, and keeps its volumes"
+            "Remove {node} immediately? The cluster starts its {replicas} on other nodes. If the machine is \
+             still running, it stops them as soon as it reaches a server, and keeps its volumes"
         );
         output.confirm(&question)?;
         let response = session.ask(&Request::RemoveNode { node: node.clone() }).await?;
@@ -245,7 +245,7 @@ pub async fn remove(args: NodeRmArgs, global: &Global, output: &Output) -> Resul
     output.confirm(&format!("Remove {node}? Its {replicas} move to other nodes first"))?;
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Leave }).await?;
     if detach {
-        return changed(output, response, &format!("{node} leaves when its replicas are elsewhere"));
+        return changed(output, response, &format!("{node} will be removed after its replicas have moved"));
     }
     let (since, users) = (stored_at(&response)?, named_volume_users(&volumes));
     let leaving = Leaving { node: &node, duty: NodeDuty::Leave, since, users };
@@ -270,7 +270,7 @@ fn named<'a>(status: &'a Status, text: &str) -> Result<&'a NodeStatus, Failure> 
     })
 }
 
-/// How far a node is on its way out, and what it waits for.
+/// The number of replicas left on a draining node, and the reasons why they have not moved yet.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Progress {
     /// None when the node is gone.
@@ -395,7 +395,7 @@ async fn wait(
         output.print(&match duty {
             NodeDuty::Leave => format!("Removed {node}.\n"),
             NodeDuty::Drain | NodeDuty::Serve => {
-                format!("{node} is drained: nothing runs on it. `orca undrain {node}` ends that.\n")
+                format!("{node} is drained and runs no replicas. To allow replicas again, run `orca undrain {node}`.\n")
             }
         });
     }

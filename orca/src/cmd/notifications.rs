@@ -1,4 +1,4 @@
-//! `notify`: whether those who are to be told of events can be reached.
+//! `notify`: tests the configured notification channels.
 
 use std::process::ExitCode;
 
@@ -34,7 +34,9 @@ pub async fn run(command: Notifications, global: &Global, output: &Output) -> Re
     if output.json {
         output.object("notify", &Told { receivers });
     } else if receivers.is_empty() {
-        output.notice(&Text::plain("Nobody is notified: add `[[notify]]` to cluster.toml, and deploy"));
+        output.notice(&Text::plain(
+            "No notification channels are configured; add `[[notify]]` to cluster.toml and deploy it",
+        ));
     } else {
         output.lines(&receivers.iter().flat_map(super::doctor::lines).collect::<Vec<_>>());
     }

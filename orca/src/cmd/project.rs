@@ -1,4 +1,4 @@
-//! Commands about whole projects: `ls` and `down`. Others take `project/` for all services of one.
+//! `ls` and `down`: list and remove whole projects. Other commands accept `project/` for all services of a project.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -18,7 +18,7 @@ use crate::output::text::{Ink, Side, Text, table};
 
 #[derive(Debug, Clone, Args)]
 pub struct DownArgs {
-    /// The project; `orca ls` lists them
+    /// Project name, as listed by `orca ls`
     pub project: Label,
     #[command(flatten)]
     pub removal: Removal,

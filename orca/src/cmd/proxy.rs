@@ -1,5 +1,4 @@
-//! `proxy`: a port of this machine that leads to a service, over the connection that all commands use. Nothing is opened
-//! on any node.
+//! `proxy`: forwards a local port to a service over the CLI's connection to the cluster. No port is opened on any node.
 
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
@@ -29,9 +28,9 @@ const CHUNK: usize = 32 * 1024;
 
 #[derive(Debug, Clone, Args)]
 pub struct ProxyArgs {
-    /// `service`, `project/service`, or with a replica: `service/r12`
+    /// Service or replica, as `service`, `project/service` or `service/r12`
     pub service: ServiceArg,
-    /// The port of the container, and before it the port of this machine, if that is to be another one; 0 is any that is free
+    /// Container port, optionally preceded by a different local port; local port 0 selects a free port
     #[arg(value_name = "[LOCAL:]PORT")]
     pub ports: ProxyPorts,
 }
@@ -48,7 +47,7 @@ impl FromStr for ProxyPorts {
         let number = |text: &str| text.parse::<u16>().map_err(|_| format!("`{text}` is not a port"));
         let (local, port) = text.split_once(':').unwrap_or((text, text));
         match (number(local)?, number(port)?) {
-            (_, 0) => Err("port 0 leads nowhere".to_owned()),
+            (_, 0) => Err("the container port cannot be 0".to_owned()),
             (local, port) => Ok(ProxyPorts { local, port }),
         }
     }
@@ -66,17 +65,16 @@ pub async fn run(args: ProxyArgs, global: &Global, output: &Output) -> Result<Ex
     let session = Arc::new(session(global).await?);
     let (service, replica) = session.resolve(&service).await?;
     if session.status(Some(service.clone())).await?.services.is_empty() {
-        return Err(
-            Failure::new(Exit::NotFound, format!("there is no service {service}")).fix("`orca status` lists all")
-        );
+        return Err(Failure::new(Exit::NotFound, format!("there is no service {service}"))
+            .fix("`orca status` lists all services"));
     }
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(|error| {
-        Failure::general(format!("port {local} of this machine cannot be used"))
+        Failure::general(format!("cannot listen on local port {local}"))
             .why(error.to_string())
-            .fix(format!("choose another one: orca proxy {service} 0:{port}"))
+            .fix(format!("choose another port: orca proxy {service} 0:{port}"))
     })?;
     let address = listener.local_addr().map_err(|error| Failure::general(error.to_string()))?.to_string();
-    output.notice(&Text::plain(format!("{address} leads to port {port} of {service}. Ctrl-C ends it.")));
+    output.notice(&Text::plain(format!("Forwarding {address} to port {port} of {service}. Press Ctrl-C to stop.")));
     if output.json {
         output.object("proxy", &Proxying { service: &service, port, address });
     }
@@ -91,14 +89,14 @@ pub async fn run(args: ProxyArgs, global: &Global, output: &Output) -> Result<Ex
                     let to = Connect { service: service.clone(), replica, port };
                     connections.spawn(carry(Arc::clone(&session), client, to));
                 }
-                Err(error) => return Err(Failure::general("no more connections can be taken").why(error.to_string())),
+                Err(error) => return Err(Failure::general("cannot accept connections").why(error.to_string())),
             },
             Some(ended) = connections.join_next() => match ended {
                 Ok(Ok(())) => {}
                 // The next connection may fare better: the replica may be about to start.
                 Ok(Err(failure)) => {
                     let why = failure.why.first().map_or_else(String::new, |why| format!(": {why}"));
-                    output.notice(&Text::plain(format!("a connection ended: {}{why}", failure.message)));
+                    output.notice(&Text::plain(format!("a connection failed: {}{why}", failure.message)));
                 }
                 Err(panicked) => return Err(Failure::general(panicked.to_string())),
             },
@@ -139,7 +137,7 @@ async fn carry(session: Arc<Session>, client: TcpStream, to: Connect) -> Result<
                 }
                 Ok(Some(ExecOutput::Exit { .. }) | None) => return Ok(()),
                 Ok(Some(ExecOutput::Failed { reason })) => {
-                    return Err(Failure::general("the service did not accept it").why(reason));
+                    return Err(Failure::general("the service did not accept the connection").why(reason));
                 }
                 Err(broken) => return Err(broken.into_failure(&session)),
             }

@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct RebalanceArgs {
     #[command(flatten)]
     pub wait: Wait,
-    /// Show the plan without moving anything
+    /// Show the plan without moving replicas
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -63,13 +63,13 @@ pub async fn run(args: &RebalanceArgs, global: &Global, output: &Output) -> Resu
         output.lines(&screen::plan(&plan));
     }
     if plan.moves.is_empty() {
-        return finish(output, "unchanged", &[], "Nothing to move: no replica that can move has a better node.");
+        return finish(output, "unchanged", &[], "Nothing to move: no movable replica has a better node.");
     }
     if args.dry_run {
         return finish(output, "planned", &[], "Dry run: nothing was moved.");
     }
     let replicas = count(plan.moves.len() as u64, "replica");
-    output.confirm(&format!("Move {replicas}? Each is drained when its successor is ready"))?;
+    output.confirm(&format!("Move {replicas}? Each is drained when its replacement is ready"))?;
     match session.ask(&Request::Rebalance { targets: plan.targets() }).await? {
         Response::Done { .. } => {}
         other => return Err(unexpected(&other)),

@@ -1,4 +1,4 @@
-//! `secrets`: values go in and never come out.
+//! `secrets`: sets, lists, removes and re-encrypts secrets. Values are never read back.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -32,21 +32,21 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Subcommand)]
 pub enum Secrets {
-    /// Set a secret; its value comes from standard input or a prompt
+    /// Set a secret from standard input, a prompt or a file
     Set(SecretSetArgs),
-    /// List names, versions and the services that use them, never values
+    /// List secrets with their versions and the services that use them; values are never shown
     List(ProjectArgs),
     /// Remove a secret
     Rm(SecretRmArgs),
-    /// Set every NAME=value of a file
+    /// Set secrets from a file of NAME=value lines
     Import(SecretImportArgs),
-    /// Seal secrets again under new data keys; restarts nothing
+    /// Re-encrypt secrets with new data keys, without restarting services
     Rotate(ProjectArgs),
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct ProjectArgs {
-    /// Use this project's secrets [default: all]
+    /// Only the secrets of this project [default: all secrets]
     #[arg(short, long)]
     pub project: Option<Label>,
 }
@@ -63,12 +63,12 @@ pub struct SecretScopeArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct SecretSetArgs {
-    /// Letters, digits and underscores
+    /// Secret name, consisting of letters, digits and underscores
     pub name: String,
     /// Store the exact bytes of this file, or of standard input for `-`
     #[arg(long)]
     pub file: Option<PathBuf>,
-    /// Restart the services that run with an older value, and wait for them
+    /// Restart the services that use an older value, and wait until they are ready
     #[arg(long, conflicts_with = "settings")]
     pub restart: bool,
     #[command(flatten)]
@@ -77,6 +77,7 @@ pub struct SecretSetArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct SecretRmArgs {
+    /// Secret name
     pub name: String,
     #[command(flatten)]
     pub scope: SecretScopeArgs,
@@ -102,7 +103,7 @@ pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<E
                 Failure::input("this is not a valid secret name; nothing was set")
                     .why("use letters, digits and underscores, and do not start with a digit")
                     .fix(
-                        "give only the name, then type the value at a prompt or pipe it in: orca secrets set NAME \
+                        "pass only the name, then type the value at a prompt or pipe it in: orca secrets set NAME \
                          --project PROJECT",
                     )
             })?;
@@ -144,7 +145,7 @@ pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<E
     }
 }
 
-/// A secret's value on the command line. It is not said again: this may be on a screen that others see.
+/// The error for a secret value on the command line. It never repeats the value, because others may see the screen.
 pub fn value_in_arguments(named: &str) -> Failure {
     let name = named.split(['=', ':']).next().unwrap_or_default();
     let is_name = |name: &str| {
@@ -162,10 +163,10 @@ pub fn value_in_arguments(named: &str) -> Failure {
         None => "NAME".to_owned(),
     };
     Failure::input("do not pass the value of a secret as an argument; nothing was set")
-        .why("everyone on this machine can see arguments (`ps`), and the shell keeps them in its history")
-        .fix(format!("type it at a prompt, which hides it: orca secrets set {name}"))
+        .why("arguments are visible to all users of this machine (`ps`) and are saved in the shell history")
+        .fix(format!("enter it at a hidden prompt: orca secrets set {name}"))
         .fix(format!("or pipe it in: orca secrets set {name} < FILE"))
-        .fix("for several, import a file of NAME=value lines: orca secrets import FILE")
+        .fix("to set several secrets, import a file of NAME=value lines: orca secrets import FILE")
 }
 
 fn secret_name(scope: &SecretScopeArgs, text: &str) -> Result<SecretName, Failure> {
@@ -187,10 +188,11 @@ async fn rotate(session: &Session, output: &Output, project: Option<Label>) -> R
     let mut done: Vec<String> = Vec::new();
     let mut last = None;
     for project in scopes {
-        let which = project.as_ref().map_or_else(|| "global ones".to_owned(), |project| format!("those of {project}"));
+        let which =
+            project.as_ref().map_or_else(|| "global secrets".to_owned(), |project| format!("project {project}"));
         last = Some(session.ask(&Request::RotateSecrets { project }).await.map_err(|failure| {
-            let failure = failure.why(format!("it failed while re-encrypting secrets: {which}"));
-            if done.is_empty() { failure } else { failure.why(format!("already done: {}", done.join(", "))) }
+            let failure = failure.why(format!("re-encryption failed for {which}"));
+            if done.is_empty() { failure } else { failure.why(format!("already re-encrypted: {}", done.join(", "))) }
         })?);
         done.push(which);
     }
@@ -279,7 +281,7 @@ fn summary(names: &[SecretName]) -> String {
     };
     let is_for_services = names.iter().any(|name| !name.is_in_settings());
     let running = if is_for_services { ". Running services keep the old value until `orca restart`" } else { "" };
-    let whose = if names.iter().any(SecretName::is_global) { ", for every project to read" } else { "" };
+    let whose = if names.iter().any(SecretName::is_global) { ", readable by every project" } else { "" };
     format!("{what}{whose}{running}")
 }
 
@@ -292,7 +294,7 @@ async fn removable(session: &Session, name: &SecretName) -> Result<(), Failure> 
         Some(SecretInfo { name, used_by, settings, .. }) if used_by.is_empty() => {
             let users = settings.join(", ");
             Err(Failure::new(Exit::Conflict, format!("secret {name} is used by {users}"))
-                .fix("first take it out of the settings (`orca deploy -f cluster.toml`), or remove the webhook"))
+                .fix("first remove it from the settings (`orca deploy -f cluster.toml`), or remove the webhook"))
         }
         Some(SecretInfo { name, used_by: by, .. }) => {
             Err(Failure::new(Exit::Conflict, Refusal::SecretInUse { name, by }.to_string()))
@@ -359,7 +361,7 @@ pub fn import(path: &Path, scope: &SecretScopeArgs) -> Result<Vec<(SecretName, Z
     })?;
     let pairs = env_file::assignments(&text).map_err(|line| {
         // Never the line itself: it may hold the secret.
-        Failure::new(Exit::Input, format!("{place}:{line}: this is not NAME=value"))
+        Failure::new(Exit::Input, format!("{place}:{line}: expected NAME=value"))
             .why("nothing was set")
             .fix("put a multi-line value in quotes, and close every quote")
     })?;

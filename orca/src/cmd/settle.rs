@@ -1,5 +1,5 @@
-//! Waiting for the cluster to complete a change. The cluster owns the rollout: this only watches, survives lost
-//! connections, and can be left at any time.
+//! Waits for the cluster to complete a change. The cluster runs the rollout; the client only watches it, reconnects
+//! after a lost connection, and can be interrupted at any time.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -40,7 +40,7 @@ const FRAME: Duration = Duration::from_millis(200);
 const WAITING_MAX: usize = 16;
 const CONTINUES: &str = "the cluster continues in the background";
 
-/// How long the command waits.
+/// The timeout and signal handling of a wait.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Patience {
     max: Option<Duration>,
@@ -59,7 +59,7 @@ impl Patience {
     }
 }
 
-/// How a long command ended.
+/// The outcome of a command that waits for a change.
 #[derive(Debug, Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
@@ -73,7 +73,7 @@ pub enum Outcome {
     Settled(Verdict),
 }
 
-/// The `result` that every long command ends with.
+/// The final `result` of every command that waits for a change.
 #[derive(Debug, Serialize)]
 pub struct Ended {
     outcome: Outcome,
@@ -361,7 +361,7 @@ async fn feed(
         match forward(session, &request, &mut awaited, since, &reports).await {
             Err(failure) if !failure.is_transient() => return failure,
             Err(failure) => tracing::info!(%failure, "connection lost; reconnecting"),
-            Ok(()) => tracing::info!("the reports ended; reconnecting"),
+            Ok(()) => tracing::info!("progress stream closed; reconnecting"),
         }
         session.start_over();
         sleep(RECONNECT_PAUSE).await;

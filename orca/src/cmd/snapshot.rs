@@ -1,4 +1,4 @@
-//! `snapshot`: the cluster's state as one file.
+//! `snapshot`: saves the cluster state to a file, and creates a server from such a file.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -28,15 +28,15 @@ const ROOM_MAX: u64 = 64 << 20;
 #[derive(Debug, Subcommand)]
 #[expect(clippy::large_enum_variant, reason = "there is one of it in each process")]
 pub enum Snapshots {
-    /// Write the cluster's state to a file: services, secrets (sealed), tokens, history
+    /// Write the cluster state to a file, including services, encrypted secrets, tokens and history
     Save(SnapshotSaveArgs),
-    /// Make a server from such a file, in an empty data directory; other machines join it again
+    /// Create a server from a snapshot in an empty data directory; other machines must join again
     Restore(SnapshotRestoreArgs),
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct SnapshotRestoreArgs {
-    /// The file that `orca snapshot save` wrote, or that comes from a backup
+    /// Snapshot file from `orca snapshot save` or from a backup
     pub file: PathBuf,
     #[command(flatten)]
     pub server: ServerArgs,
@@ -44,9 +44,9 @@ pub struct SnapshotRestoreArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct SnapshotSaveArgs {
-    /// The file to write
+    /// Output file
     pub file: PathBuf,
-    /// Replace the file if it exists
+    /// Overwrite the file if it exists
     #[arg(long)]
     pub force: bool,
 }
@@ -60,10 +60,11 @@ pub async fn save(args: &SnapshotSaveArgs, global: &Global, output: &Output) -> 
     let received = receive(&session, &Request::SaveSnapshot).await?;
     let size = write(file, &received, *force)?;
     if output.json {
-        output.object("snapshot", &Saved { file, bytes: size, at: None });
+        output.object("snapshot", &SnapshotOutput { file, bytes: size, at: None });
     } else {
         output.print(&format!("Saved the cluster's state in {} ({}).\n", file.display(), megabytes(size)));
-        let text = "Volumes are not in it: `orca backup create` saves those, and with them the state.";
+        let text =
+            "The snapshot does not include volumes; `orca backup create` saves both volumes and the cluster state.";
         output.notice(&Text::of(Ink::Dim, format!("{} {text}", received.needed())));
     }
     done()
@@ -80,15 +81,16 @@ pub async fn from_backup(
     let received = receive(session, &Request::ReadStateBackup { backup }).await?;
     let size = write(file, &received, false)?;
     if output.json {
-        output.object("snapshot", &Saved { file, bytes: size, at: received.at });
+        output.object("snapshot", &SnapshotOutput { file, bytes: size, at: received.at });
         return done();
     }
     let zone = output.screen(moment::now()).zone;
     let at = received.at.map_or_else(String::new, |at| format!(" as of {}", moment::date(at, &zone)));
     output.print(&format!("Wrote the cluster's state{at} to {} ({}).\n", file.display(), megabytes(size)));
     let next = format!(
-        "This cluster was not changed. When all its servers are gone, and only then, `orca snapshot restore {} --data-dir \
-         DIR` makes a new one from the file: two of them would stop each other's containers and delete each other's backups.",
+        "This cluster was not changed. Only if all of its servers are lost, create a new cluster with \
+         `orca snapshot restore {} --data-dir DIR`. Two copies of a cluster would stop each other's containers and \
+         delete each other's backups.",
         file.display()
     );
     output.notice(&Text::of(Ink::Dim, format!("{next} {}", received.needed())));
@@ -96,7 +98,7 @@ pub async fn from_backup(
 }
 
 #[derive(Serialize)]
-struct Saved<'a> {
+struct SnapshotOutput<'a> {
     file: &'a Path,
     bytes: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -113,7 +115,7 @@ impl Received {
     /// Without which the file is of no use.
     fn needed(&self) -> String {
         let place = if self.unseal_key.is_empty() { "on its first server" } else { &self.unseal_key };
-        format!("Restoring it takes the cluster's unseal key, which is {place}: keep a copy where the cluster is not.")
+        format!("A restore requires the cluster's unseal key, which is {place}. Keep a copy outside the cluster.")
     }
 }
 
@@ -136,9 +138,12 @@ async fn receive(session: &Session, request: &Request) -> Result<Received, Failu
         snapshot.extend_from_slice(&bytes);
     }
     if snapshot.len() as u64 != size {
-        return Err(Failure::general(format!("the snapshot ended after {} of {size} bytes", snapshot.len()))
-            .why("nothing was written")
-            .fix("try again"));
+        return Err(Failure::general(format!(
+            "the snapshot download stopped after {} of {size} bytes",
+            snapshot.len()
+        ))
+        .why("nothing was written")
+        .fix("try again"));
     }
     Ok(Received { snapshot, unseal_key, at })
 }
@@ -190,18 +195,20 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         data.display(),
         count(services as u64, "service")
     ));
-    let mut lines = vec!["Start it with `orca server` or `orca install-service`, and the same arguments.".to_owned()];
+    let mut lines = vec!["Start it with `orca server` or `orca install-service`, using the same arguments.".to_owned()];
     let modules = restored.without_module.iter();
     lines.extend(modules.map(|service| format!("The module of {service} is not in this file: deploy it again.")));
     let images = restored.local_images.iter();
-    lines.extend(images.map(|image| format!("Image {image} is in no registry: load or build it on every machine.")));
+    lines.extend(images.map(|image| format!("Image {image} is not in a registry: load or build it on every machine.")));
     if !restored.without_data.is_empty() {
-        lines.push("These services wait for their volumes. When the other machines have joined:".to_owned());
+        lines.push(
+            "These services are waiting for their volumes. After the other machines have joined, run:".to_owned(),
+        );
         lines.extend(restored.without_data.iter().map(|service| format!("  orca backup restore {service}")));
     }
     if !restored.nodes.is_empty() {
         let nodes = restored.nodes.join(", ");
-        lines.push(format!("These machines have to join it again, with empty data directories: {nodes}"));
+        lines.push(format!("These machines must join the cluster again, with empty data directories: {nodes}"));
     }
     lines.into_iter().for_each(|line| output.notice(&Text::of(Ink::Dim, line)));
     done()

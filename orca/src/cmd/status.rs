@@ -1,4 +1,4 @@
-//! Commands that look: `status`, `ps`, `top`, `why`, `history`.
+//! Read-only commands for services: `status`, `ps`, `top`, `why` and `history`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -26,16 +26,16 @@ const AGAIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Args)]
 pub struct StatusArgs {
-    /// `service`, `project/service`, or `project/` for all of its services
+    /// Service, as `service` or `project/service`, or `project/` for all services of a project
     pub service: Option<ServiceArg>,
-    /// Show it again whenever it changes
+    /// Update the output whenever the status changes
     #[arg(short, long)]
     pub follow: bool,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct PsArgs {
-    /// Only this service's
+    /// Show only the replicas of this service
     pub service: Option<ServiceArg>,
 }
 
@@ -50,7 +50,7 @@ pub struct TopArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct WhyArgs {
-    /// `service`, `project/service`, or `project/` for all of its services
+    /// Service, as `service` or `project/service`, or `project/` for all services of a project
     pub service: ServiceArg,
 }
 
@@ -79,7 +79,7 @@ async fn named(session: &Session, arg: Option<&ServiceArg>) -> Result<View, Fail
     }
 }
 
-/// What is looked at.
+/// The scope of a status request.
 #[derive(Debug, Clone)]
 enum View {
     Cluster,
@@ -87,7 +87,7 @@ enum View {
     Service(ServiceName),
 }
 
-/// What one look at the cluster found.
+/// The result of one status request.
 struct Look {
     view: View,
     status: Status,
@@ -103,7 +103,7 @@ impl Look {
                 let mut status = session.status(None).await?;
                 status.services.retain(|service| service.name.project == *project);
                 if status.services.is_empty() {
-                    return Err(missing(format!("no project `{project}` has services")));
+                    return Err(missing(format!("project `{project}` has no services")));
                 }
                 (status, Vec::new())
             }

@@ -1,5 +1,4 @@
-//! The terminal we were started in: hidden prompts, and raw mode for `exec`. Whatever is changed is changed back on
-//! every way out.
+//! Terminal modes: hidden prompts, and raw mode for `exec`. The previous mode is restored on every exit path.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 

@@ -1,4 +1,4 @@
-//! `token`: who else may ask, and for what.
+//! `token`: creates, lists and revokes access tokens and join tokens.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
@@ -23,9 +23,9 @@ use crate::session::{Session, unexpected};
 
 #[derive(Debug, Subcommand)]
 pub enum Tokens {
-    /// Create a token; it is shown once
+    /// Create a token; it is shown only once
     Create(TokenCreateArgs),
-    /// List tokens, never their secret parts
+    /// List tokens without their secret parts
     List,
     /// Revoke a token
     Revoke(TokenRevokeArgs),
@@ -33,35 +33,36 @@ pub enum Tokens {
 
 #[derive(Debug, Clone, Args)]
 pub struct TokenCreateArgs {
-    /// The person or program it is for, in a-z, 0-9, dots, hyphens and underscores
+    /// Name of the user or client, consisting of a-z, 0-9, dots, hyphens and underscores
     #[arg(required_unless_present = "join", conflicts_with = "join")]
     pub name: Option<String>,
-    /// What it may do
+    /// Role that determines the permissions of the token
     #[arg(long, value_enum, required_unless_present = "join", conflicts_with = "join")]
     pub role: Option<RoleArg>,
-    /// Limit it to this project
+    /// Restrict the token to this project
     #[arg(short, long, conflicts_with = "join")]
     pub project: Option<Label>,
-    /// How long it is valid: 24h, 90d [default: until it is revoked]
+    /// Lifetime of the token, such as 24h or 90d [default: valid until revoked]
     #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, conflicts_with = "join")]
     pub expires: Option<Duration>,
-    /// Let one machine join the cluster, and print the command for it
+    /// Create a join token for one machine and print the join command
     #[arg(long)]
     pub join: bool,
-    /// With --join: the machine becomes a server, which keeps the cluster's state [default: the first three are servers]
+    /// With --join: the machine becomes a server, which stores the cluster state [default: the first three machines
+    /// become servers]
     #[arg(long = "server", requires = "join", conflicts_with = "agent")]
     pub as_server: bool,
     /// With --join: the machine becomes an agent, which only runs services
     #[arg(long, requires = "join")]
     pub agent: bool,
-    /// With --join: how long the machine has time to join
+    /// With --join: lifetime of the join token
     #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, requires = "join", default_value = "1h")]
     pub ttl: Duration,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct TokenRevokeArgs {
-    /// Its ID or name, as `orca token list` shows them
+    /// Token ID or name, as listed by `orca token list`
     pub id: String,
 }
 
@@ -144,14 +145,14 @@ async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Res
         output.print(&format!("{command}\n"));
         let span = age(args.ttl);
         let lines = [
-            format!("Run this on the new machine within {span}; the token is good for one machine."),
-            format!("To install it as a service there: orca install-service --leader {server} (asks for the token)"),
+            format!("Run this on the new machine within {span}; the token is valid for one machine."),
+            format!("To install it as a service there: orca install-service --leader {server} (prompts for the token)"),
         ];
         lines.into_iter().for_each(|line| output.notice(&Text::of(Ink::Dim, line)));
         if is_near {
             output.notice(&Text::plain(format!(
-                "Only this machine reaches {server}. For others, start its server with the address of its network first: \
-                 orca server --listen 10.0.0.5:6880"
+                "{server} is only reachable from this machine. To let other machines join, restart the server on a \
+                 network address: orca server --listen 10.0.0.5:6880"
             )));
         }
     }

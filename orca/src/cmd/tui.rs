@@ -1,5 +1,5 @@
-//! `tui`: the loop around the dashboard. It feeds the model, carries out what it wants, and draws when something is
-//! different. What is decided is in `orca-tui`.
+//! `tui`: the event loop of the dashboard. It sends updates to the model, executes the model's intents, and redraws
+//! after a change. The logic is in `orca-tui`.
 
 mod feed;
 mod page;
@@ -35,7 +35,7 @@ const FRAME: Duration = Duration::from_millis(100);
 pub async fn run(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     if !terminal::is_interactive() {
         return Err(Failure::input("the dashboard needs a terminal")
-            .why("standard input or output is not one")
+            .why("standard input or standard output is not a terminal")
             .fix("use `orca status`, or `orca status --json` in a script"));
     }
     // What is wrong with the connection now is said as every command says it.

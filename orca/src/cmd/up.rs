@@ -1,6 +1,5 @@
-//! `orca up`: the newcomer's command. A server in the foreground if none runs on its data directory, the project
-//! deployed, URLs of each service, and the status until Ctrl-C stops it all. What the current context names is not
-//! looked at; `--context` names another cluster.
+//! `up`: starts a server in the foreground unless one is running on the data directory, deploys the project, prints its
+//! URLs, and follows the status until Ctrl-C. It ignores the current context; `--context` selects another cluster.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -39,15 +38,15 @@ const TOLD_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Args)]
 pub struct UpArgs {
-    /// The project's directory
+    /// Project directory
     #[arg(default_value = ".", value_name = "DIR")]
     pub dir: PathBuf,
     #[command(flatten)]
     pub server: ServerArgs,
-    /// Set a random value for each secret that the project uses and that is not set yet
+    /// Generate a random value for each secret that the project needs and that is not set
     #[arg(long)]
     pub generate_secrets: bool,
-    /// Return once the project runs, instead of following its status (implied by --json)
+    /// Do not follow the status after the deploy (implied by --json)
     #[arg(long)]
     pub no_follow: bool,
 }
@@ -72,7 +71,7 @@ pub fn run(args: UpArgs, global: &Global, output: &Output) -> Result<ExitCode, F
             running(&data, server::place::listen(&args.server, &data), global.timeout).await
         {
             let place = data.display();
-            let text = format!("a server already runs at {address} (data in {place}); deploying to it");
+            let text = format!("a server is already running at {address} (data in {place}); deploying to it");
             output.notice(&Text::plain(text));
             bring_up(&session, written, &args, patience, output).await?;
             return if follows { status::follow_cluster(&session, output).await } else { done() };
@@ -109,7 +108,7 @@ pub fn run(args: UpArgs, global: &Global, output: &Output) -> Result<ExitCode, F
             Ok(None) => server.until_told().await.and_then(|()| done()),
             Err(failure) => Err(failure),
         };
-        output.notice(&Text::plain("stopping; containers keep running, and the next `orca up` finds them"));
+        output.notice(&Text::plain("stopping; containers keep running, and the next `orca up` adopts them"));
         server.stop().await;
         ended
     })
@@ -151,7 +150,7 @@ pub fn server_of(data: &Path) -> Option<Chosen> {
 fn administrator(data: &Path) -> Result<Identity, Failure> {
     Identity::load(&Layout::new(data).admin(), None, moment::now()).map_err(|error| {
         Failure::from_error(Exit::Unauthorised, &error).fix(
-            "run this directory with `orca server`, and deploy with a context of its cluster: orca up --context NAME",
+            "start `orca server` on this data directory, and deploy with a context of its cluster: orca up --context NAME",
         )
     })
 }

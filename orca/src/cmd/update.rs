@@ -1,4 +1,5 @@
-//! `update --check`: whether there is a newer version, what runs where, and how to install it. Nothing is installed here.
+//! `update --check`: reports the latest release, the version on each node, and the install command. It installs
+//! nothing.
 
 use std::fs;
 use std::process::ExitCode;
@@ -32,14 +33,14 @@ const KEY: Option<&str> = option_env!("ORCA_RELEASE_KEY");
 
 #[derive(Debug, Clone, Args)]
 pub struct UpdateArgs {
-    /// Only say whether there is a newer version, and how to install it
+    /// Report whether a newer version exists and how to install it
     #[arg(long, required = true)]
     pub check: bool,
-    /// Where releases are: the directory, or its releases.txt [default: `index` under [update] in cluster.toml]
+    /// URL of the release directory or of its releases.txt [default: `index` under [update] in cluster.toml]
     #[arg(long, value_name = "URL")]
     pub from: Option<String>,
-    /// The public key (minisign) that must have signed the index: the key itself, or a file with it
-    /// [default: `key` under [update] in cluster.toml]
+    /// Minisign public key that verifies the release list, or a file that contains it [default: `key` under [update] in
+    /// cluster.toml]
     #[arg(long, value_name = "KEY")]
     pub key: Option<String>,
 }
@@ -55,7 +56,7 @@ struct Checked<'a> {
     install: String,
 }
 
-/// A node, and the version that it has said to run.
+/// A node and the version that it has reported.
 #[derive(Debug, Serialize)]
 struct Runs {
     node: String,
@@ -73,8 +74,8 @@ pub async fn run(args: &UpdateArgs, global: &Global, output: &Output) -> Result<
     };
     let (index, key) = configured.map_or((None, None), |Update { index, key }| (Some(index), key));
     let index = args.from.clone().or(index).or_else(|| INDEX.map(str::to_owned)).ok_or_else(|| {
-        Failure::input("it is not known where releases are listed")
-            .fix("name the list with --from URL, or set `index` under [update] in cluster.toml")
+        Failure::input("no release list is configured")
+            .fix("specify the list with --from URL, or set `index` under [update] in cluster.toml")
     })?;
     // The install script is told the directory.
     let index = if index.ends_with(".txt") { index } else { format!("{}/releases.txt", index.trim_end_matches('/')) };
@@ -110,18 +111,18 @@ fn public_key(given: Option<&str>, configured: Option<&str>) -> Result<(String, 
     let text = match given {
         Some(key) if Update::is_key(key) => key.to_owned(),
         Some(file) => fs::read_to_string(file).map_err(|error| {
-            Failure::input(format!("{file} is neither a key nor a file with one")).why(error.to_string())
+            Failure::input(format!("{file} is neither a public key nor a readable key file")).why(error.to_string())
         })?,
         None => configured.or(KEY).map(str::to_owned).ok_or_else(|| {
-            Failure::input("there is no public key to verify the list of releases with")
-                .why("this build of Orca has none")
-                .fix("give the key of whoever makes your releases: --key, or `key` under [update] in cluster.toml")
+            Failure::input("there is no public key to verify the release list")
+                .why("this build of Orca has no built-in key")
+                .fix("specify the release publisher's key with --key, or with `key` under [update] in cluster.toml")
         })?,
     };
     // A file has a comment above it.
     let text = text.trim().lines().next_back().unwrap_or_default();
     let key = PublicKey::from_base64(text);
-    let key = key.map_err(|error| Failure::input("this is not a public key of minisign").why(error.to_string()))?;
+    let key = key.map_err(|error| Failure::input("this is not a valid minisign public key").why(error.to_string()))?;
     Ok((text.to_owned(), key))
 }
 
@@ -132,16 +133,16 @@ async fn fetch(url: &str) -> Result<Bytes, Failure> {
     let answer = Client::new(None).send(request, limits).await.map_err(|error| wrong(chain(&error)))?;
     match answer.status() {
         StatusCode::OK => Ok(answer.into_body()),
-        status => Err(wrong(format!("the server answered {status}"))),
+        status => Err(wrong(format!("the server responded with {status}"))),
     }
 }
 
 fn verify(index: &str, key: &PublicKey, list: &[u8], signature: &[u8]) -> Result<(), Failure> {
     let signature = Signature::decode(&String::from_utf8_lossy(signature));
     signature.and_then(|signature| key.verify(list, &signature, false)).map_err(|error| {
-        Failure::general(format!("{index} is not signed by the key that it should be; nothing in it was used"))
+        Failure::general(format!("{index} is not signed by the expected key and was ignored"))
             .why(error.to_string())
-            .fix("ask whoever makes your releases which key is right; do not install anything from there until then")
+            .fix("confirm the key with the release publisher before you install anything from this source")
     })
 }
 
@@ -167,7 +168,7 @@ fn tell(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<No
     }
     let version = &newest.version;
     let line = match (is_old(client), old_nodes) {
-        (true, _) => format!("Orca {version} is available; this program is {client}"),
+        (true, _) => format!("Orca {version} is available; this binary is version {client}"),
         (false, 0) => format!("Orca {client} is up to date; the newest release is {version}"),
         (false, old) => format!("Orca {version} is available; {} run an older version", count(old as u64, "node")),
     };
@@ -175,7 +176,7 @@ fn tell(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<No
     let row = |node: &Runs| {
         let version = match &node.version {
             Some(version) => Text::of(if is_old(version) { Ink::Yellow } else { Ink::Plain }, version.clone()),
-            None => Text::of(Ink::Dim, "unknown: it has not reported"),
+            None => Text::of(Ink::Dim, "unknown (not reported)"),
         };
         vec![Text::of(Ink::Bold, node.node.clone()), version]
     };
@@ -200,7 +201,7 @@ mod tests {
             wLMDjy9FLAuxZ3q4NlEvkgtyhrr0gtTu6KC4KBJdITbbOeAi1zBIYo0v4iTgt8jJpIidRJnp94ABQkJAgAooBQ==\n";
         assert!(verify("list", &key, b"test", signature.as_bytes()).is_ok());
         let refused = verify("list", &key, b"Test", signature.as_bytes()).unwrap_err();
-        assert!(refused.message.contains("not signed by the key"), "{refused}");
+        assert!(refused.message.contains("not signed by the expected key"), "{refused}");
         assert!(verify("list", &key, b"test", b"<html>").is_err());
     }
 

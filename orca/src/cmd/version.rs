@@ -1,4 +1,4 @@
-//! `version`: ours, and the server's if there is one.
+//! `version`: prints the client version, and the server version if a server is reachable.
 
 use std::process::ExitCode;
 

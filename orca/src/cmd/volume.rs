@@ -37,7 +37,8 @@ pub enum Volumes {
     /// List volumes with their node, status and retained copies
     #[command(alias = "list")]
     Ls,
-    /// Delete an unused volume or retained copies, or let the services of a missing or lost volume start empty
+    /// Delete an unused volume or retained copies. For a missing or lost volume, let its services start with an empty
+    /// one
     Rm(VolumeRmArgs),
     /// Move volumes and their services to another node; the services stop only for the final copy
     Move(VolumeMoveArgs),
@@ -45,25 +46,25 @@ pub enum Volumes {
 
 #[derive(Debug, Clone, Args)]
 pub struct VolumeRmArgs {
-    /// `volume`, or `project/volume`
+    /// Volume, as `volume` or `project/volume`
     pub volume: String,
     /// Delete only retained copies, and keep the current one
     #[arg(long)]
     pub retained: bool,
-    /// Only the retained copies on this node
+    /// Delete only the retained copies on this node
     #[arg(long, requires = "retained")]
     pub node: Option<String>,
-    /// Only the retained copies of this generation
+    /// Delete only the retained copies of this generation
     #[arg(long, value_name = "NUMBER", requires = "retained")]
     pub generation: Option<u32>,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct VolumeMoveArgs {
-    /// A service or a volume; all volumes of a service, and the services that share them, move together
+    /// Service or volume. All volumes of a service move together with the services that share them
     #[arg(value_name = "SERVICE_OR_VOLUME")]
     pub name: String,
-    /// The name or number of the target node
+    /// Name or ID of the target node
     #[arg(long, alias = "node", value_name = "NODE")]
     pub to: String,
 }
@@ -120,7 +121,7 @@ fn find<'a>(volumes: &'a [ListedVolume], text: &str, or_service: bool) -> Result
     if found.iter().any(|other| other.name.project != first.name.project) {
         let names: Vec<String> = found.iter().map(|volume| volume.name.to_string()).collect();
         let failure = Failure::input(format!("several projects have `{text}`"));
-        return Err(failure.fix(format!("write one of {}", names.join(", "))));
+        return Err(failure.fix(format!("specify one of {}", names.join(", "))));
     }
     Ok(first)
 }
@@ -215,7 +216,7 @@ pub async fn carry_out(
     output.notice(&Text::plain(format!("Moving {} from {} to {}", joined(&plan.volumes), plan.from, plan.to)));
     let moved = limit.run(Box::pin(move_group(session, volume, plan, output))).await;
     let (restarted, index) = moved.map_err(|gave_up| {
-        gave_up.failure("the move is cancelled unless its final copy has begun").fix(WHERE_IS_IT)
+        gave_up.failure("the move is cancelled unless its final copy has started").fix(WHERE_IS_IT)
     })??;
     if restarted.is_empty() {
         return Ok(None);

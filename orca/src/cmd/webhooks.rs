@@ -1,4 +1,4 @@
-//! `webhooks`: which pushes change what runs.
+//! `webhooks`: manages the webhooks that deploy on a Git push.
 
 use std::process::ExitCode;
 
@@ -20,54 +20,54 @@ use crate::session::{Session, unexpected};
 
 #[derive(Debug, Subcommand)]
 pub enum Webhooks {
-    /// Create a webhook, and print what the Git host needs to know
+    /// Create a webhook and print the settings to enter at the Git host
     Add(WebhookAddArgs),
-    /// List webhooks, and what came of the last push
+    /// List webhooks with the result of the most recent push
     List,
     /// Remove a webhook
     Rm(WebhookArgs),
-    /// Show what a push would do now
+    /// Show the changes that a push would apply now
     Test(WebhookTestArgs),
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct WebhookAddArgs {
-    /// `owner/name` on GitHub, or an https:// or ssh:// address
+    /// Repository, as `owner/name` on GitHub or as an https:// or ssh:// URL
     pub repo: Repo,
-    /// The service that a push redeploys; with --infra, what the webhook is called
+    /// Service to redeploy on a push; with --infra, the name of the webhook
     #[arg(required_unless_present = "infra")]
     pub service: Option<String>,
-    /// Deploy the projects that are in the repository
+    /// Deploy the projects defined in the repository
     #[arg(long)]
     pub infra: bool,
-    /// Only pushes to this branch count
+    /// Branch to deploy; pushes to other branches are ignored
     #[arg(long, default_value_t)]
     pub branch: Branch,
-    /// With --infra: the directory of the repository that the projects are in [default: its root]
+    /// With --infra: repository directory that contains the projects [default: the repository root]
     #[arg(long, value_name = "DIR", requires = "infra")]
     pub path: Option<String>,
-    /// With --infra: the secret with which a private repository is read, a token or an SSH key
+    /// With --infra: secret that holds the token or SSH key for a private repository
     #[arg(long, value_name = "SECRET", requires = "infra")]
     pub credential: Option<SecretName>,
-    /// What pushes may do
+    /// Role that determines the permissions of a push
     #[arg(long, value_enum, default_value = "deployer")]
     pub role: RoleArg,
-    /// Ask for the secret that deliveries are signed with, instead of creating one
+    /// Prompt for the signing secret instead of generating one
     #[arg(long)]
     pub own_secret: bool,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct WebhookArgs {
-    /// Its name or ID, as `orca webhooks list` shows it
+    /// Webhook name or ID, as listed by `orca webhooks list`
     pub webhook: String,
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct WebhookTestArgs {
-    /// Its name or ID, as `orca webhooks list` shows it
+    /// Webhook name or ID, as listed by `orca webhooks list`
     pub webhook: String,
-    /// Do it, even if the branch has nothing new or was rewritten
+    /// Apply the changes, even if the branch has no new commits or was rewritten
     #[arg(long)]
     pub deploy: bool,
 }
@@ -75,8 +75,7 @@ pub struct WebhookTestArgs {
 pub async fn run(command: Webhooks, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         Webhooks::Add(args) => {
-            let secret =
-                args.own_secret.then(|| terminal::secret("Secret that the Git host signs with")).transpose()?;
+            let secret = args.own_secret.then(|| terminal::secret("Webhook signing secret")).transpose()?;
             add(&session(global).await?, output, args, secret.map(|secret| secret.to_string())).await
         }
         Webhooks::List => list(&session(global).await?, output).await,
@@ -115,10 +114,10 @@ async fn add(
         output.object("webhook", &Added { id: &id, name: &name, url: &url, secret: secret.as_deref() });
         return done();
     }
-    output.print(&format!("Created webhook {name}. Enter this at the Git host, for push events:\n  URL     {url}\n"));
+    output.print(&format!("Created webhook {name}. Configure it for push events at the Git host:\n  URL     {url}\n"));
     if let Some(secret) = &secret {
         output.print(&format!("  Secret  {secret}\n"));
-        output.notice(&Text::of(Ink::Dim, "The secret is shown only now."));
+        output.notice(&Text::of(Ink::Dim, "The secret is shown only once."));
     }
     done()
 }
@@ -146,7 +145,7 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
 fn rows(screen: &Screen, webhooks: &[WebhookInfo]) -> Vec<Text> {
     let rows = webhooks.iter().map(|webhook| {
         let last = match &webhook.last {
-            _ if webhook.is_underway() => Text::of(Ink::Cyan, "a push is being carried out"),
+            _ if webhook.is_underway() => Text::of(Ink::Cyan, "a push is being deployed"),
             None => Text::of(Ink::Dim, "no push yet"),
             Some(last) => {
                 let ink = if last.ending == Ending::Failed { Ink::Red } else { Ink::Plain };

@@ -93,7 +93,7 @@ impl LogReader<'_> {
         while let Err(failure) = self.read_rest(replica, &mut following, shown).await {
             if looks == LOOKS_MAX {
                 self.catch_up(&mut following, Timestamp(u64::MAX), shown).await;
-                self.run.output.warn(&format!("the end of its output may be missing: {failure}"));
+                self.run.output.warn(&format!("the end of the output may be missing: {failure}"));
                 shown.loss = Some(format!("its log cannot be read: {failure}"));
                 break;
             }

@@ -59,7 +59,9 @@ impl From<Failure> for Abandoned {
 impl Run<'_> {
     pub async fn attempt(&self, number: u64) -> Result<AttemptStatus, Failure> {
         let attempt = self.attempts().await?.attempts.into_iter().find(|attempt| attempt.number == number);
-        attempt.ok_or_else(|| Failure::general(format!("attempt {number} of {} is forgotten", self.service)))
+        attempt.ok_or_else(|| {
+            Failure::general(format!("attempt {number} of {} is no longer in the history", self.service))
+        })
     }
 
     pub async fn attempts(&self) -> Result<ServiceAttempts, Failure> {

@@ -1,5 +1,5 @@
-//! What brings facts to the dashboard. Everything that the cluster pushes is followed, over as many connections as it
-//! takes; the rest is asked for when somebody looks at it.
+//! The data sources of the dashboard. Streams from the cluster are followed across reconnects; other data is requested
+//! when a view needs it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,14 +31,14 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// that lost its power looks well for half a minute.
 const NODES_EVERY: Duration = Duration::from_secs(4);
 const NODES_MAX: Duration = Duration::from_secs(3);
-const SILENT: &str = "the server does not answer";
+const SILENT: &str = "the server is not responding";
 const EVENTS_FIRST: u32 = 500;
 /// Lines from before that are shown when following.
 const LINES_FIRST: u32 = 500;
 /// Of replicas that are gone, too.
 const LINES_PAST: u32 = 2_000;
 
-/// What a feed brings.
+/// A message from a feed to the dashboard.
 pub enum News {
     Fact(Fact),
     History(ServiceName, Vec<RevisionInfo>, Vec<Receipt>),
@@ -51,7 +51,7 @@ pub enum News {
 
 type Sender = mpsc::Sender<News>;
 
-/// What all feeds share.
+/// The connection that all feeds share.
 pub struct Link {
     session: Session,
     /// Changes when the server in use does not answer any more: whoever follows something begins anew.
@@ -121,7 +121,7 @@ async fn follow(link: &Link, news: &Sender) -> Result<(), Failure> {
                 let gone = gone.unwrap_or_default();
                 tell(news, Fact::Changed { generation, services, gone }).await;
             }
-            Ok(None) => return Err(Failure::new(Exit::Unreachable, "the server ended the connection")),
+            Ok(None) => return Err(Failure::new(Exit::Unreachable, "the server closed the connection")),
             Err(Broken::Refused(failure)) => return Err(failure),
             Err(Broken::Lost(_)) => return Err(Failure::new(Exit::Unreachable, SILENT)),
         }
@@ -231,7 +231,7 @@ fn certificate(screen: &Screen, certificate: CertificateStatus) -> CertificateRo
 fn webhook(webhook: WebhookInfo) -> WebhookRow {
     let (target, is_underway, last) = (webhook.does(), webhook.is_underway(), webhook.last);
     let outcome = match (is_underway, &last) {
-        (true, _) => "a push is being carried out".to_owned(),
+        (true, _) => "a push is being deployed".to_owned(),
         (false, None) => "no push yet".to_owned(),
         (false, Some(last)) => last.outcome.clone(),
     };
@@ -301,12 +301,12 @@ pub async fn change(link: Arc<Link>, news: Sender, service: ServiceName, change:
         Change::Scale(replicas) => {
             (Request::Scale { service, replicas }, format!("{name} is being scaled to {replicas}"))
         }
-        Change::Promote => (Request::Promote { service }, format!("the canary of {name} takes over")),
+        Change::Promote => (Request::Promote { service }, format!("the canary of {name} is being promoted")),
         Change::Rollback => (Request::Rollback { service, to: None }, format!("{name} is being rolled back")),
         Change::Remove => (Request::Remove { service, volumes: false }, format!("{name} is being removed")),
     };
     let fact = match link.session.ask(&request).await {
-        Ok(Response::Unchanged { .. }) => Fact::Done(format!("nothing to change: {name} is so already")),
+        Ok(Response::Unchanged { .. }) => Fact::Done(format!("nothing to change: {name} is already in that state")),
         Ok(Response::Done { .. } | Response::Revised { .. }) => Fact::Done(done),
         Ok(other) => Fact::Failed(told(&unexpected(&other))),
         Err(failure) => Fact::Failed(told(&failure)),

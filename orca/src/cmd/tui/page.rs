@@ -1,4 +1,4 @@
-//! Long texts of the dashboard: those that `status`, `history` and `why` print.
+//! The text pages of the dashboard, which reuse the output of `status`, `history` and `why`.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ impl Pages {
                 let mut text = status::service(screen, model.nodes(), service, &[]);
                 if let Some((_, revisions, receipts)) = self.history.as_ref().filter(|(of, _, _)| of == name) {
                     text.push(Text::new());
-                    text.push(Text::of(Ink::Dim, "revisions, and what their rollouts cost"));
+                    text.push(Text::of(Ink::Dim, "revisions and rollout statistics"));
                     text.extend(history::revisions(screen, revisions, receipts));
                 } else {
                     text.extend([Text::new(), self.trouble()]);

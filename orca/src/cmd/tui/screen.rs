@@ -1,5 +1,5 @@
-//! The terminal that the dashboard has for itself, and the keys that come from it. It is given back on every way out:
-//! when the screen is dropped, and before a panic is printed.
+//! The dashboard's terminal and keyboard input. The terminal is restored on every exit path: when the screen is
+//! dropped, and before a panic is printed.
 
 use std::io::{self, Stdout, stdout};
 use std::process::Stdio;
@@ -59,7 +59,7 @@ impl Drop for Screen {
 /// A shell in a replica, as `orca exec` opens it. It is a process of its own: it reads the terminal until it ends, and
 /// takes no key of ours along. Gives what it complained about.
 pub async fn shell(context: Option<&str>, name: &str) -> Option<String> {
-    let failed = |error: io::Error| format!("no shell in {name}: {error}");
+    let failed = |error: io::Error| format!("cannot open a shell in {name}: {error}");
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(error) => return Some(failed(error)),
@@ -117,6 +117,6 @@ impl Keyboard {
         }
         let event = self.read.recv().await;
         self.is_asked = false;
-        event.unwrap_or_else(|| Err(io::Error::other("nothing reads the keyboard any more")))
+        event.unwrap_or_else(|| Err(io::Error::other("the keyboard input thread has stopped")))
     }
 }
