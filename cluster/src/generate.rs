@@ -2,6 +2,7 @@
 //! are known choose [templates](mod@templates) and change them; what is not understood is said. The parser has accepted
 //! whatever leaves this module. A model, if there is one, starts from the same draft and is told the same rules.
 
+mod number;
 pub mod templates;
 mod when;
 mod words;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::words::number;
+use super::number::number;
 use crate::spec::check;
 
 /// When nothing says at which time of the day.

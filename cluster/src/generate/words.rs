@@ -1,6 +1,7 @@
 //! Takes a description apart: the things to run, and what is said of each. Words belong to the thing that is named before
 //! them, or to the first; a number right in front of a thing says how many of it.
 
+use super::number::number;
 use super::when::{self, When};
 use super::{Edited, quoted, templates};
 use crate::spec::Host;
@@ -198,9 +199,6 @@ const FILLERS: &[&str] = &[
     "named",
     "called",
 ];
-
-const NUMBERS: &[(&str, u32)] =
-    &[("two", 2), ("three", 3), ("four", 4), ("five", 5), ("zwei", 2), ("drei", 3), ("deux", 2), ("trois", 3)];
 
 /// Programs that everybody knows: the image, and the port that it listens on.
 const PROGRAMS: &[(&str, &str, u16)] = &[
@@ -538,10 +536,6 @@ fn is_address(word: &str, before: Option<&str>) -> bool {
     let is_made = matches!(before, Some("image" | "of" | "from" | "using" | "run" | "deploy" | "von"));
     let is_host = host.contains('.') && matches!(host.parse(), Ok(Host::Exact(_)));
     is_host && !path.contains([':', '@']) && (is_placed || !is_made && !path.contains('/'))
-}
-
-pub fn number(word: &str) -> Option<u32> {
-    word.parse().ok().or_else(|| NUMBERS.iter().find(|(name, _)| *name == word).map(|(_, number)| *number))
 }
 
 fn named(word: &str) -> Option<Part> {

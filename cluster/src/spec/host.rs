@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::check::{file_path, is_within};
+use super::paths::{file_path, is_within};
 use super::{Service, Settings, VolumeSource};
 
 /// What reaches out of the container into the host. Anything but the default needs `admin` and `[policy] allow_host`.

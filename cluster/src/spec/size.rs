@@ -7,7 +7,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::check::Place;
 use super::template::Template;
 use super::{SecretsAs, Service, Source};
 
@@ -38,15 +37,6 @@ pub enum What {
 impl TooLong {
     pub const HINT: &str =
         "give it to the container as a file: in a volume, in the image, or with `secrets_as = \"files\"`";
-
-    /// Where people wrote it.
-    pub fn place(&self) -> Place {
-        match &self.what {
-            What::Variable(name) => Place::of("env").key(name.clone()),
-            What::Argument(index) => Place::of("command").index(*index),
-            What::All => Place::of("env"),
-        }
-    }
 }
 
 impl fmt::Display for TooLong {

@@ -10,14 +10,17 @@ mod ai;
 mod backup;
 mod compose;
 mod container;
+mod depends_on;
 mod edge;
 mod job;
 mod observability;
 mod problem;
+mod release;
 mod service;
 mod settings;
 mod table;
 mod timezone;
+mod value;
 mod variables;
 
 use std::collections::BTreeMap;
@@ -32,6 +35,7 @@ pub use variables::{FILE as VARIABLES_FILE, used as used_variables};
 
 use super::check::{self, Fault, Place, Step};
 use super::env_file;
+pub use super::suggest::suggestion;
 use super::{ExposedPort, Exposure, Project, Route, Service, Settings};
 use crate::id::{Label, ServiceName};
 use service::{Draft, Name};
@@ -157,22 +161,6 @@ pub fn misfits(file: &SourceFile, faults: &[(Label, Fault)]) -> Vec<Problem> {
     let mut problems = problems.unwrap_or_default();
     problems.sort_by_key(|problem| problem.span.start);
     problems
-}
-
-/// "did you mean", if one of the words is close enough to be meant.
-pub fn suggestion<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
-    /// No key or word of ours is longer; comparing takes the product of both lengths.
-    const LENGTH_MAX: usize = 64;
-    if word.len() > LENGTH_MAX {
-        return None;
-    }
-    let close = |candidate: &str| {
-        let distance = strsim::osa_distance(word, candidate);
-        (distance <= (candidate.len().min(word.len()) / 3).max(1)).then_some(distance)
-    };
-    let best =
-        known.into_iter().filter_map(|candidate| close(candidate).map(|distance| (distance, candidate))).min()?;
-    Some(format!("did you mean `{}`?", best.1))
 }
 
 /// A project and where the parts of it are that other files may conflict with.

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use super::{Faults, LABELS_MAX, Place, VOLUMES_MAX, is_within};
 use crate::resource::Memory;
 use crate::spec::container::{ContainerOptions, File, HOST_GATEWAY, LogLimits, ULIMITS, Ulimit, capabilities};
+use crate::spec::suggest::suggestion;
 use crate::spec::template::Template;
-use crate::spec::toml::suggestion;
 use crate::spec::{SecretsAs, Service, VolumeSource};
 
 /// Most files of one service, and most bytes of all of them: they are part of every goal and of the log.

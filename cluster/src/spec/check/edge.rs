@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::{Faults, HEADERS_MAX, Kind, OF_THE_CONNECTION, Place, ROUTE_KEYS, authority, header_name, header_value};
+use super::syntax::{OF_THE_CONNECTION, authority, header_name, header_value};
+use super::{Faults, HEADERS_MAX, Kind, Place, ROUTE_KEYS};
 use crate::path;
 use crate::resource::Memory;
 use crate::spec::edge::{

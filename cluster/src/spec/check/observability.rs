@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{Faults, HEADERS_MAX, Place, authority, header_name, is_address};
+use super::syntax::{authority, header_name, is_address};
+use super::{Faults, HEADERS_MAX, Place};
 use crate::spec::template::Template;
 use crate::spec::{Notify, Observability, Receiver};
 

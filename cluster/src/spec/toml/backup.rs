@@ -1,8 +1,8 @@
 //! `[backup]` of `cluster.toml`, and `[service.backup]`.
 
-use super::service::arguments;
 use super::table::{Item, Table};
 use super::timezone;
+use super::value::arguments;
 use crate::spec::backup::{BackupSettings, Keep, Preparation, Repository};
 use crate::spec::check;
 use crate::spec::template::Template;

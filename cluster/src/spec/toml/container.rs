@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ::toml::de::DeValue;
 
-use super::service::amount;
 use super::table::{Item, Table};
+use super::value::amount;
 use crate::spec::container::{ContainerOptions, File, LogLimits, Owner, PullPolicy, Ulimit};
 use crate::spec::env_file;
 

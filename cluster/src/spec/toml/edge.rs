@@ -6,8 +6,8 @@ use std::time::Duration;
 use ::toml::de::DeValue;
 use ipnet::IpNet;
 
-use super::service::amount;
 use super::table::{Item, Table};
+use super::value::amount;
 use crate::resource::Memory;
 use crate::spec::check::Place;
 use crate::spec::edge::{HeaderRules, Headers, Protocol, RateLimit, Redirect, RedirectFrom, Sticky, Tls};

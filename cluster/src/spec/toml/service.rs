@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use ::toml::de::DeValue;
 
 use super::table::{Item, Part, Table};
-use super::{backup, container, edge, job, timezone};
+use super::value::{amount, arguments};
+use super::{backup, container, depends_on, edge, release, timezone};
 use crate::id::Label;
 use crate::resource::{Cpu, Memory, Resources};
 use crate::spec::check::{self, Fault, Kind, Place, Step};
@@ -90,7 +91,7 @@ pub(super) fn read(table: &mut Table<'_>) -> Draft {
         let hint = "remove it, or write `requests_per_second`: that limits HTTP requests";
         table.report.add(place, Part::Key, Kind::Conflict, message, Some(hint));
     }
-    let (depends_on, conditions) = job::depends_on(table);
+    let (depends_on, conditions) = depends_on::read(table);
     let mut service = Service {
         name,
         source,
@@ -129,7 +130,7 @@ pub(super) fn read(table: &mut Table<'_>) -> Draft {
         internal: table.flag("internal").unwrap_or_default(),
         expose,
         container,
-        release: job::release(table),
+        release: release::read(table),
         job: None,
         conditions,
         backup: backup::preparation(table),
@@ -465,46 +466,6 @@ fn head_size(item: &Item<'_>) -> Option<Memory> {
         return None;
     }
     amount(item)
-}
-
-pub(super) fn amount(item: &Item<'_>) -> Option<Memory> {
-    if let DeValue::Integer(number) = item.value {
-        item.mistyped("an amount of memory", Some(format!("write it with a unit: \"{}Mi\"", number.as_str())));
-        return None;
-    }
-    item.parse(str::parse, memory_hint(item.string()?).as_deref())
-}
-
-/// What someone meant who wrote "512mb", "512 MB" or "1.5Gi".
-fn memory_hint(text: &str) -> Option<String> {
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    if number.is_empty() {
-        return Some("for example \"512Mi\"".to_owned());
-    }
-    let unit = match unit.trim().to_ascii_lowercase().as_str() {
-        "k" | "kb" | "kib" | "ki" => "Ki",
-        "" | "m" | "mb" | "mib" | "mi" => "Mi",
-        "g" | "gb" | "gib" | "gi" => "Gi",
-        "t" | "tb" | "tib" | "ti" => "Ti",
-        fraction if fraction.starts_with('.') => return smaller_unit(text),
-        _ => return None,
-    };
-    Some(format!("write \"{number}{unit}\""))
-}
-
-/// An amount with a fraction, in the next smaller unit.
-fn smaller_unit(text: &str) -> Option<String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-    let (number, unit) = text.split_at(digits);
-    let smaller = match unit.trim().chars().next()?.to_ascii_lowercase() {
-        'm' => "Ki",
-        'g' => "Mi",
-        't' => "Gi",
-        _ => return None,
-    };
-    let amount = (number.parse::<f64>().ok()? * 1024.0).round();
-    Some(format!("use a smaller unit: \"{amount}{smaller}\""))
 }
 
 /// In CPUs, to the thousandth.
@@ -954,10 +915,6 @@ fn later(table: &mut Table<'_>) {
         });
         item.unsupported_key("`autoscale`", "remove it and write `replicas = 3`; `orca scale` changes it at any time");
     }
-}
-
-pub(super) fn arguments(table: &mut Table<'_>, key: &'static str) -> Vec<String> {
-    table.get(key).iter().flat_map(Item::arguments).map(|(_, text)| text.to_owned()).collect()
 }
 
 fn strings(table: &mut Table<'_>, key: &'static str) -> Vec<String> {

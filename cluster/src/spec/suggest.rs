@@ -1,0 +1,17 @@
+//! Spelling suggestions for misspelled keys and names.
+
+/// "did you mean", if one of the words is close enough to be meant.
+pub fn suggestion<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
+    /// No key or word of ours is longer; comparing takes the product of both lengths.
+    const LENGTH_MAX: usize = 64;
+    if word.len() > LENGTH_MAX {
+        return None;
+    }
+    let close = |candidate: &str| {
+        let distance = strsim::osa_distance(word, candidate);
+        (distance <= (candidate.len().min(word.len()) / 3).max(1)).then_some(distance)
+    };
+    let best =
+        known.into_iter().filter_map(|candidate| close(candidate).map(|distance| (distance, candidate))).min()?;
+    Some(format!("did you mean `{}`?", best.1))
+}
