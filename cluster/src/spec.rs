@@ -7,6 +7,7 @@ pub mod ai;
 pub mod backup;
 pub mod change;
 pub mod check;
+pub mod compose;
 pub mod container;
 pub mod edge;
 pub mod env_file;

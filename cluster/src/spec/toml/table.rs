@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use ::toml::de::{DeTable, DeValue};
 
-use super::compose::{Fate, Section};
+use super::compose::Counterpart;
 use super::problem::{Problem, printable};
 use super::{Beside, SourceFile, suggestion};
 use crate::spec::check::{Fault, Kind, Place, Step};
+use crate::spec::compose::{Fate, Key};
 use crate::spec::template::REFERENCE;
 
 /// Most problems that are reported for one file: nobody reads more, and a file made to have a million has few readers.
@@ -331,20 +332,22 @@ impl<'r> Table<'r> {
                 continue;
             }
             let unknown = format!("unknown key `{key}`");
-            let (kind, message, hint) = match self.fate(key) {
-                Some(Fate::Written(hint) | Fate::Needless(hint)) => (Kind::UnknownKey, unknown, Some(hint.to_owned())),
-                Some(Fate::NotYet(hint)) => (Kind::Unsupported, format!("{NOT_YET}`{key}`"), Some(hint.to_owned())),
+            let (kind, message, hint) = match self.compose_key(key) {
+                Some(entry) if entry.fate == Fate::Absent => {
+                    (Kind::Unsupported, format!("{NOT_YET}`{key}`"), entry.hint())
+                }
+                Some(entry) => (Kind::UnknownKey, unknown, entry.hint().or_else(|| self.advice(key))),
                 None => (Kind::UnknownKey, unknown, self.advice(key)),
             };
             self.report.add(&self.place.key(key.to_owned()), Part::Key, kind, &message, hint.as_deref());
         }
     }
 
-    /// What becomes of a key that only Compose has.
-    fn fate(&self, key: &str) -> Option<Fate> {
+    /// The entry for `key` in the table of Compose keys.
+    fn compose_key(&self, key: &str) -> Option<&'static Key> {
         // There are no services in the cluster's own file.
         let is_of_services = !self.place.steps().is_empty() || self.known.contains(&"service");
-        Section::at(self.place.steps()).filter(|_| is_of_services)?.fate(key)
+        Counterpart::at(self.place.steps()).filter(|_| is_of_services)?.key(key)
     }
 
     fn advice(&self, key: &str) -> Option<String> {
