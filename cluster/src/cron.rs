@@ -44,8 +44,8 @@ impl Cron {
         let zone = zone.map_or(Ok(TimeZone::UTC), time_zone)?;
         let fields = fields(expression);
         if fields.len() != FIELDS.len() || !expression.is_ascii() || expression.len() > LENGTH_MAX {
-            return Err("a schedule has five fields (minute, hour, day, month, weekday), or is a name such as \
-                        `@daily`"
+            return Err("a schedule must have five fields (minute, hour, day, month, weekday) or be a name \
+                 such as `@daily`"
                 .to_owned());
         }
         let expanded: Vec<String> = FIELDS.iter().zip(fields).map(|(field, text)| field.expand(text)).collect();
@@ -117,7 +117,9 @@ pub fn check(text: &str) -> Result<(), String> {
     // The search ends in the year 5000.
     match Cron::parse(text)?.next(0) {
         Some(_) => Ok(()),
-        None => Err(format!("`{}` never occurs: none of its months has such a day", split_zone(text).1)),
+        None => {
+            Err(format!("`{}` never occurs: that day does not exist in any of the selected months", split_zone(text).1))
+        }
     }
 }
 

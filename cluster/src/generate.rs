@@ -1,6 +1,6 @@
-//! A service.toml from a description in words: "postgres with a 10 GB volume and a web app on example.com". The words that
-//! are known choose [templates](mod@templates) and change them; what is not understood is said. The parser has accepted
-//! whatever leaves this module. A model, if there is one, starts from the same draft and is told the same rules.
+//! Generates a service.toml from a description such as "postgres with a 10 GB volume and a web app on example.com".
+//! Recognized words select and modify [templates](mod@templates); unrecognized words are reported. Every file that this
+//! module returns has passed the parser. A language model, if configured, receives the same draft and rules.
 
 mod number;
 pub mod templates;
@@ -12,7 +12,7 @@ use crate::spec::Project;
 use crate::spec::toml::{self, SourceFile};
 use words::{Kind, Part};
 
-/// What templates make of a description.
+/// The result of applying the templates to a description.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Draft {
     /// Absent if nothing in it is known.
@@ -26,7 +26,7 @@ pub fn draft(wanted: &str, project: &Label) -> Draft {
     let mut notes = Vec::new();
     let text = compose(&parts, &mut notes);
     if !unknown.is_empty() {
-        notes.push(format!("not understood, and so not in the file: {}", unknown.join(", ")));
+        notes.push(format!("not recognized, and omitted from the file: {}", unknown.join(", ")));
     }
     if parts.is_empty() {
         return Draft { file: None, notes };
@@ -40,7 +40,11 @@ pub fn draft(wanted: &str, project: &Label) -> Draft {
         }
         // Two of the wishes do not go together.
         Err(problems) => {
-            notes.extend(problems.iter().map(|problem| format!("{} contradicts the rest", problem.message)));
+            notes.extend(
+                problems
+                    .iter()
+                    .map(|problem| format!("{} conflicts with the rest of the description", problem.message)),
+            );
             Draft { file: None, notes }
         }
     }
@@ -266,12 +270,12 @@ mod tests {
             name = "postgres-data"
             path = "/data"
 
-            # An HTTP service from an image. Deploy it with `orca deploy`; see it with `orca status`.
+            # An HTTP service from an image. Deploy it with `orca deploy`; check it with `orca status`.
 
             [[service]]
             name = "web"
-            image = "myorg/web:1.0"            # prefer a tag that does not move
-            port = 8080                        # where the process listens, on all addresses
+            image = "myorg/web:1.0"            # prefer an immutable tag
+            port = 8080                        # the process must listen on all addresses
             depends_on = ["postgres"]
             domain = "example.com"
             replicas = 2
@@ -285,8 +289,8 @@ mod tests {
             memory = "256Mi"
             ---
             set it before the deploy: orca secrets set POSTGRES_PASSWORD --project shop
-            the volume of postgres has no fixed size, so 10Gi is not in the file: it can use what its node's disk has free
-            put your own image in place of the `image` of web
+            the volume of postgres has no size limit, so 10Gi was omitted: it can use all free disk space on its node
+            replace the `image` of web with your own image
         "##]],
         );
     }
@@ -296,7 +300,7 @@ mod tests {
         check(
             "3 replicas of ghcr.io/acme/api:7 on port 9000 with 512 MB memory, two workers, redis 8 and a nightly backup job",
             &expect![[r##"
-                # An HTTP service from an image. Deploy it with `orca deploy`; see it with `orca status`.
+                # An HTTP service from an image. Deploy it with `orca deploy`; check it with `orca status`.
 
                 [[service]]
                 name = "api"
@@ -305,7 +309,7 @@ mod tests {
                 depends_on = ["redis"]
                 readiness.tcp = true
                 replicas = 3
-                routes = ["/*"]                    # add `domain = "www.example.com"` for a name of its own
+                routes = ["/*"]                    # add `domain = "www.example.com"` to use a custom domain
 
                 [service.env]
                 REDIS_URL = "redis://redis:6379"
@@ -315,7 +319,7 @@ mod tests {
                 [service.resources]
                 memory = "512Mi"
 
-                # A process that serves nothing: it takes work from somewhere else.
+                # A background worker: it receives no requests and fetches its own work.
 
                 [[service]]
                 name = "worker"
@@ -328,7 +332,7 @@ mod tests {
                 REDIS_URL = "redis://redis:6379"
 
                 [service.deploy]
-                stop_grace_secs = 60               # to finish what it is at
+                stop_grace_secs = 60               # time to finish the current task
 
                 [service.resources]
                 memory = "256Mi"
@@ -351,7 +355,7 @@ mod tests {
                 name = "redis-data"
                 path = "/data"
 
-                # A job: it runs to its end when it is due.
+                # A job: it runs to completion on a schedule.
 
                 [[job]]
                 name = "backup"
@@ -362,8 +366,8 @@ mod tests {
                 [job.env]
                 REDIS_URL = "redis://redis:6379"
                 ---
-                put your own image in place of the `image` of worker
-                put your own image in place of the `image` of backup
+                replace the `image` of worker with your own image
+                replace the `image` of backup with your own image
             "##]],
         );
     }
@@ -418,18 +422,18 @@ mod tests {
             "a quantum blockchain",
             &expect![[r#"
             ---
-            not understood, and so not in the file: quantum, blockchain
+            not recognized, and omitted from the file: quantum, blockchain
         "#]],
         );
         check(
             "an api with frobnication on api.example.com",
             &expect![[r##"
-            # An HTTP service from an image. Deploy it with `orca deploy`; see it with `orca status`.
+            # An HTTP service from an image. Deploy it with `orca deploy`; check it with `orca status`.
 
             [[service]]
             name = "api"
-            image = "myorg/web:1.0"            # prefer a tag that does not move
-            port = 8080                        # where the process listens, on all addresses
+            image = "myorg/web:1.0"            # prefer an immutable tag
+            port = 8080                        # the process must listen on all addresses
             domain = "api.example.com"
             replicas = 2
             health = "/healthz"
@@ -441,8 +445,8 @@ mod tests {
             [service.resources]
             memory = "256Mi"
             ---
-            put your own image in place of the `image` of api
-            not understood, and so not in the file: frobnication
+            replace the `image` of api with your own image
+            not recognized, and omitted from the file: frobnication
         "##]],
         );
     }
@@ -461,7 +465,7 @@ mod tests {
         ) {
             let wanted = wanted.join(" ");
             let draft = draft(&wanted, &Label::new("shop").unwrap());
-            let is_contradiction = draft.notes.iter().any(|note| note.ends_with("contradicts the rest"));
+            let is_contradiction = draft.notes.iter().any(|note| note.ends_with("conflicts with the rest of the description"));
             assert!(!is_contradiction, "{wanted}: {draft:?}");
         }
     }

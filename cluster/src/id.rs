@@ -1,5 +1,5 @@
-//! Names and numbers by which things are known. Every id is its own type, so that two of them cannot be
-//! swapped; numbers are given out by [`State`](crate::state::State) and never reused.
+//! Names and numeric IDs. Each ID has its own type so that IDs cannot be confused. Numeric IDs are allocated by
+//! [`State`](crate::state::State) and never reused.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -188,14 +188,14 @@ impl fmt::Debug for ServiceName {
     }
 }
 
-/// A cluster: 128 random bits from its first start, so that a certificate or a backup of another cluster is never
-/// taken for one of this. Written as 32 hexadecimal digits.
+/// A cluster ID: 128 random bits generated at bootstrap, so that a certificate or backup from another cluster is never
+/// accepted. Formatted as 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ClusterId(pub u128);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a cluster ID: 32 hexadecimal digits in lower case")]
+#[error("`{0}` is not a cluster ID: expected 32 lowercase hexadecimal digits")]
 pub struct ClusterIdError(String);
 
 impl FromStr for ClusterId {
@@ -280,8 +280,8 @@ number!(
 #[serde(transparent)]
 pub struct VolumeId(pub u64);
 
-/// The number of a [`Goal`](crate::goal::Goal): the leader's term, then a counter within it. Only grows, over
-/// changes of leader too; a node refuses a smaller one.
+/// The version of a [`Goal`](crate::goal::Goal): the leader's term, then a counter within that term. It increases
+/// monotonically, also across leader changes; a node rejects a lower one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct GoalNumber {
     pub term: u64,

@@ -1,16 +1,17 @@
-//! The path of a request, read in one way only. A route is found by the path, and the replica that gets the request reads
-//! it again: wherever the two readings differ, `/public/../secret` gets past a route that was meant to keep it out. So
-//! what is equivalent by RFC 3986, section 6.2.2, is made the same before a route is looked for, the replica is sent that
-//! path and no other, and a path that a replica could still read in another way is refused.
+//! Request path normalization. The proxy routes by path and the replica parses the path again. If the two disagree,
+//! `/public/../secret` can bypass a route that was meant to block it. Paths are therefore normalized according to RFC
+//! 3986, section 6.2.2, before routing, and the replica receives the normalized path. A path that is still ambiguous is
+//! rejected.
 //!
-//! Left alone are empty segments (`//`), which some programs give a meaning to, escapes of reserved bytes, and the query.
+//! Empty segments (`//`), which are significant to some applications, escapes of reserved bytes and the query are left
+//! unchanged.
 
 use std::borrow::Cow;
 
 /// Why a path is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathProblem {
-    #[error("the path leads above the root with `..`")]
+    #[error("the path escapes the root with `..`")]
     Climbs,
     #[error("the path contains a backslash, which some servers treat as a slash; write `/` instead, or remove it")]
     Backslash,
@@ -18,7 +19,7 @@ pub enum PathProblem {
     Nul,
     #[error("the path contains a `%` that is not followed by two hexadecimal digits; write a percent sign as `%25`")]
     Escape,
-    #[error("the path contains `%2F` where a `/` would lead to another service; write `/` instead")]
+    #[error("the path contains `%2F` where a `/` would route to another service; write `/` instead")]
     HiddenSeparator,
 }
 

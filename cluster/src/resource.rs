@@ -1,4 +1,4 @@
-//! Amounts a service may use, with their units. `"512Mi"` in, bytes out.
+//! Memory and CPU quantities, and the parsing of values such as `"512Mi"`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +15,8 @@ pub struct Memory(pub u64);
 #[serde(transparent)]
 pub struct Cpu(pub u32);
 
-/// What a service may use and what is set aside for it; absent means no limit and nothing set aside.
+/// The resource limits of a service, which are also its reservations. An absent value means no limit and no
+/// reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Resources {
     pub memory: Option<Memory>,

@@ -1,7 +1,7 @@
-//! What someone asked for. A [`Project`] is valid by construction: it is built by [`toml`] from what people write, or
-//! decoded from what a program sent, through the same checks; it is the only way for a [`Service`] into the cluster.
-//! What was accepted once is not asked again when it is read from the log or a snapshot: a rule made stricter since
-//! must not keep a control node from starting. Two services are compared by [`change`] and nowhere else.
+//! Specifications of projects, services and cluster settings. A [`Project`] is valid by construction: whether it is
+//! read by [`toml`] or decoded from an API request, it passes the same checks, and it is the only way to submit a
+//! [`Service`]. Values read from the log or a snapshot are not validated again, because a rule that has become stricter
+//! must not prevent a control node from starting. Only [`change`] compares two services.
 
 pub mod ai;
 pub mod backup;
@@ -155,8 +155,8 @@ pub struct Module {
     pub digest: Option<String>,
 }
 
-/// Where a request must be addressed to reach a service. Ordered so that iteration is stable, not by precedence;
-/// [`route`](crate::route) has the rule.
+/// The host and path prefix that select a service. The ordering gives stable iteration and is not the precedence, which
+/// [`route`](crate::route) defines.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Route {
     pub host: Host,
@@ -264,7 +264,7 @@ pub struct Deploy {
     pub auto_promote: Option<AutoPromote>,
 }
 
-/// What a canary has to show to take over without a person.
+/// The conditions under which a canary is promoted automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AutoPromote {
     /// How long it is watched.
@@ -317,7 +317,7 @@ pub enum VolumeSource {
     Host(String),
 }
 
-/// When a module runs by itself.
+/// A cron schedule of a module or job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     /// With its time zone, if it has one; see [`cron`](crate::cron).
@@ -661,19 +661,19 @@ pub const PATH_LENGTH_MAX: usize = 512;
 pub enum HostError {
     #[error("a domain cannot be empty")]
     Empty,
-    #[error("a domain is only a host name, without `{0}`")]
+    #[error("a domain must be a host name only, without `{0}`")]
     NotOnlyAName(&'static str),
     #[error("a domain can have at most {HOST_LENGTH_MAX} characters, this one has {0}")]
     TooLong(usize),
-    #[error("a domain cannot end with a dot or have an empty part")]
+    #[error("a domain cannot end with a dot or have an empty label")]
     EmptyLabel,
-    #[error("a part of a domain can have at most 63 characters, `{0}` has more")]
+    #[error("a domain label can have at most 63 characters; `{0}` is longer")]
     LabelTooLong(String),
-    #[error("a part of a domain cannot start or end with a hyphen, as `{0}` does")]
+    #[error("the domain label `{0}` cannot start or end with a hyphen")]
     Hyphen(String),
     #[error("a domain can contain only a-z, 0-9, hyphens and dots, not `{0}`")]
     Character(char),
-    #[error("`*` is allowed only as the first part of a domain: `*.example.com`")]
+    #[error("`*` is allowed only as the first label of a domain: `*.example.com`")]
     Wildcard,
 }
 
@@ -732,9 +732,9 @@ pub enum PathError {
     TooLong(usize),
     #[error("a path cannot contain `{0}`")]
     Character(char),
-    #[error("a path cannot contain an empty part, `.` or `..`")]
+    #[error("a path cannot contain an empty segment, `.` or `..`")]
     Dots,
-    #[error("no request can have this path: {0}")]
+    #[error("no request can match this path: {0}")]
     Unreachable(PathProblem),
 }
 

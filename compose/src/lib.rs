@@ -1,11 +1,11 @@
-//! A Compose project as the service.toml that means the same. Text comes in, text and notes come out: files are read
-//! through [`Files`], and nothing here talks to a cluster or to Docker.
+//! Converts a Compose project to an equivalent service.toml and a list of notes. Files are read through [`Files`]; this
+//! crate does not contact a cluster or Docker.
 //!
-//! The rule is that nothing gets lost in silence. [`keys`] knows every key of the Compose specification and what becomes of
-//! it; a mapping is read through [`reader::Fields`], which at the end names each key that no one asked for.
+//! No key is dropped silently. [`keys`] lists every key of the Compose specification, and each mapping is read through
+//! [`reader::Fields`], which reports the keys that were not consumed.
 //!
-//! The way of a file: [`yaml`] gives a tree with places, [`variables`] fills in `${NAME}`, [`load`] and [`merge`] make one
-//! project of all files, [`project`] and [`service`] turn it into tables, and [`write`] writes them.
+//! [`yaml`] parses a file into a tree with positions, [`variables`] substitutes `${NAME}`, [`load`] and [`merge`]
+//! combine all files into one project, [`project`] and [`service`] convert it to tables, and [`write`] formats them.
 
 pub mod keys;
 mod load;
@@ -30,7 +30,7 @@ use serde::Serialize;
 
 pub use reader::Weight;
 
-/// What a path of the project is, as far as it matters for mounting it.
+/// The file type of a project path, which determines how it is mounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathKind {
     /// Text that is short enough to be a part of the deploy.
@@ -64,7 +64,7 @@ pub struct Request {
     pub default_name: String,
 }
 
-/// What Compose's project is in Orca.
+/// The result of an import.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Imported {
     pub project: String,
@@ -78,7 +78,7 @@ pub struct Imported {
     pub secrets: BTreeMap<String, Option<String>>,
 }
 
-/// Something that is different, missing or left to do.
+/// A difference, an omission or a required manual step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Note {
     pub weight: Weight,

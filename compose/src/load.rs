@@ -1,5 +1,5 @@
-//! From files to one project: variables are filled in, included files and extended services are read, and everything is
-//! merged as Compose merges it.
+//! Loads Compose files into one project: substitutes variables, reads included files and extended services, and merges
+//! the results.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +56,7 @@ impl<'a> Loader<'a> {
             Err((line, hint)) => {
                 let start = source.text.split_inclusive('\n').take(line - 1).map(str::len).sum();
                 let at = At { file: self.keep(source, ""), start, end: start };
-                Err(Fault::new(at, Kind::Syntax, "this line sets no variable", Some(hint)))
+                Err(Fault::new(at, Kind::Syntax, "this line is not a variable assignment", Some(hint)))
             }
         }
     }
@@ -114,7 +114,7 @@ impl<'a> Loader<'a> {
                 At { file, ..At::default() },
                 Kind::Size,
                 message,
-                Some("does one include itself?"),
+                Some("check whether a file includes itself"),
             ));
         }
         let documents = yaml::parse(&self.read[file].source.text, file)?;
@@ -125,7 +125,12 @@ impl<'a> Loader<'a> {
                 Value::Map(_) => {}
                 Value::Text(_) | Value::List(_) => {
                     let message = format!("expected a mapping with `services`, not {}", document.kind());
-                    return Err(Fault::new(document.at, Kind::Type, message, Some("is this a Compose file?")));
+                    return Err(Fault::new(
+                        document.at,
+                        Kind::Type,
+                        message,
+                        Some("check that this is a Compose file"),
+                    ));
                 }
             }
             self.variables.fill(&mut document)?;
@@ -163,7 +168,12 @@ impl<'a> Loader<'a> {
             _ => (texts(item), Vec::new(), None),
         };
         if paths.is_empty() {
-            return Err(Fault::new(item.at, Kind::Missing, "this includes no file", Some("write `path: other.yaml`")));
+            return Err(Fault::new(
+                item.at,
+                Kind::Missing,
+                "this `include` entry specifies no file",
+                Some("write `path: other.yaml`"),
+            ));
         }
         let below = match own {
             Some(own) => format!("{}/", join(directory, own.trim_end_matches('/'))),
@@ -190,7 +200,7 @@ impl<'a> Loader<'a> {
         };
         let Some(extends) = service.get("extends") else { return Ok(service.clone()) };
         if depth > EXTENSIONS_MAX {
-            let message = format!("`{}` extends itself, or too many others", printable(name));
+            let message = format!("`{}` extends itself, or its `extends` chain is too long", printable(name));
             return Err(Fault::new(extends.at, Kind::Conflict, message, None));
         }
         let word = |key: &str| extends.get(key).and_then(Node::text).map(Text::flat);

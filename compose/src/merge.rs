@@ -1,4 +1,4 @@
-//! How Compose puts files, and services that extend others, together.
+//! Compose's merge rules for override files and `extends`.
 
 use crate::problem::At;
 use crate::yaml::{Entry, Node, Tag, Text, Value};

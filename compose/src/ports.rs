@@ -1,5 +1,5 @@
-//! Published ports. Compose maps a port of the machine to one of the container and does not know what is spoken there.
-//! Here HTTP goes through a proxy, by domain, and everything else is exposed: so each port has to be one or the other.
+//! Converts published ports. Compose maps host ports to container ports regardless of protocol. Orca routes HTTP
+//! through its proxy by domain and exposes everything else directly, so each port must be classified.
 
 use std::collections::BTreeMap;
 
@@ -136,7 +136,7 @@ pub fn convert(fields: &mut Fields<'_>, around: &Around<'_>, table: &mut Table, 
     let inner = inner(fields, report);
     if around.is_job {
         if let Some(port) = published.first() {
-            report.note(Weight::ToDo, &key, port.at, "a job has no ports: it ends by itself");
+            report.note(Weight::ToDo, &key, port.at, "a job cannot have ports: it runs to completion");
         }
         return None;
     }
@@ -164,8 +164,8 @@ pub fn convert(fields: &mut Fields<'_>, around: &Around<'_>, table: &mut Table, 
         table.set("port", Item::Integer(port.into()));
         if let Some(called) = around.called_at.filter(|called| *called != port) {
             let text = format!(
-                "other services call it at port {called}, but `port` is {port}, the only one that they reach from other nodes: \
-                 keep them on one node with `[service.placement]`"
+                "other services connect to port {called}, but only `port` ({port}) is reachable \
+                     from other nodes: keep them on one node with `[service.placement]`"
             );
             report.note(Weight::ToDo, &key, At::default(), text);
         }
@@ -175,12 +175,12 @@ pub fn convert(fields: &mut Fields<'_>, around: &Around<'_>, table: &mut Table, 
         ([], Some(first)) => {
             let domain = &around.domain;
             let remark = match first.host {
-                Some(host) => format!("Compose published it on port {host}. Write your own domain here."),
-                None => "Write your own domain here.".to_owned(),
+                Some(host) => format!("Compose published this on port {host}. Replace with your own domain."),
+                None => "Replace with your own domain.".to_owned(),
             };
             table.set_with("domain", Item::text(domain), remark);
-            let text =
-                "HTTP comes through Orca's proxy, by domain: `domain` has a name for this machine, write your own";
+            let text = "HTTP is routed through Orca's proxy by domain: `domain` is set to a local name; \
+                     replace it with your own";
             report.note(Weight::Changed, &key, first.at, text);
         }
         ([domain], _) => table.set("domain", Item::text(domain)),
@@ -188,13 +188,13 @@ pub fn convert(fields: &mut Fields<'_>, around: &Around<'_>, table: &mut Table, 
     }
     for port in web.iter().skip(1) {
         if matches!(port.host, Some(443)) || port.container == 443 || port.container == 8443 {
-            let text =
-                "Orca's proxy serves HTTPS and gets the certificates: take TLS out of this service's configuration";
+            let text = "Orca's proxy terminates HTTPS and obtains the certificates: remove TLS from this \
+                     service's configuration";
             report.note(Weight::ToDo, &key, port.at, text);
         } else {
             let text = format!(
-                "port {} is exposed as it is, because a service has one `port` for HTTP; if this is HTTP as well, keep it \
-                 behind a firewall, or use `orca proxy {} {}`",
+                "port {} is exposed directly, because a service has only one HTTP `port`; if it \
+                     also serves HTTP, protect it with a firewall, or use `orca proxy {} {}`",
                 port.container, around.name, port.container
             );
             report.note(Weight::Changed, &key, port.at, text);
@@ -211,18 +211,19 @@ pub fn convert(fields: &mut Fields<'_>, around: &Around<'_>, table: &mut Table, 
         });
     }
     if !entries.is_empty() {
-        let remark =
-            "Open on every node for everyone, as in Compose; remove it if only services of this project connect.";
+        let remark = "Open to all clients on every node, as in Compose. Remove it if only services of this \
+                 project connect.";
         table.set_with("expose", Item::texts(entries), remark);
     }
     for port in local {
         let proxy = format!("`orca proxy {} {}`", around.name, port.container);
         let text = if port.is_http(known) {
             format!(
-                "published on this machine only, so it has no domain: write `domain` if people use it, or connect with {proxy}"
+                "published only on localhost, so it has no domain: set `domain` to make it \
+                     public, or connect with {proxy}"
             )
         } else {
-            format!("published on this machine only, so it is not exposed; to connect: {proxy}")
+            format!("published only on localhost, so it is not exposed; to connect: {proxy}")
         };
         report.note(Weight::Changed, &key, port.at, text);
     }
@@ -241,7 +242,7 @@ fn inner(fields: &mut Fields<'_>, report: &mut Report) -> Vec<u16> {
             None => not_a_port(&text, at, report),
         }
         if ports.len() == 2 {
-            let text = "only the first is written: a service has one `port` on which others reach it from every node";
+            let text = "only the first port is imported: a service has one `port` that is reachable from every node";
             report.note(Weight::Changed, &key, at, text);
         }
     }

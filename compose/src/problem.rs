@@ -1,4 +1,4 @@
-//! What is wrong with a file, in the form in which Orca reports it for its own files.
+//! Errors in Compose files, in the format that Orca uses for its own files.
 
 use orca_cluster::spec::toml::{Kind, Problem, SourceFile};
 

@@ -1,4 +1,4 @@
-//! The project as a whole: which services there are, which of them are jobs, and what they share.
+//! Project-level conversion: selects the services, identifies jobs and collects shared definitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ pub fn import(request: Request, files: &dyn Files) -> Result<Imported, Vec<Probl
     let Loader { read, variables, .. } = loader;
     let converted = convert(&root, &variables, files, &read, &request.profiles, &request.default_name, &mut report);
     for (name, at) in &variables.missing {
-        let text = format!("`${{{name}}}` is not set, and so empty here: set it in `.env`, and import again");
+        let text = format!("`${{{name}}}` is not set, so it is empty: set it in `.env`, and import again");
         report.note(Weight::ToDo, name, *at, text);
     }
     if !report.faults.is_empty() {
@@ -114,7 +114,7 @@ fn convert(
         let ours = label(key);
         // Both spellings lead to the same service.
         if let Some(other) = taken.insert(ours.replace('_', "-"), key) {
-            let message = format!("`{}` and `{}` would both be called `{ours}`", printable(other), printable(key));
+            let message = format!("`{}` and `{}` would both be named `{ours}`", printable(other), printable(key));
             converter.report.fault(*key_at, Kind::Conflict, message, Some("rename one of them"));
         }
         let Some(table) = converter.service(key, *key_at, node) else { continue };
@@ -136,9 +136,10 @@ fn convert(
     if let Some((docker, ours)) = mounts.used.iter().next() {
         let all: Vec<&str> = mounts.used.values().map(String::as_str).collect();
         let text = format!(
-            "volumes start empty here: {}. To copy today's data, deploy once, `orca stop {project}/`, then on the node, for \
-             each: `docker run --rm -v {docker}:/from:ro -v orca-{}.{}:/to alpine cp -a /from/. /to/`, and `orca \
-             start {project}/`",
+            "these volumes start empty: {}. To copy the existing data, deploy once, run `orca \
+                 stop {project}/`, run this on the node for each volume: `docker run --rm -v \
+                 {docker}:/from:ro -v orca-{}.{}:/to alpine cp -a /from/. /to/`, then run `orca start \
+                 {project}/`",
             all.join(", "),
             project.replace('_', "-"),
             ours.replace('_', "-"),
@@ -147,8 +148,10 @@ fn convert(
     }
     if !mounts.allowances.is_empty() {
         let all = Item::texts(mounts.allowances.iter().cloned());
-        let text =
-            format!("an admin has to deploy it, with this in cluster.toml, below `[policy]`: `allow_host = {all}`");
+        let text = format!(
+            "deploying requires the admin role and this setting under `[policy]` in cluster.toml: \
+                 `allow_host = {all}`"
+        );
         report.note(Weight::ToDo, "services", services_at, text);
     }
     Imported { project, text, services: count, jobs, notes: Vec::new(), secrets: secrets.into_values() }
@@ -185,7 +188,7 @@ fn networks(top: &mut Fields<'_>, report: &mut Report) {
 /// Those whose profiles are wanted, or that have none.
 fn services<'a>(top: &mut Fields<'a>, profiles: &[String], report: &mut Report) -> Vec<&'a Entry> {
     let Some(entry) = top.take("services") else {
-        let hint = "is this a Compose file?";
+        let hint = "check that this is a Compose file";
         report.fault(At::default(), Kind::Missing, "there are no `services` in this file", Some(hint));
         return Vec::new();
     };
@@ -210,7 +213,11 @@ fn services<'a>(top: &mut Fields<'a>, profiles: &[String], report: &mut Report) 
             kept.push(service);
         } else {
             let names: Vec<String> = own.iter().map(|name| printable(name)).collect();
-            let text = format!("left out: it is in the profile {}; `--profile {}` adds it", names.join(", "), names[0]);
+            let text = format!(
+                "not imported: it is in the profile {}; add `--profile {}` to import it",
+                names.join(", "),
+                names[0]
+            );
             report.note(Weight::ToDo, &format!("services.{}", service.key), service.key_at, text);
         }
     }
@@ -265,7 +272,7 @@ fn environment(
                 }
             }
             Err((line, hint)) => {
-                let message = format!("line {line} of {} sets no variable", printable(&path));
+                let message = format!("line {line} of {} is not a variable assignment", printable(&path));
                 report.faults.push(Fault::new(item.at, Kind::Syntax, message, Some(hint)));
             }
         }
@@ -274,7 +281,7 @@ fn environment(
         None => &[][..],
         Some(Node { value: Value::Null, .. }) => &[],
         Some(node) => node.map().unwrap_or_else(|| {
-            report.expected(node, "a mapping or a list of texts");
+            report.expected(node, "a mapping or a list of strings");
             &[]
         }),
     };
@@ -288,12 +295,13 @@ fn environment(
                 is_known.then(|| Text { parts: vec![crate::yaml::Part::Variable { name: key.clone(), value }] })
             }
             Value::List(_) | Value::Map(_) => {
-                report.expected(node, "a text");
+                report.expected(node, "a string");
                 None
             }
         };
         if text.is_none() && node.value == Value::Null {
-            let note = format!("`{}` comes from your shell, where it is not set: it is left out", printable(key));
+            let note =
+                format!("`{}` is omitted: it takes its value from your shell, where it is not set", printable(key));
             report.note(Weight::ToDo, &format!("services.{name}.environment.{key}"), *key_at, note);
         }
         order += 1;

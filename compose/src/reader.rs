@@ -1,5 +1,4 @@
-//! Reading mappings so that nothing is lost: each key is taken, or named in a note, or refused. [`Fields::finish`] does
-//! that for the keys that no one asked for.
+//! A mapping reader that accounts for every key. [`Fields::finish`] reports each unconsumed key as a note or an error.
 
 use orca_cluster::spec::toml::{Kind, suggestion};
 
@@ -28,7 +27,7 @@ pub struct Remark {
     pub text: String,
 }
 
-/// All that is said about a project besides its service.toml.
+/// The notes and errors collected during an import.
 #[derive(Debug, Default)]
 pub struct Report {
     pub remarks: Vec<Remark>,
@@ -90,7 +89,7 @@ impl<'a> Fields<'a> {
     pub fn text(&mut self, name: &str, report: &mut Report) -> Option<&'a Text> {
         let entry = self.take(name)?;
         if entry.node.text().is_none() {
-            report.expected(&entry.node, "a text");
+            report.expected(&entry.node, "a string");
         }
         entry.node.text()
     }
@@ -145,7 +144,7 @@ impl<'a> Fields<'a> {
         for item in items {
             match item.text() {
                 Some(text) => texts.push((text, item.at)),
-                None => report.expected(item, "a text"),
+                None => report.expected(item, "a string"),
             }
         }
         texts
@@ -163,7 +162,7 @@ impl<'a> Fields<'a> {
             let Some(key) = self.section.key(name) else {
                 let known = self.section.keys().iter().map(|key| key.name);
                 let hint = suggestion(name, known);
-                let message = format!("`{}` is not a key of Compose", printable(name));
+                let message = format!("`{}` is not a Compose key", printable(name));
                 report.fault(*key_at, Kind::UnknownKey, message, hint.as_deref());
                 continue;
             };

@@ -1,4 +1,4 @@
-//! Which values are secrets, and what each is called in the cluster. Their values never get into service.toml.
+//! Detects secret values and assigns their names in the cluster. Secret values are never written to service.toml.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

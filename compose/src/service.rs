@@ -1,4 +1,4 @@
-//! One service of Compose as a `[[service]]` or a `[[job]]`.
+//! Converts one Compose service to a `[[service]]` or a `[[job]]`.
 
 mod container;
 mod health;
@@ -62,7 +62,7 @@ impl Converter<'_> {
                 Weight::Changed,
                 &path,
                 at,
-                format!("it is called `{ours}` here: others reach it by that name"),
+                format!("renamed to `{ours}`: other services must use that name"),
             );
         }
         let _ = fields.take("profiles"); // Decided already.
@@ -89,8 +89,8 @@ impl Converter<'_> {
         self.mounts.contents(&mut fields, &ours, &mut table, &mut self.secrets, self.report);
         fields.finish(self.report);
         if port.is_none() && !is_job && self.is_needed(name) {
-            let text = "no port is known for it, so only containers of its own node reach it by name: write `port` if others \
-                        connect to it";
+            let text = "its port is unknown, so only containers on the same node can reach it by name: set \
+                 `port` if other services connect to it";
             self.report.note(Weight::ToDo, &path, at, text);
         }
         if !deploy.lines.is_empty() {
@@ -99,7 +99,7 @@ impl Converter<'_> {
         }
         if is_job {
             for key in table.retain(|key| !NOT_OF_JOBS.contains(&key)) {
-                let text = format!("a job has no `{key}`: it ends by itself");
+                let text = format!("a job cannot have `{key}`: it runs to completion");
                 self.report.note(Weight::Changed, &path, at, text);
             }
         }
@@ -133,8 +133,8 @@ impl Converter<'_> {
             }
             let image = image.unwrap_or_else(|| format!("{}-{name}", self.project));
             table.set_with("image", Item::text(&image), format!("Built by: docker compose build {name}"));
-            let text = "Orca runs images and does not build them yet: run `docker compose build`. With several nodes, push what it \
-                        builds to a registry";
+            let text = "Orca does not build images yet: run `docker compose build`. With several nodes, push \
+                 the images to a registry";
             self.report.note(Weight::ToDo, &fields.key("build"), entry.key_at, text);
             return Some(image);
         }
@@ -142,7 +142,7 @@ impl Converter<'_> {
             table.set("image", Item::text(image));
         } else if let Some(provider) = fields.take("provider") {
             let why = Section::Service.key("provider").map_or("", |key| key.remark);
-            self.report.note(Weight::ToDo, &fields.key("provider"), provider.key_at, format!("left out: {why}"));
+            self.report.note(Weight::ToDo, &fields.key("provider"), provider.key_at, format!("not imported: {why}"));
         } else {
             // The rest may say why.
             let message = format!("`{}` has no `image` and no `build`", printable(name));
@@ -198,7 +198,7 @@ impl Converter<'_> {
                 let shown = printable(&path);
                 let (weight, text) = match is_required {
                     true => (Weight::ToDo, format!("{shown} does not exist yet; `orca deploy` reads it")),
-                    false => (Weight::Changed, format!("{shown} is optional and does not exist: it is left out")),
+                    false => (Weight::Changed, format!("{shown} is skipped: it is optional and does not exist")),
                 };
                 self.report.note(weight, key, item.at, text);
                 if !is_required {
@@ -212,8 +212,8 @@ impl Converter<'_> {
                 paths.push(written(&path));
             } else {
                 let text = format!(
-                    "the variables of {} are written to `env`, because secrets seem to be among them: `orca deploy` reads no \
-                     such file",
+                    "the variables of {} are copied to `env`, because some look like secrets and \
+                         `orca deploy` rejects such a file",
                     printable(&path)
                 );
                 self.report.note(Weight::Changed, key, item.at, text);

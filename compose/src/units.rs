@@ -1,4 +1,4 @@
-//! Sizes and times as Compose writes them.
+//! Parses Compose sizes and durations.
 
 use crate::write::Item;
 

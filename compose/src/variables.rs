@@ -1,4 +1,4 @@
-//! Variables of a Compose file: `${TAG:-latest}` in its values, and the `.env` files that set them.
+//! Compose variable substitution, such as `${TAG:-latest}`, and the `.env` files that provide the values.
 
 use std::collections::BTreeMap;
 
@@ -47,11 +47,11 @@ impl Variables<'_> {
 
     fn parts(&mut self, text: &str, at: At, depth: usize) -> Result<Vec<Part>, Fault> {
         let wrong = |what: &str| {
-            let message = format!("`{}` is not a reference to a variable", printable(what));
+            let message = format!("`{}` is not a valid variable reference", printable(what));
             Fault::new(at, Kind::Value, message, Some("write `${NAME}`, or `$$` for a literal `$`"))
         };
         if depth > NESTING_MAX {
-            return Err(Fault::new(at, Kind::Size, "too many references within each other", None));
+            return Err(Fault::new(at, Kind::Size, "variable references are nested too deeply", None));
         }
         let mut parts = Vec::new();
         let mut literal = String::new();
@@ -91,7 +91,7 @@ impl Variables<'_> {
         };
         self.expanded_bytes += parts.iter().map(bytes).sum::<usize>();
         if self.expanded_bytes > EXPANDED_BYTES_MAX {
-            return Err(Fault::new(at, Kind::Size, "with the values of all variables, this file is too large", None));
+            return Err(Fault::new(at, Kind::Size, "this file is too large after variable substitution", None));
         }
         Ok(parts)
     }
@@ -286,7 +286,7 @@ mod tests {
             "the variable `NONE` is not set: put it into .env"
         );
         for wrong in ["${A", "$", "a $ b", "${}", "${A:}", "${A!}", "$?", "${1}"] {
-            assert!(filled(wrong).unwrap_err().contains("is not a reference"), "{wrong}");
+            assert!(filled(wrong).unwrap_err().contains("is not a valid variable reference"), "{wrong}");
         }
     }
 

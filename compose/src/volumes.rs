@@ -1,4 +1,4 @@
-//! What is mounted into a container: volumes, directories of the server, files of the project, configs and secrets.
+//! Converts mounts: volumes, host directories, project files, configs and secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -121,7 +121,7 @@ impl Mounts<'_> {
             if is_bound && option("device").starts_with('/') {
                 storage = Storage::Host(option("device"));
             } else {
-                let text = "not carried over: mount this storage on the server, and name its directory with `host`";
+                let text = "not imported: mount this storage on the host, and specify its directory with `host`";
                 report.note(Weight::ToDo, &fields.key("driver_opts"), options.key_at, text);
             }
         }
@@ -236,7 +236,7 @@ impl Mounts<'_> {
                     let ours = crate::label(name);
                     let is_same = |known: &str| known.replace('_', "-") == ours.replace('_', "-");
                     if self.used.iter().any(|(other, known)| other != docker && is_same(known)) {
-                        let message = format!("two volumes would both be called `{ours}`");
+                        let message = format!("two volumes would both be named `{ours}`");
                         return into.report.fault(into.at, Kind::Conflict, message, Some("rename one of them"));
                     }
                     self.used.insert(docker.clone(), ours.clone());
@@ -244,13 +244,13 @@ impl Mounts<'_> {
                 }
                 None => {
                     let message = format!("there is no volume `{}` in this file", printable(name));
-                    let hint = "add it to `volumes` at the end of the file, or write `./` in front of a path";
+                    let hint = "add it to the top-level `volumes`, or prefix a path with `./`";
                     return into.report.fault(into.at, Kind::Missing, message, Some(hint));
                 }
             },
             None => {
                 let ours = crate::label(&format!("{}{}", into.name, target.replace(['/', '.'], "-")));
-                let text = format!("this volume had no name; it is now `{ours}`, and keeps its data when you deploy");
+                let text = format!("this anonymous volume is now named `{ours}`, and keeps its data across deploys");
                 into.report.note(Weight::Changed, into.key, into.at, text);
                 ours
             }
@@ -284,8 +284,8 @@ impl Mounts<'_> {
             );
         }
         if !read_only {
-            let text =
-                "the container cannot change this file here: if it does, mount its directory with `host`, or a volume";
+            let text = "this file is mounted read-only: if the container modifies it, mount its \
+                     directory with `host`, or use a volume";
             into.report.note(Weight::Changed, into.key, into.at, text);
         }
         let mut file = Table::default();
@@ -298,8 +298,8 @@ impl Mounts<'_> {
     }
 
     fn host(&mut self, host: String, target: String, read_only: bool, into: &mut Service<'_>) {
-        let text = "a directory of the server: it exists on that node only, so with several nodes write \
-                    `[service.placement] node = \"…\"`; or make it a volume with a `name`, and copy the data";
+        let text = "a host directory exists on only one node: with several nodes, set `[service.placement] \
+             node = \"…\"`, or use a named volume and copy the data";
         // Every server has these.
         if !["/etc/", "/run/", "/var/run/", "/dev/", "/proc/", "/sys/"].iter().any(|common| host.starts_with(common)) {
             into.report.note(Weight::Changed, into.key, into.at, text);
@@ -337,9 +337,8 @@ impl Mounts<'_> {
                         let mut fields = Fields::of(item, Section::FileMount, &key, report);
                         let source = fields.word("source", report);
                         let target = fields.word("target", report);
-                        let user = fields.parse("uid", report, "the number of a user", |text| text.parse::<u32>().ok());
-                        let group =
-                            fields.parse("gid", report, "the number of a group", |text| text.parse::<u32>().ok());
+                        let user = fields.parse("uid", report, "a numeric user ID", |text| text.parse::<u32>().ok());
+                        let group = fields.parse("gid", report, "a numeric group ID", |text| text.parse::<u32>().ok());
                         let mode = fields.parse("mode", report, "a mode such as 0440", mode);
                         fields.finish(report);
                         let owner = user.or(group).map(|_| format!("{}:{}", user.unwrap_or(0), group.unwrap_or(0)));
@@ -348,8 +347,8 @@ impl Mounts<'_> {
                 };
                 let known = if name == "configs" { &self.configs } else { &self.secrets };
                 let Some(content) = source.as_ref().and_then(|source| known.get(source)) else {
-                    let message = format!("there is none of this name in `{name}` of the file");
-                    report.fault(item.at, Kind::Missing, message, Some("add it there"));
+                    let message = format!("this name is not defined in the top-level `{name}`");
+                    report.fault(item.at, Kind::Missing, message, Some("define it there"));
                     continue;
                 };
                 let source = source.unwrap_or_default();
@@ -436,12 +435,12 @@ fn long(item: &Node, key: &str, report: &mut Report) -> Option<Mount> {
         ("volume", source) => MountKind::Volume(source),
         ("bind", Some(source)) => MountKind::Bind(source),
         ("bind", None) => {
-            report.fault(item.at, Kind::Missing, "this volume has no `source`", Some("add the path on the server"));
+            report.fault(item.at, Kind::Missing, "this volume has no `source`", Some("add the host path"));
             return None;
         }
         ("tmpfs", _) => MountKind::Tmpfs(options),
         (other, _) => {
-            let text = format!("a volume of the type `{}` does not exist here", printable(other));
+            let text = format!("volumes of type `{}` are not supported", printable(other));
             report.note(Weight::ToDo, key, item.at, text);
             return None;
         }

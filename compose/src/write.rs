@@ -1,5 +1,5 @@
-//! service.toml as people would write it: short things on one line, in the order of docs/service.toml, and a remark
-//! above a line where something was decided that they may want to change.
+//! Formats service.toml: short values inline, keys in the order of docs/service.toml, and a comment above each value
+//! that the user may want to change.
 
 use std::fmt::{self, Write as _};
 

@@ -1,5 +1,5 @@
-//! YAML as a tree in which each part knows its place. The parser gives events; what anchors and merge keys mean, and
-//! what is too much, is decided here: a hostile file of some lines could otherwise ask for more memory than there is.
+//! Builds a YAML tree with source positions from parser events. Anchors, merge keys and size limits are handled here,
+//! because a short malicious file could otherwise exhaust memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,7 +126,7 @@ impl Node {
     pub fn kind(&self) -> &'static str {
         match &self.value {
             Value::Null => "nothing",
-            Value::Text(_) => "a text",
+            Value::Text(_) => "a string",
             Value::List(_) => "a list",
             Value::Map(_) => "a mapping",
         }
@@ -138,7 +138,7 @@ pub fn parse(text: &str, file: usize) -> Result<Vec<Node>, Fault> {
     let here = |start, end| At { file, start, end };
     if text.len() > FILE_BYTES_MAX {
         let message = format!("the file has {} bytes; the limit is {FILE_BYTES_MAX}", text.len());
-        return Err(Fault::new(here(0, 0), Kind::Size, message, Some("is this the right file?")));
+        return Err(Fault::new(here(0, 0), Kind::Size, message, Some("check that this is the right file")));
     }
     // The parser counts characters, everybody else bytes.
     let offsets: Vec<usize> = text.char_indices().map(|(at, _)| at).chain([text.len()]).collect();
@@ -164,13 +164,13 @@ pub fn parse(text: &str, file: usize) -> Result<Vec<Node>, Fault> {
 /// The parser's message, and what to do about the mistakes that people make most.
 fn syntax(message: &str, rest: &str) -> (String, Option<&'static str>) {
     let hint = if rest.starts_with('\t') || message.contains("tab") {
-        Some("indent with spaces: YAML does not allow tabs there")
+        Some("indent with spaces: YAML does not allow tabs for indentation")
     } else if message.contains("mapping values are not allowed") {
-        Some("is the line indented correctly? A value with `: ` in it needs quotes")
+        Some("check the indentation; a value that contains `: ` must be quoted")
     } else {
         None
     };
-    (format!("this is not YAML: {message}"), hint)
+    (format!("invalid YAML: {message}"), hint)
 }
 
 /// A list or mapping that is not closed yet.
@@ -232,8 +232,8 @@ impl Tree {
             }
             Event::Alias(id) => {
                 let Some(Anchored { node, bytes, height }) = self.anchors.get(&id) else {
-                    let message = "this refers to a part of the file that it is in";
-                    return Err(Fault::new(at, Kind::Value, message, Some("name another anchor")));
+                    let message = "this alias refers to a node that contains it";
+                    return Err(Fault::new(at, Kind::Value, message, Some("refer to another anchor")));
                 };
                 let (bytes, height, node) = (*bytes, *height, node.clone());
                 self.grow(bytes, at)?;
@@ -265,8 +265,13 @@ impl Tree {
     fn grow(&mut self, bytes: usize, at: At) -> Result<(), Fault> {
         self.bytes += bytes;
         if self.bytes + self.copied > EXPANDED_BYTES_MAX {
-            let message = "with every alias (`*name`) replaced by what it stands for, this file is too large";
-            return Err(Fault::new(at, Kind::Size, message, Some("a Compose file needs few aliases; is this one?")));
+            let message = "this file is too large after expanding its aliases (`*name`)";
+            return Err(Fault::new(
+                at,
+                Kind::Size,
+                message,
+                Some("check that this is a Compose file; they rarely need many aliases"),
+            ));
         }
         Ok(())
     }
@@ -304,7 +309,7 @@ impl Tree {
                         Value::Null => String::new(),
                         Value::Text(text) => text.flat(),
                         Value::List(_) | Value::Map(_) => {
-                            let message = format!("a key must be a text, not {}", node.kind());
+                            let message = format!("a key must be a string, not {}", node.kind());
                             return Err(Fault::new(node.at, Kind::Type, message, None));
                         }
                     };
@@ -315,7 +320,7 @@ impl Tree {
                     Value::List(items) => merged.extend(items),
                     Value::Null => {}
                     Value::Text(_) => {
-                        let hint = "write `<<: *name`, with the anchor `&name` at the mapping";
+                        let hint = "write `<<: *name`, and put the anchor `&name` on the mapping";
                         return Err(Fault::new(node.at, Kind::Type, "only a mapping can be merged", Some(hint)));
                     }
                 },
@@ -333,7 +338,7 @@ impl Tree {
 }
 
 fn too_deep(at: At) -> Fault {
-    Fault::new(at, Kind::Size, format!("nested more than {NESTING_MAX} levels deep"), Some("is the indentation right?"))
+    Fault::new(at, Kind::Size, format!("nested more than {NESTING_MAX} levels deep"), Some("check the indentation"))
 }
 
 /// Keys of the mapping itself win; of merged mappings, the first that has the key.

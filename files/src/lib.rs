@@ -1,8 +1,9 @@
-//! The directory that projects are written in: its files found, read, checked all at once, and with the modules that they
-//! name. `orca deploy` and a push to a repository read the same directory in the same way.
+//! Finds, reads and validates the files of a project directory, including the modules that they refer to. `orca deploy`
+//! and GitOps deploys read a directory in the same way.
 //!
-//! What a person deploys from their own machine may name any file of it. A repository may not: whoever can push to it would
-//! read the server's files. So its reader gives a [root](Rules::within), and nothing outside it is opened.
+//! A local deploy may refer to any file on the user's machine. A repository may not, because anyone with push access
+//! could then read the server's files. Its reader therefore sets a [root](Rules::within), outside which nothing is
+//! opened.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,14 +21,14 @@ pub const SERVICE_FILE: &str = "service.toml";
 pub const CLUSTER_FILE: &str = "cluster.toml";
 const SERVICES_DIRECTORY: &str = "services";
 
-/// The files that there are.
+/// The configuration files that were found.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Found {
     pub services: Vec<PathBuf>,
     pub settings: Option<PathBuf>,
 }
 
-/// What the files say.
+/// The parsed contents of the configuration files.
 #[derive(Debug)]
 pub struct Written {
     pub projects: Vec<Project>,
@@ -76,7 +77,7 @@ impl Fault {
 pub fn unreadable(path: &Path, error: &io::Error) -> Fault {
     Fault::new(format!("{} cannot be read", path.display()))
         .why(error.to_string())
-        .fix("name a service.toml, or a directory with one; `orca init` starts a new one")
+        .fix("specify a service.toml or a directory that contains one; `orca init` creates a new one")
 }
 
 /// A lone project, or one in each directory below `services`, with the cluster's settings.
@@ -189,12 +190,12 @@ impl Rules<'_> {
     pub fn beside(&self, file: &SourceFile, path: &str) -> Result<String, NotRead> {
         match self.text(&Path::new(&file.name).parent().unwrap_or(Path::new(".")).join(path)) {
             Ok(text) if text.len() > FILE_BYTES_MAX => {
-                Err(NotRead::Failed(format!("it has more than {FILE_BYTES_MAX} bytes")))
+                Err(NotRead::Failed(format!("it is larger than {FILE_BYTES_MAX} bytes")))
             }
             Ok(text) => Ok(text),
             Err(error) => Err(match error.kind() {
                 io::ErrorKind::NotFound => NotRead::Absent,
-                io::ErrorKind::InvalidData => NotRead::Failed("it is not text in UTF-8".to_owned()),
+                io::ErrorKind::InvalidData => NotRead::Failed("it is not valid UTF-8".to_owned()),
                 _ => NotRead::Failed(error.to_string()),
             }),
         }
@@ -212,7 +213,7 @@ impl Rules<'_> {
             let path = file.parent().unwrap_or(Path::new(".")).join(&module.path);
             let name = format!("the module of `{}`, {},", service.name, path.display());
             let failed = |error: io::Error| {
-                let fix = "build it, or correct `module`; the path is relative to the file that names it";
+                let fix = "build it, or correct `module`; the path is relative to the file that refers to it";
                 Fault::new(format!("{name} cannot be read")).why(error.to_string()).fix(fix)
             };
             let mut bytes = Vec::new();
@@ -221,7 +222,7 @@ impl Rules<'_> {
             if bytes.len() as u64 > MODULE_BYTES_MAX {
                 let fix =
                     "build it for release (`cargo build --release`), and strip it; large data belongs in a volume";
-                let message = format!("{name} is larger than {} MiB, the limit", MODULE_BYTES_MAX >> 20);
+                let message = format!("{name} exceeds the limit of {} MiB", MODULE_BYTES_MAX >> 20);
                 return Err(Fault::new(message).fix(fix));
             }
             // What is WebAssembly of another kind is refused by its node, with the same words.

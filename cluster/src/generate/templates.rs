@@ -1,5 +1,4 @@
-//! The files that `orca init` writes and `orca generate` starts from. Each is a project that the parser accepts; a test of the
-//! command line sees to that.
+//! The templates for `orca init` and `orca generate`. A CLI test checks that the parser accepts each of them.
 
 pub const JOB: &str = include_str!("job.toml");
 pub const MONGODB: &str = include_str!("mongodb.toml");

@@ -1,5 +1,5 @@
-//! When a job runs, in words: "every weekday at 9 am", "every 15 minutes", or as cron has it. Each piece is read by itself, and
-//! what they say together becomes five fields.
+//! Parses a job schedule from phrases such as "every weekday at 9 am" or "every 15 minutes", or from cron syntax. Each
+//! phrase is parsed separately, and the results are combined into the five cron fields.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Takes a description apart: the things to run, and what is said of each. Words belong to the thing that is named before
-//! them, or to the first; a number right in front of a thing says how many of it.
+//! Parses a description into services and their attributes. An attribute applies to the preceding service, or to the
+//! first one if none precedes it. A number directly before a service is its replica count.
 
 use super::number::number;
 use super::when::{self, When};
@@ -22,7 +22,7 @@ pub enum Kind {
     Web,
 }
 
-/// How programs reach it.
+/// How other services connect to a service.
 #[derive(Debug, Clone, Copy)]
 pub struct Address {
     pub service: &'static str,
@@ -370,7 +370,7 @@ impl Part {
                 }
             }
             None if self.kind.is_program() || self.kind == Kind::Static => {
-                notes.push(format!("put your own image in place of the `image` of {name}"));
+                notes.push(format!("replace the `image` of {name} with your own image"));
             }
             None => {}
         }
@@ -397,8 +397,9 @@ impl Part {
                 None => {
                     text.remove("schedule");
                     notes.push(format!(
-                        "{name} runs only when `orca job run {name}` asks for it: to run it regularly, give it a \
-                         `schedule` of five fields, in UTC: minute, hour, day, month, weekday"
+                        "{name} runs only when started with `orca job run {name}`: to run it \
+                             regularly, add a `schedule` with five fields, in UTC: minute, hour, day, \
+                             month, weekday"
                     ));
                 }
             }
@@ -406,16 +407,16 @@ impl Part {
         match self.strategy {
             Some(strategy) if self.volume.is_none() => text.set_in("deploy", "strategy", &quoted(strategy)),
             Some(strategy) => {
-                notes.push(format!("{name} cannot be deployed {strategy}: only one replica can use its volume"))
+                notes.push(format!("{name} cannot use the {strategy} strategy: only one replica can use its volume"))
             }
             None => {}
         }
         // Of a job one runs at a time.
         if let Some(replicas) = self.replicas.filter(|_| self.kind != Kind::Job) {
             match self.kind.keeps_data() || self.volume.is_some() {
-                true if replicas > 1 => notes.push(format!(
-                    "{name} has one replica, not {replicas}: two programs cannot share the files of one volume"
-                )),
+                true if replicas > 1 => {
+                    notes.push(format!("{name} has one replica, not {replicas}: two processes cannot share one volume"))
+                }
                 _ => text.set("replicas", &replicas.to_string()),
             }
         }
@@ -425,12 +426,15 @@ impl Part {
                     text.set("replicas", "1");
                 }
                 text.add_volume(&format!("{name}-data"), "/data");
-                notes.push(format!("the volume of {name} is at /data: change `path` to where it keeps its files"));
+                notes.push(format!(
+                    "the volume of {name} is mounted at /data: change `path` to the application's \
+                     data directory"
+                ));
             }
             if let Some(size) = size {
                 notes.push(format!(
-                    "the volume of {name} has no fixed size, so {size} is not in the file: it can use what its node's disk \
-                     has free"
+                    "the volume of {name} has no size limit, so {size} was omitted: it can use \
+                         all free disk space on its node"
                 ));
             }
         }
@@ -785,7 +789,7 @@ impl Reader {
         }
         self.unknown.extend(self.before.domain.take());
         if self.before.when.is_said() {
-            self.unknown.push("when it runs".to_owned());
+            self.unknown.push("the schedule".to_owned());
         }
         // Two parts with the same route cannot be told apart.
         let mut paths = Vec::new();

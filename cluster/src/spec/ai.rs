@@ -1,5 +1,4 @@
-//! `[ai]` in cluster.toml: the language model that may put answers into prose. Without it `orca ask` and `orca generate`
-//! answer by themselves.
+//! `[ai]` in cluster.toml: an optional language model. Without it, `orca ask` and `orca generate` use built-in rules.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,8 +18,8 @@ pub struct Ai {
 
 impl Ai {
     pub const ENDPOINT_HINT: &str = "for example \"https://models.example.com/v1\"";
-    pub const MODEL_HINT: &str = "write the model's name as its provider does";
-    pub const NO_REFERENCE: &str = "write a reference to a secret here, never the key itself";
+    pub const MODEL_HINT: &str = "use the model name that the provider specifies";
+    pub const NO_REFERENCE: &str = "use a secret reference here, not the key itself";
     pub const KEY_HINT: &str = "write \"${secrets.AI_KEY}\"";
 
     /// Where questions go.
@@ -33,10 +32,10 @@ impl Ai {
     pub fn faults(&self) -> Vec<(&'static str, &'static str, &'static str)> {
         let mut faults = Vec::new();
         if !is_address(&self.endpoint) {
-            faults.push(("ai.endpoint", "this is not an http:// or https:// address", Ai::ENDPOINT_HINT));
+            faults.push(("ai.endpoint", "this is not an http:// or https:// URL", Ai::ENDPOINT_HINT));
         }
         if self.model.trim().is_empty() {
-            faults.push(("ai.model", "this names no model", Ai::MODEL_HINT));
+            faults.push(("ai.model", "the model name is empty", Ai::MODEL_HINT));
         }
         if self.key.as_ref().is_some_and(|key| key.as_secret().is_none()) {
             faults.push(("ai.key", Ai::NO_REFERENCE, Ai::KEY_HINT));

@@ -1,5 +1,5 @@
-//! `[backup]` of `cluster.toml`: where backups go, when, and what is kept of them; and `[service.backup]`, what a service
-//! does before its volumes are read.
+//! Backup configuration: the repository, schedule and retention in `[backup]` of cluster.toml, and the per-service
+//! preparation in `[service.backup]`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::template::Template;
 use super::{Service, Volume, VolumeSource};
 
-/// Only an administrator sets it, so a repository may be anywhere.
+/// The cluster's backup settings. Only an administrator can set them, so the repository location is unrestricted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupSettings {
     pub repository: Repository,
@@ -38,7 +38,7 @@ pub struct BackupSettings {
     pub pause: Option<Duration>,
 }
 
-/// Where a restic repository is, written as `restic` takes it.
+/// The location of a restic repository, in `restic` syntax.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Repository {
@@ -55,15 +55,16 @@ pub enum Repository {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RepositoryError {
-    #[error("`{0}` is neither an absolute path nor begins with `s3:`")]
+    #[error("`{0}` must be an absolute path or start with `s3:`")]
     Unknown(String),
-    #[error("`{0}` names no bucket")]
+    #[error("`{0}` does not specify a bucket")]
     NoBucket(String),
-    #[error("`{0}` contains characters that an address cannot have")]
+    #[error("`{0}` contains characters that are not allowed in a URL")]
     Character(String),
 }
 
-/// How many snapshots of each volume stay, as `restic forget` counts them: the newest of each of so many days, weeks, …
+/// Snapshot retention per volume, as in `restic forget`: the newest snapshot of each of the last N days, weeks and so
+/// on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Keep {

@@ -1,6 +1,6 @@
-//! What a difference between two specifications of a service means. Templates are compared as they are written, so a
-//! rotated secret is no difference. Both sides are taken apart without `..`: a new field does not compile until someone
-//! has said here what changing it asks for.
+//! Compares two specifications of a service and classifies the effect of each difference. Templates are compared
+//! unexpanded, so rotating a secret is not a change. Specifications are destructured without `..`, so a new field does
+//! not compile until its effect is defined here.
 
 mod backup;
 mod container;
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::resource::{Memory, Resources};
 
-/// How far a difference reaches, from nothing that is running to everything.
+/// The impact of a difference, ordered from least to most disruptive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Effect {
@@ -37,7 +37,7 @@ pub enum Effect {
     Replace,
 }
 
-/// One difference, as a person would say it. Values of variables are never part of it.
+/// A human-readable description of one difference. It never includes the values of variables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
     pub effect: Effect,
@@ -72,15 +72,15 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
     change.compare(Effect::Remember, "log level", &old.log_level, log_level, |level| or_none(level.as_deref()));
     change.compare(Effect::Remember, "acme_email", &old.acme_email, acme_email, |email| or_none(email.as_deref()));
     match (&old.acme_email, acme_email) {
-        (None, Some(_)) => change.note(Effect::Remember, "certificates are ordered from now on"),
-        (Some(_), None) => change.note(Effect::Remember, "no certificate is ordered or renewed any more"),
+        (None, Some(_)) => change.note(Effect::Remember, "certificate issuance is enabled"),
+        (Some(_), None) => change.note(Effect::Remember, "certificate issuance and renewal are disabled"),
         (None, None) | (Some(_), Some(_)) => {}
     }
     change.compare(Effect::Remember, "acme_directory", &old.acme_directory, acme_directory, |url| {
         url.clone().unwrap_or_else(|| "Let's Encrypt".to_owned())
     });
     if old.acme_directory() != new.acme_directory() && old.acme_email.is_some() && acme_email.is_some() {
-        change.note(Effect::Remember, "every certificate is ordered anew");
+        change.note(Effect::Remember, "all certificates will be reissued");
     }
     change.compare_sets(Effect::Remember, "allow_host", &old.allow_host, allow_host);
     change.compare_sets(Effect::Remember, "allow_outbound", &old.allow_outbound, allow_outbound);
@@ -95,14 +95,14 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
             (gitops.branch.clone(), gitops.path.clone(), gitops.interval_secs, gitops.credential.clone())
         };
         if rest(&old) != rest(&new) {
-            change.note(Effect::Remember, "what [gitops] follows, or how often");
+            change.note(Effect::Remember, "[gitops] source or polling interval");
         }
     }
     change.compare(Effect::Remember, "[ai]", &old.ai, ai, |ai| {
         ai.as_ref().map_or_else(|| "none".to_owned(), |ai| format!("{} at {}", ai.model, ai.endpoint))
     });
     let index = |update: &Option<Update>| or_none(update.as_ref().map(|update| update.index.as_str()));
-    change.compare(Effect::Remember, "index of releases", &old.update, update, index);
+    change.compare(Effect::Remember, "release index", &old.update, update, index);
     backup::change(&mut change, old.backup.as_ref(), backup.as_ref());
     let none = Observability::default();
     let [before, after] = [&old.observability, observability].map(|one| one.as_deref().unwrap_or(&none));
@@ -112,7 +112,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
     change.compare(Effect::Remember, "loki_endpoint", &before.loki_endpoint, &after.loki_endpoint, |to| {
         or_none(to.as_deref())
     });
-    change.compare_maps(Effect::Remember, "header of collectors", &before.headers, &after.headers);
+    change.compare_maps(Effect::Remember, "collector header", &before.headers, &after.headers);
     let receivers = |all: &[Notify]| all.iter().map(|one| (one.to.key(), one.clone())).collect::<BTreeMap<_, _>>();
     let (before, after) = (receivers(&old.notify), receivers(notify));
     for key in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
@@ -128,7 +128,7 @@ pub fn settings(old: &Settings, new: &Settings) -> Vec<String> {
     let (old, new) = (old.service_cidr(), new.service_cidr());
     if old != new {
         change.compare(Effect::Remember, "service_cidr", &old, &new, ToString::to_string);
-        change.note(Effect::Remember, "containers that run now find services of other nodes after `orca restart`");
+        change.note(Effect::Remember, "running containers need `orca restart` to resolve services on other nodes");
     }
     change.describe()
 }
@@ -237,7 +237,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
     let mut change = Change::default();
     source_change(&mut change, &old.source, source);
     change.compare(Effect::Replace, "command", &old.command, command, |command| match command.as_slice() {
-        [] => "the image's own".to_owned(),
+        [] => "image default".to_owned(),
         words => words.join(" "),
     });
     let [old_port, new_port] = [old, new].map(|service| service.listens_on().map(|(port, _)| port));
@@ -280,15 +280,15 @@ pub fn change(old: &Service, new: &Service) -> Change {
     registry_change(&mut change, old.registry.as_ref(), registry.as_ref());
     let HostAccess { privileged, network } = host;
     change.compare(Effect::Replace, "privileged", &old.host.privileged, privileged, bool::to_string);
-    change.compare(Effect::Replace, "network of the host", &old.host.network, network, bool::to_string);
+    change.compare(Effect::Replace, "host network", &old.host.network, network, bool::to_string);
     change.compare(Effect::Replace, "init", &old.init, init, |init| match init {
         Some(init) => init.to_string(),
-        None => "as the image needs it".to_owned(),
+        None => "automatic".to_owned(),
     });
     container::change(&mut change, &old.container, new_container);
     release_change(&mut change, old.release.as_ref(), release.as_ref());
     job_change(&mut change, old.job.as_ref(), job.as_ref());
-    change.compare_maps(Effect::Remember, "condition of", &old.conditions, conditions);
+    change.compare_maps(Effect::Remember, "dependency condition for", &old.conditions, conditions);
     backup::service(&mut change, old, volumes, backup.as_ref());
     change
 }
@@ -299,7 +299,7 @@ fn release_change(change: &mut Change, old: Option<&Release>, new: Option<&Relea
     let effect = if new.is_some() { Effect::Replace } else { Effect::Remember };
     change.compare(effect, "release command", &command(old), &command(new), or_none);
     if let (Some(Release { command: _, timeout: old }), Some(Release { command: _, timeout: new })) = (old, new) {
-        change.compare(Effect::Remember, "timeout of the release command", old, new, |span| format!("{span:?}"));
+        change.compare(Effect::Remember, "release command timeout", old, new, |span| format!("{span:?}"));
     }
 }
 
@@ -323,7 +323,7 @@ fn source_change(change: &mut Change, old: &Source, new: &Source) {
         (Source::Module(old), Source::Module(new)) => {
             let Module { path, digest } = new;
             if old.digest != *digest {
-                change.note(Effect::Replace, format!("module {path} has other content"));
+                change.note(Effect::Replace, format!("module {path} content changed"));
             }
             // The same bytes from another place are the same module.
             change.compare(Effect::Remember, "module", &old.path, path, String::clone);
@@ -384,7 +384,7 @@ fn volumes_change(change: &mut Change, old: &[Volume], new: &[Volume]) {
             let Volume { source, path, backup: _, read_only: _ } = volume;
             match source {
                 VolumeSource::Named(name) => format!("{name} at {path}"),
-                VolumeSource::Host(host) => format!("of the host, {host}, at {path}"),
+                VolumeSource::Host(host) => format!("host path {host} at {path}"),
             }
         };
         volumes.into_values().map(|volume| (name(&volume), volume)).collect()
@@ -398,9 +398,9 @@ fn limits_change(change: &mut Change, old: &Service, new: &ModuleLimits) {
         return;
     }
     let ModuleLimits { memory, timeout, concurrency, outbound, host } = new;
-    change.compare(Effect::Replace, "memory of an instance", &old.limits.memory, memory, ToString::to_string);
-    change.compare(Effect::Replace, "time of a request", &old.limits.timeout, timeout, |span| format!("{span:?}"));
-    change.compare(Effect::Replace, "requests at once", &old.limits.concurrency, concurrency, u32::to_string);
+    change.compare(Effect::Replace, "instance memory", &old.limits.memory, memory, ToString::to_string);
+    change.compare(Effect::Replace, "request timeout", &old.limits.timeout, timeout, |span| format!("{span:?}"));
+    change.compare(Effect::Replace, "concurrent requests", &old.limits.concurrency, concurrency, u32::to_string);
     change.compare_sets(Effect::Replace, "outbound host", &old.limits.outbound, outbound);
     change.compare(Effect::Replace, "max_resources", &old.limits.host.resources, &host.resources, u32::to_string);
     for ((key, before), (_, after)) in old.limits.host.sizes().into_iter().zip(host.sizes()) {
@@ -431,8 +431,8 @@ fn host_change(change: &mut Change, old: &Service, new: &Service) {
     };
     if is_named(old) && is_named(new) {
         let host = |service: &Service| service.probe_host().map(str::to_owned);
-        change.compare(Effect::Reprobe, "probes' host", &host(old), &host(new), |host| {
-            host.clone().unwrap_or_else(|| "its address".to_owned())
+        change.compare(Effect::Reprobe, "probe host", &host(old), &host(new), |host| {
+            host.clone().unwrap_or_else(|| "replica address".to_owned())
         });
     }
 }
@@ -477,6 +477,6 @@ fn check_text(check: &Check) -> String {
         Check::Tcp => "tcp".to_owned(),
         Check::Exec(command) => format!("exec {}", command.join(" ")),
         Check::Grpc => "grpc".to_owned(),
-        Check::OfImage => "HEALTHCHECK of the image".to_owned(),
+        Check::OfImage => "image HEALTHCHECK".to_owned(),
     }
 }

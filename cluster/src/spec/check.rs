@@ -91,7 +91,7 @@ const ROUTE_KEYS: [&str; 5] = ["domain", "domains", "routes", "triggers", "modul
 /// Where secrets appear as files.
 const SECRETS_PATH: &str = "/run/secrets";
 
-/// Something about a service or a project that cannot be.
+/// A validation error in a service, a project or the cluster settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{at}: {message}")]
 pub struct Fault {
@@ -105,7 +105,7 @@ pub struct Fault {
     pub given: Vec<Place>,
 }
 
-/// What sort of mistake it is, for programs.
+/// The machine-readable category of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
@@ -125,7 +125,7 @@ pub enum Kind {
     Unsupported,
 }
 
-/// Where something stands, by the keys people write: `deploy.strategy`, `volume[0].path`.
+/// The path of a key as written in a file: `deploy.strategy`, `volume[0].path`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Place(Vec<Step>);
 
@@ -331,7 +331,7 @@ pub fn service(service: &Service) -> Vec<Fault> {
     if let Some(main) = main_domain
         && !service.routes.iter().any(|route| matches!(&route.host, Host::Exact(name) if name == main))
     {
-        faults.push("domain", format!("`{main}` is not one of its domains"));
+        faults.push("domain", format!("`{main}` is not one of the service's domains"));
     }
     faults.env(env, service.is_module());
     faults.resources(resources, limits, service.is_module());
@@ -341,9 +341,9 @@ pub fn service(service: &Service) -> Vec<Fault> {
         }
     }
     if depends_on.contains(name) {
-        faults.add("depends_on", format!("`{name}` cannot start after itself"));
+        faults.add("depends_on", format!("`{name}` cannot depend on itself"));
     }
-    faults.at_most("depends_on", depends_on.len(), DEPENDENCIES_MAX, "services to start after");
+    faults.at_most("depends_on", depends_on.len(), DEPENDENCIES_MAX, "dependencies");
     faults.deploy(service, deploy);
     faults.placement(placement);
     faults.volumes(volumes, *secrets_as);

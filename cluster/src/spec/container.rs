@@ -1,5 +1,5 @@
-//! How a container is made, besides its image and command: the keys that people bring from Compose, each with Compose's
-//! meaning. What is not said is as the image or the engine has it.
+//! Container options other than the image and command. The keys have the same meaning as in Compose. Unset options take
+//! the default of the image or the engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -69,7 +69,7 @@ pub enum PullPolicy {
     Never,
 }
 
-/// How much of its output a replica keeps on its node.
+/// Log retention for a replica on its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
     pub max_size: Memory,
@@ -106,7 +106,7 @@ impl File {
     }
 }
 
-/// By number: the node does not know the names of the image.
+/// A numeric user and group, because the node cannot resolve the image's user names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Owner {
     pub user: u32,
@@ -114,7 +114,7 @@ pub struct Owner {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("an owner is the number of a user and of a group")]
+#[error("an owner must be a numeric user ID and group ID")]
 pub struct OwnerError;
 
 impl FromStr for Owner {

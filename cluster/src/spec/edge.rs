@@ -1,6 +1,6 @@
-//! What the proxy does with a service's requests besides passing them on. All of it is optional, and none of it concerns
-//! the replicas: changing it changes the tables, and replaces nothing. If the same deploy replaces the replicas for another
-//! reason, the old ones keep their `protocol` and the keys of [`Rewrite`](crate::route::Rewrite).
+//! Optional per-service proxy settings. Changing them updates the routing tables and replaces no replicas. If the same
+//! deploy replaces the replicas for another reason, the old ones keep their `protocol` and the keys of
+//! [`Rewrite`](crate::route::Rewrite).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -59,7 +59,7 @@ pub enum Protocol {
     H2c,
 }
 
-/// Where the certificate for its domains comes from.
+/// The source of the certificate for a service's domains.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Tls {
@@ -102,7 +102,7 @@ pub struct Headers {
     pub response: HeaderRules,
 }
 
-/// Carried out in this order. Names are in lower case.
+/// Header modifications, applied in field order. Names are lowercase.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HeaderRules {
@@ -116,7 +116,7 @@ pub struct HeaderRules {
     pub add: BTreeMap<String, String>,
 }
 
-/// Which of a client's requests go to the same replica.
+/// The session affinity mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Sticky {
@@ -181,7 +181,7 @@ pub fn password_hash(text: &str) -> Result<(), String> {
         ["", "2a" | "2b" | "2y", cost, hash] if cost.len() == 2 && hash.len() == 53 && is_base64(hash) => {
             match cost.parse::<u32>() {
                 Ok(4..=BCRYPT_COST_MAX) => Ok(()),
-                _ => Err(format!("has a hash of cost {cost}, and it can be 4 to {BCRYPT_COST_MAX}")),
+                _ => Err(format!("has a hash with cost {cost}; the allowed range is 4 to {BCRYPT_COST_MAX}")),
             }
         }
         ["", "argon2id" | "argon2i" | "argon2d", "v=19", costs, salt, hash]
@@ -191,7 +191,8 @@ pub fn password_hash(text: &str) -> Result<(), String> {
             match (cost("m="), cost("t="), cost("p=")) {
                 (Some(8..=ARGON2_KIB_MAX), Some(1..=ARGON2_PASSES_MAX), Some(1..=ARGON2_PASSES_MAX)) => Ok(()),
                 _ => Err(format!(
-                    "has a hash that costs too much: m can be at most {ARGON2_KIB_MAX}, t and p {ARGON2_PASSES_MAX}"
+                    "has a hash that is too expensive to verify: m can be at most \
+                         {ARGON2_KIB_MAX}, t and p at most {ARGON2_PASSES_MAX}"
                 )),
             }
         }

@@ -1,5 +1,5 @@
-//! Files of variables, as shells and Compose read them: `.env` beside a service file, those that `env_file` names, and what
-//! `orca secrets import` reads.
+//! Parses dotenv files as shells and Compose do: the `.env` next to a service file, the files listed in `env_file`, and
+//! the input of `orca secrets import`.
 
 /// Its `NAME=value` lines: comments, `export`, single and double quotes. A quoted value can span lines, which end in LF
 /// in the result. An error is the number of the line.

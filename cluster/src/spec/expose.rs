@@ -1,5 +1,5 @@
-//! Ports of the nodes that lead to a service, for all that is not HTTP. Each is open on every node, and whoever connects
-//! to it reaches a ready replica, wherever that runs.
+//! Node ports for protocols other than HTTP. Each port is open on every node and forwards to a ready replica on any
+//! node.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,7 +24,7 @@ pub enum Transport {
     Udp,
 }
 
-/// Where an exposed port leads, and for whom.
+/// The target and access rules of an exposed port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exposure {
     /// The port on which the replicas listen.
@@ -39,7 +39,7 @@ pub struct Exposure {
     pub limits: PortLimits,
 }
 
-/// What one client address may send to an exposed port, on each node.
+/// Rate limits for an exposed port, per client address and node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PortLimits {
@@ -64,18 +64,17 @@ pub struct WrittenPort {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
-    #[error("`{0}` does not say whether the port is for TCP or UDP")]
+    #[error("`{0}` does not specify TCP or UDP")]
     NoTransport(String),
-    #[error("`{0}` is not a port to expose")]
+    #[error("`{0}` is not a valid port mapping")]
     Malformed(String),
-    #[error("`{0}` is a range of ports; each port has to be listed")]
+    #[error("`{0}` is a port range; list each port separately")]
     Range(String),
 }
 
 impl Exposure {
     /// What to do about a port that another service has.
-    pub const ELSEWHERE: &str =
-        "use another port of the nodes: `\"5433:5432/tcp\"` leads to port 5432 of the container";
+    pub const ELSEWHERE: &str = "use another node port: `\"5433:5432/tcp\"` forwards to container port 5432";
 
     pub fn admits(&self, client: IpAddr) -> bool {
         let client = client.to_canonical();

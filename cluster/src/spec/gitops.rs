@@ -1,4 +1,4 @@
-//! `[gitops]` of `cluster.toml`: a repository that is looked at regularly, and the Git hosts that webhooks may use.
+//! `[gitops]` in cluster.toml: the repository to poll, and the Git hosts that webhooks may use.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::repo::{Branch, Repo, Scheme};
 use crate::secret::SecretName;
 
-/// Absent is as if nothing in it were set.
+/// The `[gitops]` settings. An absent table is equivalent to an empty one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GitOps {
     /// Looked at without a webhook, for clusters that no Git host can reach.
@@ -52,8 +52,8 @@ impl GitOps {
         let plain = repo.scheme() == Scheme::Http && !self.allows(repo.host());
         plain.then(|| {
             format!(
-                "{repo} is not encrypted; use https://, or have an administrator add \"{}\" to `allow_hosts` below \
-                 [gitops] in cluster.toml",
+                "{repo} is not encrypted; use https://, or have an administrator add \"{}\" to \
+                     `allow_hosts` under [gitops] in cluster.toml",
                 repo.host()
             )
         })

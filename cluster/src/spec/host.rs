@@ -1,4 +1,4 @@
-//! Which parts of the host a service may use, and how much of that a cluster allows.
+//! The host resources that a service can request, and the cluster policy that allows them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use super::paths::{file_path, is_within};
 use super::{Service, Settings, VolumeSource};
 
-/// What reaches out of the container into the host. Anything but the default needs `admin` and `[policy] allow_host`.
+/// A container's access to the host. Any non-default value requires `admin` and `[policy] allow_host`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HostAccess {
     pub privileged: bool,
     pub network: bool,
 }
 
-/// One thing that a service wants of the host.
+/// One kind of host access that a service requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostDemand<'a> {
     Privileged,
@@ -25,8 +25,8 @@ pub enum HostDemand<'a> {
     Capability(&'a str),
 }
 
-/// What an `admin` may let a service have of the host: one entry of `[policy] allow_host`. Whether somebody can mean it
-/// is for [`check::settings`](super::check::settings) to say, so that whatever was stored can be read.
+/// One entry of `[policy] allow_host`. It is validated by [`check::settings`](super::check::settings), not when it is
+/// decoded, so that stored values can always be read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum Allowance {
@@ -116,9 +116,9 @@ const READABLE: [&str; 11] = [
 /// Why a path of the host can never be mounted, whatever a cluster allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unmountable {
-    #[error("it is the whole host")]
+    #[error("it is the host's root directory")]
     Whole,
-    #[error("it would open {0} to the container")]
+    #[error("it would expose {0} to the container")]
     Opens(&'static str),
     #[error("it can only be mounted with `read_only = true`")]
     Writable,
@@ -156,17 +156,19 @@ pub fn allowable(path: &str) -> Result<(), Unmountable> {
 impl Unmountable {
     pub fn advice(self) -> String {
         match self {
-            Unmountable::Whole => "name the directory that it needs, such as \"/srv/media\"".to_owned(),
+            Unmountable::Whole => {
+                "specify only the directory that the service needs, such as \"/srv/media\"".to_owned()
+            }
             Unmountable::Writable => "add `read_only = true`".to_owned(),
             Unmountable::Opens("/etc") => {
-                "copy the files that it needs into a separate directory, such as \"/srv/NAME\"; from /etc only files \
-                 without secrets can be mounted, read-only: /etc/ssl/certs, /etc/localtime, /etc/hosts and similar"
+                "copy the required files into a separate directory, such as \"/srv/NAME\"; from \
+                     /etc, only files without secrets can be mounted, read-only: /etc/ssl/certs, \
+                     /etc/localtime, /etc/hosts and similar"
                     .to_owned()
             }
-            Unmountable::Opens(_) => {
-                "put the files that it needs into a separate directory, such as \"/srv/NAME\", and mount that"
-                    .to_owned()
-            }
+            Unmountable::Opens(_) => "put the required files into a separate directory, such as \"/srv/NAME\", and \
+                     mount that directory"
+                .to_owned(),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The form of an image's name, `[registry[:port]/]path[:tag][@sha256:…]`, by the grammar of the distribution
-//! specification. Refused here is what every registry would refuse later, on every node, with a poorer message.
+//! Validates image references, `[registry[:port]/]path[:tag][@sha256:…]`, against the grammar of the distribution
+//! specification. An invalid reference would otherwise fail later, on every node, with a less useful message.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ pub const NAME_LENGTH_MAX: usize = 255;
 /// Most characters of a tag.
 pub const TAG_LENGTH_MAX: usize = 128;
 
-/// What an image's name means on a node.
+/// The image that a reference resolves to on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LocalImage {
     /// Of the image there, `sha256:…`.
@@ -32,7 +32,7 @@ impl LocalImage {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
-    #[error("an image needs a name")]
+    #[error("the image name cannot be empty")]
     Empty,
     #[error("an image name cannot contain `{0}`")]
     Scheme(String),
@@ -44,7 +44,7 @@ pub enum ImageError {
     UpperCase(String),
     #[error("`{0}` is not a valid part of an image name: use a-z and 0-9, with `.`, `_`, `__` or hyphens in between")]
     Component(String),
-    #[error("`{0}` is not a registry: write a host name, or a host name and a port")]
+    #[error("`{0}` is not a valid registry: use a host name with an optional port")]
     Registry(String),
     #[error(
         "`{0}` is not a valid tag: use at most {TAG_LENGTH_MAX} letters, digits, `_`, `.` and `-`, and do not start \

@@ -1,9 +1,9 @@
-//! Who is process 1 of a container. The kernel gives process 1 no default action for signals, so a program that was not
-//! written for it ignores SIGTERM and is killed only when its grace is over. Orca therefore puts Docker's small init in
-//! front of every container, unless the service says `init = false`. This is the one default that differs from Compose.
+//! Selects PID 1 of a container. The kernel applies no default signal actions to PID 1, so a process that was not
+//! written for that role ignores SIGTERM and is killed only after its grace period. Orca therefore runs Docker's init
+//! in every container unless the service sets `init = false`. This is the only default that differs from Compose.
 //!
-//! Some images bring an init of their own, and most of those refuse to be anything but process 1. They are known here by
-//! the name of the program that the container starts.
+//! Some images have their own init, and most of those must run as PID 1. They are recognized by the name of the
+//! executable that the container starts.
 
 /// Programs that are an init, by their base names.
 const INITS: [&str; 19] = [

@@ -1,5 +1,6 @@
-//! What makes a service a job: its containers are meant to end. A job has no replicas; each of its runs is an
-//! [`Attempt`](crate::state::attempt::Attempt). All else, from its image to its volumes, is as with any service.
+//! Jobs: services whose containers run to completion. A job has no replicas; each run is an
+//! [`Attempt`](crate::state::attempt::Attempt). All other settings, such as the image and volumes, work as for a
+//! service.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ impl Job {
     pub const TIMEOUT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 }
 
-/// How far a service that another one depends on must be, where that is not [`Healthy`](Condition::Healthy).
+/// The state that a dependency must reach. The default is [`Healthy`](Condition::Healthy).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {

@@ -1,4 +1,4 @@
-//! `[[notify]]`: who is told when something happens, by a webhook or by e-mail.
+//! `[[notify]]` in cluster.toml: webhook and e-mail receivers of event notifications.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! `[observability]`: where the log lines of services, and the events of the cluster, are sent as well.
+//! `[observability]` in cluster.toml: export destinations for service logs and cluster events.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ pub struct Observability {
     pub headers: BTreeMap<String, Template>,
 }
 
-/// What a collector speaks.
+/// The protocol of a log collector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Collector {
     Otlp,

@@ -1,4 +1,4 @@
-//! The addresses that a host in a module's `outbound` may have: public ones, and those in `[policy] allow_outbound`.
+//! The addresses to which a module's `outbound` hosts may resolve: public ones, and those in `[policy] allow_outbound`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -27,7 +27,7 @@ pub fn file_path(text: &str) -> Result<(), String> {
         return Err("a path cannot contain `:`".to_owned());
     }
     if text != "/" && text[1..].split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err("the path cannot have an empty part, `.`, `..` or a slash at its end".to_owned());
+        return Err("the path cannot contain an empty segment, `.`, `..` or a trailing slash".to_owned());
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! A command that runs once for each deploy that needs new replicas, in the new image and before any of them: a database
-//! migration, mostly. If it fails, the deploy has failed, and what served before goes on.
+//! The release command, typically a database migration. It runs once per deploy that needs new replicas, in the new
+//! image and before any of them starts. If it fails, the deploy fails and the previous revision keeps serving.
 
 use std::time::Duration;
 

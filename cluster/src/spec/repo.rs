@@ -1,5 +1,5 @@
-//! Where a Git repository is. What is accepted here is all that the `git` program is ever given: no local paths, no
-//! `ext::` or `git://`, nothing that could be taken for an option.
+//! Git repository URLs and branch names. Only values accepted here are passed to `git`: no local paths, no `ext::` or
+//! `git://` transports, and nothing that could be parsed as an option.
 
 use std::fmt;
 use std::str::FromStr;
@@ -36,10 +36,11 @@ pub enum Scheme {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RepoError {
-    #[error("`{0}` is no Git repository; write `owner/name` for GitHub, or an https:// or ssh:// address")]
+    #[error("`{0}` is not a Git repository; use `owner/name` for GitHub, or an https:// or ssh:// URL")]
     Form(String),
     #[error(
-        "the address of a repository must not contain a name or password; store a token as a secret, and name that"
+        "a repository URL must not contain a user name or password; store a token as a secret, \
+             and refer to that secret"
     )]
     Password,
 }
@@ -165,7 +166,7 @@ impl fmt::Debug for Repo {
 pub struct Branch(String);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this is not the name of a branch, such as main or release/1.2")]
+#[error("this is not a valid branch name, such as main or release/1.2")]
 pub struct BranchError;
 
 impl Branch {

@@ -1,6 +1,7 @@
-//! How much text a process can be given when it starts. Linux takes 128 KiB for one variable, with its name, `=` and the
-//! NUL at its end, or for one argument; and a quarter of the stack, usually 2 MiB, for all of them together. What is
-//! longer ends in "argument list too long", which names nothing. What counts is the text with the secrets filled in.
+//! Size limits for a process's arguments and environment. Linux allows 128 KiB for one argument or one variable
+//! (including its name, `=` and the trailing NUL), and a quarter of the stack, usually 2 MiB, in total. Exceeding them
+//! fails with "argument list too long", which does not identify the cause. Sizes are measured after secrets are
+//! substituted.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +18,7 @@ pub const ALL_BYTES_MAX: usize = 1 << 20;
 /// What the kernel counts for each string besides its bytes: its NUL, and a pointer.
 const EACH: usize = 1 + 8;
 
-/// Something that a process cannot be given.
+/// An argument or environment that exceeds the kernel's size limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TooLong {
     pub what: What,
@@ -36,7 +37,7 @@ pub enum What {
 
 impl TooLong {
     pub const HINT: &str =
-        "give it to the container as a file: in a volume, in the image, or with `secrets_as = \"files\"`";
+        "pass it to the container as a file: in a volume, in the image, or with `secrets_as = \"files\"`";
 }
 
 impl fmt::Display for TooLong {
@@ -45,19 +46,19 @@ impl fmt::Display for TooLong {
         match what {
             What::Variable(name) => write!(
                 f,
-                "the variable `{name}` has {bytes} bytes, with its name and with secrets filled in; Linux accepts at \
-                 most {max} for one variable"
+                "the variable `{name}` has {bytes} bytes, including its name and substituted \
+                     secrets; Linux accepts at most {max} for one variable"
             ),
             What::Argument(index) => write!(
                 f,
-                "argument {} of `command` has {bytes} bytes, with secrets filled in; Linux accepts at most {max} for \
-                 one argument",
+                "argument {} of `command` has {bytes} bytes, including substituted secrets; Linux \
+                     accepts at most {max} for one argument",
                 index + 1
             ),
             What::All => write!(
                 f,
-                "all variables and arguments together have {bytes} bytes, with secrets filled in; a process can get at \
-                 most {max}"
+                "all variables and arguments together have {bytes} bytes, including substituted \
+                     secrets; the limit for a process is {max}"
             ),
         }
     }

@@ -1,5 +1,5 @@
-//! Text with references to secrets: `postgres://app:${secrets.DB_PASSWORD|urlencode}@db/app`. Only the reference is
-//! ever stored, compared or shown; a value appears when a node creates the replica.
+//! Strings with secret references: `postgres://app:${secrets.DB_PASSWORD|urlencode}@db/app`. Only the reference is
+//! stored, compared or displayed. The value is substituted when a node creates the replica.
 
 use std::fmt;
 use std::str::FromStr;
@@ -44,7 +44,7 @@ pub enum TemplateError {
     Unknown(String),
     #[error("`{0}` is not a valid secret name: use letters, digits and underscores, and do not start with a digit")]
     Name(String),
-    #[error("`{0}` is not a filter for a secret; the only one is `urlencode`, as in ${{secrets.NAME|urlencode}}")]
+    #[error("`{0}` is not a secret filter; the only filter is `urlencode`, as in ${{secrets.NAME|urlencode}}")]
     Filter(String),
 }
 
@@ -372,7 +372,7 @@ mod tests {
         check("${secrets.A | urlencode}", "%3CA%3E");
         check(
             "${secrets.A|url}",
-            "error: `url` is not a filter for a secret; the only one is `urlencode`, as in ${secrets.NAME|urlencode}",
+            "error: `url` is not a secret filter; the only filter is `urlencode`, as in ${secrets.NAME|urlencode}",
         );
         let template = Template::of_argument("${secrets.A|urlencode}").unwrap();
         assert_eq!(template.resolve_bytes(|_| Some(b"k3/Zp+q@7#x=\xff")).unwrap(), b"k3%2FZp%2Bq%407%23x%3D%FF");

@@ -1,10 +1,9 @@
-//! The TOML people write: `service.toml` and `cluster.toml`. Parsing is strict and thorough: a file with fifteen mistakes
-//! gets fifteen errors, each with its place in the file and what to write instead. Keys of later versions are recognised
-//! and refused by name, never silently accepted.
+//! Reads `service.toml` and `cluster.toml`. Parsing is strict and reports all errors in a file, each with its position
+//! and a hint. Keys reserved for later versions are rejected by name, never silently accepted.
 //!
-//! Three passes: the tree with its spans from the `toml` crate ([`parse`]), the values people can write
-//! ([`service`], [`settings`]), and the rules about values, which are not about TOML ([`check`](super::check)).
-//! There is no file access here; the caller reads the text.
+//! There are three passes: the `toml` crate builds a tree with spans ([`parse`]), [`service`] and [`settings`] convert
+//! it to values, and [`check`](super::check) validates those values. The caller reads the files; this module does no
+//! I/O.
 
 mod ai;
 mod backup;
@@ -47,7 +46,7 @@ pub const FILE_BYTES_MAX: usize = 1 << 20;
 /// recursively, so without a bound a hostile file could overflow the stack.
 pub const NESTING_MAX: usize = 64;
 
-/// A file that someone wrote, with the name to call it by in messages.
+/// The text of a file, with its display name for messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceFile {
     pub name: String,
@@ -58,13 +57,13 @@ pub struct SourceFile {
 /// says why there is none.
 pub type Beside<'a> = &'a dyn Fn(&SourceFile, &str) -> Result<String, NotRead>;
 
-/// Why a file that a service file names is not there.
+/// The reason why a referenced file could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotRead {
     #[error("there is no such file")]
     Absent,
     /// The service file came alone.
-    #[error("only `orca deploy` and `orca plan` read other files; write its content here")]
+    #[error("only `orca deploy` and `orca plan` read referenced files; inline the content here")]
     Alone,
     #[error("{0}")]
     Failed(String),
@@ -93,7 +92,7 @@ pub fn projects(files: &[(SourceFile, Label)], beside: Beside<'_>) -> Result<Vec
         let report = Report::new(file, &nothing);
         let name = &written.project.name;
         if let Some(first) = names.get(name) {
-            let message = format!("the project `{name}` is already in {}", first.name);
+            let message = format!("the project `{name}` is already defined in {}", first.name);
             let hint = "each project has one file; put `project = \"…\"` at the top of one of the two";
             found.push(report.problem(written.name_span.clone(), Kind::Conflict, &message, Some(hint)));
         } else {
@@ -182,12 +181,12 @@ fn read_project(file: &SourceFile, default_name: &Label, beside: Beside<'_>) -> 
         let name = root.get("project").and_then(|item| item.parse(Label::new, None));
         let is_single_table = root.get("service").is_some_and(|item| item.value.is_table());
         if is_single_table {
-            let hint = "write `[[service]]`: a file can have several";
+            let hint = "write `[[service]]`: a file can define several services";
             root.report.add(&Place::of("service"), Part::Value, Kind::Type, "expected an array of tables", Some(hint));
         }
         let drafts = drafts(root);
         if drafts.is_empty() {
-            let hint = "begin each service with a line `[[service]]`";
+            let hint = "start each service with a `[[service]]` line";
             root.report.add_at(0..0, Kind::Missing, "there is no service in this file", Some(hint));
         }
         root.report.stray_secrets(service::is_filled_in);
@@ -258,13 +257,13 @@ fn parse<T>(
     };
     if file.text.len() > FILE_BYTES_MAX {
         let message = format!("the file has {} bytes; the limit is {FILE_BYTES_MAX}", file.text.len());
-        return refuse(0..0, message, "a service usually fits on one screen; is this the right file?");
+        return refuse(0..0, message, "service files are usually small; check that this is the right file");
     }
     if let Some(span) = too_deep(&file.text) {
         return refuse(
             span,
             format!("nested more than {NESTING_MAX} levels deep"),
-            "is an earlier bracket not closed?",
+            "check for an unclosed bracket earlier in the file",
         );
     }
     let (tree, errors) = DeTable::parse_recoverable(&file.text);
@@ -289,7 +288,7 @@ fn parse<T>(
     }
     for variables::Secret { name, span } in secrets {
         let message =
-            format!("`{name}` in `{}` looks like a secret, and would be stored for all to read", variables::FILE);
+            format!("`{name}` in `{}` looks like a secret, and would be stored in plain text", variables::FILE);
         report.add_at(span, Kind::Value, &message, Some(&secret_hint(variables::FILE, &name)));
     }
     let mut table = report.root();
@@ -307,8 +306,8 @@ fn parse<T>(
 /// How a variable of a file becomes a secret.
 fn secret_hint(file: &str, name: &str) -> String {
     format!(
-        "run `orca secrets import {file} --project PROJECT`, and write `${{secrets.{name}}}` here; if it is no secret, \
-         write its value into `[service.env]`"
+        "run `orca secrets import {file} --project PROJECT`, and write `${{secrets.{name}}}` \
+             here; if it is not a secret, put its value in `[service.env]`"
     )
 }
 
@@ -353,7 +352,7 @@ fn syntax(report: &Report<'_>, error: &::toml::de::Error) -> Problem {
     match error.message() {
         "duplicate key" => {
             let hint = match text {
-                "module" => Some("write the path into the table `[service.module]`: `path = \"./api.wasm\"`"),
+                "module" => Some("put the path in the `[service.module]` table: `path = \"./api.wasm\"`"),
                 _ => Some("keep one of them"),
             };
             report.problem(span, Kind::Conflict, &format!("`{text}` is given twice"), hint)

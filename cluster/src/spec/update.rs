@@ -1,4 +1,4 @@
-//! `[update]` in `cluster.toml`: where `orca update` looks for new versions.
+//! `[update]` in `cluster.toml`: the release index that `orca update` uses.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ const KEY_LENGTH: usize = 56;
 
 impl Update {
     pub const INDEX_HINT: &str = "for example \"https://releases.example.com/orca/releases.txt\"";
-    pub const KEY_HINT: &str = "it is the second line of the .pub file, and begins with RW";
+    pub const KEY_HINT: &str = "use the second line of the .pub file, which starts with RW";
 
     pub fn is_index(text: &str) -> bool {
         let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));

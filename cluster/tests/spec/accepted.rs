@@ -1,4 +1,4 @@
-//! What is right is read as it was meant.
+//! Valid files are parsed into the expected values.
 
 use expect_test::{Expect, expect, expect_file};
 use orca_cluster::spec::{Service, Strategy, toml};

@@ -1,4 +1,4 @@
-//! What a difference between two specifications asks for.
+//! The effects of differences between two specifications.
 
 use expect_test::{Expect, expect};
 use orca_cluster::spec::change::{change, settings};
@@ -48,7 +48,7 @@ fn what_the_process_sees_needs_a_new_process() {
         "image = \"a\"\nport = 81\ncommand = [\"run\", \"fast\"]\nprivileged = true\nenv = { A = \"2\", B = \"${secrets.B}\", D = \"x\" }\n\
          [service.volume]\nname = \"d\"\npath = \"/e\"\n[service.resources]\nmemory = \"1Gi\"\n[service.placement]\nlabels = { zone = \"b\" }",
         expect![[r#"
-            Replace: command the image's own -> run fast
+            Replace: command image default -> run fast
             Replace: port 80 -> 81
             Replace: env A changed
             Replace: env C removed
@@ -76,7 +76,7 @@ fn what_is_around_the_process_does_not() {
             Reroute: route b.example.com/* added
             Reroute: response_timeout 60s -> 300s
             Reroute: response_head_max 64Ki -> 128Ki
-            Reprobe: probes' host a.example.com -> b.example.com
+            Reprobe: probe host a.example.com -> b.example.com
             Reprobe: readiness GET /h -> tcp
             Remember: strategy rolling -> canary 5%
             Remember: auto_promote none -> at 99.5% after 300s
@@ -111,7 +111,7 @@ fn a_module_is_its_bytes() {
     expect!["module ./a.wasm -> ./b.wasm"].assert_eq(&moved.describe().join("\n"));
     let rebuilt = change(&with("./a.wasm", "0"), &with("./a.wasm", "1"));
     assert!(rebuilt.needs_new_replicas());
-    expect!["module ./a.wasm has other content"].assert_eq(&rebuilt.describe().join("\n"));
+    expect!["module ./a.wasm content changed"].assert_eq(&rebuilt.describe().join("\n"));
 }
 
 #[test]
@@ -124,8 +124,8 @@ fn limits_and_times_of_a_module_are_compared() {
             Remember: memory none -> 32Mi
             Reschedule: schedule 0 8 * * * added
             Reschedule: schedule 0 9 * * * removed
-            Replace: memory of an instance 64Mi -> 32Mi
-            Replace: time of a request 30s -> 1s
+            Replace: instance memory 64Mi -> 32Mi
+            Replace: request timeout 30s -> 1s
             Replace: outbound host x.example.com added
             new replicas
         "#]],
@@ -147,7 +147,7 @@ fn an_init_is_another_process_and_what_probes_say_is_none() {
         "image = \"a\"",
         "image = \"a\"\ninit = false",
         expect![[r#"
-        Replace: init as the image needs it -> false
+        Replace: init automatic -> false
         new replicas
     "#]],
     );
@@ -156,7 +156,7 @@ fn an_init_is_another_process_and_what_probes_say_is_none() {
         "image = \"a\"\nport = 80\nhealth = \"/h\"\ndomains = [\"c.example.com\", \"a.example.com\"]",
         expect![[r#"
             Reroute: route c.example.com/* added
-            Reprobe: probes' host a.example.com -> c.example.com
+            Reprobe: probe host a.example.com -> c.example.com
             same replicas
         "#]],
     );
@@ -203,15 +203,15 @@ rate_limit = { requests_per_second = 100 }"#,
         expect![[r#"
             Reroute: route www.example.com/* added
             Reroute: protocol http1 -> h2c
-            Reroute: tls own certificate (CERT, KEY) -> auto
+            Reroute: tls custom certificate (CERT, KEY) -> auto
             Reroute: hsts 30d -> 1y
             Reroute: redirect from /a removed
             Reroute: redirect from /c/* changed
             Reroute: redirect from www.example.com added
             Reroute: strip_prefix none -> /api
-            Reroute: rule for request header x-a changed
-            Reroute: rule for request header x-b changed
-            Reroute: rule for response header x-d added
+            Reroute: request header rule x-a changed
+            Reroute: request header rule x-b changed
+            Reroute: response header rule x-d added
             Reroute: compress false -> true
             Reroute: login bob changed
             Reroute: login eve removed
@@ -232,7 +232,7 @@ rate_limit = { requests_per_second = 100 }"#,
         old,
         &other_order,
         expect![[r#"
-        Reroute: redirects in another order
+        Reroute: redirect order changed
         same replicas
     "#]],
     );
@@ -240,7 +240,7 @@ rate_limit = { requests_per_second = 100 }"#,
         old,
         &old.replace("secrets.KEY", "secrets.KEY_2"),
         expect![[r#"
-        Reroute: tls own certificate (CERT, KEY) -> own certificate (CERT, KEY_2)
+        Reroute: tls custom certificate (CERT, KEY) -> custom certificate (CERT, KEY_2)
         same replicas
     "#]],
     );
@@ -263,9 +263,9 @@ fn other_settings_say_what_they_do() {
         said(email, &format!("{email}acme_directory = \"https://acme-v02.api.letsencrypt.org/directory\"")),
     ];
     expect![[r#"
-        acme_email none -> ops@example.com; certificates are ordered from now on
-        acme_email ops@example.com -> none; no certificate is ordered or renewed any more
-        domain of the HTTP API none -> orca.example.com; acme_directory Let's Encrypt -> https://acme-staging-v02.api.letsencrypt.org/directory; every certificate is ordered anew
+        acme_email none -> ops@example.com; certificate issuance is enabled
+        acme_email ops@example.com -> none; certificate issuance and renewal are disabled
+        domain of the HTTP API none -> orca.example.com; acme_directory Let's Encrypt -> https://acme-staging-v02.api.letsencrypt.org/directory; all certificates will be reissued
         acme_directory Let's Encrypt -> https://acme-staging-v02.api.letsencrypt.org/directory
     "#]].assert_eq(&lines.join("\n"));
 }

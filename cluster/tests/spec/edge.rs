@@ -1,4 +1,4 @@
-//! What a file can say about the edge, and what people get wrong there.
+//! Valid and invalid proxy settings.
 
 use expect_test::{Expect, expect};
 use orca_cluster::spec::edge::{RateLimit, Tls};
@@ -92,7 +92,7 @@ fn words_that_other_proxies_have() {
                 write "cookie"
             `"on"`: expected true or false, found a string
                 write it without quotes: true
-            `31536000`: expected a time such as "1y", found a whole number
+            `31536000`: expected a duration such as "1y", found a whole number
                 write it with a unit: "1y"
             `10485760`: expected an amount of memory, found a whole number
                 write it with a unit: "10Mi"
@@ -120,14 +120,14 @@ fn a_certificate_that_is_no_secret() {
         expect![[r#"
         `"./cert.pem"`: the certificate must be a secret
             store it with `orca secrets set CERT < FILE.pem`, and write "${secrets.CERT}"
-        `"-----BEGIN PRIVATE KEY-----"`: the private key of the certificate must be a secret
+        `"-----BEGIN PRIVATE KEY-----"`: the certificate's private key must be a secret
             store it with `orca secrets set KEY < FILE.pem`, and write "${secrets.KEY}"
     "#]],
     );
     wrong(
         "tls = { cert = \"${secrets.CERT}\" }\nhsts = \"1y\"",
         expect![[r#"
-        `{ cert = "${secrets.CERT}" }`: a certificate of your own needs `key`
+        `{ cert = "${secrets.CERT}" }`: a custom certificate needs `key`
             add `key = "${secrets.KEY}"`
     "#]],
     );
@@ -141,14 +141,14 @@ fn browsers_that_are_told_of_https_that_is_not_there() {
     wrong(
         "tls = \"off\"\nhsts = \"1y\"",
         expect![[r#"
-        `"1y"`: with `tls = "off"` there is no HTTPS that browsers could be told to use
+        `"1y"`: HSTS requires HTTPS, which `tls = "off"` disables
             remove one of the two
     "#]],
     );
     wrong(
         "hsts = \"10y\"",
         expect![[r#"
-        `"10y"`: browsers can be told to use HTTPS for at most 2 years
+        `"10y"`: the HSTS duration can be at most 2 years
             write "1y"
     "#]],
     );
@@ -174,27 +174,27 @@ fn redirects_that_lead_nowhere() {
     { from = "/i", too = "/j" },
 ]"#,
         expect![[r#"
-            `"https://www.example.com/"`: a domain is only a host name, without `://`
+            `"https://www.example.com/"`: a domain must be a host name only, without `://`
                 write only the host, "www.example.com", or only the path
-            `"*.example.com"`: a redirect is from one host
+            `"*.example.com"`: a redirect can have only one source host
                 write a redirect for each host, without `*`
             `"example.com/b"`: `example.com/b` is neither a URL nor a path
                 write "https://example.com/b"
-            `"//evil.test"`: `//evil.test` would be another host
+            `"//evil.test"`: `//evil.test` would redirect to another host
                 write "https://evil.test"
             `"/c d"`: a URL cannot contain ` `
-                write it percent-encoded, as `%20` for a space
-            `"/e/*"`: `*` stands for what the `*` of `from` matched, which has none
+                percent-encode it, for example `%20` for a space
+            `"/e/*"`: `*` refers to the wildcard in `from`, but `from` has none
                 write `from = "/old/*"` too, or remove the `*`
             `"/f*"`: `*` is allowed only at the end, after a `/`
                 for example "/new/*"
             `"/f?x=1"`: a path cannot contain `?`
                 for example "/old" or "/old/*"
-            `200`: 200 is not the status of a redirect
+            `200`: 200 is not a redirect status code
                 write 308 for a permanent redirect, 307 for a temporary one; 301 and 302 are older forms
-            `"/g"`: there is already a redirect from here
+            `"/g"`: there is already a redirect from this source
                 remove one of the two
-            `"/old"`: all of `old.example.com` is redirected, so a path of it leads nowhere
+            `"/old"`: all of `old.example.com` is redirected, so the target cannot be a path on that host
                 write a URL with another host: "https://…/old"
             `"https://user@example.com"`: a domain can contain only a-z, 0-9, hyphens and dots, not `@`
                 for example "https://example.com" or "/new/*"
@@ -213,8 +213,8 @@ fn redirects_in_a_circle() {
     wrong(
         "redirects = [{ from = \"www.example.com\", to = \"https://www.example.com\" }]",
         expect![[r#"
-        `"https://www.example.com"`: this leads back to where it came from, for ever
-            make it lead to a host or a path that is not redirected
+        `"https://www.example.com"`: this redirect creates a loop
+            redirect to a host or a path that is not itself redirected
     "#]],
     );
     let circles = [
@@ -247,8 +247,8 @@ fn a_service_that_only_redirects() {
     wrong(
         "redirects = [{ from = \"example.com\", to = \"https://other.example.com\" }]",
         expect![[r#"
-        `[{ from = "example.com", to = "https://other.example.com" }]`: every domain of `web` is redirected, so it never gets a request
-            add the `domain` under which it is to be reached
+        `[{ from = "example.com", to = "https://other.example.com" }]`: every domain of `web` is redirected, so it never receives a request
+            add the `domain` at which it should be served
     "#]],
     );
 }
@@ -265,7 +265,7 @@ fn a_prefix_that_no_path_has() {
     wrong(
         "strip_prefix = \"/\"",
         expect![[r#"
-        `"/"`: there is nothing to take off: every path starts with `/`
+        `"/"`: there is no prefix to strip: every path starts with `/`
             for example "/api"
     "#]],
     );
@@ -290,27 +290,27 @@ request = { remove = ["Connection", "X Y", "x-a", "X-A", "X-Forwarded-For"], set
 response = { set = { Content-Length = "1", X-C = "${secrets.C}", X-D = 1, x-d = "2", X-E = "1", x-e = "2" } }
 X-F = "1""#,
         expect![[r#"
-            `"Connection"`: `connection` cannot be changed: it is about the connection, which is the proxy's
+            `"Connection"`: `connection` cannot be changed: it is a connection header managed by the proxy
                 remove it
             `"X Y"`: `x y` is not a valid header name
                 for example "X-Team"
             `"X-A"`: `X-A` is given twice
                 remove it here
-            `"X-Forwarded-For"`: `x-forwarded-for` cannot be changed: there the proxy says what it knows of the request
-                remove it; what another proxy in front says is believed with `--trusted-proxy`
-            `Host`: `Host` cannot be changed: it is what the client asked for
+            `"X-Forwarded-For"`: `x-forwarded-for` cannot be changed: the proxy sets it to describe the original request
+                remove it; to accept the value from a proxy in front of Orca, use `--trusted-proxy`
+            `Host`: `Host` cannot be changed: it identifies the host that the client requested
                 remove it
             `"a\nb"`: a header cannot contain control characters, or start or end with white space
                 write it on one line
-            `"1"`: `x-b` is set already, so this is never added
+            `"1"`: `x-b` is also in `set`, so this value is never added
                 remove it here or from `set`
-            `Content-Length`: `content-length` cannot be changed: it is about the connection, which is the proxy's
+            `Content-Length`: `content-length` cannot be changed: it is a connection header managed by the proxy
                 remove it
             `"${secrets.C}"`: a secret cannot be used in `X-C`: `${secrets.C}`
                 use secrets in `env`, `command`, `entrypoint`, `file`, `registry`, `tls` and `basic_auth`, and in `exec` and `headers` of a probe
             `1`: expected a string, found a whole number
                 write it in quotes: "1"
-            `"2"`: `x-e` is given twice: case makes no difference
+            `"2"`: `x-e` is given twice: header names are case-insensitive
                 remove it here
             `X-F`: unknown key `X-F`
                 valid keys here: `request`, `response`
@@ -324,28 +324,28 @@ fn a_password_without_a_hash() {
         r#"basic_auth = ["ann:geheim", "bob", ":${secrets.A}", "${secrets.B}", "eve:${secrets.E}", "eve:${secrets.F}", "joe:$apr1$x$y", "kim:$2b$31$GhSLeVsXsxVkzOWSLMVsaO3KtIBOUQXCNXCHRTXIQ5iUpXZyTk9LK", "lee:${secrets.A", "mia:x"]"#,
         expect![[r#"
             `"ann:geheim"`: the password of `ann` is not hashed with bcrypt or argon2
-                write what `htpasswd -nB ann` prints (package apache2-utils), or keep the hash in a secret: "ann:${secrets.HASH}"
-            `"bob"`: write a name, a colon and the hash of a password
+                use the output of `htpasswd -nB ann` (package apache2-utils), or store the hash in a secret: "ann:${secrets.HASH}"
+            `"bob"`: expected a user name, a colon and a password hash
                 for example "ann:${secrets.ANN_HASH}"
-            `":${secrets.A}"`: a name has 1 to 128 characters, and no control characters
-            `"${secrets.B}"`: write a name, a colon and the hash of a password
+            `":${secrets.A}"`: a user name must have 1 to 128 characters and no control characters
+            `"${secrets.B}"`: expected a user name, a colon and a password hash
                 for example "ann:${secrets.ANN_HASH}"
             `"eve:${secrets.F}"`: `eve` is given twice
                 remove one of the two
             `"joe:$apr1$x$y"`: the password of `joe` is not hashed with bcrypt or argon2
-                write what `htpasswd -nB joe` prints (package apache2-utils), or keep the hash in a secret: "joe:${secrets.HASH}"
-            `"kim:$2b$31$GhSLeVsXsxVkzOWSLMVsaO3KtIBOUQXCNXCHRTXIQ5iUpXZyTk9LK"`: the password of `kim` has a hash of cost 31, and it can be 4 to 16
-                write what `htpasswd -nB kim` prints (package apache2-utils), or keep the hash in a secret: "kim:${secrets.HASH}"
+                use the output of `htpasswd -nB joe` (package apache2-utils), or store the hash in a secret: "joe:${secrets.HASH}"
+            `"kim:$2b$31$GhSLeVsXsxVkzOWSLMVsaO3KtIBOUQXCNXCHRTXIQ5iUpXZyTk9LK"`: the password of `kim` has a hash with cost 31; the allowed range is 4 to 16
+                use the output of `htpasswd -nB kim` (package apache2-utils), or store the hash in a secret: "kim:${secrets.HASH}"
             `"lee:${secrets.A"`: `${` is never closed; write `$${` for a literal `${`
             `"mia:x"`: the password of `mia` is not hashed with bcrypt or argon2
-                write what `htpasswd -nB mia` prints (package apache2-utils), or keep the hash in a secret: "mia:${secrets.HASH}"
+                use the output of `htpasswd -nB mia` (package apache2-utils), or store the hash in a secret: "mia:${secrets.HASH}"
         "#]],
     );
     wrong(
         "basic_auth = []",
         expect![[r#"
         `[]`: the list is empty
-            remove it to let everyone in
+            remove it to allow all clients
     "#]],
     );
     service(r#"basic_auth = ["ann:$argon2id$v=19$m=19456,t=2,p=1$c29tZXNhbHQ$d2h5IHNob3VsZCBJIGtub3c"]"#);
@@ -356,13 +356,13 @@ fn networks_that_are_none() {
     wrong(
         "allow = [\"10.0.0.5/8\", \"10.0.0.0/8\", \"10.0.0.0/8\", \"example.com\"]\ndeny = [\"2001:db8::1/32\", \"10.0.0.1/40\"]",
         expect![[r#"
-            `"10.0.0.5/8"`: `10.0.0.5/8` is an address in a network, not a network
+            `"10.0.0.5/8"`: `10.0.0.5/8` has host bits set, so it is not a network address
                 write "10.0.0.0/8", or only the address: "10.0.0.5"
             `"10.0.0.0/8"`: `10.0.0.0/8` is given twice
                 remove it here
             `"example.com"`: `example.com` is not a network or an address
                 for example "10.0.0.0/8", "203.0.113.7" or "2001:db8::/32"
-            `"2001:db8::1/32"`: `2001:db8::1/32` is an address in a network, not a network
+            `"2001:db8::1/32"`: `2001:db8::1/32` has host bits set, so it is not a network address
                 write "2001:db8::/32", or only the address: "2001:db8::1"
             `"10.0.0.1/40"`: `10.0.0.1/40` is not a network or an address
                 for example "10.0.0.0/8", "203.0.113.7" or "2001:db8::/32"
@@ -384,22 +384,22 @@ fn limits_that_cannot_be() {
         expect![[r#"
         `0`: 0 is out of range: 1 to 1000000
         `2000000`: 2000000 is out of range: 1 to 1000000
-        `"0Mi"`: with 0 no request could have a body
-            for example "50Mi"; `allow` and `deny` keep clients out
+        `"0Mi"`: a limit of 0 would reject every request body
+            for example "50Mi"; to block clients, use `allow` and `deny`
     "#]],
     );
     wrong(
         "rate_limit = { packets_per_second = 20000 }",
         expect![[r#"
-            `packets_per_second`: this limits the ports in `expose`, and there are none
-                remove it, or write `requests_per_second`: that limits HTTP requests
+            `packets_per_second`: this limit applies to the ports in `expose`, but there are none
+                remove it, or use `requests_per_second` to limit HTTP requests
         "#]],
     );
     wrong(
         "rate_limit.rps = 5",
         expect![[r#"
         `rate_limit`: this limit has no `requests_per_second`
-            add `requests_per_second = 100`: for each client address
+            add `requests_per_second = 100`; the limit applies per client address
         `rps`: unknown key `rps`
             valid keys here: `requests_per_second`, `burst`, `packets_per_second`, `connections_per_second`
     "#]],
@@ -411,9 +411,9 @@ fn an_edge_where_no_request_comes_from_outside() {
     refused(
         "[[service]]\nname = \"db\"\nimage = \"postgres\"\nport = 5432\nsticky = \"cookie\"\nrate_limit = { requests_per_second = 1 }\n",
         expect![[r#"
-            `sticky`: `sticky` has no effect: no requests from outside are routed to `db`
+            `sticky`: `sticky` has no effect: no external requests are routed to `db`
                 add a `domain` or `routes`, or remove this key
-            `rate_limit`: `rate_limit` has no effect: no requests from outside are routed to `db`
+            `rate_limit`: `rate_limit` has no effect: no external requests are routed to `db`
                 add a `domain` or `routes`, or remove this key
         "#]],
     );
@@ -439,7 +439,7 @@ fn json_of_an_edge_that_no_file_could_mean_is_refused() {
     for (pointer, expected, value) in [
         ("redirects/0/from", "not a host or a path", serde_json::json!({ "host": "other.example.com" })),
         ("redirects/0/from", "not a host or a path", serde_json::json!({ "prefix": "/a/" })),
-        ("redirects/0/status", "65535 is not the status", serde_json::json!(65_535)),
+        ("redirects/0/status", "65535 is not a redirect status", serde_json::json!(65_535)),
         ("allow", "not a network", serde_json::json!(["10.0.0.1/8"])),
         ("headers/request/set", "not a valid header name", serde_json::json!({ "X-A": "1" })),
         ("basic_auth", "hash", serde_json::json!(["ann:secret"])),

@@ -1,4 +1,4 @@
-//! What people write, and what they are told about it.
+//! Tests of the configuration files and their error messages.
 
 mod accepted;
 mod change;

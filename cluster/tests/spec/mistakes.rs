@@ -1,4 +1,4 @@
-//! What people get wrong, and what they are told. Each test is one mistake, as `orca deploy` shows it.
+//! Error messages. Each test shows one mistake as `orca deploy` reports it.
 
 use expect_test::{Expect, expect};
 use orca_cluster::spec::toml;
@@ -182,7 +182,7 @@ image = "nginx"
       |
     1 | [[service]]
       | ^^^^^^^^^^^
-      = hint: add `name = "…"`: other services call it by this name
+      = hint: add `name = "…"`: other services reach it by this name
 "#]],
     );
 }
@@ -212,7 +212,7 @@ fn nothing_to_run() {
 name = "web"
 "#,
         expect![[r#"
-    error: `web` has nothing to run
+    error: `web` has no image or module
      --> service.toml:1:1
       |
     1 | [[service]]
@@ -231,12 +231,12 @@ image = "nginx"
 module = "./web.wasm"
 "#,
         expect![[r#"
-    error: `web` has `image` and `module`
+    error: `web` has both `image` and `module`
      --> service.toml:4:1
       |
     4 | module = "./web.wasm"
       | ^^^^^^
-      = hint: a service has exactly one of `image`, `module`, `build` and `template`
+      = hint: a service must have exactly one of `image`, `module`, `build` and `template`
 "#]],
     );
 }
@@ -256,7 +256,7 @@ timeout_secs = 5
       |
     4 | [service.module]
       |          ^^^^^^
-      = hint: write the path into the table `[service.module]`: `path = "./api.wasm"`
+      = hint: put the path in the `[service.module]` table: `path = "./api.wasm"`
 "#]],
     );
 }
@@ -340,12 +340,12 @@ fn a_domain_with_a_scheme() {
     check_key(
         r#"domain = "https://example.com/shop""#,
         expect![[r#"
-        error: a domain is only a host name, without `://`
+        error: a domain must be a host name only, without `://`
          --> service.toml:5:10
           |
         5 | domain = "https://example.com/shop"
           |          ^^^^^^^^^^^^^^^^^^^^^^^^^^
-          = hint: write "example.com"; write a path into `routes`
+          = hint: write "example.com"; paths belong in `routes`
     "#]],
     );
 }
@@ -355,7 +355,7 @@ fn a_wildcard_in_the_middle() {
     check_key(
         r#"domain = "a.*.example.com""#,
         expect![[r#"
-        error: `*` is allowed only as the first part of a domain: `*.example.com`
+        error: `*` is allowed only as the first label of a domain: `*.example.com`
          --> service.toml:5:10
           |
         5 | domain = "a.*.example.com"
@@ -385,7 +385,7 @@ fn any_domain() {
     check_key(
         r#"domain = "*""#,
         expect![[r#"
-        error: `*` is allowed only as the first part of a domain: `*.example.com`
+        error: `*` is allowed only as the first label of a domain: `*.example.com`
          --> service.toml:5:10
           |
         5 | domain = "*"
@@ -401,12 +401,12 @@ fn domain_and_domains() {
         r#"domain = "a.example.com"
 domains = ["b.example.com"]"#,
         expect![[r#"
-    error: a service has `domain` or `domains`, not both
+    error: a service can have `domain` or `domains`, not both
      --> service.toml:6:1
       |
     6 | domains = ["b.example.com"]
       | ^^^^^^^
-      = hint: write all of them into `domains = ["…"]`
+      = hint: list all of them in `domains = ["…"]`
 "#]],
     );
 }
@@ -461,7 +461,7 @@ fn a_path_with_dots() {
     check_key(
         r#"routes = ["/a/../b"]"#,
         expect![[r#"
-        error: a path cannot contain an empty part, `.` or `..`
+        error: a path cannot contain an empty segment, `.` or `..`
          --> service.toml:5:11
           |
         5 | routes = ["/a/../b"]
@@ -498,7 +498,7 @@ fn a_path_twice() {
     check_key(
         r#"routes = ["/a", "/a/*"]"#,
         expect![[r#"
-        error: `/a`, with all paths below it, is given twice
+        error: the path prefix `/a` is given twice
          --> service.toml:5:17
           |
         5 | routes = ["/a", "/a/*"]
@@ -622,7 +622,7 @@ fn a_head_of_a_response_that_is_too_large_or_never_comes() {
     check(
         "[[service]]\nname = \"worker\"\nimage = \"busybox\"\nresponse_head_max = \"64Ki\"\n",
         expect![[r#"
-        error: `response_head_max` needs a `port`: without one the service gets no requests
+        error: `response_head_max` needs a `port`: without one the service receives no requests
          --> service.toml:4:1
           |
         4 | response_head_max = "64Ki"
@@ -669,7 +669,7 @@ fn a_response_that_may_take_too_long_or_never_comes() {
     check(
         "[[service]]\nname = \"worker\"\nimage = \"busybox\"\nresponse_timeout_secs = 90\n",
         expect![[r#"
-            error: `response_timeout_secs` needs a `port`: without one the service gets no requests
+            error: `response_timeout_secs` needs a `port`: without one the service receives no requests
              --> service.toml:4:1
               |
             4 | response_timeout_secs = 90
@@ -761,7 +761,7 @@ deploy = { strategy = "canary", auto_promote = { after_secs = 0, success_rate = 
             6 | deploy = { strategy = "canary", auto_promote = { after_secs = 0, success_rate = 100.5 } }
               |                                                               ^
 
-            error: a success rate must be more than 0 and at most 100 per cent
+            error: the success rate must be greater than 0 and at most 100 percent
              --> service.toml:6:81
               |
             6 | deploy = { strategy = "canary", auto_promote = { after_secs = 0, success_rate = 100.5 } }
@@ -791,7 +791,7 @@ fn a_canary_that_gets_everything() {
         r#"domain = "example.com"
 deploy = { strategy = "canary", canary_weight = 100 }"#,
         expect![[r#"
-    error: a canary gets 1 to 99 per cent of the requests
+    error: the canary weight must be between 1 and 99 percent
      --> service.toml:6:49
       |
     6 | deploy = { strategy = "canary", canary_weight = 100 }
@@ -820,12 +820,12 @@ fn a_probe_of_nothing() {
     check_key(
         "liveness.interval_secs = 5",
         expect![[r#"
-        error: `liveness` does not say what to check
+        error: `liveness` does not specify a check
          --> service.toml:5:1
           |
         5 | liveness.interval_secs = 5
           | ^^^^^^^^
-          = hint: a probe has exactly one of `path`, `tcp`, `exec` and `grpc`
+          = hint: a probe must have exactly one of `path`, `tcp`, `exec` and `grpc`
     "#]],
     );
 }
@@ -835,12 +835,12 @@ fn a_probe_of_two_things() {
     check_key(
         r#"liveness = { tcp = true, path = "/h" }"#,
         expect![[r#"
-        error: this probe has `path` and `tcp`
+        error: this probe has both `path` and `tcp`
          --> service.toml:5:14
           |
         5 | liveness = { tcp = true, path = "/h" }
           |              ^^^
-          = hint: a probe has exactly one of `path`, `tcp`, `exec` and `grpc`
+          = hint: a probe must have exactly one of `path`, `tcp`, `exec` and `grpc`
     "#]],
     );
 }
@@ -850,12 +850,12 @@ fn a_probe_that_is_off() {
     check_key(
         "readiness.tcp = false",
         expect![[r#"
-        error: `tcp = false` is not a check
+        error: `tcp = false` does not define a check
          --> service.toml:5:17
           |
         5 | readiness.tcp = false
           |                 ^^^^^
-          = hint: a probe has exactly one of `path`, `tcp`, `exec` and `grpc`
+          = hint: a probe must have exactly one of `path`, `tcp`, `exec` and `grpc`
     "#]],
     );
 }
@@ -952,7 +952,7 @@ replicas = 3"#,
       |
     7 | replicas = 3
       |            ^
-      = hint: write the service's own `replicas` above the line `[service.env]`
+      = hint: move the service key `replicas` above the `[service.env]` line
 "#]],
     );
 }
@@ -1005,7 +1005,7 @@ fn waiting_for_itself() {
     check_key(
         r#"depends_on = ["web"]"#,
         expect![[r#"
-        error: `web` cannot start after itself
+        error: `web` cannot depend on itself
          --> service.toml:5:14
           |
         5 | depends_on = ["web"]
@@ -1033,7 +1033,7 @@ image = "redis"
 depends_on = ["api"]
 "#,
         expect![[r#"
-    error: these services wait for each other, so none can start: api -> db -> cache -> api
+    error: these services form a dependency cycle, so none can start: api -> db -> cache -> api
      --> service.toml:4:15
       |
     4 | depends_on = ["db"]
@@ -1136,12 +1136,12 @@ name = "data"
 path = "/b"
 "#,
         expect![[r#"
-            error: `db` has the volume `data` twice
+            error: `db` mounts the volume `data` twice
              --> service.toml:8:8
               |
             8 | name = "data"
               |        ^^^^^^
-              = hint: a service has a volume at one path; give this volume another name
+              = hint: a service can mount a volume at only one path; give this volume another name
         "#]],
     );
 }
@@ -1175,7 +1175,7 @@ fn a_volume_with_a_relative_path() {
           |
         5 | volume = { name = "a", path = "data" }
           |                               ^^^^^^
-          = hint: an absolute path inside the container: "/data"
+          = hint: use an absolute path inside the container: "/data"
     "#]],
     );
 }
@@ -1185,12 +1185,12 @@ fn a_volume_with_two_sources() {
     check_key(
         r#"volume = { name = "a", host = "/srv", path = "/data" }"#,
         expect![[r#"
-        error: a volume has `name` or `host`, not both
+        error: a volume can have `name` or `host`, not both
          --> service.toml:5:24
           |
         5 | volume = { name = "a", host = "/srv", path = "/data" }
           |                        ^^^^
-          = hint: `host` mounts a path of the server itself
+          = hint: `host` mounts a path from the host
     "#]],
     );
 }
@@ -1222,12 +1222,12 @@ fn a_host_path_that_climbs() {
     check_key(
         r#"volume = { host = "/srv/../etc", path = "/data" }"#,
         expect![[r#"
-        error: the path cannot have an empty part, `.`, `..` or a slash at its end
+        error: the path cannot contain an empty segment, `.`, `..` or a trailing slash
          --> service.toml:5:19
           |
         5 | volume = { host = "/srv/../etc", path = "/data" }
           |                   ^^^^^^^^^^^^^
-          = hint: an absolute path of the host: "/srv/media"
+          = hint: use an absolute host path: "/srv/media"
     "#]],
     );
 }
@@ -1237,7 +1237,7 @@ fn a_volume_in_the_way_of_the_system() {
     check_key(
         r#"volume = { name = "a", path = "/proc/x" }"#,
         expect![[r#"
-        error: a volume cannot replace `/proc/x`
+        error: a volume cannot be mounted at `/proc/x`
          --> service.toml:5:31
           |
         5 | volume = { name = "a", path = "/proc/x" }
@@ -1258,7 +1258,7 @@ volume = { name = "a", path = "/data" }"#,
       |
     5 | replicas = 2
       |            ^
-      = hint: use 1 replica, or keep the data in a service of its own
+      = hint: use 1 replica, or keep the data in a separate service
 "#]],
     );
 }
@@ -1286,7 +1286,7 @@ fn a_port_of_the_host_that_old_and_new_have() {
 deploy.strategy = "canary"
 routes = ["/*"]"#,
         expect![[r#"
-            error: the old and the new replica cannot both use the port on the host's network
+            error: the old and the new replica cannot both use the port on the host network
              --> service.toml:6:19
               |
             6 | deploy.strategy = "canary"
@@ -1322,7 +1322,7 @@ secrets_as = "files"
               | ^^^^^^^
               = hint: Orca calls a module directly: it has no process, no port and no files
 
-            error: a module cannot be probed by `tcp`
+            error: a module does not support `tcp` probes
              --> service.toml:6:10
               |
             6 | liveness.tcp = true
@@ -1367,7 +1367,7 @@ module = "./fn.wasm"
 triggers = ["cron:0 0 9 * * *"]
 "#,
         expect![[r#"
-    error: a schedule has five fields (minute, hour, day, month, weekday), or is a name such as `@daily`
+    error: a schedule must have five fields (minute, hour, day, month, weekday) or be a name such as `@daily`
      --> service.toml:4:13
       |
     4 | triggers = ["cron:0 0 9 * * *"]
@@ -1419,7 +1419,7 @@ name = "fn"
 module = { path = "./fn.wasm", outbound = ["https://api.example.com"], max_concurrent = 0 }
 "#,
         expect![[r#"
-            error: a domain is only a host name, without `://`
+            error: a domain must be a host name only, without `://`
              --> service.toml:3:44
               |
             3 | module = { path = "./fn.wasm", outbound = ["https://api.example.com"], max_concurrent = 0 }
@@ -1480,7 +1480,7 @@ fn a_node_that_is_no_name() {
               |
             5 | placement = { node = "n 1", labels = { zone = "" } }
               |                                               ^^
-              = hint: use use 1 to 253 letters, digits, `.`, `_`, `/` and `-`
+              = hint: use 1 to 253 letters, digits, `.`, `_`, `/` and `-`
         "#]],
     );
 }
@@ -1498,7 +1498,7 @@ image = "nginx"
       |
     1 | [service]
       | ^^^^^^^^^
-      = hint: write `[[service]]`: a file can have several
+      = hint: write `[[service]]`: a file can define several services
 "#]],
     );
 }
@@ -1515,7 +1515,7 @@ image = "nginx"
               |
             1 | name = "web"
               | ^
-              = hint: begin each service with a line `[[service]]`
+              = hint: start each service with a `[[service]]` line
 
             error: unknown key `name`
              --> service.toml:1:1
@@ -1529,7 +1529,7 @@ image = "nginx"
               |
             2 | image = "nginx"
               | ^^^^^
-              = hint: write the key of a service below a line `[[service]]`
+              = hint: service keys belong under a `[[service]]` line
         "#]],
     );
 }
@@ -1544,7 +1544,7 @@ fn an_empty_file() {
           |
         1 | 
           | ^
-          = hint: begin each service with a line `[[service]]`
+          = hint: start each service with a `[[service]]` line
     "#]],
     );
 }
@@ -1693,12 +1693,12 @@ fn fifteen_mistakes_at_once() {
               | ^^^^^^^
               = hint: did you mean `replicas`?
 
-            error: a domain is only a host name, without `://`
+            error: a domain must be a host name only, without `://`
              --> service.toml:7:10
               |
             7 | domain = "https://shop.example.com/"
               |          ^^^^^^^^^^^^^^^^^^^^^^^^^^^
-              = hint: write "shop.example.com"; write a path into `routes`
+              = hint: write "shop.example.com"; paths belong in `routes`
 
             error: a path must start with `/`
              --> service.toml:8:11
@@ -1746,7 +1746,7 @@ fn fifteen_mistakes_at_once() {
                |
             16 | replicas = 2
                |            ^
-               = hint: write the service's own `replicas` above the line `[service.env]`
+               = hint: move the service key `replicas` above the `[service.env]` line
 
             error: `mb` is not a unit of memory; use Ki, Mi, Gi or Ti (or k, M, G, T for powers of 1000)
               --> service.toml:19:10
@@ -1776,19 +1776,19 @@ fn fifteen_mistakes_at_once() {
                |                      ^^^^^
                = hint: write the number of seconds: 30
 
-            error: `db` has `image` and `module`
+            error: `db` has both `image` and `module`
               --> service.toml:30:1
                |
             30 | module = "./db.wasm"
                | ^^^^^^
-               = hint: a service has exactly one of `image`, `module`, `build` and `template`
+               = hint: a service must have exactly one of `image`, `module`, `build` and `template`
 
             error: not supported yet: replicas = "auto"
               --> service.toml:31:12
                |
             31 | replicas = "auto"
                |            ^^^^^^
-               = hint: write a number; `orca scale` changes it at any time
+               = hint: specify a number; change it at any time with `orca scale`
 
             error: there is no service `dbb` in this project
               --> service.toml:32:15
@@ -1802,7 +1802,7 @@ fn fifteen_mistakes_at_once() {
                |
             36 | path = "data"
                |        ^^^^^^
-               = hint: an absolute path inside the container: "/data"
+               = hint: use an absolute path inside the container: "/data"
 
             error: not supported yet: `size` of a volume
               --> service.toml:37:8
@@ -1811,19 +1811,19 @@ fn fifteen_mistakes_at_once() {
                |        ^^^^^^
                = hint: remove it: a volume can grow as large as its disk
 
-            error: these services wait for each other, so none can start: cache -> db -> cache
+            error: these services form a dependency cycle, so none can start: cache -> db -> cache
               --> service.toml:42:15
                |
             42 | depends_on = ["db"]
                |               ^^^^
                = hint: remove one of them from `depends_on`
 
-            error: this probe has `tcp` and `exec`
+            error: this probe has both `tcp` and `exec`
               --> service.toml:46:1
                |
             46 | exec = ["redis-cli", "ping"]
                | ^^^^
-               = hint: a probe has exactly one of `path`, `tcp`, `exec` and `grpc`
+               = hint: a probe must have exactly one of `path`, `tcp`, `exec` and `grpc`
         "#]],
     );
 }
@@ -1876,28 +1876,28 @@ rate_limit = { packets_per_second = 0 }
     check(
         text,
         expect![[r#"
-            error: `5432` does not say whether the port is for TCP or UDP
+            error: `5432` does not specify TCP or UDP
              --> service.toml:6:5
               |
             6 |     "5432",
               |     ^^^^^^
-              = hint: write "5432/tcp" to open it on every node; containers of the project reach it without
+              = hint: write "5432/tcp" to open it on every node; containers in the same project do not need `expose`
 
-            error: `3000-3005/tcp` is a range of ports; each port has to be listed
+            error: `3000-3005/tcp` is a port range; list each port separately
              --> service.toml:7:5
               |
             7 |     "3000-3005/tcp",
               |     ^^^^^^^^^^^^^^^
               = hint: for example "5432/tcp" or "53/udp"
 
-            error: `53/sctp` is not a port to expose
+            error: `53/sctp` is not a valid port mapping
              --> service.toml:8:5
               |
             8 |     "53/sctp",
               |     ^^^^^^^^^
               = hint: for example "5432/tcp" or "53/udp"
 
-            error: `10.0.0.1/8` is an address in a network, not a network
+            error: `10.0.0.1/8` has host bits set, so it is not a network address
              --> service.toml:9:34
               |
             9 |     { port = "5432/tcp", from = ["10.0.0.1/8", "office"], proxy_protocol = "v1" },
@@ -1925,7 +1925,7 @@ rate_limit = { packets_per_second = 0 }
                |     ^^^^^^^^^^^^^^^^^^^^^
                = hint: remove one of them
 
-            error: datagrams have no PROXY header: only TCP connections do
+            error: the PROXY protocol is supported only for TCP, not UDP
               --> service.toml:11:41
                |
             11 |     { port = "53/udp", proxy_protocol = "v2" },
@@ -1946,7 +1946,7 @@ rate_limit = { packets_per_second = 0 }
                |                        ^^
                = hint: valid keys here: `port`, `from`, `proxy_protocol`
 
-            error: port 22 of the nodes is for SSH: you could lock yourself out
+            error: node port 22 is reserved for SSH: exposing it could lock you out
               --> service.toml:14:5
                |
             14 |     "22/tcp",
@@ -1958,7 +1958,7 @@ rate_limit = { packets_per_second = 0 }
                |
             20 | expose = ["5433:5432/tcp", "5432/tcp"]
                |                            ^^^^^^^^^^
-               = hint: use another port of the nodes: `"5433:5432/tcp"` leads to port 5432 of the container
+               = hint: use another node port: `"5433:5432/tcp"` forwards to container port 5432
 
             error: a module cannot have `expose`: it has no port
               --> service.toml:25:1
@@ -1967,19 +1967,19 @@ rate_limit = { packets_per_second = 0 }
                | ^^^^^^
                = hint: use `domain` and `routes`: a module serves HTTP
 
-            error: with `network = "host"` the ports of the container are those of its node already
+            error: with `network = "host"` the container's ports are already open on its node
               --> service.toml:31:1
                |
             31 | expose = ["9001/tcp"]
                | ^^^^^^
                = hint: remove `expose`
 
-            error: this limits the ports in `expose`, and there are none
+            error: this limit applies to the ports in `expose`, but there are none
               --> service.toml:36:16
                |
             36 | rate_limit = { connections_per_second = 10 }
                |                ^^^^^^^^^^^^^^^^^^^^^^
-               = hint: remove it, or write `requests_per_second`: that limits HTTP requests
+               = hint: remove it, or use `requests_per_second` to limit HTTP requests
 
             error: 0 is out of range: 1 to 1000000
               --> service.toml:42:37
@@ -2030,14 +2030,14 @@ template = "postgres"
               |
             4 | build = { repo = "git@example.com:org/app.git", branch = "main" }
               | ^^^^^
-              = hint: build the image yourself, `docker build -t NAME .`, and write `image = "NAME"`
+              = hint: build the image with `docker build -t NAME .`, then set `image = "NAME"`
 
             error: not supported yet: replicas = "auto"
              --> service.toml:6:12
               |
             6 | replicas = "auto"
               |            ^^^^^^
-              = hint: write a number; `orca scale` changes it at any time
+              = hint: specify a number; change it at any time with `orca scale`
 
             error: not supported yet: `gpu`
               --> service.toml:10:1
@@ -2051,7 +2051,7 @@ template = "postgres"
                |
             12 | [service.autoscale]
                |          ^^^^^^^^^
-               = hint: remove it and write `replicas = 3`; `orca scale` changes it at any time
+               = hint: remove it and set `replicas = 3`; change it at any time with `orca scale`
 
             error: not supported yet: `size` of a volume
               --> service.toml:19:8
@@ -2065,7 +2065,7 @@ template = "postgres"
                |
             23 | module = "ghcr.io/org/fn:1"
                |          ^^^^^^^^^^^^^^^^^^
-               = hint: download the component, and name its file: `module = "./api.wasm"`
+               = hint: download the component, and specify its path: `module = "./api.wasm"`
 
             error: not supported yet: a trigger `queue:`
               --> service.toml:24:13
@@ -2086,7 +2086,7 @@ template = "postgres"
                |
             28 | template = "postgres"
                |            ^^^^^^^^^^
-               = hint: write the `image` and its settings; `orca init` prints complete files
+               = hint: specify the `image` and its settings; `orca init` prints complete files
         "#]],
     );
 }
@@ -2096,21 +2096,21 @@ fn what_a_later_version_will_do_in_a_wrong_form() {
     check_key(
         "build = { repo = \"x\", path = \".\" }\nautoscale.min = \"one\"",
         expect![[r#"
-            error: `web` has `image` and `build`
+            error: `web` has both `image` and `build`
              --> service.toml:5:1
               |
             5 | build = { repo = "x", path = "." }
               | ^^^^^
-              = hint: a service has exactly one of `image`, `module`, `build` and `template`
+              = hint: a service must have exactly one of `image`, `module`, `build` and `template`
 
             error: not supported yet: `build`
              --> service.toml:5:1
               |
             5 | build = { repo = "x", path = "." }
               | ^^^^^
-              = hint: build the image yourself, `docker build -t NAME .`, and write `image = "NAME"`
+              = hint: build the image with `docker build -t NAME .`, then set `image = "NAME"`
 
-            error: a build has `repo` or `path`, not both
+            error: a build can have `repo` or `path`, not both
              --> service.toml:5:23
               |
             5 | build = { repo = "x", path = "." }
@@ -2122,7 +2122,7 @@ fn what_a_later_version_will_do_in_a_wrong_form() {
               |
             6 | autoscale.min = "one"
               | ^^^^^^^^^
-              = hint: remove it and write `replicas = 3`; `orca scale` changes it at any time
+              = hint: remove it and set `replicas = 3`; change it at any time with `orca scale`
 
             error: expected a whole number, found a string
              --> service.toml:6:17
@@ -2170,7 +2170,7 @@ allow_hosts = []
               |        ^^^^^^
               = hint: for example "prod"
 
-            error: the cluster's domain has no `*`: every service gets a name below it
+            error: the cluster domain cannot contain `*`: every service gets a subdomain of it
              --> service.toml:4:10
               |
             4 | domain = "*.example.com"
@@ -2184,12 +2184,12 @@ allow_hosts = []
               |              ^^^^^
               = hint: for example "ops@example.com"
 
-            error: this is not the https:// address of an ACME directory
+            error: this is not the https:// URL of an ACME directory
              --> service.toml:6:18
               |
             6 | acme_directory = "http://ca.example.com/directory"
               |                  ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
-              = hint: for example "https://acme-staging-v02.api.letsencrypt.org/directory", which issues certificates for tests; without this key it is Let's Encrypt
+              = hint: for example "https://acme-staging-v02.api.letsencrypt.org/directory", which issues test certificates; the default is Let's Encrypt
 
             error: `verbose` is not one of "error", "warn", "info", "debug", "trace"
              --> service.toml:7:13
@@ -2204,7 +2204,7 @@ allow_hosts = []
               | ^^^^^^^^
               = hint: did you mean `log_level`?
 
-            error: `/` would allow every path of the host
+            error: `/` would allow every host path
               --> service.toml:10:15
                |
             10 | allow_host = ["/", "srv", "privileged"]
@@ -2257,19 +2257,19 @@ enabled = true
 prune = true
 "#,
         expect![[r#"
-            error: not supported yet: a cluster's name in its settings
+            error: not supported yet: a cluster name in the settings
              --> service.toml:2:1
               |
             2 | name = "prod"
               | ^^^^
-              = hint: remove it; `orca server --name` names a node
+              = hint: remove it; to name a node, use `orca server --name`
 
-            error: not supported yet: a log level for the whole cluster
+            error: not supported yet: a cluster-wide log level
              --> service.toml:3:1
               |
             3 | log_level = "debug"
               | ^^^^^^^^^
-              = hint: remove it, and set the variable ORCA_LOG for the server
+              = hint: remove it, and set the ORCA_LOG environment variable for the server
 
             error: the address has bits set outside the prefix
              --> service.toml:5:16
@@ -2278,40 +2278,40 @@ prune = true
               |                ^^^^^^^^^^^^^^
               = hint: for example "10.90.0.0/16"
 
-            error: this is not an http:// or https:// address
+            error: this is not an http:// or https:// URL
              --> service.toml:7:17
               |
             7 | otlp_endpoint = "collector:4317"
               |                 ^^^^^^^^^^^^^^^^
               = hint: for example "http://10.0.0.5:4318"
 
-            error: there are no events called `deploy_failed`
+            error: unknown event type `deploy_failed`
               --> service.toml:10:11
                |
             10 | events = ["deploy_failed", "rollout_faild"]
                |           ^^^^^^^^^^^^^^^
                = hint: one of: cluster_founded, node_admitted, node_dead, node_alive, node_drained, node_removed, settings_changed, deployed, scaled, stopped, started, restarted, promoted, rolled_back, service_removed, rollout_started, rollout_step, rollout_done,...
 
-            error: there are no events called `rollout_faild`
+            error: unknown event type `rollout_faild`
               --> service.toml:10:28
                |
             10 | events = ["deploy_failed", "rollout_faild"]
                |                            ^^^^^^^^^^^^^^^
                = hint: did you mean `rollout_failed`?
 
-            error: who sends the e-mail?
+            error: an e-mail receiver needs a sender address
               --> service.toml:11:1
                |
             11 | [[notify]]
                | ^^^^^^^^^^
                = hint: for example `from = "orca@example.com"`
 
-            error: nobody is notified
+            error: no receiver is specified
               --> service.toml:14:1
                |
             14 | [[notify]]
                | ^^^^^^^^^^
-               = hint: `webhook = "https://…"` (also for Slack), or `email`, `smtp` and `from`
+               = hint: set `webhook = "https://…"` (also for Slack), or `email`, `smtp` and `from`
 
             error: `[backup]` has no `repository`
               --> service.toml:16:1
@@ -2320,7 +2320,7 @@ prune = true
                | ^^^^^^^^
                = hint: for example "/mnt/backups" or "s3:https://s3.example.com/BUCKET/orca"
 
-            error: a schedule has five fields (minute, hour, day, month, weekday), or is a name such as `@daily`
+            error: a schedule must have five fields (minute, hour, day, month, weekday) or be a name such as `@daily`
               --> service.toml:17:12
                |
             17 | schedule = "daily"
@@ -2332,9 +2332,9 @@ prune = true
                |
             18 | [ai]
                | ^^^^
-               = hint: write the model's name as its provider does
+               = hint: use the model name that the provider specifies
 
-            error: write a reference to a secret here, never the key itself
+            error: use a secret reference here, not the key itself
               --> service.toml:20:7
                |
             20 | key = "sk-123"
@@ -2346,7 +2346,7 @@ prune = true
                |
             21 | [ai.auto_remediate]
                |     ^^^^^^^^^^^^^^
-               = hint: remove it: a model only reads
+               = hint: remove it: the model has read-only access
         "#]],
     );
 }
@@ -2372,7 +2372,7 @@ fn two_files_that_claim_one_address() {
           |                             ^^^^^^^^^^^^^
           = hint: give one of them another domain or path
 
-        error: the project `p` is already in api.toml
+        error: the project `p` is already defined in api.toml
          --> blog.toml:1:1
           |
         1 | [[service]]
@@ -2385,7 +2385,7 @@ fn two_files_that_claim_one_address() {
 #[test]
 fn colours_are_for_terminals() {
     let text = "[[service]]\nname = \"a\"\nimage = 5\n";
-    let problems = project(text).expect_err("an image is a text");
+    let problems = project(text).expect_err("an image is a string");
     let shown = toml::render(&problems[0], text, true);
     expect![[r#"
         ESC[1;31merrorESC[0mESC[1m: expected a string, found a whole numberESC[0m
@@ -2437,12 +2437,12 @@ target = "/data""#,
               |           ^^^^^^^^^^^^^^^^^^^^^^^^^^
               = hint: write each argument separately: ["serve", "--dir", "/my data", "5"]
 
-            error: `traefik.enable` has no effect: requests go through Orca's own proxy
+            error: `traefik.enable` has no effect: requests are handled by Orca's proxy
              --> service.toml:8:12
               |
             8 | labels = { "traefik.enable" = "true" }
               |            ^^^^^^^^^^^^^^^^
-              = hint: write keys of the service instead: `domain`, `routes`, `redirects`, `headers`, `basic_auth`, `rate_limit`, `sticky`
+              = hint: use these service keys instead: `domain`, `routes`, `redirects`, `headers`, `basic_auth`, `rate_limit`, `sticky`
 
             error: expected one of "off", "cookie", "source-ip", found true or false
              --> service.toml:9:10
@@ -2463,7 +2463,7 @@ target = "/data""#,
                |
             11 | env = ["A=1", "B=2"]
                |       ^^^^^^^^^^^^^^
-               = hint: write `[service.env]`, and below it one line for each variable: A = "…"
+               = hint: add a `[service.env]` table with one line per variable: A = "…"
 
             error: expected "host", found true or false
               --> service.toml:12:11
@@ -2482,7 +2482,7 @@ target = "/data""#,
                |
             14 | health = { test = ["CMD", "curl"] }
                |          ^^^^^^^^^^^^^^^^^^^^^^^^^^
-               = hint: write a path: "/healthz"; for another check write `[service.readiness]`, and below it `tcp = true` or `exec`
+               = hint: specify a path: "/healthz"; for other checks, add a `[service.readiness]` table with `tcp = true` or `exec`
 
             error: expected an array, found a string
               --> service.toml:15:10
@@ -2605,14 +2605,14 @@ target = "/data""#,
               |
             1 | [services.web]
               | ^
-              = hint: begin each service with a line `[[service]]`
+              = hint: start each service with a `[[service]]` line
 
             error: unknown key `services`
              --> service.toml:1:2
               |
             1 | [services.web]
               |  ^^^^^^^^
-              = hint: begin each service with a line `[[service]]`, and give it its `name = "…"` below that
+              = hint: start each service with a `[[service]]` line, and give it its `name = "…"` below that
 
             error: unknown key `x-common`
              --> service.toml:4:2
@@ -2637,7 +2637,7 @@ target = "/data""#,
               |
             3 | build = "."
               | ^^^^^
-              = hint: build the image yourself, `docker build -t NAME .`, and write `image = "NAME"`
+              = hint: build the image with `docker build -t NAME .`, then set `image = "NAME"`
 
             error: expected a whole number, found a string
              --> service.toml:4:8
@@ -2651,7 +2651,7 @@ target = "/data""#,
               |
             5 | domain = ["a.test"]
               |          ^^^^^^^^^^
-              = hint: write several as `domains = ["…", "…"]`
+              = hint: list multiple domains as `domains = ["…", "…"]`
 
             error: expected true or false, found a string
              --> service.toml:6:14
@@ -2665,7 +2665,7 @@ target = "/data""#,
               |
             7 | volume = ["data:/data"]
               |           ^^^^^^^^^^^^
-              = hint: write a line `[[service.volume]]`, and its keys below it
+              = hint: add a `[[service.volume]]` line, followed by its keys
         "#]],
     );
     check(
@@ -2699,7 +2699,7 @@ path = "/y""#,
                |
             12 | host = "./x"
                |        ^^^^^
-               = hint: an absolute path of the host: "/srv/media"
+               = hint: use an absolute host path: "/srv/media"
         "#]],
     );
     check_key(
@@ -2710,7 +2710,7 @@ path = "/y""#,
               |
             5 | volume = [5, { name = "ok" }, { name = "data", path = "/a" }, { host = "/srv", path = "/a" }, { name = "x", path = "/proc...
               |           ^
-              = hint: write a line `[[service.volume]]`, and its keys below it
+              = hint: add a `[[service.volume]]` line, followed by its keys
 
             error: this volume has no `path`
              --> service.toml:5:14
@@ -2725,7 +2725,7 @@ path = "/y""#,
             5 | ... path = "/a" }, { host = "/srv", path = "/a" }, { name = "x", path = "/proc" }]
               |                                            ^^^^
 
-            error: a volume cannot replace `/proc`
+            error: a volume cannot be mounted at `/proc`
              --> service.toml:5:116
               |
             5 | ...v", path = "/a" }, { name = "x", path = "/proc" }]
@@ -2748,7 +2748,7 @@ path = "/y""#,
               |
             1 | ..., { name = "data", path = "/data" }] }, 5, { name = "b", image = "b:1", volume = [{ name = "d" }, { name = "data", pat...
               |                                            ^
-              = hint: write a line `[[service]]`, and its keys below it
+              = hint: add a `[[service]]` line, followed by its keys
 
             error: this volume has no `path`
              --> service.toml:1:148
@@ -2863,14 +2863,14 @@ fn a_secret_that_docker_would_show_though_it_is_to_be_a_file() {
               |
             6 | command = ["app", "${secrets.A}"]
               |                   ^^^^^^^^^^^^^^
-              = hint: put it into `env`, and make the command read the file /run/secrets/VARIABLE
+              = hint: put it in `env`, and have the command read the file /run/secrets/VARIABLE
 
             error: with `secrets_as = "files"` ${secrets.A} cannot be an argument: Docker stores arguments on disk and displays them
              --> service.toml:7:28
               |
             7 | readiness.exec = ["check", "${secrets.A}"]
               |                            ^^^^^^^^^^^^^^
-              = hint: put it into `env`, and make the command read the file /run/secrets/VARIABLE
+              = hint: put it in `env`, and have the command read the file /run/secrets/VARIABLE
         "#]],
     );
 }
@@ -2898,7 +2898,7 @@ fn a_host_or_a_header_that_no_probe_can_send() {
     check_key(
         "health = \"/up\"\nreadiness = { host = \"http://a.example.com\", scheme = \"tls\" }",
         expect![[r#"
-        error: `http://a.example.com` is not a host, or a host with a port
+        error: `http://a.example.com` is not a valid host or host:port
          --> service.toml:6:22
           |
         6 | readiness = { host = "http://a.example.com", scheme = "tls" }
@@ -2915,7 +2915,7 @@ fn a_host_or_a_header_that_no_probe_can_send() {
     check_key(
         "health = \"/up\"\n[service.readiness.headers]\nHost = \"a.example.com\"\n\"X Y\" = \"1\"\nTransfer-Encoding = \"chunked\"\nX-Lines = \"a\\nb\"",
         expect![[r#"
-        error: the header `Host` has its own key
+        error: the `Host` header is set with a separate key
          --> service.toml:7:8
           |
         7 | Host = "a.example.com"
@@ -2929,7 +2929,7 @@ fn a_host_or_a_header_that_no_probe_can_send() {
           |         ^^^
           = hint: for example "X-Probe"
 
-        error: a probe sets `Transfer-Encoding` itself
+        error: the probe sets `Transfer-Encoding` automatically
          --> service.toml:9:21
           |
         9 | Transfer-Encoding = "chunked"
@@ -2951,7 +2951,7 @@ fn a_variable_that_no_process_can_be_given() {
     let long = "x".repeat((128 << 10) - 5);
     assert!(project(&format!("{WEB}env.BIG = \"{long}\"\n")).is_ok());
     let problems = project(&format!("{WEB}env.BIG = \"{long}x\"\n")).expect_err("it is too long");
-    expect![[r#"the variable `BIG` has 131072 bytes, with its name and with secrets filled in; Linux accepts at most 131071 for one variable -> give it to the container as a file: in a volume, in the image, or with `secrets_as = "files"`"#]].assert_eq(&format!("{} -> {}", problems[0].message, problems[0].hint.as_deref().unwrap_or_default()));
+    expect![[r#"the variable `BIG` has 131072 bytes, including its name and substituted secrets; Linux accepts at most 131071 for one variable -> pass it to the container as a file: in a volume, in the image, or with `secrets_as = "files"`"#]].assert_eq(&format!("{} -> {}", problems[0].message, problems[0].hint.as_deref().unwrap_or_default()));
 }
 
 #[test]
@@ -2966,14 +2966,14 @@ fn a_schedule_that_never_comes() {
     check(
         "[[service]]\nname = \"job\"\nmodule = \"./a.wasm\"\ntriggers = [\"cron:0 0 30 2 *\", \"cron:0 0 31 4,6,9,11 *\"]\n",
         expect![[r#"
-        error: `0 0 30 2 *` never occurs: none of its months has such a day
+        error: `0 0 30 2 *` never occurs: that day does not exist in any of the selected months
          --> service.toml:4:13
           |
         4 | triggers = ["cron:0 0 30 2 *", "cron:0 0 31 4,6,9,11 *"]
           |             ^^^^^^^^^^^^^^^^^
           = hint: for example "cron:0 9 * * 1-5": at 9:00 UTC from Monday to Friday
 
-        error: `0 0 31 4,6,9,11 *` never occurs: none of its months has such a day
+        error: `0 0 31 4,6,9,11 *` never occurs: that day does not exist in any of the selected months
          --> service.toml:4:32
           |
         4 | triggers = ["cron:0 0 30 2 *", "cron:0 0 31 4,6,9,11 *"]
@@ -3031,32 +3031,32 @@ path = "/var/run/docker.sock""#,
               |        ^^^^^^^^^^^^^^^^
               = hint: add `read_only = true`
 
-            error: `/etc/passwd` cannot be mounted: it would open /etc to the container
+            error: `/etc/passwd` cannot be mounted: it would expose /etc to the container
              --> service.toml:9:8
               |
             9 | host = "/etc/passwd"
               |        ^^^^^^^^^^^^^
-              = hint: copy the files that it needs into a separate directory, such as "/srv/NAME"; from /etc only files without secrets can be mounted, read-only: /etc/ssl/certs, /etc/localtime, /etc/hosts and similar
+              = hint: copy the required files into a separate directory, such as "/srv/NAME"; from /etc, only files without secrets can be mounted, read-only: /etc/ssl/certs, /etc/localtime, /etc/hosts and similar
 
-            error: `/var/run/docker.sock` cannot be mounted: it would open /var/run/docker.sock to the container
+            error: `/var/run/docker.sock` cannot be mounted: it would expose /var/run/docker.sock to the container
               --> service.toml:13:8
                |
             13 | host = "/var/run/docker.sock"
                |        ^^^^^^^^^^^^^^^^^^^^^^
-               = hint: put the files that it needs into a separate directory, such as "/srv/NAME", and mount that
+               = hint: put the required files into a separate directory, such as "/srv/NAME", and mount that directory
         "#]],
     );
     check_settings(
         "[policy]\nallow_host = [\"/etc/ssl/certs\", \"/etc/shadow\", \"/proc\", \"/etc\"]\n",
         expect![[r#"
-            error: `/etc/shadow` can never be mounted: it would open /etc to the container
+            error: `/etc/shadow` can never be mounted: it would expose /etc to the container
              --> service.toml:2:33
               |
             2 | allow_host = ["/etc/ssl/certs", "/etc/shadow", "/proc", "/etc"]
               |                                 ^^^^^^^^^^^^^
               = hint: write a host path such as "/srv/media", "cap:NET_ADMIN", "privileged" or "network"
 
-            error: `/proc` can never be mounted: it would open /proc to the container
+            error: `/proc` can never be mounted: it would expose /proc to the container
              --> service.toml:2:48
               |
             2 | allow_host = ["/etc/ssl/certs", "/etc/shadow", "/proc", "/etc"]

@@ -1,4 +1,4 @@
-//! What holds for every input, also for one that nobody would write.
+//! Properties that hold for arbitrary input.
 
 use orca_cluster::spec::toml::{self, FILE_BYTES_MAX, NESTING_MAX, PROBLEMS_MAX};
 use orca_cluster::spec::{Project, Service};
@@ -261,13 +261,13 @@ fn json_that_no_file_could_mean_is_refused() {
         ("/services/api/source/image", "lower case", serde_json::json!("UPPER/x")),
         ("/services/api/replicas", "replicas", serde_json::json!(1_000_000)),
         ("/services/api/port", "needs `port`", serde_json::json!(null)),
-        ("/services/api/routes/0/path", "not a route", serde_json::json!("/a/../b")),
-        ("/services/api/routes/0/host", "not a route", serde_json::json!({ "exact": "UPPER" })),
-        ("/services/api/deploy/strategy", "per cent", serde_json::json!({ "canary": { "weight": 100 } })),
+        ("/services/api/routes/0/path", "not a valid route", serde_json::json!("/a/../b")),
+        ("/services/api/routes/0/host", "not a valid route", serde_json::json!({ "exact": "UPPER" })),
+        ("/services/api/deploy/strategy", "percent", serde_json::json!({ "canary": { "weight": 100 } })),
         ("/services/api/name", "has the name", serde_json::json!("web")),
         ("/services/api/depends_on", "no service", serde_json::json!(["nobody"])),
-        ("/services/api/depends_on", "after itself", serde_json::json!(["api"])),
-        ("/services/db/depends_on", "wait for each other", serde_json::json!(["api"])),
+        ("/services/api/depends_on", "depend on itself", serde_json::json!(["api"])),
+        ("/services/db/depends_on", "dependency cycle", serde_json::json!(["api"])),
         ("/services/db/replicas", "volume `data`", serde_json::json!(2)),
         ("/services/db/volumes/1/source/host", "absolute", serde_json::json!("etc")),
         ("/services/db/volumes/1/source/host", "`..`", serde_json::json!("/srv/../etc")),

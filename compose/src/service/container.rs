@@ -1,4 +1,4 @@
-//! The container of a service: its process, what it is made of, and what only an admin can give.
+//! Converts the process settings, container options and host privileges of a service.
 
 use orca_cluster::spec::container::is_special;
 use orca_cluster::spec::toml::Kind;
@@ -37,7 +37,8 @@ impl Converter<'_> {
             "missing" | "if_not_present" => table.set("pull_policy", Item::text("missing")),
             "always" | "never" => table.set("pull_policy", Item::text(policy)),
             other => {
-                let text = format!("`{}` does not exist here: `orca redeploy` pulls the image again", printable(other));
+                let text =
+                    format!("`{}` is not supported: use `orca redeploy` to pull the image again", printable(other));
                 self.report.note(Weight::ToDo, &fields.key("pull_policy"), entry.key_at, text);
             }
         }
@@ -88,8 +89,9 @@ impl Converter<'_> {
             let all = pairs.len();
             pairs.retain(|(name, _)| !name.starts_with("traefik."));
             if pairs.len() < all {
-                let text = "Traefik's labels are left out: a `Host` in them became the `domain`; what its middlewares did is \
-                            done by `redirects`, `headers`, `basic_auth`, `strip_prefix` and `rate_limit` of the service";
+                let text = "Traefik labels are not imported, except that a `Host` rule becomes the `domain`; \
+                     replace middlewares with the service keys `redirects`, `headers`, `basic_auth`, \
+                     `strip_prefix` and `rate_limit`";
                 self.report.note(Weight::Changed, &path, entry.key_at, text);
             }
             if !pairs.is_empty() {
@@ -115,8 +117,8 @@ impl Converter<'_> {
                 }
             };
             if node.text().is_some_and(|text| text.parts.iter().any(is_secret_part)) {
-                let text =
-                    "a secret stands here in plain text: service.toml takes no reference to a secret in this place";
+                let text = "a secret appears here in plain text: service.toml does not support secret \
+                         references in this key";
                 self.report.note(Weight::ToDo, path, node.at, text);
             }
             pairs.push((key.clone(), Item::text(text)));
@@ -178,7 +180,7 @@ impl Converter<'_> {
                 match item {
                     Some((name, item)) => log.push((name.to_owned(), item)),
                     None => {
-                        let text = "not carried over: only the size and number of files can be set";
+                        let text = "not imported: only the size and number of log files can be set";
                         self.report.note(Weight::ToDo, &format!("{}.{key}", logging.key("options")), *key_at, text);
                     }
                 }
@@ -222,7 +224,8 @@ impl Converter<'_> {
             other => {
                 let mode = printable(other.unwrap_or_default());
                 let text = format!(
-                    "`{mode}` does not exist here: the service gets a network of its own, and is reached by name"
+                    "`{mode}` is not supported: the service gets its own network namespace and is \
+                         reachable by name"
                 );
                 self.report.note(Weight::ToDo, &key, entry.key_at, text);
             }

@@ -1,4 +1,4 @@
-//! What a service waits for, and when it is ready itself.
+//! Converts the dependencies and the health check of a service.
 
 use orca_cluster::spec::toml::Kind;
 
@@ -38,13 +38,13 @@ impl Converter<'_> {
             fields.finish(self.report);
             if !self.names.contains(key) {
                 if self.left_out.contains(key) {
-                    let text = "it is left out, because of its profile: nothing waits for it";
+                    let text = "the dependency is ignored: its profile is not selected";
                     self.report.note(Weight::Changed, &path, *key_at, text);
                 } else if is_required {
                     let message = format!("there is no service `{}` in this file", printable(key));
                     self.report.fault(*key_at, Kind::Missing, message, None);
                 } else {
-                    let text = "it is optional and not in this file: nothing waits for it";
+                    let text = "the dependency is ignored: it is optional and not defined in this file";
                     self.report.note(Weight::Changed, &path, *key_at, text);
                 }
                 continue;
@@ -101,7 +101,7 @@ impl Converter<'_> {
         }
         let is_off = is_disabled || test_is_none(&entry.node);
         let span = |text: &str| seconds(text).filter(|seconds| *seconds <= SPAN_SECS_MAX);
-        let what = "a time of up to an hour, such as 30s";
+        let what = "a duration of up to an hour, such as 30s";
         for (theirs, ours, least) in [("interval", "interval_secs", 0.1), ("timeout", "timeout_secs", 0.01)] {
             if let Some(time) = probe.parse(theirs, self.report, what, span).filter(|time| *time >= least) {
                 entries.push((ours.to_owned(), number(time)));
@@ -115,23 +115,23 @@ impl Converter<'_> {
         }
         probe.finish(self.report);
         if is_job {
-            let text = "a job has no health: it ends well, or it fails";
+            let text = "a job has no health check: it either succeeds or fails";
             return self.report.note(Weight::Changed, &key, entry.key_at, text);
         }
         if is_off {
             match port {
                 Some(_) => table.set("readiness", Item::Table(vec![("tcp".to_owned(), Item::Bool(true))])),
                 None => {
-                    let text =
-                        "the image's HEALTHCHECK is used all the same: write `port`, and `readiness = { tcp = true }`";
+                    let text = "the image's HEALTHCHECK still applies: to override it, set `port` and \
+                             `readiness = { tcp = true }`";
                     self.report.note(Weight::ToDo, &key, entry.key_at, text);
                 }
             }
         } else if entries.first().is_some_and(|(name, _)| name == "exec") {
             table.set_table("readiness", entries);
         } else if !entries.is_empty() {
-            let text = "the image's own HEALTHCHECK is used, with its own times: to change them, write its command as `exec` \
-                        below `[service.readiness]`";
+            let text = "the image's HEALTHCHECK is used with its own timing: to change the timing, set its \
+                 command as `exec` in `[service.readiness]`";
             self.report.note(Weight::ToDo, &key, entry.key_at, text);
         }
     }
@@ -152,8 +152,8 @@ impl Converter<'_> {
                 Some(Some(vec!["sh".to_owned(), "-c".to_owned(), words.swap_remove(1)]))
             }
             _ => {
-                let hint = "begin it with CMD, CMD-SHELL or NONE";
-                self.report.fault(entry.node.at, Kind::Value, "this is not a test of a healthcheck", Some(hint));
+                let hint = "start it with CMD, CMD-SHELL or NONE";
+                self.report.fault(entry.node.at, Kind::Value, "this is not a valid healthcheck test", Some(hint));
                 None
             }
         }

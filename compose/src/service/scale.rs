@@ -1,4 +1,4 @@
-//! How many replicas a service has, how large they are, where they run, and when they start again.
+//! Converts the replica count, resources, placement and restart policy of a service.
 
 use orca_cluster::spec::toml::Kind;
 
@@ -32,7 +32,7 @@ impl Converter<'_> {
         let mut cpu = cpus(fields, "cpus", self.report);
         cpu = cpu.or(cpus(fields, "cpu_count", self.report));
         size = size.or(reserved);
-        if let Some(time) = fields.parse("stop_grace_period", self.report, "a time such as 30s", seconds) {
+        if let Some(time) = fields.parse("stop_grace_period", self.report, "a duration such as 30s", seconds) {
             deploy.set("stop_grace_secs", number(time.min(SPAN_SECS_MAX)));
         }
         let mut retries = self.restart(fields, is_job);
@@ -104,9 +104,10 @@ impl Converter<'_> {
             ("on-failure", true) => return Some(count.parse().unwrap_or(RETRIES_MAX).min(RETRIES_MAX)),
             (_, true) | ("always" | "unless-stopped", false) => return None,
             ("no" | "false", false) => {
-                "Orca starts a service again whenever it ends. If it is meant to end, write `[[job]]` instead of `[[service]]`"
+                "Orca restarts a service whenever it exits. For a one-off task, use `[[job]]` \
+                     instead of `[[service]]`"
             }
-            ("on-failure", false) => "Orca starts it again also when it ends without an error",
+            ("on-failure", false) => "Orca also restarts it when it exits successfully",
             _ => {
                 let message = format!("`{}` is not a restart policy", printable(policy));
                 let hint = "use no, always, on-failure or unless-stopped";
@@ -131,8 +132,10 @@ impl Converter<'_> {
                     labels.push((name["node.labels.".len()..].to_owned(), Item::text(value)));
                 }
                 _ => {
-                    let text =
-                        format!("`{}` cannot be said here: only the node's name and its labels", printable(&text));
+                    let text = format!(
+                        "`{}` is not supported: constraints can use only the node's name and labels",
+                        printable(&text)
+                    );
                     self.report.note(Weight::ToDo, &key, at, text);
                 }
             }

@@ -1,5 +1,4 @@
-//! docs/compose.md says for every key of the Compose specification what becomes of it. Its tables are those of
-//! `orca_compose::keys`, and the importer does what they say: both are checked here.
+//! Checks that docs/compose.md matches the table of Compose keys, and that the importer behaves as the table specifies.
 
 use std::collections::BTreeMap;
 use std::path::Path;

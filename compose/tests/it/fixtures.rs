@@ -1,4 +1,4 @@
-//! Whole projects, of the shape of well-known ones. `UPDATE_EXPECT=1` writes their service.toml and notes.txt anew.
+//! Imports complete example projects. `UPDATE_EXPECT=1` regenerates their service.toml and notes.txt.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! The importer as its callers see it: Compose files go in, a service.toml and notes come out.
+//! Tests of the importer's public interface.
 
 mod documentation;
 mod fixtures;

@@ -1,4 +1,4 @@
-//! A wrong file gets errors with their places; nothing is guessed.
+//! Invalid files produce errors with positions.
 
 use std::collections::BTreeMap;
 
@@ -22,29 +22,29 @@ fn what_is_no_yaml_is_shown_where_it_ends_to_be() {
     refused(
         "services:\n\tweb:\n",
         expect![[r#"
-        error: this is not YAML: tabs disallowed within this context (block indentation)
+        error: invalid YAML: tabs disallowed within this context (block indentation)
          --> compose.yaml:2:2
           |
         2 |  web:
           |  ^
-          = hint: indent with spaces: YAML does not allow tabs there
+          = hint: indent with spaces: YAML does not allow tabs for indentation
     "#]],
     );
     refused(
         "services:\n  web:\n    image: a: b\n",
         expect![[r#"
-        error: this is not YAML: mapping values are not allowed in this context
+        error: invalid YAML: mapping values are not allowed in this context
          --> compose.yaml:3:13
           |
         3 |     image: a: b
           |             ^
-          = hint: is the line indented correctly? A value with `: ` in it needs quotes
+          = hint: check the indentation; a value that contains `: ` must be quoted
     "#]],
     );
     refused(
         "services: [\n",
         expect![[r#"
-        error: this is not YAML: while parsing a node, did not find expected node content
+        error: invalid YAML: while parsing a node, did not find expected node content
          --> compose.yaml:2:1
           |
         2 | 
@@ -60,18 +60,18 @@ fn wrong_keys_and_types_are_all_told_at_once() {
     refused(
         &text,
         expect![[r#"
-            error: `prots` is not a key of Compose
+            error: `prots` is not a Compose key
              --> compose.yaml:4:5
               |
             4 |     prots: ['80:80']
               |     ^^^^^
               = hint: did you mean `ports`?
-            error: expected a list of ports, not a text
+            error: expected a list of ports, not a string
              --> compose.yaml:5:12
               |
             5 |     ports: 80
               |            ^^
-            error: expected a mapping or a list of texts, not a list
+            error: expected a mapping or a list of strings, not a list
              --> compose.yaml:6:18
               |
             6 |     environment: [[a]]
@@ -107,7 +107,7 @@ fn wrong_keys_and_types_are_all_told_at_once() {
           |
         1 | - a
           | ^
-          = hint: is this a Compose file?
+          = hint: check that this is a Compose file
     "#]],
     );
     refused(
@@ -118,7 +118,7 @@ fn wrong_keys_and_types_are_all_told_at_once() {
           |
         1 | 
           | ^
-          = hint: is this a Compose file?
+          = hint: check that this is a Compose file
     "#]],
     );
 }

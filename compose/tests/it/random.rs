@@ -1,4 +1,4 @@
-//! Whatever the text, the importer answers: it never panics, and it always ends.
+//! The importer terminates without panicking on arbitrary input.
 
 use std::collections::BTreeMap;
 

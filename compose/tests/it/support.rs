@@ -1,4 +1,4 @@
-//! Files for the importer: of a directory, or made up.
+//! On-disk and in-memory file sources for the importer.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;

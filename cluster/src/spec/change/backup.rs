@@ -1,4 +1,4 @@
-//! Where backups go, and when.
+//! Changes to backup settings.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(super) fn change(change: &mut Change, old: Option<&BackupSettings>, new: Opt
         change.note(Effect::Remember, "backup keys changed");
     }
     if old.keep != *keep {
-        change.note(Effect::Remember, "backups are kept for another time");
+        change.note(Effect::Remember, "backup retention changed");
     }
     if old.exclude != *exclude {
         change.note(Effect::Remember, "backup exclusions changed");
@@ -31,7 +31,7 @@ pub(super) fn service(change: &mut Change, old: &Service, volumes: &[Volume], ne
     let was = old.backup.clone().unwrap_or_default();
     let Preparation { before, pause, check, check_timeout } = new.cloned().unwrap_or_default();
     let command = |words: &[String]| (!words.is_empty()).then(|| words.join(" "));
-    change.compare(Effect::Remember, "command before a backup", &command(&was.before), &command(&before), or_none);
+    change.compare(Effect::Remember, "pre-backup command", &command(&was.before), &command(&before), or_none);
     change.compare(Effect::Remember, "backup pause limit", &was.pause, &pause, or_default);
     change.compare(Effect::Remember, "backup check", &command(&was.check), &command(&check), or_none);
     change.compare(Effect::Remember, "backup check timeout", &was.check_timeout, &check_timeout, or_default);

@@ -1,4 +1,4 @@
-//! What is different about how containers are made: nearly all of it needs new ones.
+//! Changes to container options. Nearly all of them require new containers.
 
 use std::collections::BTreeMap;
 
@@ -27,9 +27,9 @@ pub(super) fn change(change: &mut Change, old: &ContainerOptions, new: &Containe
         ephemeral_paths,
     } = new;
     const EFFECT: Effect = Effect::Replace;
-    let of_image = |text: &Option<String>| text.clone().unwrap_or_else(|| "the image's own".to_owned());
+    let of_image = |text: &Option<String>| text.clone().unwrap_or_else(|| "image default".to_owned());
     change.compare(EFFECT, "entrypoint", &old.entrypoint, entrypoint, |entrypoint| match entrypoint.as_deref() {
-        None => "the image's own".to_owned(),
+        None => "image default".to_owned(),
         Some([]) => "none".to_owned(),
         Some(words) => words.join(" "),
     });

@@ -1,5 +1,5 @@
-//! What is different at the edge of a service. All of it is in the tables of the proxies, so no replica is replaced. What
-//! is said names people and secrets, and never a hash.
+//! Changes to a service's proxy settings. They affect only routing tables, so no replica is replaced. Descriptions
+//! include user and secret names, but never password hashes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub(super) fn change(change: &mut Change, old: &Edge, new: &Edge) {
     redirects_change(change, &old.redirects, redirects);
     change.compare(EFFECT, "strip_prefix", &old.strip_prefix, strip_prefix, or_none);
     let Headers { request, response } = headers;
-    change.compare_maps(EFFECT, "rule for request header", &by_name(&old.headers.request), &by_name(request));
-    change.compare_maps(EFFECT, "rule for response header", &by_name(&old.headers.response), &by_name(response));
+    change.compare_maps(EFFECT, "request header rule", &by_name(&old.headers.request), &by_name(request));
+    change.compare_maps(EFFECT, "response header rule", &by_name(&old.headers.response), &by_name(response));
     change.compare(EFFECT, "compress", &old.compress, compress, bool::to_string);
     change.compare_maps(EFFECT, "login", &by_user(&old.basic_auth), &by_user(basic_auth));
     change.compare_sets(EFFECT, "allowed network", &old.allow, allow);
@@ -58,7 +58,7 @@ fn tls_text(tls: &Tls) -> String {
         Tls::Off => "off".to_owned(),
         Tls::Own { certificate, key } => {
             let name = |template: &Template| template.as_secret().unwrap_or("a secret").to_owned();
-            format!("own certificate ({}, {})", name(certificate), name(key))
+            format!("custom certificate ({}, {})", name(certificate), name(key))
         }
     }
 }
@@ -87,7 +87,7 @@ fn redirects_change(change: &mut Change, old: &[Redirect], new: &[Redirect]) {
     change.compare_maps(Effect::Reroute, "redirect from", &by_old, &by_new);
     // The first that matches answers.
     if by_old == by_new && old != new {
-        change.note(Effect::Reroute, "redirects in another order");
+        change.note(Effect::Reroute, "redirect order changed");
     }
 }
 

@@ -1,4 +1,4 @@
-//! What must be true of backups.
+//! Validation of backup settings.
 
 use std::time::Duration;
 
@@ -19,15 +19,18 @@ impl Faults {
             Repository::Directory(_) => {
                 let keys = [("access_key", access_key.is_some()), ("secret_key", secret_key.is_some())];
                 for (key, _) in keys.into_iter().filter(|(_, is_set)| *is_set) {
-                    self.add_at(Place::of("backup").key(key), "a directory needs no keys".to_owned())
-                        .advise("remove it, or make `repository` an address that begins with `s3:`");
+                    self.add_at(
+                        Place::of("backup").key(key),
+                        "a directory repository does not use access keys".to_owned(),
+                    )
+                    .advise("remove it, or set `repository` to a URL that starts with `s3:`");
                 }
             }
             Repository::S3 { .. } => {
                 let keys = [("access_key", access_key.is_none()), ("secret_key", secret_key.is_none())];
                 for (key, _) in keys.into_iter().filter(|(_, is_absent)| *is_absent) {
                     self.add_at(Place::of("backup").key(key), format!("an S3 repository needs `{key}`"))
-                        .advise("write a reference to a secret: \"${secrets.NAME}\"");
+                        .advise("use a secret reference: \"${secrets.NAME}\"");
                 }
             }
         }
@@ -39,11 +42,14 @@ impl Faults {
         self.at_most("backup.exclude", exclude.len(), LABELS_MAX, "patterns");
         let lengths = exclude.iter().map(String::len).chain([repository.to_string().len()]);
         if lengths.chain(region.iter().map(String::len)).any(|length| length > TEXT_MAX) {
-            self.push("backup", format!("a text in it has more than {TEXT_MAX} bytes"));
+            self.push("backup", format!("a value is longer than {TEXT_MAX} bytes"));
         }
         for (at, pattern) in exclude.iter().enumerate().filter(|(_, pattern)| pattern.starts_with('!')) {
-            self.add_at(Place::of("backup.exclude").index(at), format!("`{pattern}` would include again"))
-                .advise("write only what is to be left out");
+            self.add_at(
+                Place::of("backup.exclude").index(at),
+                format!("`{pattern}` is a negated pattern, which is not supported"),
+            )
+            .advise("list only the paths to exclude");
         }
     }
 
@@ -71,10 +77,10 @@ impl Faults {
             self.add_at(place(), "there is no `check` command".to_owned()).advise("add `check`, or remove this key");
         } else if check_timeout.is_some_and(|limit| limit.is_zero() || limit > Preparation::CHECK_TIMEOUT_MAX) {
             let most = Preparation::CHECK_TIMEOUT_MAX.as_secs();
-            self.add_at(place(), format!("it must be more than 0 and at most {most} seconds"));
+            self.add_at(place(), format!("the value must be greater than 0 and at most {most} seconds"));
         }
         let commands = [
-            ("backup.before", before, "put it into `env`: the command has the service's variables"),
+            ("backup.before", before, "put it in `env`: the command inherits the service's environment"),
             ("backup.check", check, "the check runs without secrets: read the restored files directly"),
         ];
         for (key, command, advice) in commands {

@@ -1,4 +1,4 @@
-//! What must be true of how a container is made.
+//! Validation of container options.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -56,18 +56,18 @@ impl Faults {
                 && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | ':' | '+'))
         };
         if user.as_ref().is_some_and(|user| !is_word(user) || user.starts_with(':') || user.ends_with(':')) {
-            self.add("user", "this is not a user of a container").advise("for example \"1000:1000\" or \"www-data\"");
+            self.add("user", "this is not a valid container user").advise("for example \"1000:1000\" or \"www-data\"");
         }
         if let Some(problem) = working_dir.as_ref().and_then(|path| super::file_path(path).err()) {
-            self.add("working_dir", problem).advise("an absolute path inside the container: \"/app\"");
+            self.add("working_dir", problem).advise("use an absolute path inside the container: \"/app\"");
         }
         if let Some(problem) = hostname.as_ref().and_then(|name| crate::spec::host_name(name).err()) {
             self.add("hostname", problem.to_string()).advise("for example \"mail.example.com\"");
         }
         if stop_signal.as_ref().is_some_and(|signal| !is_signal(signal)) {
-            self.add("stop_signal", "this is not a signal").advise("for example \"SIGINT\" or \"SIGQUIT\"");
+            self.add("stop_signal", "this is not a valid signal").advise("for example \"SIGINT\" or \"SIGQUIT\"");
         }
-        self.at_most("tmpfs", tmpfs.len(), VOLUMES_MAX, "directories in memory");
+        self.at_most("tmpfs", tmpfs.len(), VOLUMES_MAX, "tmpfs mounts");
         for (path, options) in tmpfs.iter().take(VOLUMES_MAX) {
             self.mount(Place::of("tmpfs").key(tmpfs_text(path, options)), path, service, None);
         }
@@ -78,7 +78,7 @@ impl Faults {
             let place = Place::of("ulimits").key(name.clone());
             if !ULIMITS.contains(&name.as_str()) {
                 let hint = suggestion(name, ULIMITS).unwrap_or_else(|| format!("one of {}", ULIMITS.join(", ")));
-                self.add_at(place, format!("there is no limit `{name}`")).of_key().advise(hint);
+                self.add_at(place, format!("unknown ulimit `{name}`")).of_key().advise(hint);
             } else if soft > hard {
                 self.add_at(place, format!("the soft limit {soft} is above the hard limit {hard}"));
             }
@@ -86,7 +86,7 @@ impl Faults {
         for (key, names) in [("cap_add", cap_add), ("cap_drop", cap_drop)] {
             for name in names.iter().filter(|name| !capabilities().any(|known| known == name.as_str())) {
                 let hint = suggestion(name, capabilities()).unwrap_or_else(|| "for example \"NET_ADMIN\"".to_owned());
-                self.add_at(Place::of(key).key(name.clone()), format!("there is no capability `{name}`")).advise(hint);
+                self.add_at(Place::of(key).key(name.clone()), format!("unknown capability `{name}`")).advise(hint);
             }
         }
         self.at_most("extra_hosts", extra_hosts.len(), LABELS_MAX, "names");
@@ -95,7 +95,7 @@ impl Faults {
             if let Err(problem) = crate::spec::host_name(name) {
                 self.add_at(place, problem.to_string()).of_key();
             } else if address != HOST_GATEWAY && address.parse::<IpAddr>().is_err() {
-                self.add_at(place, format!("`{address}` is not an address"))
+                self.add_at(place, format!("`{address}` is not a valid IP address"))
                     .advise("for example \"10.0.0.5\"; \"host-gateway\" is the node itself");
             }
         }
@@ -103,16 +103,16 @@ impl Faults {
         for (name, value) in labels.iter().take(LABELS_MAX) {
             let place = Place::of("labels").key(name.clone());
             if name.is_empty() || name.len() + value.len() > CONTAINER_LABEL_LENGTH_MAX || name.contains('\0') {
-                self.add_at(place, "this is not a label of a container").of_key();
+                self.add_at(place, "this is not a valid container label").of_key();
             } else if name.starts_with("traefik.") {
-                self.add_at(place, format!("`{name}` has no effect: requests go through Orca's own proxy"))
+                self.add_at(place, format!("`{name}` has no effect: requests are handled by Orca's proxy"))
                     .of_key()
                     .advise(
-                        "write keys of the service instead: `domain`, `routes`, `redirects`, `headers`, `basic_auth`, \
-                     `rate_limit`, `sticky`",
+                        "use these service keys instead: `domain`, `routes`, `redirects`, \
+                             `headers`, `basic_auth`, `rate_limit`, `sticky`",
                     );
             } else if name.starts_with(OWN_LABELS) {
-                self.add_at(place, format!("labels that begin with `{OWN_LABELS}` are Orca's own")).of_key();
+                self.add_at(place, format!("labels that start with `{OWN_LABELS}` are reserved for Orca")).of_key();
             }
         }
         let LogLimits { max_size, max_files } = log;
@@ -138,7 +138,7 @@ impl Faults {
             let here = service.volumes.iter().find(|volume| volume.path == *path);
             let is_source = |source: &VolumeSource| matches!(source, VolumeSource::Host(host) if host == path);
             if let Err(problem) = super::file_path(path) {
-                self.add_at(place, problem).advise("an absolute path inside the container: \"/var/cache/app\"");
+                self.add_at(place, problem).advise("use an absolute path inside the container: \"/var/cache/app\"");
             } else if let Some(VolumeSource::Named(name)) = here.map(|volume| &volume.source) {
                 self.add_at(place, format!("`{path}` is the named volume `{name}`, which is always kept"))
                     .advise("list only paths of host mounts and of the image's `VOLUME` lines");
@@ -163,8 +163,7 @@ impl Faults {
         self.at_most("file", files.len(), FILES_MAX, "files");
         let bytes: usize = files.iter().map(|file| file.content.len()).sum();
         if bytes > FILE_CONTENT_BYTES_MAX {
-            let message =
-                format!("all files together can have at most {FILE_CONTENT_BYTES_MAX} bytes, these have {bytes}");
+            let message = format!("the files total {bytes} bytes; the limit is {FILE_CONTENT_BYTES_MAX}");
             self.add("file", message).advise("put large files into the image or into a volume");
         }
         for (index, file) in files.iter().enumerate().take(FILES_MAX) {
@@ -175,7 +174,7 @@ impl Faults {
                     .advise("write `${secrets.NAME}` for a secret, or `$${secrets.` for a literal `${secrets.`");
             }
             if *mode > 0o777 {
-                self.add_at(place.key("mode"), "this is not the mode of a file").advise("for example \"0644\"");
+                self.add_at(place.key("mode"), "this is not a valid file mode").advise("for example \"0644\"");
             }
             self.mount(place.key("path"), path, service, Some(index));
         }
@@ -184,17 +183,17 @@ impl Faults {
     /// Where something of ours appears in a container: a place of its own. `file` is its number if it is a file.
     fn mount(&mut self, place: Place, path: &str, service: &Service, file: Option<usize>) {
         if let Err(problem) = super::file_path(path) {
-            self.add_at(place, problem).advise("an absolute path inside the container: \"/etc/app.conf\"");
+            self.add_at(place, problem).advise("use an absolute path inside the container: \"/etc/app.conf\"");
         } else if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|dir| is_within(path, dir)) {
-            self.add_at(place, format!("nothing can replace `{path}`"));
+            self.add_at(place, format!("nothing can be mounted at `{path}`"));
         } else if service.secrets_as == SecretsAs::Files && is_within(path, super::SECRETS_PATH) {
-            self.add_at(place, format!("`{}` has the secrets", super::SECRETS_PATH)).given(&["secrets_as"]);
+            self.add_at(place, format!("`{}` is reserved for secrets", super::SECRETS_PATH)).given(&["secrets_as"]);
         } else if service.volumes.iter().any(|volume| volume.path == path) {
             self.add_at(place, format!("there is already a volume at `{path}`")).given(&["volume"]);
         } else if file.is_some() && service.container.tmpfs.contains_key(path)
             || service.container.files[..file.unwrap_or(0)].iter().any(|before| before.path == path)
         {
-            self.add_at(place, format!("there is already something else at `{path}`"));
+            self.add_at(place, format!("there is already a mount at `{path}`"));
         }
     }
 }

@@ -32,7 +32,7 @@ impl Faults {
             self.span(Place::of("deploy.auto_promote.after_secs"), *after, Duration::from_secs(1), SPAN_MAX);
             if !(1..=10_000).contains(success_per_10_000) {
                 let at = "deploy.auto_promote.success_rate";
-                self.push(at, "a success rate must be more than 0 and at most 100 per cent".to_owned());
+                self.push(at, "the success rate must be greater than 0 and at most 100 percent".to_owned());
             }
             if !matches!(strategy, Strategy::Canary { .. }) {
                 self.add("deploy.auto_promote", "`auto_promote` needs strategy \"canary\"")
@@ -45,7 +45,7 @@ impl Faults {
             Strategy::Rolling => true,
             Strategy::Canary { weight } => {
                 if !(1..=99).contains(weight) {
-                    self.push("deploy.canary_weight", "a canary gets 1 to 99 per cent of the requests".to_owned());
+                    self.push("deploy.canary_weight", "the canary weight must be between 1 and 99 percent".to_owned());
                 }
                 if service.routes.is_empty() {
                     self.add(
@@ -82,11 +82,11 @@ impl Faults {
             }
             if service.replicas > 1 {
                 self.add("replicas", format!("{} replicas cannot all use the volume `{volume}`", service.replicas))
-                    .advise("use 1 replica, or keep the data in a service of its own")
+                    .advise("use 1 replica, or keep the data in a separate service")
                     .given(&["volume"]);
             }
         } else if service.is_exclusive() && *strategy != Strategy::Recreate {
-            self.add("deploy.strategy", "the old and the new replica cannot both use the port on the host's network")
+            self.add("deploy.strategy", "the old and the new replica cannot both use the port on the host network")
                 .advise("use strategy \"recreate\" (the default with `network = \"host\"` and a port)")
                 .given(&["network", "port"]);
         }
@@ -104,7 +104,7 @@ impl Faults {
                     Place::of("placement.labels").key(key.clone()),
                     format!("`{key}` = `{value}` is not a valid label"),
                 )
-                .advise("use use 1 to 253 letters, digits, `.`, `_`, `/` and `-`");
+                .advise("use 1 to 253 letters, digits, `.`, `_`, `/` and `-`");
             }
         }
         if spread.as_ref().is_some_and(|label| !is_label(label)) {

@@ -1,4 +1,4 @@
-//! What must be true of what the proxy does for a service.
+//! Validation of a service's proxy settings.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -80,8 +80,8 @@ impl Faults {
         self.networks(&Place::of("allow"), allow);
         self.networks(&Place::of("deny"), deny);
         if *max_body == Some(Memory(0)) {
-            self.add("max_body", "with 0 no request could have a body")
-                .advise("for example \"50Mi\"; `allow` and `deny` keep clients out");
+            self.add("max_body", "a limit of 0 would reject every request body")
+                .advise("for example \"50Mi\"; to block clients, use `allow` and `deny`");
         }
         if let Some(RateLimit { requests_per_second, burst }) = rate_limit {
             for (at, count) in [("rate_limit.requests_per_second", *requests_per_second), ("rate_limit.burst", *burst)]
@@ -100,13 +100,13 @@ impl Faults {
             return;
         }
         if !service.routes.is_empty() {
-            self.add("redirects", format!("every domain of `{name}` is redirected, so it never gets a request"))
-                .advise("add the `domain` under which it is to be reached")
+            self.add("redirects", format!("every domain of `{name}` is redirected, so it never receives a request"))
+                .advise("add the `domain` at which it should be served")
                 .given(&ROUTE_KEYS);
             return;
         }
         for (key, _) in keys.iter().filter(|(_, is_given)| *is_given) {
-            self.add(key, format!("`{key}` has no effect: no requests from outside are routed to `{name}`"))
+            self.add(key, format!("`{key}` has no effect: no external requests are routed to `{name}`"))
                 .of_key()
                 .advise("add a `domain` or `routes`, or remove this key")
                 .given(&ROUTE_KEYS);
@@ -117,14 +117,14 @@ impl Faults {
         match tls {
             Tls::Auto => {}
             Tls::Off if hsts.is_some() => {
-                self.add("hsts", "with `tls = \"off\"` there is no HTTPS that browsers could be told to use")
+                self.add("hsts", "HSTS requires HTTPS, which `tls = \"off\"` disables")
                     .advise("remove one of the two")
                     .given(&["tls"]);
             }
             Tls::Off => {}
             Tls::Own { certificate, key } => {
                 for (at, what, text) in
-                    [("tls.cert", "certificate", certificate), ("tls.key", "private key of the certificate", key)]
+                    [("tls.cert", "certificate", certificate), ("tls.key", "certificate's private key", key)]
                 {
                     if text.as_secret().is_none() {
                         let name = if at == "tls.key" { "KEY" } else { "CERT" };
@@ -138,7 +138,7 @@ impl Faults {
         if let Some(span) = hsts
             && span > HSTS_MAX
         {
-            self.add("hsts", "browsers can be told to use HTTPS for at most 2 years").advise("write \"1y\"");
+            self.add("hsts", "the HSTS duration can be at most 2 years").advise("write \"1y\"");
         }
     }
 
@@ -161,25 +161,23 @@ impl Faults {
                 self.add_at(place.key("from"), "this is not a host or a path of the service");
             }
             if redirects[..index].iter().any(|before| before.from == *from) {
-                self.add_at(place.key("from"), "there is already a redirect from here").advise("remove one of the two");
+                self.add_at(place.key("from"), "there is already a redirect from this source")
+                    .advise("remove one of the two");
             }
             if let Err((problem, hint)) = target(from, to) {
                 self.add_at(place.key("to"), problem).advise(hint);
             }
             if !Redirect::STATUSES.contains(status) {
-                self.add_at(place.key("status"), format!("{status} is not the status of a redirect"))
+                self.add_at(place.key("status"), format!("{status} is not a redirect status code"))
                     .advise("write 308 for a permanent redirect, 307 for a temporary one; 301 and 302 are older forms");
             }
         }
         // In one that is wrong there is nothing to follow.
         let turning = (0..redirects.len()).find(|index| self.0.len() == before && never_ends(service, *index));
         if let Some(index) = turning {
-            self.add_at(
-                Place::of("redirects").index(index).key("to"),
-                "this leads back to where it came from, for ever",
-            )
-            .of_kind(Kind::Conflict)
-            .advise("make it lead to a host or a path that is not redirected");
+            self.add_at(Place::of("redirects").index(index).key("to"), "this redirect creates a loop")
+                .of_kind(Kind::Conflict)
+                .advise("redirect to a host or a path that is not itself redirected");
         }
     }
 
@@ -191,7 +189,7 @@ impl Faults {
             return;
         }
         if prefix == "/" {
-            self.add(KEY, "there is nothing to take off: every path starts with `/`").advise("for example \"/api\"");
+            self.add(KEY, "there is no prefix to strip: every path starts with `/`").advise("for example \"/api\"");
             return;
         }
         let covers = |one: &str, other: &str| path::covers(one.as_bytes(), other.as_bytes());
@@ -228,9 +226,12 @@ impl Faults {
             }
         }
         if let Some(name) = add.keys().find(|name| set.contains_key(*name)) {
-            self.add_at(at.key("add").key(name.clone()), format!("`{name}` is set already, so this is never added"))
-                .of_kind(Kind::Conflict)
-                .advise("remove it here or from `set`");
+            self.add_at(
+                at.key("add").key(name.clone()),
+                format!("`{name}` is also in `set`, so this value is never added"),
+            )
+            .of_kind(Kind::Conflict)
+            .advise("remove it here or from `set`");
         }
     }
 
@@ -244,13 +245,14 @@ impl Faults {
             // Never the text itself: it may be a password.
             match text.split_once(':').filter(|(name, _)| !name.contains("${")) {
                 None => {
-                    self.add_at(place, "write a name, a colon and the hash of a password")
+                    self.add_at(place, "expected a user name, a colon and a password hash")
                         .advise("for example \"ann:${secrets.ANN_HASH}\"");
                 }
                 Some((name, _))
                     if name.is_empty() || name.len() > USER_LENGTH_MAX || name.chars().any(char::is_control) =>
                 {
-                    let problem = format!("a name has 1 to {USER_LENGTH_MAX} characters, and no control characters");
+                    let problem =
+                        format!("a user name must have 1 to {USER_LENGTH_MAX} characters and no control characters");
                     self.add_at(place, problem);
                 }
                 Some((name, _)) if !names.insert(name.to_owned()) => {
@@ -260,8 +262,8 @@ impl Faults {
                     let is_secret = hash.parse::<Template>().is_ok_and(|hash| hash.as_secret().is_some());
                     if let (false, Err(problem)) = (is_secret, password_hash(hash)) {
                         self.add_at(place, format!("the password of `{name}` {problem}")).advise(format!(
-                            "write what `htpasswd -nB {name}` prints (package apache2-utils), or keep the hash in a \
-                             secret: \"{name}:${{secrets.HASH}}\""
+                            "use the output of `htpasswd -nB {name}` (package apache2-utils), or \
+                                 store the hash in a secret: \"{name}:${{secrets.HASH}}\""
                         ));
                     }
                 }
@@ -274,7 +276,7 @@ impl Faults {
             self.add_at(at.clone(), format!("there can be at most {NETWORKS_MAX} networks"));
         }
         for network in networks.iter().take(NETWORKS_MAX).filter(|network| network.trunc() != **network) {
-            let problem = format!("`{network}` is an address in a network, not a network");
+            let problem = format!("`{network}` has host bits set, so it is not a network address");
             self.add_at(at.key(network.to_string()), problem).advise(format!(
                 "write \"{}\", or only the address: \"{}\"",
                 network.trunc(),
@@ -291,15 +293,18 @@ fn changeable(name: &str, of_the_proxy: &[&str]) -> Result<(), (String, &'static
         return Err((format!("`{name}` is not a valid header name"), "for example \"X-Team\""));
     }
     if lower == "host" {
-        return Err(("`Host` cannot be changed: it is what the client asked for".to_owned(), "remove it"));
+        return Err((
+            "`Host` cannot be changed: it identifies the host that the client requested".to_owned(),
+            "remove it",
+        ));
     }
     if OF_THE_CONNECTION.contains(&lower.as_str()) {
-        let problem = format!("`{name}` cannot be changed: it is about the connection, which is the proxy's");
+        let problem = format!("`{name}` cannot be changed: it is a connection header managed by the proxy");
         return Err((problem, "remove it"));
     }
     if of_the_proxy.contains(&lower.as_str()) {
-        let problem = format!("`{name}` cannot be changed: there the proxy says what it knows of the request");
-        return Err((problem, "remove it; what another proxy in front says is believed with `--trusted-proxy`"));
+        let problem = format!("`{name}` cannot be changed: the proxy sets it to describe the original request");
+        return Err((problem, "remove it; to accept the value from a proxy in front of Orca, use `--trusted-proxy`"));
     }
     Ok(())
 }
@@ -308,7 +313,7 @@ fn changeable(name: &str, of_the_proxy: &[&str]) -> Result<(), (String, &'static
 fn target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
     let example = || "for example \"https://example.com\" or \"/new/*\"".to_owned();
     if to.len() > TARGET_LENGTH_MAX {
-        return Err((format!("this can have at most {TARGET_LENGTH_MAX} characters"), example()));
+        return Err((format!("the target can have at most {TARGET_LENGTH_MAX} characters"), example()));
     }
     if to.contains(REFERENCE) {
         return Err(("a secret cannot be used in a redirect".to_owned(), example()));
@@ -317,7 +322,7 @@ fn target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
     if let Some(bad) = to.chars().find(|c| !c.is_ascii_graphic() || "\"<>\\^`{|}".contains(*c)) {
         return Err((
             format!("a URL cannot contain `{bad}`"),
-            "write it percent-encoded, as `%20` for a space".to_owned(),
+            "percent-encode it, for example `%20` for a space".to_owned(),
         ));
     }
     let Target { host, path } = Target::of(to);
@@ -330,7 +335,7 @@ fn target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
         }
         // Browsers take that for another host.
         (None, Some(path)) if path.starts_with("//") => {
-            return Err((format!("`{to}` would be another host"), format!("write \"https:{to}\"")));
+            return Err((format!("`{to}` would redirect to another host"), format!("write \"https:{to}\"")));
         }
         (Some(host), _) => authority(host).map_err(|problem| (problem, example()))?,
         (None, _) => {}
@@ -338,7 +343,7 @@ fn target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
     if let Some((before, after)) = to.split_once('*') {
         if !matches!(from, RedirectFrom::Prefix(_)) {
             let hint = "write `from = \"/old/*\"` too, or remove the `*`".to_owned();
-            return Err(("`*` stands for what the `*` of `from` matched, which has none".to_owned(), hint));
+            return Err(("`*` refers to the wildcard in `from`, but `from` has none".to_owned(), hint));
         }
         if !after.is_empty() || !before.ends_with('/') {
             return Err((
@@ -350,7 +355,7 @@ fn target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
     match (from, host) {
         (RedirectFrom::Host(name), None) => {
             let hint = format!("write a URL with another host: \"https://…{to}\"");
-            Err((format!("all of `{name}` is redirected, so a path of it leads nowhere"), hint))
+            Err((format!("all of `{name}` is redirected, so the target cannot be a path on that host"), hint))
         }
         _ => Ok(()),
     }

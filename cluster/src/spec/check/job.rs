@@ -1,4 +1,4 @@
-//! What must be true of what runs once.
+//! Validation of jobs, release commands and dependency conditions.
 
 use super::{Faults, Place, TIMEOUT_MIN};
 use crate::spec::{Condition, Job, Release, Service};
@@ -22,7 +22,8 @@ impl Faults {
     pub(super) fn job(&mut self, service: &Service, job: &Job) {
         if service.is_module() {
             let message = "a job can only be a container".to_owned();
-            self.add_at(Place::of("module"), message).advise("give a module the trigger \"cron:…\" as a `[[service]]`");
+            self.add_at(Place::of("module"), message)
+                .advise("to schedule a module, define it as a `[[service]]` with the trigger \"cron:…\"");
         }
         let has_no = [
             ("port", service.port.is_some()),
@@ -34,11 +35,11 @@ impl Faults {
             ("release", service.release.is_some()),
         ];
         for (key, _) in has_no.into_iter().filter(|(_, has)| *has) {
-            self.add_at(Place::of(key), format!("a job has no `{key}`"))
+            self.add_at(Place::of(key), format!("a job cannot have `{key}`"))
                 .advise("remove it, or make it a `[[service]]`");
         }
         if job.retries > Job::RETRIES_MAX {
-            let message = format!("a job can be tried again {} times at most, not {}", Job::RETRIES_MAX, job.retries);
+            let message = format!("a job can be retried at most {} times, not {}", Job::RETRIES_MAX, job.retries);
             self.add_at(Place::of("retries"), message);
         }
         self.span(Place::of("timeout_secs"), job.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
@@ -50,7 +51,7 @@ pub(super) fn condition(other: &Service, condition: Condition) -> Result<(), (St
     let name = &other.name;
     match (&other.job, condition) {
         (Some(_), Condition::Started) => {
-            Err((format!("`{name}` is a job, which is not there to be started"), "write \"completed\""))
+            Err((format!("`{name}` is a job, so a dependency on it must wait for completion"), "write \"completed\""))
         }
         (None, Condition::Completed) => {
             Err((format!("`{name}` is a service, which does not complete"), "write \"healthy\" or \"started\""))

@@ -9,7 +9,7 @@ impl Faults {
     /// What only a module can have.
     pub(super) fn image_only(&mut self, limits: &ModuleLimits, schedules: usize) {
         if !limits.outbound.is_empty() {
-            self.push("module.outbound", "only a module can have a list of hosts that it may reach".to_owned());
+            self.push("module.outbound", "only a module can have a list of allowed outbound hosts".to_owned());
         }
         if schedules > 0 {
             self.add("triggers", "not supported yet: schedules for a container")
@@ -22,11 +22,11 @@ impl Faults {
     pub(super) fn module(&mut self, module: &Module) {
         let Module { path, digest } = module;
         if path.is_empty() || path.contains('\0') || path.contains(REFERENCE) || path.len() > FILE_PATH_LENGTH_MAX {
-            self.add("module.path", "this is not the path of a file")
-                .advise("name a component: `module = \"./api.wasm\"`");
+            self.add("module.path", "this is not a valid file path")
+                .advise("specify a component: `module = \"./api.wasm\"`");
         }
         if digest.as_deref().is_some_and(|digest| !image::is_sha256(digest)) {
-            self.push("module.digest", "a digest has 64 characters from 0-9 and a-f".to_owned());
+            self.push("module.digest", "a digest must have 64 characters from 0-9 and a-f".to_owned());
         }
     }
 
@@ -97,7 +97,7 @@ fn outbound_host(text: &str) -> Result<(), String> {
         _ => (text, None),
     };
     if port.is_some_and(|port| !port.parse::<u16>().is_ok_and(|port| port != 0)) {
-        return Err(format!("`{text}` does not end with a port"));
+        return Err(format!("`{text}` does not end with a valid port"));
     }
     match host.parse::<Host>() {
         Ok(parsed) if parsed.to_string() == host => Ok(()),

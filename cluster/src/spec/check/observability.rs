@@ -1,4 +1,4 @@
-//! Where logs, events and notifications are sent.
+//! Validation of the destinations for logs, events and notifications.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ pub fn observability(faults: &mut Faults, observability: &Observability) {
         ("loki_endpoint", loki_endpoint, "for example \"http://10.0.0.5:3100\""),
     ] {
         if address.as_ref().is_some_and(|address| !is_http(address)) {
-            let problem = "this is not an http:// or https:// address";
+            let problem = "this is not an http:// or https:// URL";
             faults.add_at(Place::of("observability").key(key), problem).advise(example);
         }
     }
@@ -33,18 +33,18 @@ pub fn observability(faults: &mut Faults, observability: &Observability) {
 }
 
 pub fn notify(faults: &mut Faults, all: &[Notify]) {
-    faults.at_most("notify", all.len(), RECEIVERS_MAX, "receivers of notifications");
+    faults.at_most("notify", all.len(), RECEIVERS_MAX, "notification receivers");
     let mut seen = BTreeSet::new();
     for (at, notify) in all.iter().enumerate().take(RECEIVERS_MAX) {
         let place = Place::of("notify").index(at);
         if !seen.insert(notify.to.key()) {
-            let problem = format!("`{}` is notified twice", notify.to);
+            let problem = format!("the receiver `{}` is listed twice", notify.to);
             faults.add_at(place.clone(), problem).advise("put all its events into one list");
         }
         match &notify.to {
             Receiver::Webhook(address) => {
                 if !is_webhook(address) {
-                    let problem = "this is not an http:// or https:// address";
+                    let problem = "this is not an http:// or https:// URL";
                     let example = "for example \"https://hooks.example.com/orca\", or \"${secrets.SLACK_WEBHOOK}\"";
                     faults.add_at(place.key("webhook"), problem).advise(example);
                 }
@@ -56,7 +56,7 @@ pub fn notify(faults: &mut Faults, all: &[Notify]) {
                     faults.add_at(place.key("email"), problem).advise(example);
                 }
                 if email.to.is_empty() || email.to.len() > ADDRESSES_MAX {
-                    let problem = format!("an e-mail goes to between 1 and {ADDRESSES_MAX} addresses");
+                    let problem = format!("an e-mail must have between 1 and {ADDRESSES_MAX} recipients");
                     faults.add_at(place.key("email"), problem).advise(example);
                 }
                 if !is_mailbox(&email.from) {
@@ -65,12 +65,12 @@ pub fn notify(faults: &mut Faults, all: &[Notify]) {
                 let server = email.smtp.strip_prefix("smtp://").or_else(|| email.smtp.strip_prefix("smtps://"));
                 if server.is_none_or(|server| authority(server).is_err()) {
                     faults
-                        .add_at(place.key("smtp"), "this is not the address of a mail server")
+                        .add_at(place.key("smtp"), "this is not a valid mail server URL")
                         .advise("for example \"smtp://mail.example.com:587\", or \"smtps://mail.example.com\"");
                 }
                 if email.username.is_some() != email.password.is_some() {
                     let key = if email.username.is_some() { "username" } else { "password" };
-                    let problem = "`username` and `password` are given together, or not at all";
+                    let problem = "`username` and `password` must be specified together";
                     faults.add_at(place.key(key), problem);
                 }
             }

@@ -33,19 +33,14 @@ impl Faults {
     }
 
     /// A key about responses that come over a connection: a module has none, and to what has no port nobody connects.
-    fn over_a_connection(
-        &mut self,
-        service: &Service,
-        key: &'static str,
-        instead_for_modules: &'static str,
-    ) {
+    fn over_a_connection(&mut self, service: &Service, key: &'static str, instead_for_modules: &'static str) {
         if service.is_module() {
             self.add(key, format!("a module cannot have `{key}`"))
                 .of_key()
                 .advise(instead_for_modules)
                 .given(&["module"]);
         } else if service.port.is_none() {
-            self.add(key, format!("`{key}` needs a `port`: without one the service gets no requests"))
+            self.add(key, format!("`{key}` needs a `port`: without one the service receives no requests"))
                 .of_key()
                 .advise("add `port`, or remove this key")
                 .given(&["port"]);
@@ -88,7 +83,7 @@ impl Faults {
                 .advise("use `domain` and `routes`: a module serves HTTP")
                 .given(&["module"]);
         } else if host.network {
-            self.add("expose", "with `network = \"host\"` the ports of the container are those of its node already")
+            self.add("expose", "with `network = \"host\"` the container's ports are already open on its node")
                 .of_key()
                 .advise("remove `expose`")
                 .given(&["network"]);
@@ -109,11 +104,11 @@ impl Faults {
             let place = Place::of("expose").key(port.to_string());
             self.networks(&place.key("from"), from);
             if (port.number.get(), port.transport) == (SSH, Transport::Tcp) {
-                self.add_at(place.clone(), "port 22 of the nodes is for SSH: you could lock yourself out")
+                self.add_at(place.clone(), "node port 22 is reserved for SSH: exposing it could lock you out")
                     .advise("expose another port, for example `\"2222:22/tcp\"`");
             }
             if *proxy_protocol && port.transport == Transport::Udp {
-                self.add_at(place.key("proxy_protocol"), "datagrams have no PROXY header: only TCP connections do")
+                self.add_at(place.key("proxy_protocol"), "the PROXY protocol is supported only for TCP, not UDP")
                     .advise("remove `proxy_protocol`");
             }
         }
@@ -128,7 +123,7 @@ impl Faults {
                 Host::Any => true,
             };
             if !host_is_right || path_prefix(&route.path).as_ref() != Ok(&route.path) {
-                self.push("routes", format!("`{route}` is not a route"));
+                self.push("routes", format!("`{route}` is not a valid route"));
             }
         }
     }

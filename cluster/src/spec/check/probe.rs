@@ -14,7 +14,8 @@ impl Faults {
         let place = Place::of(key);
         let only_http = |what: &str, faults: &mut Faults| {
             if is_module {
-                let fault = faults.add_at(place.key(what.to_owned()), format!("a module cannot be probed by `{what}`"));
+                let fault =
+                    faults.add_at(place.key(what.to_owned()), format!("a module does not support `{what}` probes"));
                 fault.of_key().advise("give the probe a `path`").given(&["module"]);
             }
         };
@@ -24,7 +25,9 @@ impl Faults {
                     self.add_at(place.key("path"), problem).advise("for example \"/healthz\"").given(&["health"]);
                 }
             }
-            Check::OfImage => self.0.push(Fault::new(place.clone(), "the image's own check runs without a probe")),
+            Check::OfImage => {
+                self.0.push(Fault::new(place.clone(), "the image's HEALTHCHECK cannot be configured as a probe"))
+            }
             Check::Tcp => only_http("tcp", self),
             Check::Grpc => only_http("grpc", self),
             Check::Exec(command) => {
@@ -85,10 +88,10 @@ fn header(name: &str, value: &str) -> Result<(), (String, &'static str)> {
     header_name(name).map_err(|problem| (problem, "for example \"X-Probe\""))?;
     let lower = name.to_ascii_lowercase();
     if lower == "host" {
-        return Err(("the header `Host` has its own key".to_owned(), "write `host = \"…\"`"));
+        return Err(("the `Host` header is set with a separate key".to_owned(), "write `host = \"…\"`"));
     }
     if OF_THE_CONNECTION.contains(&lower.as_str()) {
-        return Err((format!("a probe sets `{name}` itself"), "remove it"));
+        return Err((format!("the probe sets `{name}` automatically"), "remove it"));
     }
     header_value(value).map_err(|problem| (problem, "write it on one line"))
 }

@@ -27,10 +27,7 @@ impl Faults {
         self.at_most(at, arguments.len(), ARGUMENTS_MAX, "arguments");
         let bytes: usize = arguments.iter().map(String::len).sum();
         if bytes > ARGUMENT_BYTES_MAX {
-            self.push(
-                at,
-                format!("all arguments together can have at most {ARGUMENT_BYTES_MAX} bytes, these have {bytes}"),
-            );
+            self.push(at, format!("the arguments total {bytes} bytes; the limit is {ARGUMENT_BYTES_MAX}"));
         }
         for (index, argument) in arguments.iter().enumerate().take(ARGUMENTS_MAX) {
             let place = Place::of(at).index(index);
@@ -45,7 +42,7 @@ impl Faults {
                             "with `secrets_as = \"files\"` ${{secrets.{name}}} cannot be an argument: Docker stores \
                              arguments on disk and displays them"
                         );
-                        let hint = "put it into `env`, and make the command read the file /run/secrets/VARIABLE";
+                        let hint = "put it in `env`, and have the command read the file /run/secrets/VARIABLE";
                         self.add_at(place, message).advise(hint).given(&["secrets_as"]);
                     }
                 }
@@ -78,7 +75,7 @@ impl Faults {
             let message = format!(
                 "the environment of a module can have at most {MODULE_ENV_BYTES_MAX} bytes, this one has {bytes}"
             );
-            self.add("env", message).advise("keep large values elsewhere, and make the module fetch them");
+            self.add("env", message).advise("store large values elsewhere, and have the module fetch them");
         }
     }
 

@@ -51,8 +51,8 @@ pub fn together(services: &[&Service]) -> Vec<(usize, Fault)> {
             match volumes.get(name) {
                 Some(owner) if *owner == &service.name => {
                     let place = Place::of("volume").index(index).key("name");
-                    let message = format!("`{owner}` has the volume `{name}` twice");
-                    let hint = "a service has a volume at one path; give this volume another name";
+                    let message = format!("`{owner}` mounts the volume `{name}` twice");
+                    let hint = "a service can mount a volume at only one path; give this volume another name";
                     faults.push((at, Fault::conflict(place, message, hint)));
                 }
                 // Services that share one run on one node.
@@ -136,7 +136,7 @@ fn cycles(services: &[&Service]) -> Vec<(usize, Fault)> {
             path.push(next);
         };
         let shown: Vec<&str> = cycle.iter().chain(cycle.first()).map(|name| name.as_str()).collect();
-        let message = format!("these services wait for each other, so none can start: {}", shown.join(" -> "));
+        let message = format!("these services form a dependency cycle, so none can start: {}", shown.join(" -> "));
         let second = cycle.get(1).unwrap_or(&cycle[0]);
         let place = Place::of("depends_on").key(second.to_string());
         faults.push((waiting[cycle[0]].0, Fault::conflict(place, message, "remove one of them from `depends_on`")));

@@ -9,8 +9,8 @@ use crate::spec::host::allowable;
 use crate::spec::paths::file_path;
 use crate::spec::{Allowance, Host, PATH_LENGTH_MAX, Settings, Update, host_name};
 
-const NAME_HINT: &str = "remove it; `orca server --name` names a node";
-const LOG_LEVEL_HINT: &str = "remove it, and set the variable ORCA_LOG for the server";
+const NAME_HINT: &str = "remove it; to name a node, use `orca server --name`";
+const LOG_LEVEL_HINT: &str = "remove it, and set the ORCA_LOG environment variable for the server";
 
 pub const LOG_LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
 
@@ -35,22 +35,22 @@ pub fn settings(settings: &Settings) -> Vec<Fault> {
     } = settings;
     let mut faults = Faults::default();
     let later = [
-        (name.is_some(), "cluster.name", "a cluster's name in its settings", NAME_HINT),
-        (log_level.is_some(), "cluster.log_level", "a log level for the whole cluster", LOG_LEVEL_HINT),
+        (name.is_some(), "cluster.name", "a cluster name in the settings", NAME_HINT),
+        (log_level.is_some(), "cluster.log_level", "a cluster-wide log level", LOG_LEVEL_HINT),
     ];
     for (_, at, what, hint) in later.into_iter().filter(|(is_set, ..)| *is_set) {
         faults.add(at, format!("not supported yet: {what}")).of_key().of_kind(Kind::Unsupported).advise(hint);
     }
     if domain.as_ref().is_some_and(|domain| domain.parse() != Ok(Host::Exact(domain.clone()))) {
-        faults.push("cluster.domain", "this is not a host name in lower case".to_owned());
+        faults.push("cluster.domain", "this is not a lowercase host name".to_owned());
     }
     if acme_email.as_ref().is_some_and(|email| !is_email(email)) {
         faults.add("cluster.acme_email", "this is not an e-mail address").advise("for example \"ops@example.com\"");
     }
     if acme_directory.as_ref().is_some_and(|url| !is_directory(url)) {
-        faults.add("cluster.acme_directory", "this is not the https:// address of an ACME directory").advise(
-            "for example \"https://acme-staging-v02.api.letsencrypt.org/directory\", which issues certificates for \
-             tests; without this key it is Let's Encrypt",
+        faults.add("cluster.acme_directory", "this is not the https:// URL of an ACME directory").advise(
+            "for example \"https://acme-staging-v02.api.letsencrypt.org/directory\", which issues \
+                 test certificates; the default is Let's Encrypt",
         );
     }
     if let Some(problem) = service_cidr.and_then(network::problem) {
@@ -64,10 +64,10 @@ pub fn settings(settings: &Settings) -> Vec<Fault> {
     }
     if let Some(Update { index, key }) = update {
         if !Update::is_index(index) {
-            faults.add("update.index", "this is not the address of a list of releases").advise(Update::INDEX_HINT);
+            faults.add("update.index", "this is not the URL of a release index").advise(Update::INDEX_HINT);
         }
         if key.as_ref().is_some_and(|key| !Update::is_key(key)) {
-            faults.add("update.key", "this is not a public key of minisign").advise(Update::KEY_HINT);
+            faults.add("update.key", "this is not a minisign public key").advise(Update::KEY_HINT);
         }
     }
     if let Some(backup) = backup {
@@ -84,11 +84,11 @@ pub fn settings(settings: &Settings) -> Vec<Fault> {
             Allowance::Privileged | Allowance::Network => continue,
             Allowance::Capability(text) => match text.split_once(':') {
                 Some((_, name)) if crate::spec::container::capabilities().any(|known| known == name) => continue,
-                _ => format!("`{text}` names no capability"),
+                _ => format!("`{text}` is not a known capability"),
             },
             Allowance::Below(path) => match file_path(path) {
                 Err(problem) => problem,
-                Ok(()) if path == "/" => "`/` would allow every path of the host".to_owned(),
+                Ok(()) if path == "/" => "`/` would allow every host path".to_owned(),
                 Ok(()) => match allowable(path) {
                     Ok(()) => continue,
                     Err(unmountable) => format!("`{path}` can never be mounted: {unmountable}"),
@@ -118,7 +118,9 @@ fn check_gitops(gitops: &GitOps, faults: &mut Faults) {
     for host in allow_hosts.iter().take(GitOps::ALLOW_HOSTS_MAX) {
         if host.parse::<std::net::IpAddr>().is_err() && host_name(host).is_err() {
             let at = Place::of("gitops.allow_hosts").key(host.clone());
-            faults.add_at(at, format!("`{host}` is not a host")).advise("write a name or an address without a port");
+            faults
+                .add_at(at, format!("`{host}` is not a valid host"))
+                .advise("write a name or an address without a port");
         }
     }
 }

@@ -23,12 +23,12 @@ pub(super) fn authority(text: &str) -> Result<(), String> {
         _ => (text, None),
     };
     if port.is_some_and(|port| !port.parse::<u16>().is_ok_and(|port| port != 0)) {
-        return Err(format!("`{text}` is not a host, or a host with a port"));
+        return Err(format!("`{text}` is not a valid host or host:port"));
     }
     let address = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     match address {
         Some(address) => {
-            address.parse::<std::net::Ipv6Addr>().map(drop).map_err(|_| format!("`{host}` is not an address"))
+            address.parse::<std::net::Ipv6Addr>().map(drop).map_err(|_| format!("`{host}` is not a valid IP address"))
         }
         None => host_name(host).map(drop).map_err(|error| error.to_string()),
     }

@@ -17,7 +17,7 @@ impl Faults {
             }
             if let VolumeSource::Host(host) = source {
                 if let Err(problem) = file_path(host) {
-                    self.add_at(place.key("host"), problem).advise("an absolute path of the host: \"/srv/media\"");
+                    self.add_at(place.key("host"), problem).advise("use an absolute host path: \"/srv/media\"");
                 } else if let Err(unmountable) = mountable(host, *read_only) {
                     self.add_at(place.key("host"), format!("`{host}` cannot be mounted: {unmountable}"))
                         .advise(unmountable.advice());
@@ -25,9 +25,9 @@ impl Faults {
             }
             let at = place.key("path");
             if let Err(problem) = file_path(path) {
-                self.add_at(at, problem).advise("an absolute path inside the container: \"/data\"");
+                self.add_at(at, problem).advise("use an absolute path inside the container: \"/data\"");
             } else if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|dir| is_within(path, dir)) {
-                self.add_at(at, format!("a volume cannot replace `{path}`")).advise("for example \"/data\"");
+                self.add_at(at, format!("a volume cannot be mounted at `{path}`")).advise("for example \"/data\"");
             } else if secrets_as == SecretsAs::Files && (is_within(path, SECRETS_PATH) || is_within(SECRETS_PATH, path))
             {
                 self.add_at(at, format!("a volume at `{path}` would hide the secrets in `{SECRETS_PATH}`"))

@@ -21,7 +21,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Option<Ai> {
             ai.table("auto_remediate", |remediate| {
                 remediate.flag("enabled");
             });
-            item.unsupported_key("`auto_remediate`", "remove it: a model only reads");
+            item.unsupported_key("`auto_remediate`", "remove it: the model has read-only access");
         }
         if !ai.is_present() {
             return None;

@@ -48,7 +48,7 @@ fn secret(table: &mut Table<'_>, key: &'static str) -> Option<Template> {
     let item = table.get(key)?;
     let template = item.parse(str::parse::<Template>, None)?;
     if template.as_secret().is_none() {
-        item.wrong("write a reference to a secret here, never the key itself", Some("write \"${secrets.BACKUP_KEY}\""));
+        item.wrong("use a secret reference here, not the key itself", Some("write \"${secrets.BACKUP_KEY}\""));
         return None;
     }
     Some(template)

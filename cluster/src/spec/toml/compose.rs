@@ -110,7 +110,8 @@ mod tests {
     #[test]
     fn every_compose_key_is_accepted_or_rejected_with_the_hint_from_the_table() {
         for table in ALL {
-            for name in table.keys().map(|key| key.name) {
+            // The reader parses `build` itself, and has its own message for it.
+            for name in table.keys().map(|key| key.name).filter(|name| *name != "build") {
                 let Some(problem) = rejection(table, name) else { continue };
                 let key = table.key(name).unwrap();
                 assert!(key.hint().is_some(), "{table:?} {name} has no hint");

@@ -1,4 +1,4 @@
-//! The keys of a service that say how its containers are made.
+//! Reads the container options of a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,7 +72,11 @@ fn ulimits(table: &mut Table<'_>) -> BTreeMap<String, Ulimit> {
                     let both = [limit.count("soft"), limit.count("hard")];
                     let [Some(soft), Some(hard)] = both else {
                         if limit.get("soft").is_none() || limit.get("hard").is_none() {
-                            limit.missing("soft", "this limit needs `soft` and `hard`", "or write one number for both");
+                            limit.missing(
+                                "soft",
+                                "this limit needs `soft` and `hard`",
+                                "or use a single number for both",
+                            );
                         }
                         return None;
                     };
@@ -125,7 +129,7 @@ fn holds_secrets(text: &str) -> bool {
 
 fn files(table: &mut Table<'_>) -> Vec<(File, crate::spec::check::Place)> {
     let read = |file: &mut Table<'_>| {
-        const ONE: &str = "a file has exactly one of `source` and `content`";
+        const ONE: &str = "a file must have exactly one of `source` and `content`";
         let path = file.string("path").map(str::to_owned);
         if file.get("path").is_none() {
             file.missing(
@@ -136,15 +140,15 @@ fn files(table: &mut Table<'_>) -> Vec<(File, crate::spec::check::Place)> {
         }
         let content = match (file.get("source"), file.get("content")) {
             (Some(_), Some(content)) => {
-                content.conflict("this file has `source` and `content`", ONE);
+                content.conflict("this file has both `source` and `content`", ONE);
                 None
             }
             (Some(source), None) => source.text_of_file().filter(|text| {
                 let has_secrets = holds_secrets(text);
                 if has_secrets {
                     source.wrong(
-                        "this file has secrets in it, and would be stored for all to read",
-                        Some("write its text into `content`, with `${secrets.NAME}` in place of each secret"),
+                        "this file contains secrets, and would be stored in plain text",
+                        Some("put its text in `content`, with `${secrets.NAME}` in place of each secret"),
                     );
                 }
                 !has_secrets
@@ -159,7 +163,7 @@ fn files(table: &mut Table<'_>) -> Vec<(File, crate::spec::check::Place)> {
                 None
             }
         };
-        let octal = |text: &str| u32::from_str_radix(text, 8).map_err(|_| "this is not the mode of a file");
+        let octal = |text: &str| u32::from_str_radix(text, 8).map_err(|_| "this is not a valid file mode");
         let mode = file.get("mode").and_then(|item| item.parse(octal, Some("for example \"0644\"")));
         let owner =
             file.get("owner").and_then(|item| item.parse(str::parse::<Owner>, Some("for example \"1000:1000\"")));

@@ -1,4 +1,4 @@
-//! What a service's file says about the [`Edge`].
+//! Reads the proxy settings of a service into an [`Edge`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -86,7 +86,7 @@ fn tls(table: &mut Table<'_>) -> Tls {
             let mut template = |key: &'static str, example: &str| {
                 let item = own.get(key);
                 if item.is_none() {
-                    let message = format!("a certificate of your own needs `{key}`");
+                    let message = format!("a custom certificate needs `{key}`");
                     own.missing(key, &message, &format!("add `{key} = \"{example}\"`"));
                 }
                 item?.parse(str::parse, None)
@@ -133,7 +133,7 @@ fn hsts(item: &Item<'_>) -> Option<Duration> {
             (0, _) => format!("write it with a unit: \"{}y\"", seconds / YEAR),
             (_, days) => format!("write it with a unit: \"{days}d\""),
         });
-        item.mistyped("a time such as \"1y\"", hint);
+        item.mistyped("a duration such as \"1y\"", hint);
         return None;
     }
     let parse = |text: &str| {
@@ -202,7 +202,7 @@ fn redirect_from(item: &Item<'_>) -> Option<RedirectFrom> {
     match item.parse(str::parse::<Host>, Some(&hint))? {
         Host::Exact(name) => Some(RedirectFrom::Host(name)),
         Host::Wildcard(_) | Host::Any => {
-            item.wrong("a redirect is from one host", Some("write a redirect for each host, without `*`"));
+            item.wrong("a redirect can have only one source host", Some("write a redirect for each host, without `*`"));
             None
         }
     }
@@ -222,7 +222,10 @@ fn header_rules(rules: &mut Table<'_>) -> HeaderRules {
             for (name, item) in fields.entries() {
                 let Some(value) = item.free_text() else { continue };
                 if values.insert(name.to_ascii_lowercase(), value.to_owned()).is_some() {
-                    item.wrong(format!("`{name}` is given twice: case makes no difference"), Some("remove it here"));
+                    item.wrong(
+                        format!("`{name}` is given twice: header names are case-insensitive"),
+                        Some("remove it here"),
+                    );
                 }
             }
             values
@@ -233,7 +236,7 @@ fn header_rules(rules: &mut Table<'_>) -> HeaderRules {
 
 fn basic_auth(table: &mut Table<'_>) -> Vec<(Template, Place)> {
     // Nobody on it would be everybody.
-    not_empty(table, "basic_auth", "remove it to let everyone in");
+    not_empty(table, "basic_auth", "remove it to allow all clients");
     let users = table.get("basic_auth");
     let users = users.iter().flat_map(Item::strings);
     users.filter_map(|(item, _)| Some((item.parse(str::parse, None)?, item.place))).collect()
@@ -300,7 +303,7 @@ fn rate_limit(table: &mut Table<'_>) -> Option<(Option<RateLimit>, PortLimits, O
         };
         let port_limit = packets.or(connections).map(|item| item.place);
         if requests.is_none() && port_limit.is_none() {
-            let hint = "add `requests_per_second = 100`: for each client address";
+            let hint = "add `requests_per_second = 100`; the limit applies per client address";
             limit.missing("requests_per_second", "this limit has no `requests_per_second`", hint);
         }
         let of_requests =

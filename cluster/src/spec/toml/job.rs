@@ -34,7 +34,7 @@ pub(super) fn read(table: &mut Table<'_>) -> Draft {
     let mut draft = service::read(table);
     for key in NOT_OF_JOBS {
         if let Some(item) = table.get(key) {
-            item.conflict(format!("a job has no `{key}`"), "remove it, or begin this with `[[service]]`");
+            item.conflict(format!("a job cannot have `{key}`"), "remove it, or define this as a `[[service]]`");
         }
     }
     let mut schedule = table.get("schedule").and_then(|item| {
@@ -46,7 +46,7 @@ pub(super) fn read(table: &mut Table<'_>) -> Draft {
     let retries = table.get("retries").and_then(|item| {
         let retries = item.count()?;
         if retries > Job::RETRIES_MAX {
-            item.wrong(format!("a job can be tried again at most {} times", Job::RETRIES_MAX), None);
+            item.wrong(format!("a job can be retried at most {} times", Job::RETRIES_MAX), None);
         }
         Some(retries)
     });

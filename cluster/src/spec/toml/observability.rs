@@ -26,8 +26,9 @@ pub(super) fn observability(root: &mut Table<'_>) -> Option<Observability> {
             }),
         };
         if table.is_present() && !is_said {
-            let hint = "give `otlp_endpoint` or `loki_endpoint`; metrics are at `/metrics` of the API without either";
-            table.missing("otlp_endpoint", "logs are sent nowhere", hint);
+            let hint = "set `otlp_endpoint` or `loki_endpoint`; metrics need neither and are served at \
+                 `/metrics` on the API";
+            table.missing("otlp_endpoint", "no log destination is configured", hint);
         }
         is_said.then_some(read)
     })
@@ -44,18 +45,21 @@ pub(super) fn notify(root: &mut Table<'_>) -> Vec<Notify> {
         let password = table.get("password").and_then(|item| template(&item));
         let to = match (webhook, email) {
             (Some(_), Some(email)) => {
-                email.conflict("`webhook` and `email` are two receivers", "begin another `[[notify]]` for one of them");
+                email.conflict(
+                    "`webhook` and `email` cannot be in the same receiver",
+                    "add another `[[notify]]` table for one of them",
+                );
                 return None;
             }
             (Some(webhook), None) => Receiver::Webhook(template(&webhook)?),
             (None, Some(email)) => {
                 if smtp.is_none() {
                     let hint = "for example `smtp = \"smtp://mail.example.com:587\"`";
-                    table.missing("smtp", "which mail server takes the e-mail?", hint);
+                    table.missing("smtp", "an e-mail receiver needs a mail server", hint);
                 }
                 if from.is_none() {
                     let hint = "for example `from = \"orca@example.com\"`";
-                    table.missing("from", "who sends the e-mail?", hint);
+                    table.missing("from", "an e-mail receiver needs a sender address", hint);
                 }
                 let to: BTreeSet<String> = match email.value.as_str() {
                     Some(one) => [one.to_owned()].into(),
@@ -65,8 +69,8 @@ pub(super) fn notify(root: &mut Table<'_>) -> Vec<Notify> {
                 Receiver::Email(Email { to, from, smtp, username, password })
             }
             (None, None) => {
-                let hint = "`webhook = \"https://…\"` (also for Slack), or `email`, `smtp` and `from`";
-                table.missing("webhook", "nobody is notified", hint);
+                let hint = "set `webhook = \"https://…\"` (also for Slack), or `email`, `smtp` and `from`";
+                table.missing("webhook", "no receiver is specified", hint);
                 return None;
             }
         };
@@ -89,7 +93,7 @@ fn events(item: &Item<'_>) -> BTreeSet<Kind> {
         if kind.is_err() {
             let all = words();
             let hint = suggestion(&word, all.iter().copied()).unwrap_or_else(|| format!("one of: {}", all.join(", ")));
-            item.wrong(format!("there are no events called `{word}`"), Some(&hint));
+            item.wrong(format!("unknown event type `{word}`"), Some(&hint));
         }
         kind.ok()
     };
@@ -105,7 +109,7 @@ fn words() -> &'static [&'static str] {
         type Error = Unused;
 
         fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Unused> {
-            Err(Unused::custom("there is no value"))
+            Err(Unused::custom("the value is empty"))
         }
 
         fn deserialize_enum<V: Visitor<'de>>(
@@ -115,7 +119,7 @@ fn words() -> &'static [&'static str] {
             _: V,
         ) -> Result<V::Value, Unused> {
             *self.0 = variants;
-            Err(Unused::custom("there is no value"))
+            Err(Unused::custom("the value is empty"))
         }
 
         forward_to_deserialize_any! {

@@ -1,4 +1,4 @@
-//! What is wrong with a file, for people and for programs: where, what, and what to do about it.
+//! Errors in a file, with position, message and hint, in human-readable and serializable form.
 
 use std::fmt::{self, Write};
 use std::ops::Range;
@@ -8,7 +8,7 @@ use unicode_width::UnicodeWidthChar;
 
 pub use crate::spec::check::Kind;
 
-/// One thing that is wrong with one file.
+/// One error in one file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     /// The file's name, as it was given to us.

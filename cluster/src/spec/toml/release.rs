@@ -24,7 +24,7 @@ pub(super) fn timeout(table: &mut Table<'_>, default: std::time::Duration) -> st
     let Some(item) = table.get("timeout_secs") else { return default };
     let Some(timeout) = item.seconds() else { return default };
     if timeout < check::TIMEOUT_MIN || timeout > Job::TIMEOUT_MAX {
-        item.wrong(format!("it must be from 0.01 to {} seconds", Job::TIMEOUT_MAX.as_secs()), None);
+        item.wrong(format!("the timeout must be between 0.01 and {} seconds", Job::TIMEOUT_MAX.as_secs()), None);
     }
     timeout
 }

@@ -1,4 +1,4 @@
-//! One `[[service]]`: from the keys people write to a [`Service`].
+//! Reads one `[[service]]` table into a [`Service`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,8 +87,8 @@ pub(super) fn read(table: &mut Table<'_>) -> Draft {
         exposure.limits = edge.port_limits;
     }
     if let (Some(place), None) = (&edge.port_limit, table.get("expose")) {
-        let message = "this limits the ports in `expose`, and there are none";
-        let hint = "remove it, or write `requests_per_second`: that limits HTTP requests";
+        let message = "this limit applies to the ports in `expose`, but there are none";
+        let hint = "remove it, or use `requests_per_second` to limit HTTP requests";
         table.report.add(place, Part::Key, Kind::Conflict, message, Some(hint));
     }
     let (depends_on, conditions) = depends_on::read(table);
@@ -210,7 +210,7 @@ fn name(table: &mut Table<'_>) -> (Label, Name) {
     // Stands in for what could not be read, as in `source`.
     let unnamed = || Label::new("service").expect("a service name is a label");
     let Some(item) = table.get("name") else {
-        table.missing("name", "this service has no `name`", "add `name = \"…\"`: other services call it by this name");
+        table.missing("name", "this service has no `name`", "add `name = \"…\"`: other services reach it by this name");
         return (unnamed(), Name::Absent);
     };
     match item.parse(Label::new, Some("for example \"api\": this is also the host name of the service")) {
@@ -249,14 +249,14 @@ pub(super) fn is_filled_in(place: &[Step]) -> bool {
 
 /// What runs: exactly one of four keys.
 fn source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
-    const ONE: &str = "a service has exactly one of `image`, `module`, `build` and `template`";
+    const ONE: &str = "a service must have exactly one of `image`, `module`, `build` and `template`";
     let mut source = None;
     let mut limits = ModuleLimits::default();
     let mut first = None;
     for key in ["image", "module", "build", "template"] {
         let Some(item) = table.get(key) else { continue };
         if let Some(first) = first {
-            item.conflict(format!("`{name}` has `{first}` and `{key}`"), ONE);
+            item.conflict(format!("`{name}` has both `{first}` and `{key}`"), ONE);
         }
         first = first.or(Some(key));
         match key {
@@ -271,7 +271,7 @@ fn source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
                 if item.string().is_some() {
                     item.unsupported(
                         "`template`",
-                        "write the `image` and its settings; `orca init` prints complete files",
+                        "specify the `image` and its settings; `orca init` prints complete files",
                     );
                 }
             }
@@ -280,7 +280,7 @@ fn source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
     if first.is_none() {
         table.missing(
             "image",
-            &format!("`{name}` has nothing to run"),
+            &format!("`{name}` has no image or module"),
             "add `image = \"…\"` or `module = \"./….wasm\"`",
         );
     }
@@ -333,7 +333,7 @@ fn module_path(item: &Item<'_>) -> Option<String> {
     let text = item.string()?;
     let is_path = text.ends_with(".wasm") || ["./", "../", "/"].iter().any(|start| text.starts_with(start));
     if !is_path && !text.is_empty() {
-        let meanwhile = "download the component, and name its file: `module = \"./api.wasm\"`";
+        let meanwhile = "download the component, and specify its path: `module = \"./api.wasm\"`";
         item.unsupported("a module from a registry", meanwhile);
         return None;
     }
@@ -348,7 +348,7 @@ fn build(table: &mut Table<'_>, item: &Item<'_>) {
     if item.value.is_table() {
         build_table(table);
     }
-    item.unsupported_key("`build`", "build the image yourself, `docker build -t NAME .`, and write `image = \"NAME\"`");
+    item.unsupported_key("`build`", "build the image with `docker build -t NAME .`, then set `image = \"NAME\"`");
 }
 
 fn build_table(table: &mut Table<'_>) {
@@ -358,12 +358,12 @@ fn build_table(table: &mut Table<'_>) {
             build.get(key)
         });
         match (&repo, &path) {
-            (Some(_), Some(path)) => path.conflict("a build has `repo` or `path`, not both", "keep one of them"),
+            (Some(_), Some(path)) => path.conflict("a build can have `repo` or `path`, not both", "keep one of them"),
             (None, None) => build.missing("repo", "this build has no source", "add `repo = \"…\"` or `path = \".\"`"),
             _ => {}
         }
         if let (None, Some(branch)) = (&repo, &branch) {
-            branch.conflict("only a `repo` has a `branch`", "remove it");
+            branch.conflict("`branch` requires `repo`", "remove it");
         }
     });
 }
@@ -379,7 +379,7 @@ fn env(table: &mut Table<'_>) -> BTreeMap<String, Template> {
         let name = first.map_or("NAME", |(name, _)| name);
         list.mistyped(
             "a table",
-            Some(format!("write `[service.env]`, and below it one line for each variable: {name} = \"…\"")),
+            Some(format!("add a `[service.env]` table with one line per variable: {name} = \"…\"")),
         );
         return BTreeMap::new();
     }
@@ -389,7 +389,7 @@ fn env(table: &mut Table<'_>) -> BTreeMap<String, Template> {
             let hint = match item.value {
                 DeValue::String(_) => None,
                 _ if OUTER.contains(&name) => {
-                    Some(format!("write the service's own `{name}` above the line `[service.env]`"))
+                    Some(format!("move the service key `{name}` above the `[service.env]` line"))
                 }
                 _ => None,
             };
@@ -421,10 +421,11 @@ fn env_files(table: &mut Table<'_>) -> BTreeMap<String, Template> {
         };
         for (name, value) in pairs {
             if env_file::is_secret(name, &value) {
-                let message = format!("`{name}` in `{path}` looks like a secret, and would be stored for all to read");
+                let message = format!("`{name}` in `{path}` looks like a secret, and would be stored in plain text");
                 let hint = format!(
-                    "run `orca secrets import {path} --project PROJECT`, and write `{name}=${{secrets.{name}}}` into the \
-                     file; if it is no secret, write it into `[service.env]`"
+                    "run `orca secrets import {path} --project PROJECT`, and write \
+                         `{name}=${{secrets.{name}}}` in the file; if it is not a secret, move it to \
+                         `[service.env]`"
                 );
                 item.wrong(message, Some(&hint));
                 continue;
@@ -484,8 +485,8 @@ fn cpu(item: &Item<'_>) -> Option<Cpu> {
 fn probes(table: &mut Table<'_>) -> (Option<Probe>, Option<Probe>) {
     let health = table.get("health").and_then(|item| {
         let Some(path) = item.value.as_str() else {
-            let hint = "write a path: \"/healthz\"; for another check write `[service.readiness]`, and below it \
-                        `tcp = true` or `exec`";
+            let hint = "specify a path: \"/healthz\"; for other checks, add a `[service.readiness]` table \
+                 with `tcp = true` or `exec`";
             item.mistyped("a string", Some(hint.to_owned()));
             return None;
         };
@@ -527,13 +528,13 @@ fn http_request(probe: &mut Table<'_>) -> HttpRequest {
 
 /// What a probe does: exactly one of four keys, or what `health` says.
 fn check_of(probe: &mut Table<'_>, name: &'static str, health: Option<&str>, is_given: bool) -> Option<Check> {
-    const ONE: &str = "a probe has exactly one of `path`, `tcp`, `exec` and `grpc`";
+    const ONE: &str = "a probe must have exactly one of `path`, `tcp`, `exec` and `grpc`";
     let mut check = None;
     let mut first = None;
     for key in ["path", "tcp", "exec", "grpc"] {
         let Some(item) = probe.get(key) else { continue };
         if let Some(first) = first {
-            item.conflict(format!("this probe has `{first}` and `{key}`"), ONE);
+            item.conflict(format!("this probe has both `{first}` and `{key}`"), ONE);
         }
         first = first.or(Some(key));
         let read = match key {
@@ -542,7 +543,7 @@ fn check_of(probe: &mut Table<'_>, name: &'static str, health: Option<&str>, is_
             flag => match item.flag() {
                 Some(true) => Some(if flag == "tcp" { Check::Tcp } else { Check::Grpc }),
                 Some(false) => {
-                    item.wrong(format!("`{flag} = false` is not a check"), Some(ONE));
+                    item.wrong(format!("`{flag} = false` does not define a check"), Some(ONE));
                     None
                 }
                 None => None,
@@ -554,7 +555,7 @@ fn check_of(probe: &mut Table<'_>, name: &'static str, health: Option<&str>, is_
         if let Some(path) = health {
             check = Some(Check::Http(path.to_owned()));
         } else if is_given {
-            probe.missing("path", &format!("`{name}` does not say what to check"), ONE);
+            probe.missing("path", &format!("`{name}` does not specify a check"), ONE);
         }
     }
     // Known even when there is nothing to check.
@@ -587,10 +588,7 @@ fn volumes(table: &mut Table<'_>) -> Vec<(Volume, Place)> {
             }
             let source = match (&name, &host) {
                 (Some(_), Some(host)) => {
-                    host.conflict(
-                        "a volume has `name` or `host`, not both",
-                        "`host` mounts a path of the server itself",
-                    );
+                    host.conflict("a volume can have `name` or `host`, not both", "`host` mounts a path from the host");
                     None
                 }
                 (Some(name), None) => name.parse(Label::new, None).map(VolumeSource::Named),
@@ -635,7 +633,8 @@ fn requests(table: &mut Table<'_>, is_module: bool) -> Requests {
     let domain = table.get("domain");
     let domains = table.get("domains");
     if let (Some(_), Some(domains)) = (&domain, &domains) {
-        domains.conflict("a service has `domain` or `domains`, not both", "write all of them into `domains = [\"…\"]`");
+        domains
+            .conflict("a service can have `domain` or `domains`, not both", "list all of them in `domains = [\"…\"]`");
     }
     let mut written: Vec<Item<'_>> = Vec::new();
     written.extend(domain);
@@ -662,7 +661,7 @@ fn requests(table: &mut Table<'_>, is_module: bool) -> Requests {
             item.wrong(format!("a service can have at most {} paths", check::ROUTES_MAX), None);
         }
         Ok(path) if paths.iter().any(|(other, _)| *other == path) => {
-            item.wrong(format!("`{path}`, with all paths below it, is given twice"), Some("remove it here"));
+            item.wrong(format!("the path prefix `{path}` is given twice"), Some("remove it here"));
         }
         Ok(path) => paths.push((path, item.place)),
     };
@@ -727,7 +726,7 @@ fn requests(table: &mut Table<'_>, is_module: bool) -> Requests {
 
 fn host(item: &Item<'_>) -> Option<Host> {
     if item.value.is_array() {
-        item.mistyped("a string", Some("write several as `domains = [\"…\", \"…\"]`".to_owned()));
+        item.mistyped("a string", Some("list multiple domains as `domains = [\"…\", \"…\"]`".to_owned()));
         return None;
     }
     let text = item.string()?;
@@ -738,7 +737,7 @@ fn host(item: &Item<'_>) -> Option<Host> {
     } else if !text.is_ascii() {
         Some("write it as it appears in DNS: \"xn--…\"".to_owned())
     } else if only_the_name != text && only_the_name.parse::<Host>().is_ok() {
-        Some(format!("write \"{only_the_name}\"; write a path into `routes`"))
+        Some(format!("write \"{only_the_name}\"; paths belong in `routes`"))
     } else {
         Some("for example \"api.example.com\" or \"*.example.com\"".to_owned())
     };
@@ -770,7 +769,7 @@ fn port(table: &mut Table<'_>) -> Option<u16> {
 fn replicas(table: &mut Table<'_>) -> u32 {
     let count = table.get("replicas").and_then(|item| {
         if item.value.as_str() == Some("auto") {
-            item.unsupported("replicas = \"auto\"", "write a number; `orca scale` changes it at any time");
+            item.unsupported("replicas = \"auto\"", "specify a number; change it at any time with `orca scale`");
             return None;
         }
         item.count()
@@ -864,7 +863,10 @@ fn expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(Expos
         let text = item.string()?;
         let hint = match text.parse::<WrittenPort>() {
             Err(PortError::NoTransport(port)) => {
-                format!("write \"{port}/tcp\" to open it on every node; containers of the project reach it without")
+                format!(
+                    "write \"{port}/tcp\" to open it on every node; containers in the same project do \
+                     not need `expose`"
+                )
             }
             _ => EXAMPLE.to_owned(),
         };
@@ -913,7 +915,10 @@ fn later(table: &mut Table<'_>) {
                 scale.count(key);
             }
         });
-        item.unsupported_key("`autoscale`", "remove it and write `replicas = 3`; `orca scale` changes it at any time");
+        item.unsupported_key(
+            "`autoscale`",
+            "remove it and set `replicas = 3`; change it at any time with `orca scale`",
+        );
     }
 }
 

@@ -1,4 +1,4 @@
-//! `cluster.toml`: what holds for the whole cluster.
+//! Reads the cluster-wide settings in `cluster.toml`.
 
 use super::table::{Item, Table};
 use super::{edge, observability};
@@ -73,7 +73,7 @@ fn domain(item: &Item<'_>) -> Option<String> {
     match item.parse(str::parse::<Host>, hint)? {
         Host::Exact(name) => Some(name),
         Host::Wildcard(_) | Host::Any => {
-            item.wrong("the cluster's domain has no `*`: every service gets a name below it", hint);
+            item.wrong("the cluster domain cannot contain `*`: every service gets a subdomain of it", hint);
             None
         }
     }

@@ -1,6 +1,6 @@
-//! Reading a tree of TOML so that nothing in it goes unread. Every key that is asked for is thereby known; what is left
-//! in a table when its reader is done is an unknown key. Nothing stops at the first problem: a reader gets [`None`] for
-//! what is wrong or absent and goes on, and the [`Report`] keeps what was wrong with it.
+//! A TOML table reader that accounts for every key. A key is known once a reader has requested it; keys that remain
+//! afterwards are reported as unknown. Reading continues after an error: the reader gets [`None`] for an invalid or
+//! absent value, and the [`Report`] records the error.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use crate::spec::template::REFERENCE;
 /// Most problems that are reported for one file: nobody reads more, and a file made to have a million has few readers.
 pub const PROBLEMS_MAX: usize = 100;
 
-/// What has been found wrong with a file so far.
+/// The errors found in a file so far.
 pub(super) struct Report<'f> {
     file: &'f SourceFile,
     /// Gives the files that this one names.
@@ -292,7 +292,7 @@ impl<'r> Table<'r> {
         for item in items {
             let Some(inner) = item.value.as_table() else {
                 let tables: Vec<&str> = self.place.steps().iter().filter_map(Step::as_key).chain([key]).collect();
-                let hint = format!("write a line `[[{}]]`, and its keys below it", tables.join("."));
+                let hint = format!("add a `[[{}]]` line, followed by its keys", tables.join("."));
                 item.mistyped("a table", Some(hint));
                 continue;
             };
@@ -411,7 +411,7 @@ impl<'r> Table<'r> {
         }
         match self.place.steps() {
             [] if self.known.contains(&"service") && key != "cluster" => {
-                Some("write the key of a service below a line `[[service]]`".to_owned())
+                Some("service keys belong under a `[[service]]` line".to_owned())
             }
             [] | [Step::Key(_), Step::Index(_)] => {
                 let (_, home) = HOMES.iter().find(|(theirs, _)| *theirs == key)?;
@@ -425,7 +425,7 @@ impl<'r> Table<'r> {
     }
 }
 
-/// One value, and where it stands.
+/// A value with its key path.
 pub(super) struct Item<'r> {
     pub report: &'r Report<'r>,
     pub place: Place,
@@ -476,7 +476,7 @@ impl<'r> Item<'r> {
             Err(error) => {
                 self.wrong(
                     format!("`{path}` cannot be read: {error}"),
-                    Some("the path is relative to the file that names it"),
+                    Some("the path is relative to the file that refers to it"),
                 );
                 None
             }

@@ -1,5 +1,5 @@
-//! `${NAME}` in a service file stands for what `.env` beside it says, as in a Compose file. It is put in before anything
-//! else looks at the file, so the rest of the reader knows nothing of it.
+//! Substitutes `${NAME}` in a service file from the adjacent `.env`, as Compose does. Substitution happens first, so
+//! the rest of the reader is unaware of it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
