@@ -39,26 +39,26 @@ fn a_restaurant_with_a_migration_and_images_of_its_own() {
 }
 
 #[test]
-fn a_forge_with_ssh_beside_http() {
-    check("forge", "docker-compose.yml");
+fn ssh_next_to_http_and_an_added_capability() {
+    check("radio", "docker-compose.yml");
 }
 
 #[test]
-fn workflows_with_a_worker_that_shares_the_volume() {
-    check("workflow", "compose.yaml");
+fn anchors_an_executable_file_and_a_shared_volume() {
+    check("invoices", "compose.yaml");
 }
 
 #[test]
-fn analytics_with_files_of_configuration() {
-    check("analytics", "compose.yml");
+fn configuration_files_ulimits_and_traefik_labels() {
+    check("weather", "compose.yml");
 }
 
 #[test]
-fn a_social_network_with_a_service_that_extends_another() {
-    check("social", "docker-compose.yml");
+fn extends_with_override_tags_and_profiles() {
+    check("library", "docker-compose.yml");
 }
 
 #[test]
-fn photos_on_the_servers_own_directories() {
-    check("photos", "docker-compose.yml");
+fn host_directories_from_variables_and_extends_across_files() {
+    check("printshop", "docker-compose.yml");
 }
