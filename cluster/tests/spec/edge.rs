@@ -228,7 +228,7 @@ fn redirects_in_a_circle() {
     ];
     for circle in circles {
         let problems = project(&format!("{WEB}redirects = [{circle}]\n")).expect_err(circle);
-        assert!(problems[0].message.ends_with("for ever"), "{circle}: {problems:?}");
+        assert!(problems[0].message.ends_with("creates a loop"), "{circle}: {problems:?}");
     }
     for right in [
         r#"{ from = "/docs", to = "/docs/" }, { from = "/docs/", to = "/docs/index.html" }"#,
