@@ -84,7 +84,7 @@ address=127.0.0.1:18080
 client=
 "$orca" server --data-dir "$scratch/data" --listen 127.0.0.1:16880 --http $address >"$scratch/server.log" 2>&1 &
 server=$!
-until grep -q "proxy listens" "$scratch/server.log"; do
+until grep -q "proxy is listening" "$scratch/server.log"; do
     kill -0 $server || { cat "$scratch/server.log" >&2; exit 1; }
     read -rt 0.1 <> <(:) || true
 done

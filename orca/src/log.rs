@@ -9,7 +9,7 @@ use tracing_subscriber::layer::{Layer, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Registry, fmt};
 
-use crate::cli::LogFormat;
+use crate::options::LogFormat;
 
 /// What libraries and the connection have to say, for who runs a command.
 pub fn init_for_command(verbose: u8) {

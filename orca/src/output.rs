@@ -26,7 +26,7 @@ use orca_cluster::human::age;
 use orca_cluster::time::Timestamp;
 use serde::Serialize;
 
-use crate::cli::Global;
+use crate::options::Global;
 use crate::exit::{Exit, Failure};
 use text::{Ink, Text};
 

@@ -23,7 +23,7 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::ServiceArg;
+use crate::options::ServiceArg;
 use crate::context::{Chosen, Origin, Surroundings};
 use crate::exit::{Exit, Failure};
 

@@ -126,9 +126,9 @@ fn what_a_person_should_know_of_a_backup_is_said() {
     // An empty mount point is left of a disk that is not mounted.
     fs::rename(&world.repository, node.directory().join("elsewhere")).unwrap();
     fs::create_dir(&world.repository).unwrap();
-    node.orca(&["backup", "create"]).exited(1).prints(&["is its disk mounted?"]);
-    node.orca(&["status"]).succeeded().prints(&["backups fail for 1 volume"]);
-    node.orca(&["why", &web]).succeeded().prints(&["is its disk mounted?"]);
+    node.orca(&["backup", "create"]).exited(1).prints(&["check that its disk is mounted"]);
+    node.orca(&["status"]).succeeded().prints(&["backups are failing for 1 volume"]);
+    node.orca(&["why", &web]).succeeded().prints(&["check that its disk is mounted"]);
 }
 
 /// On a busy machine, a copy may take longer than a service is paused for. Then it is said to be of a volume in use.

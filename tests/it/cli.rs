@@ -278,8 +278,8 @@ fn every_command_speaks_json() {
     assert_eq!(result(&run(&["undrain", "n1"], ""))["type"], "change");
 
     let help = node.orca(&["--help"]).succeeded().stdout;
-    let commands = help.split("Commands:\n").nth(1).unwrap().split("\n\n").next().unwrap();
-    let commands = commands.lines().map(|line| line.split_whitespace().next().unwrap());
+    let commands = help.split("Commands:\n").skip(1).map(|group| group.split("\n\n").next().unwrap());
+    let commands = commands.flat_map(str::lines).map(|line| line.split_whitespace().next().unwrap());
     let missing: Vec<&str> = commands
         .filter(|name| !covered.contains(*name) && !WITHOUT_JSON.contains(name) && !ELSEWHERE.contains(name))
         .collect();
@@ -560,11 +560,11 @@ fn up_is_all_a_newcomer_needs() {
     // A second one on the same data deploys to the first, and prints the same URL.
     let same = ["--no-follow", "--data-dir", data, "--http", &proxy, "--listen", &control];
     let again = node.orca(&[&["up", hello], &same[..]].concat()).succeeded();
-    let again = again.says(&["a server already runs at"]);
+    let again = again.says(&["a server is already running at"]);
     assert!(again.stdout.ends_with(&url) && !again.stderr.contains("http://"), "{again}");
     // Wherever that one listens.
     let elsewhere = node.orca(&["up", hello, "--no-follow", "--data-dir", data]).succeeded();
-    elsewhere.says(&["a server already runs at", &control]);
+    elsewhere.says(&["a server is already running at", &control]);
     // What is refused has changed nothing: no secret was made for it.
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
     let taker = format!(
@@ -591,7 +591,7 @@ fn up_is_all_a_newcomer_needs() {
         assert!(up.is_running(), "it ended: {}", up.stderr());
         up.stdout().contains(&url)
     });
-    assert!(!up.stderr().contains("a server already runs at"), "{}", up.stderr());
+    assert!(!up.stderr().contains("a server is already running at"), "{}", up.stderr());
     assert_eq!(std::fs::read_to_string(&written).unwrap().trim(), control);
     signal(up.id(), "INT");
     up.end().succeeded();
@@ -718,7 +718,7 @@ fn up_says_at_once_that_containers_need_docker() {
     eprintln!("{refused}");
     assert!(refused.took < UP_MAX, "{refused}");
     let container = format!("{} is a container", node.name("web"));
-    refused.says(&["no Docker engine answers", &container, "/nonexistent/docker.sock", "apt-get install docker.io"]);
+    refused.says(&["no Docker engine is reachable", &container, "/nonexistent/docker.sock", "apt-get install docker.io"]);
 }
 
 #[test]
@@ -808,7 +808,7 @@ fn a_context_that_does_not_work_takes_no_place() {
     assert_eq!(listed(&node), "n1 false, prod true");
     // A server that is down may come back.
     node.terminate();
-    add(&node, "later", good, &[]).succeeded().says(&["`later` is added, but", "orca context use later"]);
+    add(&node, "later", good, &[]).succeeded().says(&["`later` was added, but", "orca context use later"]);
     assert_eq!(listed(&node), "later false, n1 false, prod true");
 }
 
@@ -819,7 +819,7 @@ fn what_is_not_in_the_files_and_stays_is_named() {
     node.deploy(&format!("{}{}", probe("web", ""), probe("old", ""))).succeeded();
     let file = node.write(&probe("web", ""));
     let file = file.to_str().unwrap();
-    let notice = format!("not in the files, left as it is: {old} (`orca deploy --prune` removes it)");
+    let notice = format!("not in the files, left unchanged: {old} (`orca deploy --prune` removes it)");
     node.orca(&["plan", "-f", file]).succeeded().says(&[&notice]);
     node.orca(&["deploy", "-f", file]).succeeded().says(&[&notice]);
     node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded().says(&[&notice]);
@@ -830,5 +830,5 @@ fn what_is_not_in_the_files_and_stays_is_named() {
     let picked = node.orca(&["plan", "-f", file, &web]).succeeded();
     assert!(!picked.stderr.contains("not in the files"), "{picked}");
     let pruned = node.orca(&["plan", "-f", file, "--prune"]).succeeded();
-    assert!(!pruned.stderr.contains("left as") && pruned.stdout.contains(&format!("- {old}")), "{pruned}");
+    assert!(!pruned.stderr.contains("left unchanged") && pruned.stdout.contains(&format!("- {old}")), "{pruned}");
 }

@@ -569,7 +569,7 @@ fn what_cannot_be_written_into_the_ledger_is_not_begun_before_it_can() {
     // Changes are appended to a ledger that is where it was; one that is gone has to be written anew.
     fs::remove_file(node.data_dir().join("agent/ledger")).unwrap();
     let deploying = node.start_deploy(&version(2), &[]);
-    wait_until("the ledger's trouble in the log", PATIENCE, || node.log().contains("the ledger cannot be written"));
+    wait_until("the ledger's trouble in the log", PATIENCE, || node.log().contains("cannot write the local state file"));
     let load = Load::start(node.target("web"), Rates::plain());
     load.go_on(300);
     assert_eq!(node.text("web", "/version").trim(), "1", "who starts next would undo it");
@@ -600,7 +600,7 @@ fn a_store_that_is_damaged_or_away_keeps_nothing_from_being_served() {
         fs::write(&file, "not a store").unwrap();
     };
     let restore = |_: &Node| fs::write(&file, fs::read(&kept).unwrap()).unwrap();
-    without_control(&mut node, damage, &["raft.redb is damaged", "restore"], restore);
+    without_control(&mut node, damage, &["raft.redb is corrupt", "restore"], restore);
 }
 
 #[test]

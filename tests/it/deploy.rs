@@ -583,7 +583,7 @@ fn an_image_that_was_built_anew_under_its_name_is_a_change() {
     // No registry has it: what was built is what there is.
     let redeployed = node.orca(&["redeploy", &web]);
     eprintln!("{redeployed}");
-    let told = "uses the node's copy of the image, which could not be pulled";
+    let told = "using the node's cached image because the pull failed";
     assert!(redeployed.stderr.contains(told) || redeployed.stdout.contains(told), "{redeployed}");
     is_served("2");
     docker(&["rmi", "--force", &image]);

@@ -133,7 +133,7 @@ fn an_operator_sees_what_comes_to_a_port_and_takes_it_from_the_kernel() {
 
     // By the machine itself, as if there were no cluster. That the server ends and comes back changes nothing.
     let off = machine.orca(1, &["dataplane", "off"]).succeeded().stdout;
-    assert!(off.contains("Connections that the kernel carried end"), "{off}");
+    assert!(off.contains("Connections that were forwarded by the kernel are closed"), "{off}");
     by_kernel.get("/version").expect_err("as the command says");
     wait_until("the server to follow", PATIENCE, || serves("switched off by `orca dataplane off`"));
     machine.machine(1).kill(Part::Orca).unwrap();

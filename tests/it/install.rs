@@ -98,7 +98,7 @@ fn an_earlier_unit_is_migrated_and_then_supports_backups_file_owners_and_host_mo
     assert_eq!(restored, "999:998 700\n999:998 775\n999:998 664\nrow\n");
 
     let containers = sh("docker ps --quiet").succeeded().stdout;
-    sh("orca uninstall --purge").exited(2).says(&["needs confirmation"]);
+    sh("orca uninstall --purge").exited(2).says(&["confirmation is required"]);
     sh("systemctl is-active orca && orca uninstall").succeeded().prints(&kept);
     let left = "ip route show table local root 10.212.0.0/16; ls /sys/fs/bpf /etc/systemd/system | grep orca || true";
     assert_eq!(sh(left).succeeded().stdout, "");

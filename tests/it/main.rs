@@ -14,6 +14,7 @@ mod compose;
 mod crash;
 mod data;
 mod deploy;
+mod docs;
 mod engine;
 mod env;
 mod expose;

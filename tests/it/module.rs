@@ -48,7 +48,7 @@ fn a_module_that_eats_memory_takes_neither_the_node_down_nor_anything_from_anoth
     // 500 where one had all that its own limit allows.
     assert!(statuses.contains(&503) && statuses.is_subset(&BTreeSet::from([500, 503])), "{statuses:?}");
     let (_, page) = hogs.iter().find(|(status, _)| *status == 503).unwrap();
-    assert!(page.contains("have used up their share"), "{page}");
+    assert!(page.contains("memory limit for modules is reached"), "{page}");
     assert!(served >= 100);
 
     // It is told, and the node lives.

@@ -78,7 +78,7 @@ fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
     });
     assert_eq!((old.ask("/version"), old.ask("/peer")), ("1".to_owned(), address.clone()));
     wait_until("the doctor to know", PATIENCE, || {
-        machine.orca(1, &["doctor"]).stdout.contains("the kernel connects containers")
+        machine.orca(1, &["doctor"]).stdout.contains("eBPF connects containers")
     });
     let fetch =
         |from: &str, path: &str| machine.run(1, &["docker", "exec", from, "/orca-test-app", "fetch", &db, path]);

@@ -207,7 +207,7 @@ fn people_are_told_by_a_webhook_and_by_mail() {
     );
     let tested = node.orca(&["notify", "test"]);
     assert_eq!(tested.code, 0, "{tested}");
-    let test = "this is a test of notifications";
+    let test = "this is a test notification";
     assert!(hook.requests()[0].2["text"].as_str().unwrap().contains(test));
     assert!(mails.recv_timeout(PATIENCE).unwrap().contains(test));
 
@@ -222,7 +222,7 @@ fn people_are_told_by_a_webhook_and_by_mail() {
     // One that refuses is said to, and the other goes on.
     hook.refuse(404);
     node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded();
-    wait_until("the event of the failure", PATIENCE, || node.orca(&["events"]).stdout.contains("it answered 404"));
+    wait_until("the event of the failure", PATIENCE, || node.orca(&["events"]).stdout.contains("it responded with 404"));
     mails.recv_timeout(PATIENCE).unwrap();
     assert_ne!(node.orca(&["notify", "test"]).code, 0);
     mails.recv_timeout(PATIENCE).unwrap();

@@ -98,9 +98,9 @@ fn a_release_is_installed_and_found_and_refused_once_it_was_tampered_with() {
     tamper(&archive);
     let elsewhere = node.directory().join("elsewhere");
     let refused = install(&out.join("install.sh"), &from, &elsewhere);
-    assert!(refused.code == 1 && refused.stderr.contains("is damaged"), "{refused}");
+    assert!(refused.code == 1 && refused.stderr.contains("is corrupt"), "{refused}");
     assert!(!elsewhere.exists(), "nothing is there by halves");
     tamper(&out.join("releases.txt"));
     let refused = node.orca(&["update", "--check", "--from", &list, "--key", &key]);
-    assert!(refused.code == 1 && refused.stderr.contains("not signed by the key"), "{refused}");
+    assert!(refused.code == 1 && refused.stderr.contains("not signed by the expected key"), "{refused}");
 }

@@ -356,7 +356,7 @@ fn a_rotation_without_a_project_is_of_all_that_the_caller_may_change() {
         texts.map(|text| text.split_whitespace().nth(3).unwrap().to_owned()).collect::<Vec<_>>()
     };
     let all = node.orca(&["secrets", "rotate"]).succeeded();
-    assert!(all.stdout.contains(&format!("global ones, those of {}", node.project())), "{all}");
+    assert!(all.stdout.contains(&format!("global secrets, project {}", node.project())), "{all}");
     assert_eq!(rotated(), ["@global", node.project()]);
 
     let create = ["token", "create", "ci", "--role", "deployer", "--project", node.project()];

@@ -131,7 +131,7 @@ fn main() {
     for node in &nodes[..3] {
         assert_refused(&deploy_new_key(node, 4), "the cluster is at version 1: an older orca runs on n4");
     }
-    nodes[0].orca(&["nodes"]).succeeded().prints(&["raised to 2 when the new orca runs on n4"]);
+    nodes[0].orca(&["nodes"]).succeeded().prints(&["raised to 2 when the new version of Orca runs on n4"]);
 
     eprintln!("every server can be downgraded after a new leader has written a rollout and a snapshot");
     nodes[0].deploy(&probe("web", "replicas = 4\n[service.env]\nVERSION = \"second\"")).succeeded();

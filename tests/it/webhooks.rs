@@ -218,7 +218,7 @@ fn a_push_is_served_and_a_thousand_forged_replayed_reordered_and_oversized_deliv
         assert_eq!(answer.0, 202, "{}", answer.1);
         if is_unread {
             let list = || node.orca(&["webhooks", "list"]).succeeded().stdout;
-            wait_until("the reason", PATIENCE, || list().contains("a push waits"));
+            wait_until("the reason", PATIENCE, || list().contains("the push is pending"));
             allow_hosts(&node, &["127.0.0.1"]);
         }
         wait_until("the pushed version", PATIENCE, || serves(&node, "web", &version.to_string()));

@@ -774,7 +774,7 @@ async fn a_module_reaches_another_module_by_name() {
     assert_eq!(answer(&asking, "/fetch?http://store/fetch?http://store/version").await, version);
     let (status, _) = answer(&asking, "/fetch?http://store/fetch?http://store/fetch?http://store/version").await;
     assert_eq!(status, StatusCode::BAD_GATEWAY);
-    bench.logged("request to http://store:80 failed: the module already serves its maximum number of requests").await;
+    bench.logged("request to http://store:80 failed: the module has reached its limit of concurrent requests").await;
 
     for (url, error, said) in [
         ("http://store/trap", "ConnectionTerminated", "request to http://store:80 failed: the module trapped"),

@@ -283,8 +283,8 @@ fn a_variable_that_is_too_long_is_named_with_its_size() {
         Phase::BackOff,
         Cause::TooLong(too_long),
         &expect![[r#"
-        too-long: the variable `BIG` has 140004 bytes, with its name and with secrets filled in; Linux accepts at most 131071 for one variable
-          fix: give it to the container as a file: in a volume, in the image, or with `secrets_as = "files"`
+        too-long: the variable `BIG` has 140004 bytes, including its name and substituted secrets; Linux accepts at most 131071 for one variable
+          fix: pass it to the container as a file: in a volume, in the image, or with `secrets_as = "files"`
     "#]],
     );
 }

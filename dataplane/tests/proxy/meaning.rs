@@ -106,7 +106,7 @@ async fn what_is_matched_is_what_is_forwarded() {
     let reply = client.reply().await.unwrap();
     assert!(reply.text().starts_with("site OPTIONS * "), "{}", reply.text());
     let reply = client.get("/../x").await;
-    assert_eq!((reply.status, reply.text().contains("leads above the root")), (400, true), "{}", reply.text());
+    assert_eq!((reply.status, reply.text().contains("escapes the root")), (400, true), "{}", reply.text());
 }
 
 #[tokio::test]

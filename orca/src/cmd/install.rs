@@ -27,7 +27,8 @@ use serde::Serialize;
 
 use super::server::{agent_identity, place};
 use super::{done, join, up};
-use crate::cli::{InstallArgs, ServerArgs};
+use crate::cmd::install_arguments::InstallArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::context::{Chosen, Surroundings};
 use crate::exit::Failure;
 use crate::output::Output;

@@ -43,7 +43,7 @@ use runtime::Background;
 pub use runtime::block_on;
 pub use signals::Signals;
 
-use crate::cli::ServerArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::cmd::handover::{Door, Process};
 use crate::exit::{Exit, Failure};
 use crate::output::Output;

@@ -28,7 +28,7 @@ fn read_help(node: &Node, command: &[&str], lines: &mut BTreeSet<String>) {
     for (section, item) in &items {
         let term = item.split("  ").next().unwrap();
         let subject = match *section {
-            "Commands:" => {
+            heading if heading.ends_with("Commands:") => {
                 read_help(node, &[command, &[term]].concat(), lines);
                 continue;
             }

@@ -7,7 +7,7 @@ use super::firewall::{self, Gap, Purpose, Verdict};
 use super::installed::{self, Installed};
 use super::unit::{self, Unit};
 use super::{settings, syntax};
-use crate::cli::ServerArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::cmd::server::place;
 use crate::exit::Failure;
 

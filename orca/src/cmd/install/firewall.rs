@@ -16,7 +16,7 @@ use orca_cluster::spec::Transport;
 use serde::{Deserialize, Serialize};
 
 use super::system;
-use crate::cli::ServerArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::cmd::server::{PORT_PUBLIC, https_beside};
 use crate::exit::Failure;
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::{settings, syntax, system, unit};
-use crate::cli::ServerArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::exit::Failure;
 
 const UNITS: &str = "/etc/systemd/system";

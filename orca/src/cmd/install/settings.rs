@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args as _, FromArgMatches as _};
 
-use crate::cli::{InstallArgs, LogFormat, ServerArgs};
+use crate::cmd::install_arguments::InstallArgs;
+use crate::cmd::server_arguments::ServerArgs;
+use crate::options::LogFormat;
 use crate::exit::Failure;
 
 const LABEL: &str = "--label";

@@ -16,7 +16,8 @@ use serde::Serialize;
 
 use super::installed::{self, Installed};
 use super::{firewall, migrate, settings, sudo, system};
-use crate::cli::{ServerArgs, UninstallArgs};
+use crate::cmd::install_arguments::UninstallArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::cmd::done;
 use crate::cmd::server::place;
 use crate::exit::{Exit, Failure};

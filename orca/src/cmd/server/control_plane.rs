@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::addresses::{advertised, api_address, host_name, names, reachable};
 use super::keeper::{Keeper, Standing, not_started};
 use super::place::{self, unseal_source};
-use crate::cli::ServerArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::exit::Failure;
 
 /// Names a file with the root certificates to trust for the ACME server in `acme_directory`.

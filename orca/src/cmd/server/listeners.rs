@@ -14,7 +14,7 @@ use rustix::net::{Shutdown, shutdown, sockopt};
 use tracing::{info, warn};
 
 use super::addresses::{PORT_PUBLIC, PORT_UNPRIVILEGED};
-use crate::cli::ServerArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::cmd::handover::SOCKETS_EACH_MAX;
 use crate::notify;
 

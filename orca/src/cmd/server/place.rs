@@ -13,7 +13,7 @@ use orca_wire::identity::file as private;
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use crate::cli::ServerArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::exit::{Exit, Failure};
 
 /// Held for as long as this process works in the directory: two agents would fight over the same containers. On the

@@ -9,7 +9,7 @@ use orca_cluster::module_memory::default_budget;
 use orca_cluster::resource::Memory;
 use tracing::warn;
 
-use crate::cli::ServerArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::exit::{Exit, Failure};
 
 /// A runtime that can be dropped in an async context, because it does not wait for its threads.

@@ -28,7 +28,7 @@ use super::place::{self, default_data_dir, lock};
 use super::runtime::start_modules;
 use super::stop::stop_control;
 use super::{Server, listeners, memory, reload, sealing};
-use crate::cli::ServerArgs;
+use crate::cmd::server_arguments::ServerArgs;
 use crate::cmd::handover::{self, Inheritance};
 use crate::exit::{Exit, Failure};
 use crate::notify;
