@@ -29,7 +29,7 @@ use orca_cluster::id::{Label, ServiceName};
 use orca_cluster::path::{self, PathProblem};
 use orca_cluster::spec::outbound::is_permitted;
 use orca_dataplane::neighbours::Duplex;
-use orca_dataplane::{Body, BodyError, ModuleError, ModuleResponse, Passage, Services, WhenBusy};
+use orca_dataplane::{Attempts, Body, BodyError, ModuleError, ModuleResponse, Passage, Services, WhenBusy};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
@@ -47,8 +47,6 @@ const CONNECTIONS_MAX: usize = 256;
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// As long as the proxy gives a replica: it is on this network, and there may be another.
 const REPLICA_CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
-/// Replicas that may refuse before a request does not reach its service; nothing was sent to them.
-const REPLICAS_TRIED_MAX: usize = 3;
 
 /// `[policy] allow_outbound`. All replicas of a node share it, so a change applies to their next requests.
 pub(super) type AllowedNetworks = Arc<RwLock<BTreeSet<IpNet>>>;
@@ -153,23 +151,20 @@ impl Policy {
         mut request: Request<Body>,
     ) -> Result<(Reached, Passage), Error> {
         let began = Instant::now();
-        let mut refused = Vec::new();
-        // All modules were busy: it waits for a place at one of them.
-        let mut waits = false;
+        let mut attempts = Attempts::default();
         loop {
             // Before the look: what changes after it is seen.
             let changed = self.services.changed();
-            let Some(passage) = self.services.choose(service, &refused) else {
+            let Some(passage) = self.services.choose(service, attempts.avoided()) else {
                 if timeout_at(began + self.services.hold(service), changed).await.is_err() {
                     let problem = "the service has no ready replica";
                     return Err(self.refuse(target, problem, Error::DestinationUnavailable));
                 }
-                refused.clear();
-                waits = false;
+                attempts.next_round();
                 continue;
             };
             // Chosen again: there is no other.
-            let is_again = refused.contains(&passage.replica());
+            let is_again = attempts.avoided().contains(&passage.replica());
             match passage.is_module() {
                 false => {
                     let connected = timeout(REPLICA_CONNECT_TIME_MAX, passage.connect()).await;
@@ -185,32 +180,27 @@ impl Policy {
                         Err(error) => error,
                     };
                     passage.refused(&error);
-                    if is_again || refused.len() + 1 >= REPLICAS_TRIED_MAX {
+                    if is_again || attempts.is_last(Attempts::CONNECTS_MAX) {
                         passage.count(None);
                         return Err(Error::Connect(error));
                     }
-                    refused.push(passage.replica());
+                    attempts.avoid(passage.replica());
                 }
                 true if target.tls => {
                     let problem = "the service is a module; use http:// to call it";
                     return Err(self.refuse(target, problem, Error::TlsProtocolError));
                 }
                 true => {
-                    let when_busy = if waits { WhenBusy::Wait } else { WhenBusy::GiveBack };
+                    let when_busy = attempts.when_busy();
                     match passage.call(request, when_busy) {
                         Ok(answer) => return Ok((Reached::Called(answer), passage)),
-                        Err(_) if waits => {
+                        Err(_) if when_busy == WhenBusy::Wait => {
                             let problem = "the module is not loaded on this node";
                             return Err(self.refuse(target, problem, Error::DestinationUnavailable));
                         }
                         Err(given_back) => request = *given_back,
                     }
-                    if is_again {
-                        waits = true;
-                        refused.clear();
-                    } else {
-                        refused.push(passage.replica());
-                    }
+                    attempts.given_back(passage.replica(), is_again);
                 }
             }
         }
