@@ -13,7 +13,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use self::state::{StateBackup, StateRecord};
+use self::state::StateBackup;
 use crate::id::{Label, LabelError, NodeId, ServiceName, VolumeId};
 use crate::secret::SealedValue;
 use crate::spec::backup::Repository;
@@ -115,15 +115,16 @@ pub struct Backups {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<VolumeName, Record>,
     /// Of the cluster's own state.
-    #[serde(default, skip_serializing_if = "StateRecord::is_empty")]
-    pub state: StateRecord,
+    #[serde(default, skip_serializing_if = "Record::is_empty")]
+    pub state: Record<StateBackup>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Record {
+/// The latest backup results of a volume, or of the cluster state if `B` is [`StateBackup`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record<B = Snapshot> {
     /// The newest that was made.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last: Option<Snapshot>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last: Option<B>,
     /// Why the last attempt made none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
@@ -131,7 +132,7 @@ pub struct Record {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<Drill>,
     /// Its node was lost with all others, and nothing was restored yet: a backup of what is there now would take the place
-    /// of the last good one.
+    /// of the last good one. Never set for the cluster state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
 }
@@ -208,16 +209,22 @@ impl Backups {
     }
 }
 
-impl Record {
-    /// What people have to do something about, if anything.
-    pub fn trouble(&self) -> Option<&str> {
-        trouble(self.failure.as_ref(), self.drill.as_ref())
+impl<B> Default for Record<B> {
+    fn default() -> Self {
+        Record { last: None, failure: None, drill: None, lost: false }
     }
 }
 
-fn trouble<'a>(failure: Option<&'a Failure>, drill: Option<&'a Drill>) -> Option<&'a str> {
-    let drill = drill.and_then(|drill| drill.why.as_deref());
-    failure.map(|failure| failure.why.as_str()).or(drill)
+impl<B> Record<B> {
+    pub fn is_empty(&self) -> bool {
+        self.last.is_none() && self.failure.is_none() && self.drill.is_none() && !self.lost
+    }
+
+    /// The failure that needs an operator's attention, if any.
+    pub fn trouble(&self) -> Option<&str> {
+        let drill = self.drill.as_ref().and_then(|drill| drill.why.as_deref());
+        self.failure.as_ref().map(|failure| failure.why.as_str()).or(drill)
+    }
 }
 
 impl fmt::Display for VolumeName {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Drill, Failure, SHORT_ID_LENGTH, trouble};
+use super::SHORT_ID_LENGTH;
 use crate::time::Timestamp;
 
 /// The file's name in a repository. A volume is never in its way: those are below the directories of projects.
@@ -22,34 +22,10 @@ pub struct StateBackup {
     pub added: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct StateRecord {
-    /// The newest that was made.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last: Option<StateBackup>,
-    /// Why the last attempt made none, or not all copies of it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failure: Option<Failure>,
-    /// How reading it back went.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub drill: Option<Drill>,
-}
-
 impl StateBackup {
     /// As much of its ID as people need.
     pub fn short_id(&self) -> &str {
         self.id.get(..SHORT_ID_LENGTH).unwrap_or(&self.id)
-    }
-}
-
-impl StateRecord {
-    pub fn is_empty(&self) -> bool {
-        *self == StateRecord::default()
-    }
-
-    /// What people have to do something about, if anything.
-    pub fn trouble(&self) -> Option<&str> {
-        trouble(self.failure.as_ref(), self.drill.as_ref())
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backup::state::{StateBackup, StateRecord};
+use crate::backup::state::StateBackup;
 use crate::backup::{Record, Snapshot, VolumeName};
 use crate::id::ServiceName;
 use crate::plan::backup::declared_name;
@@ -108,7 +108,7 @@ pub struct StateBackups {
     /// Its name. Others may have theirs in the same repository.
     pub cluster: String,
     #[serde(flatten)]
-    pub record: StateRecord,
+    pub record: Record<StateBackup>,
     /// All that the repository has of it, the newest first. Copies of the same moment count once.
     pub backups: Vec<StateBackup>,
 }
@@ -121,7 +121,7 @@ pub fn states(state: &State, backups: Vec<StateBackup>) -> Vec<StateBackups> {
         found.entry(backup.cluster.clone()).or_default().push(backup);
     }
     let own = found.remove(&name).unwrap_or_default();
-    let others = found.into_iter().map(|(cluster, backups)| (cluster, StateRecord::default(), backups));
+    let others = found.into_iter().map(|(cluster, backups)| (cluster, Record::default(), backups));
     let all = [(name, state.backups.state.clone(), own)].into_iter().chain(others);
     let told = all.map(|(cluster, record, mut backups)| {
         backups.sort_by_key(|backup| std::cmp::Reverse(backup.at));
