@@ -52,7 +52,7 @@ pub fn start_modules(args: &ServerArgs, directory: &Path, machine: &Machine) -> 
     let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
     let runtime = Background(Some(wasm::runtime(machine.threads()).map_err(|error| failed(&error))?));
     // The binary of this process, even if the file on disk has been replaced.
-    let compiler = wasm::Compiler::Apart { program: PathBuf::from("/proc/self/exe"), threads: machine.threads().get() };
+    let compiler = wasm::Compiler::Apart { program: PathBuf::from("/proc/self/exe"), threads: machine.threads().get(), available_memory: || Machine::now().memory_available };
     let modules = Agent::modules(directory, runtime.handle(), module_memory(args, machine), compiler);
     Ok((runtime, modules.map_err(|error| failed(&error))?))
 }
