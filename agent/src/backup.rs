@@ -13,7 +13,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use orca_backup::{Access, Answer, Creation, Job, Member, Outcome, Running, Secret, Task, Told};
+use orca_backup::Access;
+use orca_backup::WorkerInput;
+use orca_backup::Creation;
+use orca_backup::Job;
+use orca_backup::Member;
+use orca_backup::Outcome;
+use orca_backup::RunningJob;
+use orca_backup::Secret;
+use orca_backup::Task;
+use orca_backup::WorkerMessage;
 use orca_cluster::backup::{Drill, Lineage, Snapshot, VolumeName};
 use orca_cluster::id::ReplicaId;
 use orca_cluster::replica::Saw;
@@ -22,7 +31,10 @@ use orca_cluster::spec::BackupSettings;
 use orca_cluster::volume::Location;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
-use orca_wire::message::backup::{self as message, BackupErrand, BackupStep, BackupTask};
+use orca_wire::message::backup as message;
+use orca_wire::message::backup::BackupRpc;
+use orca_wire::message::backup::BackupStep;
+use orca_wire::message::backup::BackupTask;
 use orca_wire::stream::StreamError;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::sync::{Mutex, mpsc};
@@ -55,12 +67,12 @@ const DYING: Duration = Duration::from_secs(2);
 /// Held by whoever uses the directories beside the volumes, which are the same for every errand.
 static BESIDE: Mutex<()> = Mutex::const_new(());
 
-type Tell = mpsc::Sender<BackupStep>;
+type StepSender = mpsc::Sender<BackupStep>;
 
 /// Carries one errand out, for as long as somebody listens.
-pub async fn run(docker: &Docker, errand: BackupErrand, mut stream: Stream) -> Result<(), StreamError> {
+pub async fn run(docker: &Docker, errand: BackupRpc, mut stream: Stream) -> Result<(), StreamError> {
     let (tell, mut told) = mpsc::channel(STEPS_MAX);
-    let BackupErrand { access, task } = errand;
+    let BackupRpc { access, task } = errand;
     let task = match task {
         BackupTask::CreateState { host, at, bytes } => {
             return state::create(opened(access), Task::CreateState { host, at, bytes }, stream).await;
@@ -127,7 +139,7 @@ fn opened(access: message::Access) -> Access {
 struct Backups<'a> {
     docker: &'a Docker,
     access: Access,
-    tell: Tell,
+    tell: StepSender,
 }
 
 impl Backups<'_> {
@@ -192,7 +204,7 @@ impl Backups<'_> {
     ) -> Result<Outcome, String> {
         let limit = if let Task::Create(creation) = &task { creation.pause } else { Duration::ZERO };
         let job = Job { access: self.access.clone(), task };
-        let mut running = Running::start(Path::new(PROGRAM), &job).await.map_err(|error| chain(&error))?;
+        let mut running = RunningJob::start(Path::new(PROGRAM), &job).await.map_err(|error| chain(&error))?;
         let mut guard = None;
         let mut paused: Option<Paused> = None;
         loop {
@@ -208,19 +220,19 @@ impl Backups<'_> {
                 },
             };
             let step = match (told.map_err(|error| chain(&error))?, volume.clone()) {
-                (Told::Ended(outcome), _) => return Ok(outcome),
-                (Told::Failed(why), _) => return Err(why),
-                (Told::Progress { done, of }, Some(volume)) => BackupStep::Progress { volume, done, of },
-                (Told::Progress { .. } | Told::Working | Told::Bytes(_), _) => BackupStep::Working,
-                (Told::Reading(next), _) => {
+                (WorkerMessage::Ended(outcome), _) => return Ok(outcome),
+                (WorkerMessage::Failed(why), _) => return Err(why),
+                (WorkerMessage::Progress { done, of }, Some(volume)) => BackupStep::Progress { volume, done, of },
+                (WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Bytes(_), _) => BackupStep::Working,
+                (WorkerMessage::Reading(next), _) => {
                     volume = Some(next);
                     continue;
                 }
-                (Told::CheckIdle, _) => {
+                (WorkerMessage::CheckIdle, _) => {
                     running.answer(&answer(self.docker.check_no_writers(locations).await)).await;
                     continue;
                 }
-                (Told::Pause, _) => {
+                (WorkerMessage::Pause, _) => {
                     if guard.is_none() {
                         let started = self.docker.start_guard(Path::new(PROGRAM));
                         guard = started.inspect_err(|error| warn!(%error, "cannot start the process that unpauses containers if the server crashes")).ok();
@@ -230,7 +242,7 @@ impl Backups<'_> {
                     running.answer(&answer(writers)).await;
                     continue;
                 }
-                (Told::Resume, _) => {
+                (WorkerMessage::Resume, _) => {
                     let still = match paused.take() {
                         Some(writers) => writers.resume().await,
                         None => Err(format!("copying the changed files exceeded the pause limit of {limit:?}")),
@@ -254,8 +266,8 @@ impl Backups<'_> {
         for (replica, command) in before {
             let program = command.first().map(String::as_str).unwrap_or_default();
             match self.wait(self.docker.run(replica, &command, BEFORE_MAX)).await {
-                Ok(docker::Ended { code: 0, .. }) => {}
-                Ok(docker::Ended { code, output }) => {
+                Ok(docker::ExecResult { code: 0, .. }) => {}
+                Ok(docker::ExecResult { code, output }) => {
                     let output = docker::ending(&output);
                     return Err(format!("the pre-backup command `{program}` exited with {code}: {output}"));
                 }
@@ -396,8 +408,8 @@ impl Backups<'_> {
     }
 }
 
-fn answer(done: Result<(), String>) -> Answer {
-    done.map_or_else(Answer::Failed, |()| Answer::Done)
+fn answer(done: Result<(), String>) -> WorkerInput {
+    done.map_or_else(WorkerInput::Failed, |()| WorkerInput::Done)
 }
 
 /// Resumes the containers that a backup left paused when the previous server process was killed.

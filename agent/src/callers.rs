@@ -46,13 +46,13 @@ impl Caller {
 #[derive(Debug)]
 pub struct Callers {
     engine: Option<Docker>,
-    known: RwLock<Known>,
+    known: RwLock<KnownNetworks>,
     /// Held by who looks.
     looking: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct KnownNetworks {
     networks: Vec<(Label, Ipv4Net)>,
     /// When we looked, and at which count of changes.
     looked: Option<(Instant, u64)>,
@@ -65,7 +65,7 @@ impl Callers {
 
     /// Of networks that stay as they are.
     pub fn of_networks(networks: Vec<(Label, Ipv4Net)>) -> Callers {
-        let known = RwLock::new(Known { networks, looked: None });
+        let known = RwLock::new(KnownNetworks { networks, looked: None });
         Callers { engine: None, known, looking: tokio::sync::Mutex::default() }
     }
 
@@ -93,7 +93,7 @@ impl Callers {
     }
 
     fn is_out_of_date(&self, address: Ipv4Addr, docker: &Docker) -> bool {
-        let Known { networks, looked } = &*self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let KnownNetworks { networks, looked } = &*self.known.read().unwrap_or_else(PoisonError::into_inner);
         let Some((at, changes)) = looked else { return true };
         let is_known = networks.iter().any(|(_, network)| network.contains(&address));
         *changes != docker.network_changes() || at.elapsed() > if is_known { KNOWN_FOR } else { LOOK_PAUSE }

@@ -25,19 +25,24 @@ use crate::attach::Attachments;
 use crate::backup;
 use crate::docker::{self, Docker};
 use crate::driver::{Driver, USAGE_INTERVAL};
-use crate::errand::Errands;
-use crate::expose::{self, ExposedPorts, InKernel, Switch};
+use crate::errand::RpcHandler;
+use crate::expose;
+use crate::expose::ExposedPorts;
+use crate::expose::KernelForwarder;
+use crate::expose::EbpfSwitch;
 use crate::fence::Fence;
-use crate::forward::Forwarded;
-use crate::hands::{Hands, Tools};
-use crate::ledger::Ledger;
+use crate::forward::ForwardedConnections;
+use crate::hands::Executor;
+use crate::hands::ExecutorConfig;
+use crate::ledger::Checkpoint;
 use crate::mesh::{Mesh, MeshConfig};
 use crate::module_log::Logs;
-use crate::names::{Direct, Names};
-use crate::once::Once;
+use crate::names::Direct;
+use crate::names::Discovery;
+use crate::once::RunOnceMarkers;
 use crate::secret_sets::SecretSets;
 use crate::session::{Servers, Session};
-use crate::ship::Shipper;
+use crate::ship::LogExporter;
 use crate::wasm;
 
 /// A certificate that could not be renewed is tried again after this; a third of its life is left then.
@@ -109,30 +114,30 @@ pub struct Agent {
     session: Session,
     resolver: Resolver,
     #[expect(dead_code, reason = "it is kept, not used")]
-    resuming: docker::Resuming,
+    resuming: docker::ResumeGuard,
 }
 
 /// Serves DNS for service names from the latest routing tables.
 #[derive(Debug)]
 pub struct Resolver {
     /// As long as somebody could tell of others.
-    names: Names,
+    names: Discovery,
     answering: JoinSet<()>,
     /// Tells those who open exposed ports that another process does it now.
     left: CancellationToken,
-    forwarded: Forwarded,
+    forwarded: ForwardedConnections,
 }
 
 impl Resolver {
     /// The connections that go through this process.
-    pub fn forwarded(&self) -> Forwarded {
+    pub fn forwarded(&self) -> ForwardedConnections {
         self.forwarded.clone()
     }
 }
 
 /// The agent has stopped. The process must exit, or the node would appear healthy while ignoring its desired state.
 #[derive(Debug, thiserror::Error)]
-pub enum AgentEnded {
+pub enum AgentStopped {
     #[error("the agent stopped unexpectedly")]
     Untold,
     #[error("the agent has failed")]
@@ -154,7 +159,7 @@ impl Agent {
 
     /// The goal in the ledger: what belongs on this node without asking anyone.
     pub fn recall(directory: &Path) -> Option<Goal> {
-        Ledger::in_directory(directory).read().unwrap_or_else(|fault| {
+        Checkpoint::in_directory(directory).read().unwrap_or_else(|fault| {
             error!(
                 error = chain(&fault),
                 "cannot load the local state file; waiting for a control node to send the desired state"
@@ -211,14 +216,14 @@ impl Agent {
         let fence = Fence::new(&keys);
         let session = Session::new(endpoint.clone(), address).with_fence(fence.clone());
         let mut answering = JoinSet::new();
-        let forwarded = Forwarded::default();
+        let forwarded = ForwardedConnections::default();
         let carriers = (dataplane.services(), forwarded.clone());
-        let switch = Switch::of(directory.clone());
-        let kernel = InKernel::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
+        let switch = EbpfSwitch::of(directory.clone());
+        let kernel = KernelForwarder::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
         let left = CancellationToken::new();
         let services = dataplane.services();
         let direct = Direct::start(switch.clone(), docker.clone(), services, left.clone(), &mut answering);
-        let names = Names::start(direct, switch.clone(), docker.clone(), carriers, legacy.is_some(), &mut answering);
+        let names = Discovery::start(direct, switch.clone(), docker.clone(), carriers, legacy.is_some(), &mut answering);
         let ports = expose::Config {
             own: dataplane.addresses().iter().map(SocketAddr::port).collect(),
             is_successor: legacy.is_some(),
@@ -228,15 +233,15 @@ impl Agent {
         };
         let exposed = ExposedPorts::start(dataplane.services(), kernel, ports, &mut answering);
         let resolver = Resolver { names: names.clone(), answering, left, forwarded };
-        let errands = Errands {
+        let errands = RpcHandler {
             docker: docker.clone(),
             logs: logs.clone(),
             node,
             exposed: exposed.clone(),
             attachments: Attachments::default(),
         };
-        let shipper = Shipper::default();
-        let (hands, finished) = Hands::new(Tools {
+        let shipper = LogExporter::default();
+        let (hands, finished) = Executor::new(ExecutorConfig {
             docker: docker.clone(),
             wasm: engine,
             replicas,
@@ -251,11 +256,11 @@ impl Agent {
             sealing_key,
             modules: directory.join("modules"),
             secret_sets: SecretSets::new(&directory.join("secret-sets"), cluster, node),
-            once: Once::in_directory(&directory.join("once")),
-            leftovers: docker::Leftovers::in_directory(directory.join("leftovers")),
+            once: RunOnceMarkers::in_directory(&directory.join("once")),
+            leftovers: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
             shipper: shipper.clone(),
         });
-        let resuming = docker::Resuming(docker.clone());
+        let resuming = docker::ResumeGuard(docker.clone());
         let shipping = shipper.run(docker.clone(), logs, directory.join("forwarded.json"));
         let (goals, goals_taken) = mpsc::channel(GOALS_MAX);
         let (reports, reports_sent) = watch::channel(None);
@@ -268,7 +273,7 @@ impl Agent {
             brain,
             hands,
             finished,
-            ledger: Ledger::in_directory(&directory),
+            ledger: Checkpoint::in_directory(&directory),
             events: docker.events(),
             usage: docker.measure(USAGE_INTERVAL),
             dataplane,
@@ -310,14 +315,14 @@ impl Agent {
     }
 
     /// Waits for what should never be: the end of any of its parts.
-    pub async fn ended(&mut self) -> AgentEnded {
+    pub async fn ended(&mut self) -> AgentStopped {
         let ended = tokio::select! {
             ended = self.tasks.join_next() => ended,
             ended = self.resolver.answering.join_next() => ended,
         };
         match ended {
-            Some(Err(failed)) if failed.is_panic() => AgentEnded::Panicked(failed),
-            Some(Ok(()) | Err(_)) | None => AgentEnded::Untold,
+            Some(Err(failed)) if failed.is_panic() => AgentStopped::Panicked(failed),
+            Some(Ok(()) | Err(_)) | None => AgentStopped::Untold,
         }
     }
 }
@@ -368,7 +373,8 @@ mod tests {
     use orca_cluster::id::{ClusterId, NodeId};
     use orca_cluster::time::Timestamp;
     use orca_wire::identity::{Authority, KeyRequest};
-    use orca_wire::{Plane, Wanted};
+    use orca_wire::Plane;
+    use orca_wire::ExpectedPeer;
 
     use super::*;
 
@@ -391,7 +397,7 @@ mod tests {
         let shown = async {
             loop {
                 let dialed =
-                    endpoint.dial(server.local_address().unwrap(), Plane::Agent, Wanted::Control).await.unwrap();
+                    endpoint.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Control).await.unwrap();
                 let peer = accepted.accept().await.unwrap().peer().clone();
                 drop(dialed);
                 if peer == (Peer::Node { node: NodeId(3), raft: None }) {

@@ -47,13 +47,29 @@ use crate::clock::now;
 pub use attach::{Attachment, RunState};
 pub use error::Error;
 pub(crate) use error::words;
-pub use events::{Events, Notice};
-pub use exec::{Ended, Exec, ExecInput, ExecRequest, Output, Screen, Size, ending};
+pub use events::Events;
+pub use events::ContainerEvent;
+pub use exec::ExecResult;
+pub use exec::Exec;
+pub use exec::ExecInput;
+pub use exec::ExecRequest;
+pub use exec::Output;
+pub use exec::StartErrorFilter;
+pub use exec::Size;
+pub use exec::ending;
 pub use logs::{LogEntry, LogLine, LogRequest, Source};
-pub use network::{Naming, Resident};
-pub use pause::{GUARD_ARGUMENT, Paused, Resuming, guard};
-pub use scan::Leftovers;
-pub use secrets::{Open, Unopened, arguments, concealed, resolve};
+pub use network::DnsMode;
+pub use network::NetworkMember;
+pub use pause::GUARD_ARGUMENT;
+pub use pause::Paused;
+pub use pause::ResumeGuard;
+pub use pause::guard;
+pub use scan::AnonymousVolumes;
+pub use secrets::Open;
+pub use secrets::UnsealError;
+pub use secrets::arguments;
+pub use secrets::concealed;
+pub use secrets::resolve;
 pub use stats::Measurements;
 
 /// Marks what belongs to this cluster; its value is the cluster's id.
@@ -105,10 +121,10 @@ struct Inner {
     networks: tokio::sync::Mutex<()>,
     /// How many networks were made or removed.
     network_changes: AtomicU64,
-    naming: watch::Sender<Naming>,
+    naming: watch::Sender<DnsMode>,
     /// When any pull last showed a sign of life.
     pulls_moved: std::sync::Mutex<tokio::time::Instant>,
-    standing: watch::Sender<pause::Standing>,
+    standing: watch::Sender<pause::PauseState>,
     /// The containers that have an attachment for their next start.
     attached: watch::Sender<BTreeSet<ReplicaId>>,
 }
@@ -116,7 +132,7 @@ struct Inner {
 impl Docker {
     pub fn new(config: Config) -> Docker {
         let (networks, pulls_moved) = (tokio::sync::Mutex::new(()), tokio::time::Instant::now().into());
-        let (network_changes, naming) = (AtomicU64::new(0), watch::Sender::new(Naming::Aliases));
+        let (network_changes, naming) = (AtomicU64::new(0), watch::Sender::new(DnsMode::Aliases));
         let (standing, attached) = (watch::Sender::default(), watch::Sender::default());
         Docker { inner: Arc::new(Inner { config, networks, network_changes, naming, pulls_moved, standing, attached }) }
     }

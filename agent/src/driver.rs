@@ -19,12 +19,14 @@ use tokio::time::{Instant, sleep_until};
 
 use self::intake::Intake;
 use crate::clock::{now, steady, until};
-use crate::docker::{Events, Measurements, Notice};
-use crate::expose::Seen;
+use crate::docker::Events;
+use crate::docker::Measurements;
+use crate::docker::ContainerEvent;
+use crate::expose::PortsStatus;
 use crate::facts;
 use crate::fence::{Fence, empty_goal};
-use crate::hands::Hands;
-use crate::ledger::Ledger;
+use crate::hands::Executor;
+use crate::ledger::Checkpoint;
 use crate::mesh::Mesh;
 use crate::wasm::module_files;
 
@@ -34,9 +36,9 @@ pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Driver {
     pub brain: Reconciler,
-    pub hands: Arc<Hands>,
+    pub hands: Arc<Executor>,
     pub finished: mpsc::UnboundedReceiver<(ActionId, Finished)>,
-    pub ledger: Ledger,
+    pub ledger: Checkpoint,
     pub events: Events,
     pub usage: Measurements,
     pub dataplane: DataPlane,
@@ -104,8 +106,8 @@ impl Driver {
                 }
                 Some((id, finished)) = self.finished.recv() => self.brain.handle_finished(id, finished, steady()),
                 notice = self.events.next() => match notice {
-                    Notice::Seen(seen) => self.brain.handle_seen(seen, steady()),
-                    Notice::Engine(is) => {
+                    ContainerEvent::Seen(seen) => self.brain.handle_seen(seen, steady()),
+                    ContainerEvent::Engine(is) => {
                         engine = is;
                         self.report(&engine, intake.fault().as_deref());
                     }
@@ -148,7 +150,7 @@ impl Driver {
     }
 
     fn facts(&self, engine: &Engine, fault: Option<&str>) -> Facts {
-        let Seen { closed: closed_ports, served: exposes, hooks, traffic: ports } = self.hands.exposed().seen();
+        let PortsStatus { closed: closed_ports, served: exposes, hooks, traffic: ports } = self.hands.exposed().seen();
         Facts {
             containers: engine.clone(),
             proxy: self.dataplane.addresses(),
@@ -186,7 +188,9 @@ async fn news(legacy: &mut Option<watch::Receiver<Legacy>>) -> Legacy {
 mod tests {
     use std::path::PathBuf;
 
-    use orca_cluster::id::{ClusterId, GoalNumber, NodeId};
+    use orca_cluster::id::ClusterId;
+    use orca_cluster::id::DesiredStateVersion;
+    use orca_cluster::id::NodeId;
     use orca_cluster::resource::Memory;
     use orca_cluster::route::Tables;
     use orca_dataplane::{Limits, NoModules};
@@ -196,10 +200,10 @@ mod tests {
     use super::*;
     use crate::docker::{self, Docker};
     use crate::expose::ExposedPorts;
-    use crate::hands::Tools;
+    use crate::hands::ExecutorConfig;
     use crate::module_log::Logs;
-    use crate::names::Names;
-    use crate::once::Once;
+    use crate::names::Discovery;
+    use crate::once::RunOnceMarkers;
     use crate::secret_sets::SecretSets;
     use crate::session::Session;
     use crate::testing::control_and_agent;
@@ -208,7 +212,7 @@ mod tests {
     const SOON: Duration = Duration::from_secs(20);
 
     fn goal(count: u64) -> Goal {
-        let number = GoalNumber { term: 1, count };
+        let number = DesiredStateVersion { term: 1, count };
         Goal { number, tables: Tables { number, ..Tables::default() }, ..Goal::default() }
     }
 
@@ -231,7 +235,7 @@ mod tests {
         };
         let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
         let (_server, _accepted, endpoint) = control_and_agent();
-        let (hands, finished) = Hands::new(Tools {
+        let (hands, finished) = Executor::new(ExecutorConfig {
             docker: docker.clone(),
             wasm: wasm::Engine::new(
                 directory.join("compiled"),
@@ -243,17 +247,17 @@ mod tests {
             replicas: Arc::default(),
             mesh: Arc::default(),
             logs: Logs::open(directory.join("logs")),
-            leftovers: docker::Leftovers::in_directory(directory.join("leftovers")),
+            leftovers: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
             dataplane: dataplane.clone(),
             session: Session::new(endpoint, None),
-            names: Names::default(),
+            names: Discovery::default(),
             exposed: ExposedPorts::default(),
             cluster: ClusterId(7),
             node: NodeId(2),
             sealing_key: SealingKey::load_or_create(&directory.join("keys")).unwrap(),
             modules: directory.join("modules"),
             secret_sets: SecretSets::new(&directory.join("secret-sets"), ClusterId(7), NodeId(2)),
-            once: Once::in_directory(&directory.join("once")),
+            once: RunOnceMarkers::in_directory(&directory.join("once")),
             shipper: Default::default(),
         });
         let (goals, goals_taken) = mpsc::channel(4);
@@ -262,7 +266,7 @@ mod tests {
             brain: Reconciler::new(None, steady()),
             hands,
             finished,
-            ledger: Ledger::in_directory(directory),
+            ledger: Checkpoint::in_directory(directory),
             events: docker.events(),
             usage: docker.measure(USAGE_INTERVAL),
             dataplane,
@@ -300,7 +304,7 @@ mod tests {
                 timeout(SOON, reports.changed()).await.expect("it stands still, and would be taken for gone").unwrap();
             }
             let acknowledged = |report: &Option<Arc<Observed>>| report.as_ref().unwrap().acknowledged.0;
-            assert_eq!(acknowledged(&reports.borrow()), GoalNumber::default(), "and nothing of it is in the ledger");
+            assert_eq!(acknowledged(&reports.borrow()), DesiredStateVersion::default(), "and nothing of it is in the ledger");
             assert_eq!(ledger.read().unwrap(), None);
 
             drop(release);

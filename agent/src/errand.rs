@@ -10,9 +10,17 @@ use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::secret::Opaque;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::{
-    Errand, ExecErrand, ExecInput, ExecOutput, Images, LogLine, LogRead, LogStream, LogsErrand, PastLogs, Turned,
-};
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::agent::ExecRpc;
+use orca_wire::message::agent::ExecInput;
+use orca_wire::message::agent::ExecOutput;
+use orca_wire::message::agent::Images;
+use orca_wire::message::agent::LogLine;
+use orca_wire::message::agent::LogRead;
+use orca_wire::message::agent::LogStream;
+use orca_wire::message::agent::LogsRpc;
+use orca_wire::message::agent::PastLogs;
+use orca_wire::message::agent::DataPlaneSwitched;
 use orca_wire::stream::StreamError;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -31,7 +39,7 @@ const CHUNK: usize = 32 * 1024;
 
 /// Handles requests from control nodes; cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Errands {
+pub struct RpcHandler {
     pub docker: Docker,
     pub logs: Logs,
     pub node: NodeId,
@@ -39,30 +47,30 @@ pub struct Errands {
     pub attachments: Attachments,
 }
 
-impl Errands {
-    pub async fn run(self, errand: Errand, mut stream: Stream) {
+impl RpcHandler {
+    pub async fn run(self, errand: AgentRpc, mut stream: Stream) {
         // Who has enough ends the stream; until then a pager, or the slower log of another replica, is worth waiting for.
         stream.may_rest();
         let result = match errand {
-            Errand::Logs(errand) if errand.module => self.module_logs(errand, stream).await,
-            Errand::Logs(errand) => self.container_logs(errand, stream).await,
-            Errand::PastLogs(service) => self.past_logs(service, stream).await,
-            Errand::Images(names) => self.images(&names, stream).await,
-            Errand::Exec(errand) => self.exec(errand, stream).await,
-            Errand::Connect { replica, port } => self.connect(replica, port, stream).await,
-            Errand::Attach { replica, resume_at } => {
+            AgentRpc::Logs(errand) if errand.module => self.module_logs(errand, stream).await,
+            AgentRpc::Logs(errand) => self.container_logs(errand, stream).await,
+            AgentRpc::PastLogs(service) => self.past_logs(service, stream).await,
+            AgentRpc::Images(names) => self.images(&names, stream).await,
+            AgentRpc::Exec(errand) => self.exec(errand, stream).await,
+            AgentRpc::Connect { replica, port } => self.connect(replica, port, stream).await,
+            AgentRpc::Attach { replica, resume_at } => {
                 self.attachments.serve(self.docker, replica, self.node, resume_at, stream).await
             }
-            Errand::TurnDataPlane { on } => self.turn_dataplane(on, stream).await,
-            Errand::Transfer(errand) => transfer::run(&self.docker, *errand, stream).await,
-            Errand::Backup(errand) => backup::run(&self.docker, *errand, stream).await,
+            AgentRpc::TurnDataPlane { on } => self.turn_dataplane(on, stream).await,
+            AgentRpc::Transfer(errand) => transfer::run(&self.docker, *errand, stream).await,
+            AgentRpc::Backup(errand) => backup::run(&self.docker, *errand, stream).await,
         };
         if let Err(error) = result {
             debug!(error = chain(&error), "a request from a control node was interrupted");
         }
     }
 
-    async fn module_logs(&self, errand: LogsErrand, mut stream: Stream) -> Result<(), StreamError> {
+    async fn module_logs(&self, errand: LogsRpc, mut stream: Stream) -> Result<(), StreamError> {
         let query = module_log::Query {
             since: errand.since,
             tail: errand.tail.map(|tail| usize::try_from(tail).unwrap_or(usize::MAX)),
@@ -109,7 +117,7 @@ impl Errands {
         }
     }
 
-    async fn container_logs(&self, errand: LogsErrand, mut stream: Stream) -> Result<(), StreamError> {
+    async fn container_logs(&self, errand: LogsRpc, mut stream: Stream) -> Result<(), StreamError> {
         let request = docker::LogRequest { since: errand.since, tail: errand.tail, follow: errand.follow };
         let lines = match self.docker.logs(errand.replica, request).await {
             Ok(lines) => lines,
@@ -164,14 +172,14 @@ impl Errands {
 
     async fn turn_dataplane(&self, on: bool, stream: Stream) -> Result<(), StreamError> {
         let answer = match self.exposed.turn(on).await {
-            Ok(how) => Turned::Done { how },
-            Err(error) => Turned::Failed { failed: error.to_string() },
+            Ok(how) => DataPlaneSwitched::Done { how },
+            Err(error) => DataPlaneSwitched::Failed { failed: error.to_string() },
         };
         stream.answer(&answer).await
     }
 
-    async fn exec(&self, errand: ExecErrand, mut stream: Stream) -> Result<(), StreamError> {
-        let mut screen = docker::Screen::new(errand.terminal.is_some());
+    async fn exec(&self, errand: ExecRpc, mut stream: Stream) -> Result<(), StreamError> {
+        let mut screen = docker::StartErrorFilter::new(errand.terminal.is_some());
         let request = docker::ExecRequest {
             argv: errand.command,
             terminal: errand.terminal.map(|size| docker::Size { columns: size.columns, rows: size.rows }),
@@ -312,7 +320,10 @@ mod tests {
     use std::time::Duration;
 
     use orca_cluster::id::ReplicaId;
-    use orca_wire::{Connection, Endpoint, Plane, Wanted};
+    use orca_wire::Connection;
+    use orca_wire::Endpoint;
+    use orca_wire::Plane;
+    use orca_wire::ExpectedPeer;
     use tempfile::TempDir;
     use tokio::time::timeout;
 
@@ -325,7 +336,7 @@ mod tests {
     /// An agent's errands without a Docker engine, and a stream to them from a control node.
     struct World {
         directory: TempDir,
-        errands: Errands,
+        errands: RpcHandler,
         asks: Stream,
         asked: Stream,
         _kept: (Connection, Endpoint, Endpoint),
@@ -342,12 +353,12 @@ mod tests {
         });
         let logs = Logs::open(directory.path().join("logs"));
         let (server, mut accepted, agent) = control_and_agent();
-        let dialed = agent.dial(server.local_address().unwrap(), Plane::Agent, Wanted::Control).await.unwrap();
+        let dialed = agent.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Control).await.unwrap();
         let mut asks = accepted.accept().await.unwrap().open(&()).await.unwrap();
         asks.may_rest();
         let mut asked = dialed.accept().await.unwrap();
         asked.next_within::<()>(SOON).await.unwrap();
-        let errands = Errands {
+        let errands = RpcHandler {
             docker,
             logs,
             node: NodeId(2),
@@ -357,9 +368,9 @@ mod tests {
         World { directory, errands, asks, asked, _kept: (dialed, server, agent) }
     }
 
-    fn logs(module: bool, follow: bool) -> Errand {
+    fn logs(module: bool, follow: bool) -> AgentRpc {
         let service = "shop/web".parse().unwrap();
-        Errand::Logs(LogsErrand { replica: REPLICA, service, module, since: None, tail: None, follow })
+        AgentRpc::Logs(LogsRpc { replica: REPLICA, service, module, since: None, tail: None, follow })
     }
 
     #[tokio::test]

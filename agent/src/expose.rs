@@ -25,17 +25,21 @@ use tracing::{info, warn};
 
 use crate::clock::{steady, until};
 use crate::docker::listening::holder;
-use crate::forward::{Door, Forward, Forwarded};
+use crate::forward::Ingress;
+use crate::forward::Forwarder;
+use crate::forward::ForwardedConnections;
 use crate::socket::{self, Datagrams, Share};
 
-pub use kernel::InKernel;
-pub use switch::{PINS_OF_SERVICE, Switch, take_out};
+pub use kernel::KernelForwarder;
+pub use switch::PINS_OF_SERVICE;
+pub use switch::EbpfSwitch;
+pub use switch::take_out;
 
 /// Until a port that could not be opened is tried again: whoever has it may give it up.
 const RETRY: Duration = Duration::from_secs(10);
 /// Between two looks at the connections of containers that leave.
 const LOOK: Duration = Duration::from_millis(250);
-/// Between two looks at what the kernel has counted, and at the [switch](Switch).
+/// Between two looks at what the kernel has counted, and at the [switch](EbpfSwitch).
 const COUNT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -46,22 +50,22 @@ pub struct Config {
     pub is_successor: bool,
     /// Cancelled when another process has taken over.
     pub left: CancellationToken,
-    pub forwarded: Forwarded,
+    pub forwarded: ForwardedConnections,
     /// Whether the kernel may be used.
-    pub switch: Option<Switch>,
+    pub switch: Option<EbpfSwitch>,
 }
 
 /// A handle that opens and closes ports according to the routing tables.
 #[derive(Debug, Clone, Default)]
 pub struct ExposedPorts {
-    orders: Option<mpsc::Sender<Order>>,
-    seen: Arc<Mutex<Seen>>,
-    switch: Option<Switch>,
+    orders: Option<mpsc::Sender<ApplyRequest>>,
+    seen: Arc<Mutex<PortsStatus>>,
+    switch: Option<EbpfSwitch>,
 }
 
 /// The port status to report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct PortsStatus {
     /// Ports that are not open, though they should be, and why.
     pub closed: BTreeMap<ExposedPort, String>,
     /// Who gives connections to the replicas, in words; nothing if there are no ports.
@@ -71,11 +75,11 @@ pub struct Seen {
 }
 
 /// A request to apply routing tables, with a channel for the acknowledgement.
-type Order = (Option<Arc<Tables>>, oneshot::Sender<()>);
+type ApplyRequest = (Option<Arc<Tables>>, oneshot::Sender<()>);
 
 /// A port that is open, until this is dropped.
 #[derive(Debug)]
-struct Open {
+struct OpenPort {
     _listening: JoinSet<()>,
     forwarded: Arc<AtomicU64>,
 }
@@ -83,14 +87,14 @@ struct Open {
 impl ExposedPorts {
     /// Follows the tables as long as there is a handle. The ports stay open until the set of tasks is dropped, and what was
     /// connected by then goes on.
-    pub fn start(services: Services, kernel: InKernel, config: Config, tasks: &mut JoinSet<()>) -> ExposedPorts {
+    pub fn start(services: Services, kernel: KernelForwarder, config: Config, tasks: &mut JoinSet<()>) -> ExposedPorts {
         let (orders, taken) = mpsc::channel(1);
         let (seen, switch) = (Arc::default(), config.switch.clone());
         tasks.spawn(follow(taken, services, kernel, config, Arc::clone(&seen)));
         ExposedPorts { orders: Some(orders), seen, switch }
     }
 
-    /// When it returns, each port is open, or it is known [why not](Seen::closed).
+    /// When it returns, each port is open, or it is known [why not](PortsStatus::closed).
     pub async fn apply(&self, tables: Arc<Tables>) {
         self.order(Some(tables)).await;
     }
@@ -113,22 +117,22 @@ impl ExposedPorts {
         }
     }
 
-    pub fn seen(&self) -> Seen {
+    pub fn seen(&self) -> PortsStatus {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 async fn follow(
-    mut orders: mpsc::Receiver<Order>,
+    mut orders: mpsc::Receiver<ApplyRequest>,
     services: Services,
-    mut kernel: InKernel,
+    mut kernel: KernelForwarder,
     config: Config,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<PortsStatus>>,
 ) {
     let tables = watch::Sender::<Arc<Tables>>::default();
     let mut retry_at = None;
-    let mut open: BTreeMap<ExposedPort, Open> = BTreeMap::new();
-    let is_off = || config.switch.as_ref().is_some_and(Switch::is_off);
+    let mut open: BTreeMap<ExposedPort, OpenPort> = BTreeMap::new();
+    let is_off = || config.switch.as_ref().is_some_and(EbpfSwitch::is_off);
     let (mut was_off, mut counts) = (false, interval(COUNT));
     counts.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -166,8 +170,8 @@ async fn follow(
                 continue;
             }
             let forwarded = Arc::<AtomicU64>::default();
-            let forward = Forward {
-                door: Door::Port(port),
+            let forward = Forwarder {
+                door: Ingress::Port(port),
                 services: services.clone(),
                 tables: tables.subscribe(),
                 forwarded: config.forwarded.clone(),
@@ -176,7 +180,7 @@ async fn follow(
             match listen(port, forward, &config, now.service_cidr).await {
                 Ok(listening) => {
                     info!(%port, "opened an exposed port");
-                    open.insert(port, Open { _listening: listening, forwarded });
+                    open.insert(port, OpenPort { _listening: listening, forwarded });
                 }
                 Err(why) => {
                     failed.insert(port, why);
@@ -205,7 +209,7 @@ async fn follow(
 }
 
 /// Notes what has come to the ports so far.
-fn count(open: &BTreeMap<ExposedPort, Open>, kernel: &InKernel, seen: &Mutex<Seen>) {
+fn count(open: &BTreeMap<ExposedPort, OpenPort>, kernel: &KernelForwarder, seen: &Mutex<PortsStatus>) {
     let (now, mut by_kernel) = (steady(), kernel.traffic());
     let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
     let counted = open.iter().map(|(port, open)| {
@@ -219,7 +223,7 @@ fn count(open: &BTreeMap<ExposedPort, Open>, kernel: &InKernel, seen: &Mutex<See
 /// Opens a port, or says in words why that cannot be.
 async fn listen(
     port: ExposedPort,
-    forward: Forward,
+    forward: Forwarder,
     config: &Config,
     names: Option<Ipv4Net>,
 ) -> Result<JoinSet<()>, String> {
@@ -297,7 +301,7 @@ mod tests {
             let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
             let mut tasks = JoinSet::new();
             // Where nothing can be pinned, the sockets do it all.
-            let kernel = InKernel::new("/proc/nowhere".into(), no_engine(), dataplane.services(), Arc::default());
+            let kernel = KernelForwarder::new("/proc/nowhere".into(), no_engine(), dataplane.services(), Arc::default());
             let ports = ExposedPorts::start(dataplane.services(), kernel, Config::default(), &mut tasks);
             Node { dataplane, ports, replica, _tasks: tasks }
         }

@@ -24,7 +24,8 @@ use orca_cluster::route::{Exposed, Tables};
 use orca_cluster::spec::ExposedPort;
 use orca_cluster::traffic::Legacy;
 use orca_dataplane::neighbours::{Channel, Duplex};
-use orca_dataplane::{Passage, Services};
+use orca_dataplane::SelectedReplica;
+use orca_dataplane::Services;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt as _, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
@@ -58,7 +59,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// Determines the allowed clients and the target service of a listener.
 #[derive(Debug, Clone)]
-pub enum Door {
+pub enum Ingress {
     /// The virtual addresses of services, for those who may use them by name. The destination identifies the service.
     Name(Arc<Callers>),
     /// A port of this node that leads to a service, for clients.
@@ -67,7 +68,7 @@ pub enum Door {
 
 /// Tracks forwarded connections other than proxy requests, so that a handover can wait for them.
 #[derive(Debug, Clone, Default)]
-pub struct Forwarded {
+pub struct ForwardedConnections {
     connections: TaskTracker,
     /// Listeners, and connections that have no replica yet.
     choosing: TaskTracker,
@@ -77,11 +78,11 @@ pub struct Forwarded {
 
 /// The forwarder of one listening socket. It reads the tables for each client, because they can change at any time.
 #[derive(Debug, Clone)]
-pub struct Forward {
-    pub door: Door,
+pub struct Forwarder {
+    pub door: Ingress,
     pub services: Services,
     pub tables: watch::Receiver<Arc<Tables>>,
-    pub forwarded: Forwarded,
+    pub forwarded: ForwardedConnections,
     /// Connections and conversations that have got a replica.
     pub count: Arc<AtomicU64>,
 }
@@ -89,12 +90,12 @@ pub struct Forward {
 /// A listener whose last connections are taken when it is dropped: another process may serve its port, but not those.
 struct Listening<'a> {
     listener: Option<TcpListener>,
-    forward: &'a Forward,
+    forward: &'a Forwarder,
 }
 
 /// The destination of a client's connection.
 #[derive(Debug)]
-struct Led {
+struct ForwardTarget {
     service: ServiceName,
     /// Of its replicas; the one by which they are known if that is not said.
     port: Option<u16>,
@@ -102,7 +103,7 @@ struct Led {
     is_announced: bool,
 }
 
-impl Forwarded {
+impl ForwardedConnections {
     /// Waits until what goes on has ended, or the time is over. Nothing listens any more.
     pub async fn drain(&self, grace: Duration) {
         self.connections.close();
@@ -135,7 +136,7 @@ impl Drop for Listening<'_> {
     }
 }
 
-impl Forward {
+impl Forwarder {
     /// Listens at one address for connections and datagrams, until what is returned is dropped.
     pub fn listen(&self, address: SocketAddr) -> io::Result<JoinSet<()>> {
         // Our own proxy may have the port on all addresses. A listener on one of them comes before it.
@@ -173,7 +174,7 @@ impl Forward {
             debug!(door = ?self.door, %from, "refused a connection: the client is not allowed to use this port");
             return reset(&caller);
         };
-        if matches!(self.door, Door::Name(_)) && self.services.measure(&led.service, &caller).await {
+        if matches!(self.door, Ingress::Name(_)) && self.services.measure(&led.service, &caller).await {
             self.count.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -186,11 +187,11 @@ impl Forward {
             false => Vec::new(),
         };
         let ended = match way {
-            Way::Connected(replica, _passage) => carry(caller, replica, &header).await,
-            Way::There(replica, _passage) => carry_elsewhere(caller, replica, &header).await,
-            Way::Module => module::serve(caller, led.service.clone(), self.services).await,
+            NextHop::Connected(replica, _passage) => carry(caller, replica, &header).await,
+            NextHop::There(replica, _passage) => carry_elsewhere(caller, replica, &header).await,
+            NextHop::Module => module::serve(caller, led.service.clone(), self.services).await,
             // Only datagrams are sent to where nobody has connected.
-            Way::Here(..) => return reset(&caller),
+            NextHop::Here(..) => return reset(&caller),
         };
         if let Err(error) = ended {
             debug!(service = %led.service, %from, %error, "a connection was interrupted");
@@ -199,33 +200,33 @@ impl Forward {
 }
 
 /// The path to a replica. The connection counts as in flight until this is dropped.
-enum Way {
+enum NextHop {
     /// Where it takes datagrams.
-    Here(SocketAddr, Passage),
-    Connected(TcpStream, Passage),
-    There(Box<dyn Duplex>, Passage),
+    Here(SocketAddr, SelectedReplica),
+    Connected(TcpStream, SelectedReplica),
+    There(Box<dyn Duplex>, SelectedReplica),
     Module,
 }
 
-impl Forward {
+impl Forwarder {
     /// Where this caller is led; nothing if the door is not open to it.
-    async fn admit(&self, from: SocketAddr, to: SocketAddr) -> Option<Led> {
+    async fn admit(&self, from: SocketAddr, to: SocketAddr) -> Option<ForwardTarget> {
         let tables = Arc::clone(&self.tables.borrow());
         match &self.door {
-            Door::Name(callers) => {
+            Ingress::Name(callers) => {
                 let (service, upstream) = tables.services.iter().find(|(_, upstream)| {
                     let endpoint = &upstream.endpoint;
                     endpoint.address.map(IpAddr::V4) == Some(to.ip()) && endpoint.port == Some(to.port())
                 })?;
                 let caller = callers.who(from.ip(), tables.service_cidr?).await;
-                let led = || Led { service: service.clone(), port: None, is_announced: false };
+                let led = || ForwardTarget { service: service.clone(), port: None, is_announced: false };
                 caller.may_use(service, &upstream.endpoint).then(led)
             }
-            Door::Port(port) => {
+            Ingress::Port(port) => {
                 let Exposed { service, exposure, closed_on: _ } = tables.exposed.get(port)?;
                 // That port may be another one for replicas of before.
                 let known_by = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
-                let led = || Led {
+                let led = || ForwardTarget {
                     service: service.clone(),
                     port: Some(exposure.to.get()).filter(|to| Some(*to) != known_by),
                     is_announced: exposure.proxy_protocol,
@@ -236,16 +237,16 @@ impl Forward {
     }
 
     /// Whether the chosen replica expects a PROXY header. During a rollout, that depends on its revision.
-    fn is_announced(&self, led: &Led, way: &Way) -> bool {
-        let (Door::Port(port), Way::Connected(_, passage) | Way::There(_, passage)) = (&self.door, way) else {
+    fn is_announced(&self, led: &ForwardTarget, way: &NextHop) -> bool {
+        let (Ingress::Port(port), NextHop::Connected(_, passage) | NextHop::There(_, passage)) = (&self.door, way) else {
             return false;
         };
         self.tables.borrow().expects_proxy_header(*port, passage.revision()).unwrap_or(led.is_announced)
     }
 
     /// The way to the replica that should get this; nothing if none is ready within the hold time.
-    async fn reach(&self, led: &Led, channel: Channel) -> Option<Way> {
-        let Led { service, port, .. } = led;
+    async fn reach(&self, led: &ForwardTarget, channel: Channel) -> Option<NextHop> {
+        let ForwardTarget { service, port, .. } = led;
         let began = Instant::now();
         let mut refused = Vec::new();
         loop {
@@ -261,10 +262,10 @@ impl Forward {
             };
             let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
             let connected = match (passage.address().map(at_port), channel) {
-                (None, Channel::Stream) if passage.is_module() => return Some(Way::Module),
+                (None, Channel::Stream) if passage.is_module() => return Some(NextHop::Module),
                 // HTTP only: nobody listens for datagrams.
                 (None, Channel::Datagrams) if passage.is_module() => return None,
-                (Some(address), Channel::Datagrams) => return Some(Way::Here(address, passage)),
+                (Some(address), Channel::Datagrams) => return Some(NextHop::Here(address, passage)),
                 (Some(address), Channel::Stream) => connect(address).await.map(Connected::Here),
                 (None, _) => {
                     let connecting = timeout(CONNECT_ELSEWHERE_MAX, passage.connect_for(channel, *port)).await;
@@ -276,8 +277,8 @@ impl Forward {
                 continue;
             }
             match connected {
-                Ok(Connected::Here(stream)) => return Some(Way::Connected(stream, passage)),
-                Ok(Connected::There(stream)) => return Some(Way::There(stream, passage)),
+                Ok(Connected::Here(stream)) => return Some(NextHop::Connected(stream, passage)),
+                Ok(Connected::There(stream)) => return Some(NextHop::There(stream, passage)),
                 // Nodes apply tables at different moments: the replica's node has removed it already, or not added it yet.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && Instant::now() < until => {
                     if refused.contains(&passage.replica()) {

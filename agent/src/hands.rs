@@ -24,7 +24,8 @@ use orca_cluster::spec::template::Template;
 use orca_cluster::spec::{Check, HttpRequest, Probe};
 use orca_cluster::time::Timestamp;
 use orca_cluster::volume::scan::{VolumeGoal, VolumeReport};
-use orca_dataplane::{DataPlane, Opened};
+use orca_dataplane::DataPlane;
+use orca_dataplane::DecryptedSecrets;
 use orca_wire::cause::chain;
 use orca_wire::identity::{SealingKey, goal_context, key_context};
 use tokio::sync::{Semaphore, mpsc};
@@ -33,17 +34,32 @@ use tracing::{debug, error, info, warn};
 use zeroize::Zeroizing;
 
 use crate::clock::steady;
-use crate::docker::{self, Docker, LogRequest, Unopened, arguments, concealed, resolve};
+use crate::docker;
+use crate::docker::Docker;
+use crate::docker::LogRequest;
+use crate::docker::UnsealError;
+use crate::docker::arguments;
+use crate::docker::concealed;
+use crate::docker::resolve;
 use crate::expose::ExposedPorts;
 use crate::mesh::Mesh;
-use crate::module_log::{Line, Logs, Newest, PAST_LINES_MAX, Source};
-use crate::names::Names;
-use crate::once::Once;
-use crate::probe::{Get, Question, probe};
+use crate::module_log::Line;
+use crate::module_log::Logs;
+use crate::module_log::LogTail;
+use crate::module_log::PAST_LINES_MAX;
+use crate::module_log::Source;
+use crate::names::Discovery;
+use crate::once::RunOnceMarkers;
+use crate::probe::Get;
+use crate::probe::ProbeRequest;
+use crate::probe::probe;
 use crate::secret_sets::SecretSets;
 use crate::session::Session;
-use crate::ship::Shipper;
-use crate::wasm::{self, Keyed, LoadError, module_files};
+use crate::ship::LogExporter;
+use crate::wasm;
+use crate::wasm::KeyedLock;
+use crate::wasm::LoadError;
+use crate::wasm::module_files;
 
 /// A file with a module's bytes is its digest and this.
 const MODULE_SUFFIX: &str = ".wasm";
@@ -57,14 +73,14 @@ const TRANSFERS_MAX: usize = 2;
 
 /// The executor's dependencies.
 #[expect(missing_debug_implementations, reason = "most of it is handles, and keys are among them")]
-pub struct Tools {
+pub struct ExecutorConfig {
     pub docker: Docker,
     pub wasm: wasm::Engine,
     pub replicas: Arc<wasm::Replicas>,
     pub mesh: Arc<Mesh>,
     pub logs: Logs,
     pub dataplane: DataPlane,
-    pub names: Names,
+    pub names: Discovery,
     pub exposed: ExposedPorts,
     pub session: Session,
     pub cluster: ClusterId,
@@ -72,19 +88,19 @@ pub struct Tools {
     pub sealing_key: SealingKey,
     /// Where the bytes of modules are kept, by digest.
     pub modules: PathBuf,
-    pub once: Once,
+    pub once: RunOnceMarkers,
     pub secret_sets: SecretSets,
-    pub leftovers: docker::Leftovers,
-    pub shipper: Shipper,
+    pub leftovers: docker::AnonymousVolumes,
+    pub shipper: LogExporter,
 }
 
 /// Runs actions and reports their results.
-pub struct Hands {
-    tools: Tools,
+pub struct Executor {
+    tools: ExecutorConfig,
     /// What is compiled, by digest, as long as a replica of it is wanted.
     components: Mutex<BTreeMap<ReplicaId, wasm::Component>>,
     /// Replicas of one module ask for it at the same moment: one fetches, the others find it here.
-    fetching: Keyed,
+    fetching: KeyedLock,
     /// Modules that are on their way: each is in memory as a whole.
     transfers: Semaphore,
     /// How far each pull is that goes on.
@@ -96,20 +112,20 @@ pub struct Hands {
     finished: mpsc::UnboundedSender<(ActionId, Finished)>,
 }
 
-impl std::fmt::Debug for Hands {
+impl std::fmt::Debug for Executor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Hands").field("node", &self.tools.node).finish_non_exhaustive()
+        f.debug_struct("Executor").field("node", &self.tools.node).finish_non_exhaustive()
     }
 }
 
-impl Hands {
+impl Executor {
     /// Results come out of the receiver. At most a few actions for each replica are under way, so it needs no bound
     /// of its own.
-    pub fn new(tools: Tools) -> (Arc<Hands>, mpsc::UnboundedReceiver<(ActionId, Finished)>) {
+    pub fn new(tools: ExecutorConfig) -> (Arc<Executor>, mpsc::UnboundedReceiver<(ActionId, Finished)>) {
         let (finished, results) = mpsc::unbounded_channel();
         let (components, fetching, pulls) = Default::default();
         (
-            Arc::new(Hands {
+            Arc::new(Executor {
                 tools,
                 components,
                 fetching,
@@ -125,7 +141,7 @@ impl Hands {
 
     /// What cannot be written here at the moment, each in words. What runs goes on without.
     pub fn unwritten(&self) -> Vec<String> {
-        let Tools { dataplane, logs, wasm, .. } = &self.tools;
+        let ExecutorConfig { dataplane, logs, wasm, .. } = &self.tools;
         let modules = self.modules_fault.lock().unwrap_or_else(PoisonError::into_inner).clone();
         [dataplane.access_log_fault(), logs.fault(), wasm.cache_fault(), modules].into_iter().flatten().collect()
     }
@@ -134,7 +150,7 @@ impl Hands {
         &self.tools.exposed
     }
 
-    pub fn shipper(&self) -> &Shipper {
+    pub fn shipper(&self) -> &LogExporter {
         &self.tools.shipper
     }
 
@@ -164,7 +180,7 @@ impl Hands {
         self.tools.shipper.apply(goal, to.headers.iter().map(header).collect());
     }
 
-    pub fn names(&self) -> &Names {
+    pub fn names(&self) -> &Discovery {
         &self.tools.names
     }
 
@@ -180,13 +196,13 @@ impl Hands {
     }
 
     /// Scans the node's volumes; nothing if that fails.
-    pub async fn scan_volumes(self: Arc<Hands>, goal: VolumeGoal) -> Option<VolumeReport> {
+    pub async fn scan_volumes(self: Arc<Executor>, goal: VolumeGoal) -> Option<VolumeReport> {
         let scanned = self.tools.docker.scan_volumes(goal, &self.tools.leftovers).await;
         // The node reports an engine that does not respond.
         scanned.inspect_err(|cause| debug!(error = docker::words(cause), "cannot scan volumes")).ok()
     }
 
-    pub fn start(self: &Arc<Hands>, action: Action) {
+    pub fn start(self: &Arc<Executor>, action: Action) {
         let Action { id, task } = action;
         let (hands, worker) = (Arc::clone(self), Arc::clone(self));
         let after_panic = after_panic(&task);
@@ -288,7 +304,7 @@ impl Hands {
         image: &str,
         secrets: &Secrets,
     ) -> Finished {
-        let Tools { docker, secret_sets, .. } = &self.tools;
+        let ExecutorConfig { docker, secret_sets, .. } = &self.tools;
         let own = secret_sets.read(replica, goal);
         if own.is_empty()
             && let Err(cause) = secret_sets.write(replica, goal, secrets)
@@ -320,15 +336,15 @@ impl Hands {
                 let said = self.tools.docker.own_check(replica).await;
                 return said.map_or(Finished::Unprobed, Finished::Probed);
             }
-            Check::Tcp => Ok(Question::Tcp),
-            Check::Grpc => Ok(Question::Grpc),
-            Check::Exec(command) => arguments(command, goal, &open).map(Question::Exec),
+            Check::Tcp => Ok(ProbeRequest::Tcp),
+            Check::Grpc => Ok(ProbeRequest::Grpc),
+            Check::Exec(command) => arguments(command, goal, &open).map(ProbeRequest::Exec),
             Check::Http(path) => {
                 let HttpRequest { host, headers, scheme, protocol } = &asked.http;
                 let header = |(name, value): (&String, &Template)| Ok((name.clone(), resolve(value, goal, &open)?));
                 let headers = headers.iter().map(header).collect::<Result<_, Cause>>();
                 let (path, host, scheme, protocol) = (path.clone(), host.clone(), *scheme, *protocol);
-                headers.map(|headers| Question::Http(Get { path, host, headers, scheme, protocol }))
+                headers.map(|headers| ProbeRequest::Http(Get { path, host, headers, scheme, protocol }))
             }
         };
         let question = match question {
@@ -359,32 +375,32 @@ impl Hands {
     }
 
     /// A secret of the goal, by the node's own key.
-    fn open(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<Vec<u8>>, Unopened> {
-        let sealed = secrets.get(name).ok_or(Unopened::Absent)?;
+    fn open(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
+        let sealed = secrets.get(name).ok_or(UnsealError::Absent)?;
         let context = goal_context(self.tools.cluster, self.tools.node, name);
         let opened = self.tools.sealing_key.open(context.as_bytes(), sealed);
-        opened.map_err(|error| Unopened::Damaged(format!("secret {name}: {error}")))
+        opened.map_err(|error| UnsealError::Damaged(format!("secret {name}: {error}")))
     }
 
     /// A secret from a replica's own set, else its current value. The scope is ignored: since the replica was created, a
     /// project's secret may have replaced a global one.
-    fn open_own(&self, own: &Secrets, current: &Secrets, name: &SecretName) -> Result<Zeroizing<Vec<u8>>, Unopened> {
+    fn open_own(&self, own: &Secrets, current: &Secrets, name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
         match own.keys().find(|stored| stored.name() == name.name()) {
             Some(stored) => self.open(own, stored),
             None => self.open(current, name),
         }
     }
 
-    fn open_text(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, Unopened> {
+    fn open_text(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, UnsealError> {
         let bytes = self.open(secrets, name)?;
         let text =
-            std::str::from_utf8(&bytes).map_err(|_| Unopened::Damaged(format!("secret {name} is not valid UTF-8")))?;
+            std::str::from_utf8(&bytes).map_err(|_| UnsealError::Damaged(format!("secret {name} is not valid UTF-8")))?;
         Ok(Zeroizing::new(text.to_owned()))
     }
 
     /// What the tables refer to. What cannot be opened is left out: the proxy does without the certificate, or refuses the
     /// request, and says so.
-    fn open_for_tables(&self, tables: &Tables, secrets: &Secrets, keys: &Keys) -> Opened {
+    fn open_for_tables(&self, tables: &Tables, secrets: &Secrets, keys: &Keys) -> DecryptedSecrets {
         let names = tables.services.values().flat_map(|upstream| upstream.secrets.values());
         let secret = |name: &SecretName| match self.open_text(secrets, name) {
             Ok(value) => Some((name.clone(), value)),
@@ -403,7 +419,7 @@ impl Hands {
                 }
             }
         };
-        Opened { secrets: names.filter_map(secret).collect(), keys: keys.iter().filter_map(key).collect() }
+        DecryptedSecrets { secrets: names.filter_map(secret).collect(), keys: keys.iter().filter_map(key).collect() }
     }
 
     /// Has the module's bytes here and compiled.
@@ -490,7 +506,7 @@ impl Hands {
     }
 
     /// Lets go of the files of modules that are not named by the goal any more.
-    pub fn sweep_modules(self: &Arc<Hands>, named: BTreeSet<String>) {
+    pub fn sweep_modules(self: &Arc<Executor>, named: BTreeSet<String>) {
         let hands = Arc::clone(self);
         tokio::task::spawn_blocking(move || {
             let swept = module_files::sweep(&hands.tools.modules, MODULE_SUFFIX, &named);
@@ -524,7 +540,7 @@ impl Hands {
         }
         let log = self.tools.logs.writer(replica);
         log.line(Source::Orca, &format!("{} {} starts", goal.service, goal.revision));
-        let start = wasm::Start {
+        let start = wasm::ReplicaConfig {
             replica,
             service: goal.service.clone(),
             env,
@@ -581,7 +597,7 @@ impl Hands {
                 Err(docker::Error::NoReplica(_)) => return Ok(()),
                 Err(error) => return Err(chain(&error)),
             };
-            let (mut lines, mut newest) = (pin!(lines), Newest::default());
+            let (mut lines, mut newest) = (pin!(lines), LogTail::default());
             // What came before an error is more than nothing.
             while let Some(line) = lines.next().await {
                 let line = match line {
@@ -661,7 +677,7 @@ mod tests {
     /// Hands of a node, and a control node that gives the same bytes whatever module it is asked for.
     struct World {
         directory: TempDir,
-        hands: Arc<Hands>,
+        hands: Arc<Executor>,
         asked: Arc<AtomicUsize>,
         _server: Endpoint,
     }
@@ -688,7 +704,7 @@ mod tests {
         let config =
             orca_dataplane::Config { http: vec![(Ipv4Addr::LOCALHOST, 0).into()], workers: 1, ..Default::default() };
         let at = |name: &str| directory.path().join(name);
-        let (hands, _finished) = Hands::new(Tools {
+        let (hands, _finished) = Executor::new(ExecutorConfig {
             docker: Docker::new(docker::Config {
                 socket: at("docker.sock"),
                 cluster: "c".to_owned(),
@@ -696,7 +712,7 @@ mod tests {
                 state_directories: Vec::new(),
                 restore_journal: Default::default(),
             }),
-            leftovers: docker::Leftovers::in_directory(at("leftovers")),
+            leftovers: docker::AnonymousVolumes::in_directory(at("leftovers")),
             wasm: wasm::Engine::new(
                 at("compiled"),
                 tokio::runtime::Handle::current(),
@@ -705,19 +721,19 @@ mod tests {
             )
             .unwrap(),
             replicas: Arc::default(),
-            shipper: Shipper::default(),
+            shipper: LogExporter::default(),
             mesh: Arc::default(),
             logs: Logs::open(at("logs")),
             dataplane: DataPlane::start(config, Arc::new(NoModules)).unwrap(),
             session: Session::with(agent, server.local_address().unwrap()).await,
-            names: Names::default(),
+            names: Discovery::default(),
             exposed: ExposedPorts::default(),
             cluster: ClusterId(7),
             node: NodeId(2),
             sealing_key: SealingKey::load_or_create(&at("keys")).unwrap(),
             modules: at("modules"),
             secret_sets: SecretSets::new(&at("secret-sets"), ClusterId(7), NodeId(2)),
-            once: Once::in_directory(&at("once")),
+            once: RunOnceMarkers::in_directory(&at("once")),
         });
         std::fs::create_dir(at("modules")).unwrap();
         World { directory, hands, asked, _server: server }

@@ -45,21 +45,21 @@ const LENGTH_MAX: u64 = 2 * MESSAGE_LENGTH_MAX as u64 + 1024;
 
 /// The file that stores the node's last desired state.
 #[derive(Debug, Clone)]
-pub struct Ledger {
+pub struct Checkpoint {
     path: PathBuf,
 }
 
 /// Writes desired states in sequence. Only one writer exists at a time.
 #[derive(Debug)]
-pub struct Writer {
-    ledger: Ledger,
+pub struct CheckpointWriter {
+    ledger: Checkpoint,
     /// Nothing at first and after a failure: then what is in the file is not known, and it is replaced.
-    last: Option<Last>,
+    last: Option<LastWrite>,
 }
 
 /// The last state written, and its file.
 #[derive(Debug)]
-struct Last {
+struct LastWrite {
     goal: Goal,
     file: File,
     length: u64,
@@ -68,7 +68,7 @@ struct Last {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum LedgerError {
+pub enum CheckpointError {
     #[error(transparent)]
     File(#[from] file::PrivateFileError),
     #[error("the local state file {} is corrupt ({reason}); it was saved as {}", path.display(), aside.display())]
@@ -81,13 +81,13 @@ pub enum LedgerError {
     },
 }
 
-impl Ledger {
-    pub fn in_directory(directory: &Path) -> Ledger {
-        Ledger { path: directory.join(FILE) }
+impl Checkpoint {
+    pub fn in_directory(directory: &Path) -> Checkpoint {
+        Checkpoint { path: directory.join(FILE) }
     }
 
     /// The goal that was written last; nothing if none ever was.
-    pub fn read(&self) -> Result<Option<Goal>, LedgerError> {
+    pub fn read(&self) -> Result<Option<Goal>, CheckpointError> {
         let bytes = match file::read_within(&self.path, LENGTH_MAX) {
             Ok(bytes) => bytes,
             Err(file::PrivateFileError::Missing { .. }) => return Ok(None),
@@ -98,8 +98,8 @@ impl Ledger {
             Err(reason) => {
                 let aside = self.path.with_extension("damaged");
                 std::fs::rename(&self.path, &aside)
-                    .map_err(|source| LedgerError::Aside { path: self.path.clone(), source })?;
-                Err(LedgerError::Damaged { path: self.path.clone(), reason, aside })
+                    .map_err(|source| CheckpointError::Aside { path: self.path.clone(), source })?;
+                Err(CheckpointError::Damaged { path: self.path.clone(), reason, aside })
             }
         }
     }
@@ -109,14 +109,14 @@ impl Ledger {
         decode(&file::read_within(&self.path, LENGTH_MAX).ok()?).ok()
     }
 
-    pub fn writer(&self) -> Writer {
-        Writer { ledger: self.clone(), last: None }
+    pub fn writer(&self) -> CheckpointWriter {
+        CheckpointWriter { ledger: self.clone(), last: None }
     }
 }
 
-impl Writer {
+impl CheckpointWriter {
     /// Returns when the goal is on disk.
-    pub fn write(&mut self, goal: &Goal) -> Result<(), LedgerError> {
+    pub fn write(&mut self, goal: &Goal) -> Result<(), CheckpointError> {
         let path = &self.ledger.path;
         if let Some(mut last) = self.last.take()
             && last.append(goal, path)
@@ -130,12 +130,12 @@ impl Writer {
         let length_max = length + length.max(CHANGES_LENGTH_MIN).min(MESSAGE_LENGTH_MAX as u64);
         // It is written. Where it cannot be opened to append to it, it is replaced the next time as well.
         let file = OpenOptions::new().append(true).open(path).ok();
-        self.last = file.map(|file| Last { goal: goal.clone(), file, length, length_max });
+        self.last = file.map(|file| LastWrite { goal: goal.clone(), file, length, length_max });
         Ok(())
     }
 }
 
-impl Last {
+impl LastWrite {
     /// Whether the file has the goal now. If not, it may end with a part of it.
     fn append(&mut self, goal: &Goal, path: &Path) -> bool {
         let record = record(&GoalChanges::between(&self.goal, goal));
@@ -225,13 +225,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use orca_cluster::id::{GoalNumber, ServiceName};
+    use orca_cluster::id::DesiredStateVersion;
+    use orca_cluster::id::ServiceName;
     use orca_cluster::route::RouteKey;
     use orca_cluster::secret::{Opaque, Sealed};
 
     /// Each with a route of its own, and those of a few before it.
     fn goal(count: u64) -> Goal {
-        let number = GoalNumber { term: 3, count };
+        let number = DesiredStateVersion { term: 3, count };
         let service: ServiceName = "app/web".parse().unwrap();
         let route = |at: u64| (RouteKey::try_from(format!("a.test/{at}")).unwrap(), service.clone());
         let mut goal = Goal { number, ..Goal::default() };
@@ -246,7 +247,7 @@ mod tests {
     #[test]
     fn what_was_written_is_read_and_nothing_is_nothing() {
         let directory = tempfile::tempdir().unwrap();
-        let ledger = Ledger::in_directory(directory.path());
+        let ledger = Checkpoint::in_directory(directory.path());
         assert_eq!(ledger.read().unwrap(), None);
         let mut writer = ledger.writer();
         for count in [7, 7, 8, 9] {
@@ -258,11 +259,11 @@ mod tests {
     #[test]
     fn the_goal_of_a_full_node_is_read_back_also_as_changes_of_an_empty_one() {
         let directory = tempfile::tempdir().unwrap();
-        let ledger = Ledger::in_directory(directory.path());
+        let ledger = Checkpoint::in_directory(directory.path());
         let sealed = |number: usize| (format!("A{number}").parse().unwrap(), Sealed(Opaque(vec![7; 64 << 10])));
         let full = Goal { secrets: (0..100).map(sealed).collect(), ..goal(8) };
         let mut writer = ledger.writer();
-        for next in [&full, &goal(9), &Goal { number: GoalNumber { term: 3, count: 10 }, ..full.clone() }] {
+        for next in [&full, &goal(9), &Goal { number: DesiredStateVersion { term: 3, count: 10 }, ..full.clone() }] {
             writer.write(next).unwrap();
             assert_eq!(ledger.read().unwrap().as_ref(), Some(next));
         }
@@ -271,7 +272,7 @@ mod tests {
     #[test]
     fn changes_are_appended_until_they_are_as_long_as_the_goal() {
         let directory = tempfile::tempdir().unwrap();
-        let ledger = Ledger::in_directory(directory.path());
+        let ledger = Checkpoint::in_directory(directory.path());
         let mut writer = ledger.writer();
         let mut replaced = 0;
         let mut before = 0;
@@ -289,7 +290,7 @@ mod tests {
     #[test]
     fn a_file_that_is_not_the_one_that_was_written_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
-        let (ledger, path) = (Ledger::in_directory(directory.path()), directory.path().join(FILE));
+        let (ledger, path) = (Checkpoint::in_directory(directory.path()), directory.path().join(FILE));
         let mut writer = ledger.writer();
         writer.write(&goal(1)).unwrap();
         std::fs::remove_file(&path).unwrap();
@@ -309,7 +310,7 @@ mod tests {
     #[test]
     fn where_it_cannot_be_appended_to_it_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
-        let ledger = Ledger::in_directory(directory.path());
+        let ledger = Checkpoint::in_directory(directory.path());
         let mut writer = ledger.writer();
         writer.write(&goal(1)).unwrap();
         let last = writer.last.as_mut().unwrap();
@@ -358,7 +359,7 @@ mod tests {
     #[test]
     fn a_damaged_ledger_is_set_aside_and_never_believed() {
         let directory = tempfile::tempdir().unwrap();
-        let ledger = Ledger::in_directory(directory.path());
+        let ledger = Checkpoint::in_directory(directory.path());
         let (whole, _) = three();
         for bit in 0..whole.len() * 8 {
             let mut bytes = whole.clone();
@@ -369,7 +370,7 @@ mod tests {
             }
         }
         file::replace(&directory.path().join(FILE), &encode(&goal(7))[..100]).unwrap();
-        assert!(matches!(ledger.read(), Err(LedgerError::Damaged { .. })));
+        assert!(matches!(ledger.read(), Err(CheckpointError::Damaged { .. })));
         assert_eq!(ledger.read().unwrap(), None);
         assert!(directory.path().join("ledger.damaged").exists());
     }

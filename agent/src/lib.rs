@@ -45,8 +45,12 @@ pub mod wasm;
 #[cfg(test)]
 mod testing;
 
-pub use config::{Agent, AgentEnded, Config, Resolver, StartError};
-pub use expose::Switch;
-pub use forward::Forwarded;
+pub use config::Agent;
+pub use config::AgentStopped;
+pub use config::Config;
+pub use config::Resolver;
+pub use config::StartError;
+pub use expose::EbpfSwitch;
+pub use forward::ForwardedConnections;
 pub use mesh::{Mesh, MeshConfig};
 pub use session::Servers;

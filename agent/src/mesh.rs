@@ -16,7 +16,12 @@ use orca_cluster::id::{NodeId, ReplicaId};
 use orca_cluster::route::{Reach, Tables};
 use orca_dataplane::Services;
 use orca_dataplane::drain::Stage;
-use orca_dataplane::neighbours::{Channel, Connecting, Duplex, Lease, Neighbours, RESTARTING};
+use orca_dataplane::neighbours::Channel;
+use orca_dataplane::neighbours::Connecting;
+use orca_dataplane::neighbours::Duplex;
+use orca_dataplane::neighbours::Lease;
+use orca_dataplane::neighbours::MeshConnector;
+use orca_dataplane::neighbours::RESTARTING;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::{Caller, LocalError};
 use orca_wire::identity::{Identity, Peer, ResetKey};
@@ -26,7 +31,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{debug, error, info};
 
-use self::neighbour::Neighbour;
+use self::neighbour::MeshPeer;
 
 mod carry;
 mod neighbour;
@@ -70,7 +75,7 @@ pub struct Mesh {
 #[derive(Debug, Default)]
 struct Shared {
     open: RwLock<Option<Arc<Open>>>,
-    neighbours: RwLock<BTreeMap<NodeId, Arc<Neighbour>>>,
+    neighbours: RwLock<BTreeMap<NodeId, Arc<MeshPeer>>>,
     /// The same for who serves them.
     members: watch::Sender<BTreeSet<NodeId>>,
     is_draining: watch::Sender<bool>,
@@ -159,7 +164,7 @@ impl Mesh {
             is_new
         });
         for (&node, &address) in &tables.neighbours {
-            let neighbour = neighbours.entry(node).or_insert_with(|| Arc::new(Neighbour::new(node, address)));
+            let neighbour = neighbours.entry(node).or_insert_with(|| Arc::new(MeshPeer::new(node, address)));
             neighbour.is_now(address, serving.contains(&node));
         }
     }
@@ -213,7 +218,7 @@ impl Mesh {
     }
 }
 
-impl Neighbours for Mesh {
+impl MeshConnector for Mesh {
     fn connect(&self, node: NodeId, replica: ReplicaId, channel: Channel, port: Option<u16>) -> Connecting<'_> {
         let carries = match channel {
             Channel::Stream => Carries::Stream,
@@ -232,7 +237,7 @@ impl Shared {
         self.open.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn neighbour(&self, node: NodeId) -> Option<Arc<Neighbour>> {
+    fn neighbour(&self, node: NodeId) -> Option<Arc<MeshPeer>> {
         self.neighbours.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 

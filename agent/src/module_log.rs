@@ -23,7 +23,8 @@ use orca_cluster::time::Timestamp;
 use orca_wire::clock::wall as now;
 use tokio::sync::watch;
 
-pub use past::{Newest, TAIL as PAST_LINES_MAX};
+pub use past::LogTail;
+pub use past::TAIL as PAST_LINES_MAX;
 
 /// Bytes after which a file is full. A replica keeps at most two files.
 pub const FILE_BYTES_MAX: u64 = 8 << 20;
@@ -71,11 +72,11 @@ pub struct Query {
 pub struct Logs {
     directory: Arc<Path>,
     open: Arc<Mutex<BTreeMap<ReplicaId, Weak<Log>>>>,
-    faults: Faults,
+    faults: WriteErrors,
 }
 
 /// Why logs cannot be written at the moment, by their files.
-type Faults = Arc<Mutex<BTreeMap<PathBuf, String>>>;
+type WriteErrors = Arc<Mutex<BTreeMap<PathBuf, String>>>;
 
 /// Appends to the log of one replica; cheap to clone. Followers see the end of the log when the last clone is dropped.
 #[derive(Debug, Clone)]
@@ -209,7 +210,7 @@ struct Log {
     paths: Paths,
     inner: Mutex<Inner>,
     end: watch::Sender<End>,
-    faults: Faults,
+    faults: WriteErrors,
 }
 
 #[derive(Debug)]
@@ -219,7 +220,7 @@ struct Inner {
     /// When that is tried again: not for every line.
     again: Option<Instant>,
     end: End,
-    allowance: Allowance,
+    allowance: RateLimit,
     /// Whether the file is to make way for the next one: what would still fit waits as well, or lines were out of order.
     is_full: bool,
     /// Whether the last line could not be written: that is said once, and not of every line.
@@ -227,10 +228,10 @@ struct Inner {
 }
 
 impl Log {
-    fn open(paths: Paths, faults: Faults) -> Log {
+    fn open(paths: Paths, faults: WriteErrors) -> Log {
         let end = End::default();
         let inner =
-            Inner { file: None, again: None, end, allowance: Allowance::default(), is_full: false, is_failing: false };
+            Inner { file: None, again: None, end, allowance: RateLimit::default(), is_full: false, is_failing: false };
         let log = Log { paths, inner: Mutex::new(inner), end: watch::Sender::new(end), faults };
         let mut inner = lock(&log.inner);
         let opened = log.open_file(&mut inner, Instant::now());
@@ -366,7 +367,7 @@ impl Drop for Log {
 
 /// The rate limit state of one log.
 #[derive(Debug, Default)]
-struct Allowance {
+struct RateLimit {
     /// When the second that is being counted began.
     since: Option<Instant>,
     used: usize,
@@ -387,7 +388,7 @@ enum Verdict {
     Drop,
 }
 
-impl Allowance {
+impl RateLimit {
     fn take(&mut self, bytes: usize, now: Instant) -> Verdict {
         if self.since.is_none_or(|since| now.saturating_duration_since(since) >= Duration::from_secs(1)) {
             self.since = Some(now);

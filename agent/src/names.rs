@@ -35,11 +35,14 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::info;
 
 pub use self::direct::Direct;
-use self::open::Open;
+use self::open::ServiceRange;
 use crate::callers::Callers;
-use crate::docker::{Docker, Naming};
-use crate::expose::Switch;
-use crate::forward::{Door, Forward, Forwarded};
+use crate::docker::Docker;
+use crate::docker::DnsMode;
+use crate::expose::EbpfSwitch;
+use crate::forward::Ingress;
+use crate::forward::Forwarder;
+use crate::forward::ForwardedConnections;
 
 const FAULT_RETRY: Duration = Duration::from_secs(30);
 /// How often the setting of `orca dataplane on|off` is read.
@@ -49,7 +52,7 @@ const LOOK_PAUSE: Duration = Duration::from_secs(30);
 
 /// A handle that applies routing tables to service discovery.
 #[derive(Debug, Clone, Default)]
-pub struct Names {
+pub struct Discovery {
     tables: watch::Sender<Arc<Tables>>,
     status: Arc<Mutex<Status>>,
     /// Cancelled when the first tables have been followed.
@@ -68,31 +71,31 @@ struct Status {
 
 /// The state shared by the resolver and the listeners.
 #[derive(Debug)]
-struct World {
+struct DiscoveryState {
     tables: watch::Receiver<Arc<Tables>>,
     services: Services,
-    forwarded: Forwarded,
+    forwarded: ForwardedConnections,
     callers: Arc<Callers>,
     direct: Direct,
-    switch: Switch,
+    switch: EbpfSwitch,
     /// Another process of this node answers still, and is about to hand over.
     is_successor: bool,
     /// Addresses of services at which another program would answer.
     taken: RwLock<Arc<BTreeSet<Ipv4Addr>>>,
 }
 
-impl World {
+impl DiscoveryState {
     /// The forwarder behind the virtual addresses.
-    fn forward(&self) -> Forward {
-        let door = Door::Name(Arc::clone(&self.callers));
+    fn forward(&self) -> Forwarder {
+        let door = Ingress::Name(Arc::clone(&self.callers));
         let (services, tables, forwarded) = (self.services.clone(), self.tables.clone(), self.forwarded.clone());
-        Forward { door, services, tables, forwarded, count: Arc::default() }
+        Forwarder { door, services, tables, forwarded, count: Arc::default() }
     }
 }
 
 /// The reason services on other nodes cannot be resolved.
 #[derive(Debug, thiserror::Error)]
-pub enum Fault {
+pub enum DiscoveryError {
     #[error(
         "the server is not permitted to listen on {0}; it needs CAP_NET_ADMIN and CAP_NET_BIND_SERVICE, which `orca \
          install-service` grants"
@@ -116,33 +119,33 @@ pub enum Fault {
     },
 }
 
-impl Names {
+impl Discovery {
     /// Follows the tables until the set of tasks is dropped. Connections that are forwarded then go on as long as the process.
     pub fn start(
         direct: Direct,
-        switch: Switch,
+        switch: EbpfSwitch,
         docker: Docker,
-        carriers: (Services, Forwarded),
+        carriers: (Services, ForwardedConnections),
         is_successor: bool,
         tasks: &mut JoinSet<()>,
-    ) -> Names {
+    ) -> Discovery {
         let callers = Callers::of_engine(docker.clone());
-        Names::start_for(callers, direct, switch, docker, carriers, is_successor, tasks)
+        Discovery::start_for(callers, direct, switch, docker, carriers, is_successor, tasks)
     }
 
     fn start_for(
         callers: Callers,
         direct: Direct,
-        switch: Switch,
+        switch: EbpfSwitch,
         docker: Docker,
-        (services, forwarded): (Services, Forwarded),
+        (services, forwarded): (Services, ForwardedConnections),
         is_successor: bool,
         tasks: &mut JoinSet<()>,
-    ) -> Names {
-        let (names, callers) = (Names { direct: direct.clone(), ..Names::default() }, Arc::new(callers));
+    ) -> Discovery {
+        let (names, callers) = (Discovery { direct: direct.clone(), ..Discovery::default() }, Arc::new(callers));
         let (tables, taken) = (names.tables.subscribe(), RwLock::default());
-        let world = World { tables, services, forwarded, callers, direct, switch, is_successor, taken };
-        docker.set_naming(Naming::Pending);
+        let world = DiscoveryState { tables, services, forwarded, callers, direct, switch, is_successor, taken };
+        docker.set_naming(DnsMode::Pending);
         tasks.spawn(follow(Arc::new(world), docker.clone(), Arc::clone(&names.status), names.opened.clone()));
         tasks.spawn(look_for_nearsighted(docker, Arc::clone(&names.nearsighted)));
         names
@@ -189,9 +192,9 @@ async fn look_for_nearsighted(docker: Docker, found: Arc<Mutex<BTreeSet<ReplicaI
     }
 }
 
-async fn follow(world: Arc<World>, docker: Docker, status: Arc<Mutex<Status>>, has_opened: CancellationToken) {
+async fn follow(world: Arc<DiscoveryState>, docker: Docker, status: Arc<Mutex<Status>>, has_opened: CancellationToken) {
     let mut tables = world.tables.clone();
-    let mut open: Option<Open> = None;
+    let mut open: Option<ServiceRange> = None;
     // What is there before the first are applied says nothing.
     if tables.changed().await.is_err() {
         return;
@@ -205,14 +208,14 @@ async fn follow(world: Arc<World>, docker: Docker, status: Arc<Mutex<Status>>, h
             None => {
                 open = None;
                 open::unpin(&world);
-                docker.set_naming(Naming::Aliases);
+                docker.set_naming(DnsMode::Aliases);
             }
             Some(range) => {
-                let (opened, not_steered) = Open::new(range, open.take(), &world).await;
+                let (opened, not_steered) = ServiceRange::new(range, open.take(), &world).await;
                 let problem = opened.as_ref().err().map(|error| orca_wire::cause::chain(error));
                 docker.set_naming(match &opened {
-                    Ok(_) => Naming::Resolver(network::resolver(range)),
-                    Err(_) => Naming::Aliases,
+                    Ok(_) => DnsMode::Resolver(network::resolver(range)),
+                    Err(_) => DnsMode::Aliases,
                 });
                 open = opened.ok();
                 retry = problem.is_some().then_some(FAULT_RETRY);
@@ -248,7 +251,7 @@ async fn follow(world: Arc<World>, docker: Docker, status: Arc<Mutex<Status>>, h
 }
 
 /// Returns when eBPF has been enabled or disabled.
-async fn switched(switch: &Switch, was_off: bool) {
+async fn switched(switch: &EbpfSwitch, was_off: bool) {
     while switch.is_off() == was_off {
         tokio::time::sleep(SWITCH_INTERVAL).await;
     }
@@ -261,12 +264,12 @@ async fn sleep(time: Option<Duration>) {
     }
 }
 
-impl Fault {
-    fn of(range: Ipv4Net, source: io::Error) -> Fault {
+impl DiscoveryError {
+    fn of(range: Ipv4Net, source: io::Error) -> DiscoveryError {
         match source.kind() {
-            io::ErrorKind::PermissionDenied => Fault::NotPrivileged(range),
-            io::ErrorKind::AddrInUse => Fault::Taken(network::resolver(range)),
-            _ => Fault::Failed { range, source },
+            io::ErrorKind::PermissionDenied => DiscoveryError::NotPrivileged(range),
+            io::ErrorKind::AddrInUse => DiscoveryError::Taken(network::resolver(range)),
+            _ => DiscoveryError::Failed { range, source },
         }
     }
 }

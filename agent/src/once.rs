@@ -15,13 +15,13 @@ use crate::docker::Docker;
 
 /// One marker file for each container, named after its replica.
 #[derive(Debug, Clone)]
-pub struct Once {
+pub struct RunOnceMarkers {
     directory: PathBuf,
 }
 
-impl Once {
-    pub fn in_directory(directory: &Path) -> Once {
-        Once { directory: directory.to_owned() }
+impl RunOnceMarkers {
+    pub fn in_directory(directory: &Path) -> RunOnceMarkers {
+        RunOnceMarkers { directory: directory.to_owned() }
     }
 
     fn path(&self, replica: ReplicaId) -> PathBuf {

@@ -23,7 +23,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use zeroize::Zeroizing;
 
-use crate::docker::Ended;
+use crate::docker::ExecResult;
 
 const USER_AGENT: &str = concat!("orca-probe/", env!("CARGO_PKG_VERSION"));
 const GRPC_PATH: &str = "/grpc.health.v1.Health/Check";
@@ -36,7 +36,7 @@ const GRPC_ANSWER_MAX: usize = 4096;
 
 /// A probe with its secrets resolved.
 #[expect(missing_debug_implementations, reason = "it has secrets in it")]
-pub enum Question {
+pub enum ProbeRequest {
     Http(Get),
     Tcp,
     Exec(Vec<Zeroizing<String>>),
@@ -57,23 +57,23 @@ pub struct Get {
 /// Carries a check out, within `timeout`. `address` is the replica's own; `exec` runs a command in its container, within
 /// the same time.
 pub async fn probe(
-    question: &Question,
+    question: &ProbeRequest,
     address: Option<SocketAddr>,
     timeout: Duration,
-    exec: impl AsyncFnOnce(Vec<String>, Duration) -> Result<Ended, Saw>,
+    exec: impl AsyncFnOnce(Vec<String>, Duration) -> Result<ExecResult, Saw>,
 ) -> Result<(), Saw> {
     let reach = || {
         address.ok_or_else(|| Saw::Error("it has no address: set `port` to the port on which it listens".to_owned()))
     };
     match question {
-        Question::Http(get) => within(timeout, http(reach()?, get)).await,
-        Question::Tcp => within(timeout, async { connect(reach()?).await.map(drop) }).await,
-        Question::Grpc => within(timeout, grpc(reach()?)).await,
-        Question::Exec(argv) => {
+        ProbeRequest::Http(get) => within(timeout, http(reach()?, get)).await,
+        ProbeRequest::Tcp => within(timeout, async { connect(reach()?).await.map(drop) }).await,
+        ProbeRequest::Grpc => within(timeout, grpc(reach()?)).await,
+        ProbeRequest::Exec(argv) => {
             let ended = exec(argv.iter().map(|argument| argument.to_string()).collect(), timeout).await;
             match ended {
-                Ok(Ended { code: 0, .. }) => Ok(()),
-                Ok(Ended { code, output }) => Err(Saw::Exit { code, output }),
+                Ok(ExecResult { code: 0, .. }) => Ok(()),
+                Ok(ExecResult { code, output }) => Err(Saw::Exit { code, output }),
                 Err(saw) => Err(saw),
             }
         }
@@ -160,7 +160,7 @@ fn foreign(error: hyper::Error, otherwise: &str) -> Saw {
 /// TLS with a replica, whoever it says it is.
 async fn tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsStream<TcpStream>, Saw> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let anyone = Arc::new(Anyone(provider.signature_verification_algorithms));
+    let anyone = Arc::new(AcceptAnyCertificate(provider.signature_verification_algorithms));
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| Saw::Error(error.to_string()))?
@@ -180,9 +180,9 @@ async fn tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsSt
 /// Accepts any certificate, as Kubernetes does: a replica's certificate is not issued for the probed address, and a
 /// probe checks only that the replica responds. The handshake signature is still verified.
 #[derive(Debug)]
-struct Anyone(WebPkiSupportedAlgorithms);
+struct AcceptAnyCertificate(WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -362,12 +362,12 @@ mod tests {
         (listener, address)
     }
 
-    async fn check(question: Question, address: SocketAddr, timeout: Duration) -> Result<(), Saw> {
+    async fn check(question: ProbeRequest, address: SocketAddr, timeout: Duration) -> Result<(), Saw> {
         probe(&question, Some(address), timeout, async |_, _| panic!("nothing to run")).await
     }
 
-    fn get(path: &str) -> Question {
-        Question::Http(Get {
+    fn get(path: &str) -> ProbeRequest {
+        ProbeRequest::Http(Get {
             path: path.to_owned(),
             host: None,
             headers: vec![],
@@ -426,7 +426,7 @@ mod tests {
             scheme: Scheme::Http,
             protocol: Protocol::Http1,
         };
-        assert_eq!(check(Question::Http(get), address, SECOND * 20).await, Ok(()));
+        assert_eq!(check(ProbeRequest::Http(get), address, SECOND * 20).await, Ok(()));
         (asked.await.unwrap(), address)
     }
 
@@ -449,7 +449,7 @@ mod tests {
         let (_listener, address) = listen().await;
         let headers = vec![("X-Key".to_owned(), "CANARY\n".to_owned().into())];
         let get = Get { path: "/".to_owned(), host: None, headers, scheme: Scheme::Http, protocol: Protocol::Http1 };
-        let Err(Saw::Error(reason)) = check(Question::Http(get), address, SECOND).await else { panic!("it was sent") };
+        let Err(Saw::Error(reason)) = check(ProbeRequest::Http(get), address, SECOND).await else { panic!("it was sent") };
         assert!(reason.contains("X-Key") && !reason.contains("CANARY"), "{reason}");
     }
 
@@ -476,7 +476,7 @@ mod tests {
         });
         let get = || {
             let host = Some("shop.test:8443".to_owned());
-            Question::Http(Get {
+            ProbeRequest::Http(Get {
                 path: "/".to_owned(),
                 host,
                 headers: vec![],
@@ -498,14 +498,14 @@ mod tests {
         let (closed, refused) = listen().await;
         drop(closed);
         let short = Duration::from_millis(50);
-        for kind in [|| get("/"), || Question::Grpc] {
+        for kind in [|| get("/"), || ProbeRequest::Grpc] {
             assert_eq!(check(kind(), silent, short).await, Err(Saw::TimedOut));
             assert_eq!(check(kind(), refused, SECOND).await, Err(Saw::Refused));
         }
-        assert_eq!(check(Question::Tcp, silent, SECOND).await, Ok(()));
-        assert_eq!(check(Question::Tcp, refused, SECOND).await, Err(Saw::Refused));
+        assert_eq!(check(ProbeRequest::Tcp, silent, SECOND).await, Ok(()));
+        assert_eq!(check(ProbeRequest::Tcp, refused, SECOND).await, Err(Saw::Refused));
         drop(listener);
-        let nowhere = probe(&Question::Tcp, None, SECOND, async |_, _| panic!("nothing to run")).await;
+        let nowhere = probe(&ProbeRequest::Tcp, None, SECOND, async |_, _| panic!("nothing to run")).await;
         assert!(matches!(nowhere, Err(Saw::Error(text)) if text.contains("`port`")));
     }
 
@@ -514,9 +514,9 @@ mod tests {
         let run = async |code| {
             let exec = async |given: Vec<String>, _| {
                 assert_eq!(given, ["true"]);
-                Ok(Ended { code, output: "why".to_owned() })
+                Ok(ExecResult { code, output: "why".to_owned() })
             };
-            probe(&Question::Exec(vec!["true".to_owned().into()]), None, SECOND, exec).await
+            probe(&ProbeRequest::Exec(vec!["true".to_owned().into()]), None, SECOND, exec).await
         };
         assert_eq!(run(0).await, Ok(()));
         assert_eq!(run(3).await, Err(Saw::Exit { code: 3, output: "why".to_owned() }));
@@ -538,7 +538,7 @@ mod tests {
         let get = || {
             let headers = vec![("X-Probe".to_owned(), "1".to_owned().into())];
             let (path, host) = ("/up?x".to_owned(), Some("shop.test".to_owned()));
-            Question::Http(Get { path, host, headers, scheme: Scheme::Http, protocol: Protocol::H2c })
+            ProbeRequest::Http(Get { path, host, headers, scheme: Scheme::Http, protocol: Protocol::H2c })
         };
         assert_eq!(check(get(), address, SECOND * 20).await, Ok(()));
         let other = answering(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
@@ -581,7 +581,7 @@ mod tests {
         ] {
             let address = grpc_server(message, status).await;
             let expect = expect.map_err(|text: &str| Saw::Error(text.to_owned()));
-            assert_eq!(check(Question::Grpc, address, SECOND).await, expect);
+            assert_eq!(check(ProbeRequest::Grpc, address, SECOND).await, expect);
         }
     }
 

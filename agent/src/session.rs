@@ -17,16 +17,27 @@ use orca_cluster::secret::Opaque;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, IdentityError, KeyRequest};
-use orca_wire::message::agent::{AgentRequest, Attach, Blob, Errand, FromAgent, Noted, Renewed, ToAgent};
+use orca_wire::message::agent::AgentRequest;
+use orca_wire::message::agent::Attach;
+use orca_wire::message::agent::Blob;
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::agent::FromAgent;
+use orca_wire::message::agent::RestartAck;
+use orca_wire::message::agent::Renewed;
+use orca_wire::message::agent::ToAgent;
 use orca_wire::stream::StreamError;
 use orca_wire::version::RESTART_NOTICE;
-use orca_wire::{Connection, Endpoint, Plane, Stream, Wanted};
+use orca_wire::Connection;
+use orca_wire::Endpoint;
+use orca_wire::Plane;
+use orca_wire::Stream;
+use orca_wire::ExpectedPeer;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{debug, info, warn};
 
-use crate::errand::Errands;
+use crate::errand::RpcHandler;
 use crate::fence::Fence;
 
 /// How long to wait for any server before it is said that there is none.
@@ -73,8 +84,8 @@ impl Servers {
         std::fs::rename(&temporary, file)
     }
 
-    fn learn(&mut self, learned: Learned) {
-        let Learned { servers: mut addresses, by_leader } = learned;
+    fn learn(&mut self, learned: ServerAddresses) {
+        let ServerAddresses { servers: mut addresses, by_leader } = learned;
         if !by_leader {
             addresses.extend(self.addresses.iter().map(|(node, address)| (*node, address.clone())));
         }
@@ -97,12 +108,12 @@ impl Servers {
 
 /// A server that this agent is connected to.
 #[derive(Debug, Clone)]
-struct Held {
+struct ServerConnection {
     connection: Connection,
     leads: bool,
 }
 
-type Connected = watch::Sender<BTreeMap<NodeId, Held>>;
+type Connected = watch::Sender<BTreeMap<NodeId, ServerConnection>>;
 
 /// A handle; cheap to clone.
 #[derive(Debug, Clone)]
@@ -141,7 +152,7 @@ pub enum RenewalError {
 
 /// The server addresses that one server reported.
 #[derive(Debug)]
-struct Learned {
+struct ServerAddresses {
     servers: BTreeMap<NodeId, String>,
     /// Others may be behind: they add to what is known, and take nothing away.
     by_leader: bool,
@@ -149,11 +160,11 @@ struct Learned {
 
 /// The channels and handles that a session needs from the rest of the agent.
 #[derive(Debug, Clone)]
-struct Ends {
+struct SessionChannels {
     reports: watch::Receiver<Option<Arc<Observed>>>,
     goals: mpsc::Sender<Goal>,
-    errands: Errands,
-    learned: mpsc::Sender<Learned>,
+    errands: RpcHandler,
+    learned: mpsc::Sender<ServerAddresses>,
 }
 
 impl Session {
@@ -238,7 +249,7 @@ impl Session {
         let mut connected = self.connected.subscribe();
         let found = timeout(CONNECT_DEADLINE, connected.wait_for(|connected| !connected.is_empty())).await;
         let found = found.ok().and_then(Result::ok).ok_or(FetchError::NoServer(CONNECT_DEADLINE))?;
-        let mut held: Vec<Held> = found.values().cloned().collect();
+        let mut held: Vec<ServerConnection> = found.values().cloned().collect();
         held.sort_by_key(|held| !held.leads);
         Ok(held.into_iter().map(|held| held.connection).collect())
     }
@@ -249,10 +260,10 @@ impl Session {
         mut servers: Servers,
         reports: watch::Receiver<Option<Arc<Observed>>>,
         goals: mpsc::Sender<Goal>,
-        errands: Errands,
+        errands: RpcHandler,
     ) {
         let (learned, mut learn) = mpsc::channel(1);
-        let ends = Ends { reports, goals, errands, learned };
+        let ends = SessionChannels { reports, goals, errands, learned };
         let mut sessions = JoinSet::new();
         let mut kept: BTreeMap<NodeId, (String, AbortHandle)> = BTreeMap::new();
         loop {
@@ -279,7 +290,7 @@ impl Session {
     }
 
     /// Keeps a session with one server.
-    async fn keep(self, server: NodeId, address: String, mut ends: Ends) {
+    async fn keep(self, server: NodeId, address: String, mut ends: SessionChannels) {
         let mut pause = PAUSE;
         loop {
             match self.dial(server, &address).await {
@@ -308,12 +319,12 @@ impl Session {
     async fn dial(&self, server: NodeId, address: &str) -> Result<Connection, String> {
         let found = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
         let found = found.ok_or_else(|| format!("the host name in {address} does not resolve"))?;
-        let dialed = self.endpoint.dial(found, Plane::Agent, Wanted::Raft(server.0)).await;
+        let dialed = self.endpoint.dial(found, Plane::Agent, ExpectedPeer::Raft(server.0)).await;
         dialed.map_err(|error: DialError| chain(&error))
     }
 
     /// Serves one connection to its end; says why it ended.
-    async fn attach(&self, server: NodeId, connection: &Connection, ends: &mut Ends) -> String {
+    async fn attach(&self, server: NodeId, connection: &Connection, ends: &mut SessionChannels) -> String {
         let (version, address) = (env!("CARGO_PKG_VERSION").to_owned(), self.address.clone());
         let (instance, is_clone) = (self.fence.instance(), self.fence.is_clone());
         let attach = AgentRequest::Attach(Attach { version, address, instance, is_clone });
@@ -322,7 +333,7 @@ impl Session {
             Err(error) => return chain(&error),
         };
         let hold = |leads| {
-            let held = Held { connection: connection.clone(), leads };
+            let held = ServerConnection { connection: connection.clone(), leads };
             self.connected.send_modify(|connected| {
                 // There is one leader; one that is lost does not say that it leads no more.
                 connected.values_mut().for_each(|other| other.leads &= !leads);
@@ -335,7 +346,7 @@ impl Session {
         };
         hold(false);
         let Stream { mut sender, mut receiver } = stream;
-        let Ends { reports, goals, errands, learned } = ends;
+        let SessionChannels { reports, goals, errands, learned } = ends;
         // Counts how often the server said that it leads: each time it needs a whole report.
         let leads = watch::Sender::new(None::<u64>);
         let mut asked = leads.subscribe();
@@ -398,7 +409,7 @@ impl Session {
                     }
                     Ok(Some(ToAgent::Servers(servers))) => {
                         let by_leader = leads.borrow().is_some();
-                        if learned.send(Learned { servers, by_leader }).await.is_err() {
+                        if learned.send(ServerAddresses { servers, by_leader }).await.is_err() {
                             return "the agent is stopping".to_owned();
                         }
                         continue;
@@ -413,7 +424,7 @@ impl Session {
             }
         };
         let errands = errands.clone();
-        let asked = connection.serve(move |errand: Errand, stream| errands.clone().run(errand, stream));
+        let asked = connection.serve(move |errand: AgentRpc, stream| errands.clone().run(errand, stream));
         tokio::select! {
             reason = up => reason,
             reason = down => reason,
@@ -426,7 +437,7 @@ async fn notify_restart(server: Connection, notice: AgentRequest) {
     if !server.agreed().features.contains(RESTART_NOTICE) {
         return;
     }
-    if let Err(error) = server.request::<_, Noted>(&notice, NOTICE_MAX).await {
+    if let Err(error) = server.request::<_, RestartAck>(&notice, NOTICE_MAX).await {
         info!(server = %server.remote_address(), error = chain(&error), "a server did not confirm the restart notice");
     }
 }
@@ -434,7 +445,8 @@ async fn notify_restart(server: Connection, notice: AgentRequest) {
 #[cfg(test)]
 mod tests {
     use orca_cluster::goal::GoalChanges;
-    use orca_cluster::id::{GoalNumber, ServiceName};
+    use orca_cluster::id::DesiredStateVersion;
+    use orca_cluster::id::ServiceName;
     use orca_cluster::route::RouteKey;
     use orca_cluster::time::Timestamp;
     use orca_wire::Listener;
@@ -449,11 +461,11 @@ mod tests {
     impl Session {
         /// Connected to one server, without a session.
         pub async fn with(endpoint: Endpoint, server: SocketAddr) -> Session {
-            let connection = endpoint.dial(server, Plane::Agent, Wanted::Control).await.unwrap();
+            let connection = endpoint.dial(server, Plane::Agent, ExpectedPeer::Control).await.unwrap();
             let session = Session::new(endpoint, None);
             session
                 .connected
-                .send_modify(|connected| drop(connected.insert(NodeId(1), Held { connection, leads: true })));
+                .send_modify(|connected| drop(connected.insert(NodeId(1), ServerConnection { connection, leads: true })));
             session
         }
     }
@@ -481,7 +493,7 @@ mod tests {
         });
         let logs = Logs::open(directory.path().join("logs"));
         let errands =
-            Errands { docker, logs, node: NodeId(2), exposed: Default::default(), attachments: Default::default() };
+            RpcHandler { docker, logs, node: NodeId(2), exposed: Default::default(), attachments: Default::default() };
         let (reports, reported) = watch::channel(Some(Arc::new(Observed::default())));
         let (goals, goals_taken) = mpsc::channel(1);
         let session = Session::new(agent, None);
@@ -563,7 +575,7 @@ mod tests {
     #[tokio::test]
     async fn changes_are_applied_to_the_goal_before_them_and_those_of_another_goal_end_the_session() {
         let goal = |count: u64| {
-            let mut goal = Goal { number: GoalNumber { term: 1, count }, ..Goal::default() };
+            let mut goal = Goal { number: DesiredStateVersion { term: 1, count }, ..Goal::default() };
             let service: ServiceName = "app/web".parse().unwrap();
             goal.tables.routes.insert(RouteKey::try_from(format!("a.test/{count}")).unwrap(), service);
             goal

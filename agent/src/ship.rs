@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use orca_cluster::goal::{Goal, Workload};
-use orca_cluster::id::{GoalNumber, ReplicaId, ServiceName};
+use orca_cluster::id::DesiredStateVersion;
+use orca_cluster::id::ReplicaId;
+use orca_cluster::id::ServiceName;
 use orca_cluster::outbox::{Answer, Forwarded, Line, LogStream, Loss, Mark, Outbox, Parcel};
 use orca_cluster::spec::observability::Collector as Protocol;
 use orca_cluster::time::Timestamp;
@@ -42,7 +44,7 @@ const NOTE_EVERY: Duration = Duration::from_secs(1);
 
 /// The replicas to export and their collectors.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Wanted {
+struct ExportConfig {
     /// What the node is called.
     node: String,
     collectors: Vec<(Protocol, String)>,
@@ -51,10 +53,10 @@ struct Wanted {
     replicas: BTreeMap<ReplicaId, Source>,
 }
 
-impl Default for Wanted {
-    fn default() -> Wanted {
+impl Default for ExportConfig {
+    fn default() -> ExportConfig {
         let (node, collectors, replicas) = Default::default();
-        Wanted { node, collectors, headers: Ok(HeaderMap::new()), replicas }
+        ExportConfig { node, collectors, headers: Ok(HeaderMap::new()), replicas }
     }
 }
 
@@ -64,14 +66,14 @@ struct Source {
     is_module: bool,
 }
 
-/// The log exporter; cheap to clone. It sends nothing until [`run`](Shipper::run) is called.
+/// The log exporter; cheap to clone. It sends nothing until [`run`](LogExporter::run) is called.
 #[derive(Debug, Clone, Default)]
-pub struct Shipper(Arc<Shared>);
+pub struct LogExporter(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
     /// Absent before there is any goal.
-    wanted: watch::Sender<Option<Wanted>>,
+    wanted: watch::Sender<Option<ExportConfig>>,
     /// How many replicas were started: one that had ended may write again.
     starts: watch::Sender<u64>,
     queues: Mutex<Vec<Arc<Queue>>>,
@@ -97,10 +99,10 @@ struct Inner {
     headers: Result<HeaderMap, String>,
 }
 
-impl Shipper {
+impl LogExporter {
     /// Does as the goal says from now on. `headers` are those of its collectors, with their secrets.
     pub fn apply(&self, goal: &Goal, headers: Result<HeaderMap, String>) {
-        if goal.number == GoalNumber::default() {
+        if goal.number == DesiredStateVersion::default() {
             return;
         }
         let replicas = goal.replicas.iter().map(|(id, replica)| {
@@ -110,8 +112,8 @@ impl Shipper {
         let collectors = goal.forwarding.to.collectors().map(|(protocol, address)| (protocol, address.to_owned()));
         let collectors: Vec<_> = collectors.collect();
         let wanted = match collectors.is_empty() {
-            true => Wanted::default(),
-            false => Wanted { node: goal.forwarding.node.clone(), collectors, headers, replicas: replicas.collect() },
+            true => ExportConfig::default(),
+            false => ExportConfig { node: goal.forwarding.node.clone(), collectors, headers, replicas: replicas.collect() },
         };
         self.0.wanted.send_if_modified(|before| {
             let is_other = before.as_ref() != Some(&wanted);
@@ -219,7 +221,7 @@ impl Shipper {
     }
 
     /// One for each collector; those that stay keep their lines.
-    fn open_queues(&self, wanted: &Wanted, progress: &Progress, senders: &mut JoinSet<()>) {
+    fn open_queues(&self, wanted: &ExportConfig, progress: &Progress, senders: &mut JoinSet<()>) {
         let mut queues = lock(&self.0.queues);
         let is_wanted = |queue: &Arc<Queue>| wanted.collectors.iter().any(|one| queue.is(one));
         queues.retain(|queue| {

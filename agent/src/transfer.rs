@@ -25,14 +25,18 @@ use orca_cluster::volume::Location;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::codec::RAW_LENGTH_MAX;
-use orca_wire::message::volume::{SendPass, TransferErrand, TransferReply};
+use orca_wire::message::volume::SendPass;
+use orca_wire::message::volume::TransferRpc;
+use orca_wire::message::volume::TransferReply;
 use orca_wire::stream::{Item, StreamError};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, spawn_blocking};
 use zeroize::Zeroizing;
 
 use self::send::{Sink, TreeSender};
-use crate::docker::{self, Docker, Unopened};
+use crate::docker;
+use crate::docker::Docker;
+use crate::docker::UnsealError;
 
 /// Chunks of 64 KiB between the stream and the thread.
 const QUEUE_LENGTH: usize = 16;
@@ -52,16 +56,16 @@ enum TransferError {
     Replica(String),
 }
 
-pub async fn run(docker: &Docker, errand: TransferErrand, mut stream: Stream) -> Result<(), StreamError> {
+pub async fn run(docker: &Docker, errand: TransferRpc, mut stream: Stream) -> Result<(), StreamError> {
     let cancelled = stream.closed();
     let work = async {
         match errand {
-            TransferErrand::Measure(locations) => Ok(stream.send(&measure(docker, &locations).await?).await?),
-            TransferErrand::Prepare { volumes, replicas, secrets } => {
+            TransferRpc::Measure(locations) => Ok(stream.send(&measure(docker, &locations).await?).await?),
+            TransferRpc::Prepare { volumes, replicas, secrets } => {
                 Ok(stream.send(&prepare(docker, &volumes, &replicas, &secrets).await?).await?)
             }
-            TransferErrand::Send(locations) => send(docker, &locations, &mut stream).await,
-            TransferErrand::Receive(volumes) => receive(docker, &volumes, &mut stream).await,
+            TransferRpc::Send(locations) => send(docker, &locations, &mut stream).await,
+            TransferRpc::Receive(volumes) => receive(docker, &volumes, &mut stream).await,
         }
     };
     let done = tokio::select! {
@@ -98,7 +102,7 @@ async fn prepare(
     secrets: &BTreeMap<SecretName, Opaque>,
 ) -> Result<TransferReply, TransferError> {
     let open = |name: &SecretName| {
-        let value = secrets.get(name).ok_or(Unopened::Absent)?;
+        let value = secrets.get(name).ok_or(UnsealError::Absent)?;
         Ok(Zeroizing::new(value.0.clone()))
     };
     for replica in replicas {

@@ -36,9 +36,11 @@ pub use cache::module_digest;
 pub use compile::{ARGUMENT as COMPILER_ARGUMENT, CompileError, Compiler, work as compile_modules};
 pub use engine::{Component, Engine, EngineError, LoadError};
 pub use failure::CallError;
-pub use inspect::{Flaw, not_a_component};
-pub use keyed::Keyed;
-pub use replica::{Module, Start};
+pub use inspect::InvalidModule;
+pub use inspect::not_a_component;
+pub use keyed::KeyedLock;
+pub use replica::Module;
+pub use replica::ReplicaConfig;
 pub use replicas::Replicas;
 
 /// A runtime for modules: so many threads, one for each core that the node may use, each of which looks for news between any two turns of the instances.

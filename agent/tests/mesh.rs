@@ -17,8 +17,17 @@ use orca_cluster::route::{Reach, Upstream};
 use orca_cluster::spec::Protocol;
 use orca_cluster::spec::edge::Sticky;
 use orca_cluster::time::Timestamp;
-use orca_dataplane::neighbours::{Channel, Neighbours as _, RESTARTING};
-use orca_dataplane::{Body, Config, DataPlane, ModuleError, Modules, Offered, Opened, WhenBusy};
+use orca_dataplane::neighbours::Channel;
+use orca_dataplane::neighbours::MeshConnector as _;
+use orca_dataplane::neighbours::RESTARTING;
+use orca_dataplane::Body;
+use orca_dataplane::Config;
+use orca_dataplane::DataPlane;
+use orca_dataplane::ModuleError;
+use orca_dataplane::Modules;
+use orca_dataplane::CallResult;
+use orca_dataplane::DecryptedSecrets;
+use orca_dataplane::WhenBusy;
 use orca_wire::identity::{Authority, Identity, KeyRequest, ResetKey, SealingKey};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -37,7 +46,7 @@ const ANY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr:
 struct Echo;
 
 impl Modules for Echo {
-    fn call(&self, replica: ReplicaId, request: http::Request<Body>, _: WhenBusy) -> Offered {
+    fn call(&self, replica: ReplicaId, request: http::Request<Body>, _: WhenBusy) -> CallResult {
         Ok(Box::pin(async move {
             let body = request.into_body().collect().await.map_err(|_| ModuleError::Trapped)?.to_bytes();
             Ok(http::Response::builder().header("x-replica", replica.0).body(Body::whole(body)).unwrap())
@@ -111,7 +120,7 @@ impl Cluster {
         told.mesh.apply(&tables);
         // Sticky sessions need a key.
         let keys = BTreeMap::from([(KeyName::Edge, b"the same on every node".to_vec().into())]);
-        told.plane.apply_with(Arc::new(tables), Arc::new(Opened { keys, ..Opened::default() })).await;
+        told.plane.apply_with(Arc::new(tables), Arc::new(DecryptedSecrets { keys, ..DecryptedSecrets::default() })).await;
     }
 
     async fn tell_all(&self, replicas: &[Replica]) {

@@ -24,13 +24,15 @@ use crate::codec::{Encoder, hash, unencodable};
 use crate::index::Index;
 use crate::lock::{Lock, Mode};
 use crate::pack::Packer;
-use crate::repository::{Fault, Opened, Result};
-use crate::source::Seen;
+use crate::repository::BackupError;
+use crate::repository::OpenRepository;
+use crate::repository::Result;
+use crate::source::ReadSummary;
 use crate::store::Store;
 
 /// Writes any number of snapshots, and holds a shared lock until it is dropped.
 pub struct Archiver {
-    opened: Opened,
+    opened: OpenRepository,
     lock: Lock,
     writer: RefCell<(Index, Encoder)>,
     polynomial: u64,
@@ -89,7 +91,7 @@ struct PreviousNode {
 const TREE_START: &[u8] = b"{\"nodes\":[";
 const TREE_END: &[u8] = b"]}\n";
 
-impl Opened {
+impl OpenRepository {
     pub fn archiver(self) -> Result<Archiver> {
         let lock = self.lock(Mode::Shared)?;
         let config = self.repository.config();
@@ -104,14 +106,14 @@ impl Archiver {
     pub fn archive<S: ReadSource>(
         &self,
         source: &S,
-        seen: &Seen,
+        seen: &ReadSummary,
         root: &Path,
         path: &Path,
         snapshot: SnapshotFile,
         parent: Option<&SnapshotFile>,
     ) -> Result<SnapshotFile> {
         let draft = self.write(source, root, path, snapshot, parent)?;
-        seen.judge(draft.summary.total_files_processed).map_err(Fault::Volume)?;
+        seen.judge(draft.summary.total_files_processed).map_err(BackupError::Volume)?;
         self.commit(draft)
     }
 
@@ -305,7 +307,7 @@ impl<'a> Pass<'a> {
     /// Sets the node's content, and its size to the number of bytes read: the file may have changed since it was listed.
     fn store_file(&mut self, file: &mut impl Read, path: &Path, node: &mut Node, chunker: &mut Chunker) -> Result<()> {
         let (mut content, mut size) = (Vec::new(), 0);
-        let unreadable = |source| Fault::File { path: path.to_owned(), source };
+        let unreadable = |source| BackupError::File { path: path.to_owned(), source };
         chunker.reset();
         while let Some(blob) = chunker.next_blob(file).map_err(unreadable)? {
             let id = hash(blob);

@@ -17,11 +17,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::Archiver;
 use crate::frozen::{self, Captured, Copies};
-use crate::known::Known;
+use crate::known::FirstPassFiles;
 use crate::progress::tell;
-use crate::repository::{Fault, Opened, Result, known, path_of};
-use crate::source::{Seen, Volume};
-use crate::{NICE, Told, tags};
+use crate::repository::BackupError;
+use crate::repository::OpenRepository;
+use crate::repository::Result;
+use crate::repository::known;
+use crate::repository::path_of;
+use crate::source::ReadSummary;
+use crate::source::Volume;
+use crate::NICE;
+use crate::WorkerMessage;
+use crate::tags;
 
 /// For one copy of the changed files while services write. The first one may have to read them from disk.
 const PRECOPY_MAX: Duration = Duration::from_secs(5 * 60);
@@ -63,11 +70,11 @@ pub struct Member {
 /// The result of the first pass over a volume.
 struct FirstPass<'a> {
     member: &'a Member,
-    noted: Arc<Known>,
+    noted: Arc<FirstPassFiles>,
     snapshot: SnapshotFile,
 }
 
-impl Opened {
+impl OpenRepository {
     pub fn create(self, asked: &Creation, writers: &mut dyn Writers) -> Result<Vec<Snapshot>> {
         let repository = self.archiver()?;
         let mut copied = asked.copied;
@@ -86,7 +93,7 @@ impl Opened {
 
         let mut noted = Vec::new();
         let partial = all_or_none(&repository, &asked.volumes, |member| {
-            let known = Arc::new(Known::begin(&member.directory));
+            let known = Arc::new(FirstPassFiles::begin(&member.directory));
             noted.push(known.clone());
             asked.archive_live(&repository, member, known, asked.snapshot(tags::PARTIAL, &Zoned::now())?, None)
         })?;
@@ -109,7 +116,7 @@ impl Creation {
         let at = Zoned::now();
         all_or_none(repository, &self.volumes, |member| {
             let snapshot = self.snapshot(&tags::of(copied, member.lineage, self.volumes.len()), &at)?;
-            self.archive_live(repository, member, Arc::new(Known::begin(&member.directory)), snapshot, None)
+            self.archive_live(repository, member, Arc::new(FirstPassFiles::begin(&member.directory)), snapshot, None)
         })
     }
 
@@ -158,7 +165,7 @@ impl Creation {
             let started = Instant::now();
             match capture_all(&mut copies, PRECOPY_MAX.max(self.pause)) {
                 Ok(_) => {}
-                Err(Fault::Capture(frozen::Fault::Late)) => break,
+                Err(BackupError::Capture(frozen::CaptureError::Late)) => break,
                 Err(fault) => return Err(fault),
             }
             // The engine needs the rest of the limit to pause the containers.
@@ -166,9 +173,9 @@ impl Creation {
                 first.iter().zip(&mut copies).for_each(|(first, copies)| copies.skip_settled(&first.member.directory));
                 continue;
             }
-            let paused = writers.pause().map_err(Fault::Volume).and_then(|()| {
+            let paused = writers.pause().map_err(BackupError::Volume).and_then(|()| {
                 let (at, captured) = (Zoned::now(), capture_all(&mut copies, self.pause));
-                let resumed = writers.resume().map_err(Fault::Volume);
+                let resumed = writers.resume().map_err(BackupError::Volume);
                 captured.and_then(|captured| resumed.map(|()| (at, captured)))
             });
             pauses += 1;
@@ -183,13 +190,13 @@ impl Creation {
         })
     }
 
-    fn too_slow(&self, first: &[FirstPass<'_>]) -> Result<Fault> {
+    fn too_slow(&self, first: &[FirstPass<'_>]) -> Result<BackupError> {
         let (mut files, mut bytes) = (0, 0);
         for first in first {
             let changed = frozen::changed(&first.noted, &self.source(first.member)?);
             (files, bytes) = (files + changed.0, bytes + changed.1);
         }
-        Ok(Fault::Volume(format!(
+        Ok(BackupError::Volume(format!(
             "checking {files} files and copying {} of changed files would exceed the pause limit of {:?}",
             Memory(bytes),
             self.pause
@@ -221,7 +228,7 @@ impl Creation {
         &self,
         repository: &Archiver,
         member: &Member,
-        known: Arc<Known>,
+        known: Arc<FirstPassFiles>,
         snapshot: SnapshotFile,
         parent: Option<&SnapshotFile>,
     ) -> Result<SnapshotFile> {
@@ -235,14 +242,14 @@ impl Creation {
         repository: &Archiver,
         member: &Member,
         source: &S,
-        seen: &Seen,
+        seen: &ReadSummary,
         snapshot: SnapshotFile,
         parent: Option<&SnapshotFile>,
     ) -> Result<SnapshotFile>
     where
         S: ReadSource<Open: Send, Iter: Send> + 'static,
     {
-        tell(&Told::Reading(member.volume.clone()));
+        tell(&WorkerMessage::Reading(member.volume.clone()));
         repository.archive(source, seen, &member.directory, &path_of(&member.volume), snapshot, parent)
     }
 }
@@ -269,7 +276,7 @@ fn all_or_none<T>(
 
 /// `why` is the reason that the snapshots are not point-in-time.
 fn described(made: &[SnapshotFile], why: Option<&str>) -> Result<Vec<Snapshot>> {
-    let unnamed = || Fault::Volume("the repository did not store the snapshot's name".to_owned());
+    let unnamed = || BackupError::Volume("the repository did not store the snapshot's name".to_owned());
     made.iter().map(|made| Ok(Snapshot { why: why.map(str::to_owned), ..known(made).ok_or_else(unnamed)? })).collect()
 }
 

@@ -17,8 +17,9 @@ use rustic_core::repofile::Node;
 use rustic_core::{ErrorKind, ReadSource, ReadSourceEntry, ReadSourceOpen, RusticError, RusticResult};
 use rustix::io::Errno;
 
-use crate::known::Known;
-use crate::source::{Seen, Volume};
+use crate::known::FirstPassFiles;
+use crate::source::ReadSummary;
+use crate::source::Volume;
 use crate::store::{brief, reserve};
 
 /// Copied between two looks at the clock.
@@ -31,13 +32,13 @@ const COMPARED: usize = 128 << 10;
 const CAPACITY_MIN: u64 = 1 << 20;
 
 /// How many files there are, and the bytes of those that changed since.
-pub fn changed(known: &Known, volume: &Volume) -> (usize, u64) {
+pub fn changed(known: &FirstPassFiles, volume: &Volume) -> (usize, u64) {
     let size = |entry: ReadSourceEntry<_>| if known.is_changed(&entry) { entry.node.meta.size } else { 0 };
     volume.entries().flatten().map(size).fold((0, 0), |(files, bytes), size| (files + 1, bytes + size))
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Fault {
+pub enum CaptureError {
     #[error("copying the changed files exceeded the pause limit")]
     Late,
     #[error("there is not enough free disk space to copy the changed files")]
@@ -46,8 +47,8 @@ pub enum Fault {
     Other(String),
 }
 
-fn other(path: &Path, error: impl std::fmt::Display) -> Fault {
-    Fault::Other(format!("{} cannot be copied: {error}", path.display()))
+fn other(path: &Path, error: impl std::fmt::Display) -> CaptureError {
+    CaptureError::Other(format!("{} cannot be copied: {error}", path.display()))
 }
 
 /// Every entry of a volume at one moment, and copies of the files that changed since the backup that is known.
@@ -56,24 +57,24 @@ pub struct Captured {
     entries: Mutex<Vec<Entry>>,
     size: u64,
     copies: Arc<File>,
-    seen: Arc<Seen>,
+    seen: Arc<ReadSummary>,
 }
 
 #[derive(Debug)]
 struct Entry {
     path: PathBuf,
     node: Node,
-    copy: Option<Place>,
+    copy: Option<EntryLocation>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct EntryLocation {
     at: u64,
     size: u64,
 }
 
 impl Captured {
-    pub fn seen(&self) -> Arc<Seen> {
+    pub fn seen(&self) -> Arc<ReadSummary> {
         self.seen.clone()
     }
 }
@@ -86,13 +87,13 @@ pub struct Copies {
     end: u64,
     slots: HashMap<PathBuf, Slot>,
     /// Files that cannot have changed since they were copied.
-    settled: Option<Known>,
+    settled: Option<FirstPassFiles>,
 }
 
 /// The copy of one file from an earlier capture.
 #[derive(Clone, Copy)]
 struct Slot {
-    place: Place,
+    place: EntryLocation,
     capacity: u64,
     is_complete: bool,
 }
@@ -105,15 +106,15 @@ struct Budget {
 }
 
 impl Budget {
-    fn spend(&mut self, bytes: u64) -> Result<(), Fault> {
-        self.room = self.room.checked_sub(bytes).ok_or(Fault::Space)?;
-        if Instant::now() >= self.until { Err(Fault::Late) } else { Ok(()) }
+    fn spend(&mut self, bytes: u64) -> Result<(), CaptureError> {
+        self.room = self.room.checked_sub(bytes).ok_or(CaptureError::Space)?;
+        if Instant::now() >= self.until { Err(CaptureError::Late) } else { Ok(()) }
     }
 }
 
 impl Copies {
     /// The copies are stored on the file system of the volume's parent directory.
-    pub fn beside(volume: &Path) -> Result<Copies, Fault> {
+    pub fn beside(volume: &Path) -> Result<Copies, CaptureError> {
         let directory = volume.parent().unwrap_or(volume);
         let create = || tempfile::tempfile_in(directory).map_err(|error| other(volume, error));
         let file = create()?;
@@ -123,13 +124,13 @@ impl Copies {
 
     /// Lets later captures skip the files that have stopped changing. This flushes the file system, so it can be slow.
     pub fn skip_settled(&mut self, volume: &Path) {
-        self.settled.get_or_insert_with(|| Known::begin(volume));
+        self.settled.get_or_insert_with(|| FirstPassFiles::begin(volume));
     }
 
     /// Lists the volume and updates the copies of the files that are not `known`. Invalidates earlier captures.
-    pub fn capture(&mut self, volume: &Volume, known: &Known, until: Instant) -> Result<Captured, Fault> {
+    pub fn capture(&mut self, volume: &Volume, known: &FirstPassFiles, until: Instant) -> Result<Captured, CaptureError> {
         let at = Timestamp::now();
-        let scratch = |error: io::Error| Fault::Other(format!("the changed files cannot be copied: {error}"));
+        let scratch = |error: io::Error| CaptureError::Other(format!("the changed files cannot be copied: {error}"));
         let disk = rustix::fs::fstatvfs(&*self.file).map_err(|error| scratch(error.into()))?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
         let mut budget = Budget { until, room: bytes(disk.f_bavail).saturating_sub(reserve(bytes(disk.f_blocks))) };
@@ -137,7 +138,7 @@ impl Copies {
         let mut linked = HashMap::new();
         let mut entries = Vec::new();
         for entry in volume.entries() {
-            let entry = entry.map_err(|error| Fault::Other(brief(&error)))?;
+            let entry = entry.map_err(|error| CaptureError::Other(brief(&error)))?;
             let meta = &entry.node.meta;
             let inode = (meta.links > 1).then_some((meta.device_id, meta.inode));
             let copy = match inode.and_then(|inode| linked.get(&inode)) {
@@ -159,7 +160,7 @@ impl Copies {
     }
 
     /// Makes the copy of a file current. Returns `None` if the file no longer exists.
-    fn take<O>(&mut self, entry: &ReadSourceEntry<O>, budget: &mut Budget) -> Result<Option<Place>, Fault> {
+    fn take<O>(&mut self, entry: &ReadSourceEntry<O>, budget: &mut Budget) -> Result<Option<EntryLocation>, CaptureError> {
         let (path, size) = (&entry.path, entry.node.meta.size);
         let earlier = self.slots.get(path).copied();
         if let Some(settled) = &self.settled {
@@ -180,7 +181,7 @@ impl Copies {
             Some(slot) => (slot.place.at, slot.capacity),
             None => self.allocate(size).map_err(|error| other(path, error))?,
         };
-        let place = Place { at, size };
+        let place = EntryLocation { at, size };
         self.slots.insert(path.clone(), Slot { place, capacity, is_complete: false });
         let copied = match reused {
             Some(_) => self.update(&file, place, budget),
@@ -203,7 +204,7 @@ impl Copies {
     }
 
     /// Rewrites the parts of an earlier copy that differ from the file.
-    fn update(&self, file: &File, Place { at, size }: Place, budget: &mut Budget) -> Result<(), Stopped> {
+    fn update(&self, file: &File, EntryLocation { at, size }: EntryLocation, budget: &mut Budget) -> Result<(), Stopped> {
         let most = |left: u64| usize::try_from(left).unwrap_or(usize::MAX).min(COMPARED);
         let (mut new, mut old) = (vec![0; most(size)], vec![0; most(size)]);
         let mut done = 0;
@@ -225,7 +226,7 @@ impl Copies {
     }
 
     /// Holes stay holes.
-    fn copy(&self, mut file: &File, Place { at, size }: Place, budget: &mut Budget) -> Result<(), Stopped> {
+    fn copy(&self, mut file: &File, EntryLocation { at, size }: EntryLocation, budget: &mut Budget) -> Result<(), Stopped> {
         let mut copies = &*self.file;
         let mut done = 0;
         while done < size {
@@ -253,7 +254,7 @@ impl Copies {
 }
 
 enum Stopped {
-    By(Fault),
+    By(CaptureError),
     Error(io::Error),
 }
 
@@ -281,7 +282,7 @@ impl ReadSource for Captured {
 pub struct Entries {
     entries: std::vec::IntoIter<Entry>,
     copies: Arc<File>,
-    seen: Arc<Seen>,
+    seen: Arc<ReadSummary>,
 }
 
 impl Iterator for Entries {
@@ -300,7 +301,7 @@ impl Iterator for Entries {
 pub struct Opening {
     path: PathBuf,
     copy: Option<Copy>,
-    seen: Arc<Seen>,
+    seen: Arc<ReadSummary>,
 }
 
 impl ReadSourceOpen for Opening {
@@ -324,13 +325,13 @@ impl ReadSourceOpen for Opening {
 #[derive(Debug)]
 struct Copy {
     copies: Arc<File>,
-    place: Place,
+    place: EntryLocation,
 }
 
 #[derive(Debug)]
 pub struct Reading {
     copy: Copy,
-    seen: Arc<Seen>,
+    seen: Arc<ReadSummary>,
 }
 
 impl Read for Reading {

@@ -27,20 +27,20 @@ const KNOWN_MAX: usize = 2_000_000;
 /// Others are noted in the repository as changed when it began, which to the nanosecond no file is. So the next backup reads
 /// them again: a change that follows at once, or one through memory, may leave a file's time as it is.
 #[derive(Debug)]
-pub struct Known {
+pub struct FirstPassFiles {
     begun: Timestamp,
     keys: RandomState,
     files: Mutex<HashSet<u64>>,
 }
 
-impl Known {
+impl FirstPassFiles {
     /// To be called before anything is read.
-    pub fn begin(volume: &Path) -> Known {
+    pub fn begin(volume: &Path) -> FirstPassFiles {
         let begun = Timestamp::now();
         // What a program changes through memory gets a new time only if it was on disk before. Without it, two backups may
         // take such a file for the same, which is no reason to make none.
         let _ = File::open(volume).map(|directory| rustix::fs::syncfs(&directory));
-        Known { begun, keys: RandomState::new(), files: Mutex::default() }
+        FirstPassFiles { begun, keys: RandomState::new(), files: Mutex::default() }
     }
 
     fn key(&self, path: &Path, node: &Node) -> u64 {

@@ -32,13 +32,15 @@ use std::path::PathBuf;
 use orca_cluster::backup::state::StateBackup;
 use orca_cluster::backup::{Snapshot, VolumeName};
 use orca_cluster::secret::Opaque;
-use orca_cluster::spec::backup::{Keep, Repository};
+use orca_cluster::spec::backup::RetentionPolicy;
+use orca_cluster::spec::backup::Repository;
 use orca_cluster::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 pub use create::{Creation, Member};
-pub use process::{Fault, Running};
+pub use process::ProcessError;
+pub use process::RunningJob;
 pub use worker::work;
 
 /// The argument that makes the program do one job.
@@ -85,17 +87,17 @@ pub enum Task {
     /// Reads the whole repository. Ends in [`Outcome::Done`].
     Check,
     /// Deletes this host's backups that are not to be kept, and what only they needed. Ends in [`Outcome::Done`].
-    Forget { keep: Keep, host: String },
+    Forget { keep: RetentionPolicy, host: String },
     /// Makes a backup of the cluster's state, which follows on standard input. Makes the repository if there is none. Ends
     /// in [`Outcome::StateMade`].
     CreateState { host: String, at: Timestamp, bytes: u64 },
-    /// Says the state in [`Told::Bytes`]. Ends in [`Outcome::Done`].
+    /// Says the state in [`WorkerMessage::Bytes`]. Ends in [`Outcome::Done`].
     ReadState { id: String },
 }
 
 /// A message from the worker process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
+pub enum WorkerMessage {
     /// Bytes, of as many as are known of.
     Progress {
         done: u64,
@@ -107,11 +109,11 @@ pub enum Told {
     Bytes(Opaque),
     /// Further progress is about this volume.
     Reading(VolumeName),
-    /// The containers that write to the volumes are to be paused. Waits for an [`Answer`].
+    /// The containers that write to the volumes are to be paused. Waits for an [`WorkerInput`].
     Pause,
-    /// They can be resumed. Waits for an [`Answer`], which fails if they were not paused until now.
+    /// They can be resumed. Waits for an [`WorkerInput`], which fails if they were not paused until now.
     Resume,
-    /// Waits for an [`Answer`], which fails if a container can write to the volumes.
+    /// Waits for an [`WorkerInput`], which fails if a container can write to the volumes.
     CheckIdle,
     Ended(Outcome),
     Failed(String),
@@ -119,7 +121,7 @@ pub enum Told {
 
 /// A message to the worker process after its job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum WorkerInput {
     Done,
     Failed(String),
 }

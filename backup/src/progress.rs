@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use rustic_core::{Progress, ProgressBars, ProgressType, RusticProgress};
 
-use crate::Told;
+use crate::WorkerMessage;
 
 /// Between two words on how far it is.
 const TOLD_EVERY: Duration = Duration::from_millis(500);
 
-pub fn tell(told: &Told) {
+pub fn tell(told: &WorkerMessage) {
     let mut line = serde_json::to_vec(told).unwrap_or_default();
     line.push(b'\n');
     let mut output = io::stdout().lock();
@@ -56,7 +56,7 @@ impl RusticProgress for Bar {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         if told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
             *told = Some(Instant::now());
-            tell(&Told::Progress { done, of: self.of.load(Ordering::Relaxed) });
+            tell(&WorkerMessage::Progress { done, of: self.of.load(Ordering::Relaxed) });
         }
     }
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use orca_cluster::backup::{Copied, Snapshot, VolumeName};
 use orca_cluster::resource::Memory;
-use orca_cluster::spec::backup::{Keep, Repository as Place};
+use orca_cluster::spec::backup::RetentionPolicy;
+use orca_cluster::spec::backup::Repository as Place;
 use orca_cluster::time::Timestamp;
 use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{MasterKey, Node, SnapshotFile};
@@ -38,11 +39,11 @@ const LISTINGS_MAX: usize = 5;
 const RESIZED_NAMED_MAX: usize = 100;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Fault {
+pub enum BackupError {
     #[error("{0}")]
     Repository(String),
     #[error(transparent)]
-    S3(#[from] s3::Fault),
+    S3(#[from] s3::S3Error),
     #[error(transparent)]
     Lock(#[from] LockError),
     #[error("there is no repository at {0}; the first backup creates it")]
@@ -67,7 +68,7 @@ pub enum Fault {
     #[error("{0}")]
     Volume(String),
     #[error(transparent)]
-    Capture(#[from] frozen::Fault),
+    Capture(#[from] frozen::CaptureError),
     #[error("there is no backup of {0}")]
     NoSnapshot(VolumeName),
     #[error("{volume} has no backup {id}")]
@@ -78,23 +79,23 @@ pub enum Fault {
     File { path: PathBuf, source: std::io::Error },
 }
 
-impl From<Box<RusticError>> for Fault {
-    fn from(error: Box<RusticError>) -> Fault {
-        Fault::Repository(brief(&error))
+impl From<Box<RusticError>> for BackupError {
+    fn from(error: Box<RusticError>) -> BackupError {
+        BackupError::Repository(brief(&error))
     }
 }
 
-pub type Result<T> = std::result::Result<T, Fault>;
+pub type Result<T> = std::result::Result<T, BackupError>;
 
 /// A repository that may or may not be there yet.
-pub struct Found {
+pub struct RepositoryHandle {
     access: Access,
     store: Arc<dyn Store>,
     repository: Repository<()>,
 }
 
-impl Found {
-    pub fn new(access: Access, bars: Bars, runtime: Handle) -> Result<Found> {
+impl RepositoryHandle {
+    pub fn new(access: Access, bars: Bars, runtime: Handle) -> Result<RepositoryHandle> {
         let store: Arc<dyn Store> = match &access.repository {
             Place::Directory(path) => Arc::new(Directory { root: path.into() }),
             Place::S3 { endpoint, bucket, prefix } => Arc::new(S3::new(&access, endpoint, bucket, prefix, runtime)?),
@@ -102,7 +103,7 @@ impl Found {
         // A cache would keep the names of files on the node, and help little: each process reads the index once.
         let options = RepositoryOptions::default().no_cache(true);
         let backends = RepositoryBackends::new(store.clone(), None);
-        Ok(Found { repository: Repository::new_with_progress(&options, &backends, bars)?, store, access })
+        Ok(RepositoryHandle { repository: Repository::new_with_progress(&options, &backends, bars)?, store, access })
     }
 
     /// Fails if there should be one, or if there is a part of one: nobody may take that for a new one.
@@ -113,37 +114,37 @@ impl Found {
         let place = || self.access.repository.clone();
         for tpe in PARTS {
             if !self.store.list_with_size(tpe)?.is_empty() {
-                return Err(Fault::NoConfig(place()));
+                return Err(BackupError::NoConfig(place()));
             }
         }
-        if self.access.expected { Err(Fault::Gone(place())) } else { Ok(false) }
+        if self.access.expected { Err(BackupError::Gone(place())) } else { Ok(false) }
     }
 
     fn credentials(&self) -> Credentials {
         Credentials::password(self.access.password.expose())
     }
 
-    pub fn open(self) -> Result<Opened> {
+    pub fn open(self) -> Result<OpenRepository> {
         let place = self.access.repository.clone();
         if !self.is_there()? {
-            return Err(Fault::Missing(place));
+            return Err(BackupError::Missing(place));
         }
         let credentials = self.credentials();
         match self.repository.open(&credentials) {
-            Ok(repository) => Ok(Opened { repository, store: self.store }),
-            Err(error) if error.is_incorrect_password() => Err(Fault::Locked(place)),
+            Ok(repository) => Ok(OpenRepository { repository, store: self.store }),
+            Err(error) if error.is_incorrect_password() => Err(BackupError::Locked(place)),
             Err(error) => Err(error.into()),
         }
     }
 
-    pub fn open_or_make(self) -> Result<Opened> {
+    pub fn open_or_make(self) -> Result<OpenRepository> {
         if self.is_there()? {
             return self.open();
         }
         if let Place::Directory(path) = &self.access.repository
             && !Path::new(path).parent().is_some_and(Path::is_dir)
         {
-            return Err(Fault::NoParent(self.access.repository));
+            return Err(BackupError::NoParent(self.access.repository));
         }
         // Of a try that ended before there was a config: they open nothing, and would be taken for the new one.
         for (id, _) in self.store.list_with_size(FileType::Key)? {
@@ -159,16 +160,16 @@ impl Found {
         let key_file = codec::key_file(&key, self.access.password.expose())?;
         self.store.write_bytes(FileType::Key, &codec::hash(&key_file), false, key_file.into())?;
         let repository = self.repository.init(&Credentials::Masterkey(key), &KeyOptions::default(), &config)?;
-        Ok(Opened { repository, store: self.store })
+        Ok(OpenRepository { repository, store: self.store })
     }
 }
 
-pub struct Opened {
+pub struct OpenRepository {
     pub(crate) repository: Repository<OpenStatus>,
     pub(crate) store: Arc<dyn Store>,
 }
 
-impl Opened {
+impl OpenRepository {
     pub fn cipher(&self) -> Cipher {
         Cipher::new(&self.repository.key())
     }
@@ -180,7 +181,7 @@ impl Opened {
     /// A shared lock, or none if the repository is read-only or full. A prune can then fail the read, but not falsify it.
     pub fn lock_for_reading(&self) -> Result<Option<Lock>> {
         match self.lock(Mode::Shared) {
-            Err(Fault::Lock(LockError::Unwritable(_))) => Ok(None),
+            Err(BackupError::Lock(LockError::Unwritable(_))) => Ok(None),
             locked => locked.map(Some),
         }
     }
@@ -215,7 +216,7 @@ impl Opened {
         let chosen = match id {
             Some(id) => {
                 found.retain(|snapshot| snapshot.id.to_hex().as_str().starts_with(id));
-                let other = || Fault::OtherSnapshot { volume: volume.clone(), id: id.to_owned() };
+                let other = || BackupError::OtherSnapshot { volume: volume.clone(), id: id.to_owned() };
                 found.pop().filter(|_| found.is_empty()).ok_or_else(other)?
             }
             None => {
@@ -224,10 +225,10 @@ impl Opened {
                 if found.iter().any(is_own) {
                     found.retain(is_own);
                 }
-                found.pop().ok_or_else(|| Fault::NoSnapshot(volume.clone()))?
+                found.pop().ok_or_else(|| BackupError::NoSnapshot(volume.clone()))?
             }
         };
-        let mut snapshot = known(&chosen).ok_or_else(|| Fault::NoSnapshot(volume.clone()))?;
+        let mut snapshot = known(&chosen).ok_or_else(|| BackupError::NoSnapshot(volume.clone()))?;
 
         let repository = self.repository.to_indexed()?;
         // The parent, so that the volume's own directory gets its owner and mode back.
@@ -240,7 +241,7 @@ impl Opened {
             node.meta.size = stored_size(&repository, &node)?;
             Ok((path, node))
         });
-        let file = |source| Fault::File { path: into.to_owned(), source };
+        let file = |source| BackupError::File { path: into.to_owned(), source };
         fs::create_dir(into).map_err(file)?;
         let destination = LocalDestination::new(&into.to_string_lossy(), false, false)?;
         let mut options = RestoreOptions::default().numeric_id(true);
@@ -260,7 +261,7 @@ impl Opened {
         let plan = repository.prepare_restore(&options, files, &destination, true)?;
         let differs = plan.stats.files.restore + plan.stats.files.modify + plan.stats.dirs.restore;
         if plan.restore_size > 0 || differs > 0 {
-            return Err(Fault::Volume(format!("{differs} restored files do not match the backup")));
+            return Err(BackupError::Volume(format!("{differs} restored files do not match the backup")));
         }
         let directory = fs::File::open(into).map_err(file)?;
         rustix::fs::syncfs(&directory).map_err(|error| file(error.into()))?;
@@ -274,11 +275,11 @@ impl Opened {
             return Ok(());
         }
         let texts: Vec<String> = found.0.iter().map(|(_, error)| error.to_string()).collect();
-        Err(Fault::Repository(crate::store::finding(&texts)))
+        Err(BackupError::Repository(crate::store::finding(&texts)))
     }
 
     /// The newest of each volume, and of the cluster's state, stays in any case.
-    pub fn forget(&self, keep: Keep, host: &str) -> Result<()> {
+    pub fn forget(&self, keep: RetentionPolicy, host: &str) -> Result<()> {
         if keep.is_all() {
             return Ok(());
         }
@@ -362,7 +363,7 @@ pub fn hole_bytes(entries: impl Iterator<Item = RusticResult<(PathBuf, Node)>>) 
 fn check_space(needed: u64, free: u64, size: u64) -> Result<()> {
     let reserve = reserve(size);
     if needed.saturating_add(reserve) > free {
-        return Err(Fault::Space { needed: Memory(needed), reserve: Memory(reserve), free: Memory(free) });
+        return Err(BackupError::Space { needed: Memory(needed), reserve: Memory(reserve), free: Memory(free) });
     }
     Ok(())
 }

@@ -52,7 +52,7 @@ pub struct S3 {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Fault {
+pub enum S3Error {
     #[error(transparent)]
     Unanswered(#[from] outbound::Fault),
     #[error("the server responded with {status}{words}")]
@@ -70,8 +70,8 @@ impl fmt::Debug for S3 {
 }
 
 impl S3 {
-    pub fn new(access: &Access, endpoint: &str, bucket: &str, prefix: &str, runtime: Handle) -> Result<S3, Fault> {
-        let address = || Fault::Address(endpoint.to_owned());
+    pub fn new(access: &Access, endpoint: &str, bucket: &str, prefix: &str, runtime: Handle) -> Result<S3, S3Error> {
+        let address = || S3Error::Address(endpoint.to_owned());
         let url = endpoint.parse().map_err(|_| address())?;
         // Every server knows this style, Amazon's too.
         let bucket = Bucket::new(url, UrlStyle::Path, bucket.to_owned(), access.region.clone());
@@ -97,14 +97,14 @@ impl S3 {
     }
 
     /// Sends a request, and repeats it after transient errors. Each attempt is signed again.
-    fn ask(&self, request: impl Fn() -> Request<Bytes>) -> Result<Response<Bytes>, Fault> {
+    fn ask(&self, request: impl Fn() -> Request<Bytes>) -> Result<Response<Bytes>, S3Error> {
         let client = &self.clients[self.turn.fetch_add(1, Ordering::Relaxed) % CLIENTS];
         let limits = Limits { within: ANSWER_MAX, bytes: BYTES_MAX };
         let (mut backoff, mut first_failure) = (Backoff::default(), None);
         loop {
             let response = self.runtime.block_on(client.send(request(), limits));
             self.has_responded.fetch_or(response.is_ok(), Ordering::Relaxed);
-            let fault = match response.map_err(Fault::from).and_then(judged) {
+            let fault = match response.map_err(S3Error::from).and_then(judged) {
                 Ok(response) => {
                     self.is_failing.store(false, Ordering::Relaxed);
                     return Ok(response);
@@ -123,22 +123,22 @@ impl S3 {
         }
     }
 
-    fn classify(&self, fault: &Fault) -> Failure {
+    fn classify(&self, fault: &S3Error) -> Failure {
         match fault {
-            Fault::Refused { status, code, .. } => Failure::of_response(*status, code),
-            Fault::Unanswered(outbound::Fault::Untrusted { .. } | outbound::Fault::Address(_))
-            | Fault::Unclear(_)
-            | Fault::Address(_) => Failure::Permanent,
-            Fault::Unanswered(outbound::Fault::Unreachable { .. }) if !self.has_responded.load(Ordering::Relaxed) => {
+            S3Error::Refused { status, code, .. } => Failure::of_response(*status, code),
+            S3Error::Unanswered(outbound::Fault::Untrusted { .. } | outbound::Fault::Address(_))
+            | S3Error::Unclear(_)
+            | S3Error::Address(_) => Failure::Permanent,
+            S3Error::Unanswered(outbound::Fault::Unreachable { .. }) if !self.has_responded.load(Ordering::Relaxed) => {
                 Failure::Unreachable
             }
-            Fault::Unanswered(
+            S3Error::Unanswered(
                 outbound::Fault::Unreachable { .. } | outbound::Fault::Late { .. } | outbound::Fault::Broken { .. },
             ) => Failure::Transient,
         }
     }
 
-    fn list(&self, directory: &str) -> Result<Vec<(Id, u32)>, Fault> {
+    fn list(&self, directory: &str) -> Result<Vec<(Id, u32)>, S3Error> {
         let prefix = format!("{}{directory}/", self.prefix);
         let (mut found, mut token) = (Vec::new(), None::<String>);
         loop {
@@ -148,23 +148,23 @@ impl S3 {
                 action.with_continuation_token(token.clone());
             }
             let answer = self.ask(|| request(Method::GET, &action, Bytes::new()))?;
-            let page = listing::parse(&String::from_utf8_lossy(answer.body())).map_err(Fault::Unclear)?;
+            let page = listing::parse(&String::from_utf8_lossy(answer.body())).map_err(S3Error::Unclear)?;
             found.extend(page.files);
             match page.continuation_token {
                 None => return Ok(found),
-                next if next == token => return Err(Fault::Unclear("the listing repeats a page".to_owned())),
+                next if next == token => return Err(S3Error::Unclear("the listing repeats a page".to_owned())),
                 next => token = next,
             }
         }
     }
 
     /// The content of an object, or `None` if it does not exist.
-    fn get(&self, key: &str) -> Result<Option<Bytes>, Fault> {
+    fn get(&self, key: &str) -> Result<Option<Bytes>, S3Error> {
         let action = self.bucket.get_object(Some(&self.credentials), key);
         if_present(self.ask(|| request(Method::GET, &action, Bytes::new())).map(Response::into_body))
     }
 
-    fn put(&self, key: &str, body: &Bytes) -> Result<(), Fault> {
+    fn put(&self, key: &str, body: &Bytes) -> Result<(), S3Error> {
         let checksum = BASE64_STANDARD.encode(Md5::digest(body));
         let mut action = self.bucket.put_object(Some(&self.credentials), key);
         action.headers_mut().insert(CHECKSUM, checksum.clone());
@@ -177,12 +177,12 @@ impl S3 {
     }
 
     /// Some servers respond with 404 if the object does not exist, as after an attempt whose response was lost.
-    fn delete(&self, key: &str) -> Result<(), Fault> {
+    fn delete(&self, key: &str) -> Result<(), S3Error> {
         let action = self.bucket.delete_object(Some(&self.credentials), key);
         if_present(self.ask(|| request(Method::DELETE, &action, Bytes::new()))).map(drop)
     }
 
-    fn read(&self, tpe: FileType, id: &Id, range: Option<(u32, u32)>) -> Result<Bytes, Fault> {
+    fn read(&self, tpe: FileType, id: &Id, range: Option<(u32, u32)>) -> Result<Bytes, S3Error> {
         let key = self.key(tpe, id);
         let action = self.bucket.get_object(Some(&self.credentials), &key);
         let answer = self.ask(|| {
@@ -197,7 +197,7 @@ impl S3 {
         let bytes = answer.into_body();
         match range {
             Some((_, length)) if bytes.len() != length as usize => {
-                Err(Fault::Unclear(format!("received {} bytes instead of {length}", bytes.len())))
+                Err(S3Error::Unclear(format!("received {} bytes instead of {length}", bytes.len())))
             }
             _ => Ok(bytes),
         }
@@ -209,15 +209,15 @@ fn request<'a>(method: Method, action: &impl S3Action<'a>, body: Bytes) -> Reque
     Request::builder().method(method).uri(uri.as_str()).body(body).expect("a URL is a URI")
 }
 
-fn if_present<T>(result: Result<T, Fault>) -> Result<Option<T>, Fault> {
+fn if_present<T>(result: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
     match result {
         Ok(value) => Ok(Some(value)),
-        Err(Fault::Refused { status: StatusCode::NOT_FOUND, code, .. }) if code != "NoSuchBucket" => Ok(None),
+        Err(S3Error::Refused { status: StatusCode::NOT_FOUND, code, .. }) if code != "NoSuchBucket" => Ok(None),
         Err(fault) => Err(fault),
     }
 }
 
-fn judged(answer: Response<Bytes>) -> Result<Response<Bytes>, Fault> {
+fn judged(answer: Response<Bytes>) -> Result<Response<Bytes>, S3Error> {
     let status = answer.status();
     if status.is_success() {
         return Ok(answer);
@@ -229,7 +229,7 @@ fn judged(answer: Response<Bytes>) -> Result<Response<Bytes>, Fault> {
         Some(from.split_once('<')?.0.chars().take(WORDS_MAX).collect::<String>())
     };
     let words = [part("Code"), part("Message")].into_iter().flatten().fold(String::new(), |all, one| all + ": " + &one);
-    Err(Fault::Refused { status, code: part("Code").unwrap_or_default(), words })
+    Err(S3Error::Refused { status, code: part("Code").unwrap_or_default(), words })
 }
 
 impl ReadBackend for S3 {

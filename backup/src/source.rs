@@ -18,7 +18,7 @@ use rustic_core::{
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::known::Known;
+use crate::known::FirstPassFiles;
 use crate::store::brief;
 
 /// Go's bit for a directory, in which restic writes modes.
@@ -30,13 +30,13 @@ pub struct Volume {
     files: LocalSource,
     root: PathBuf,
     name: String,
-    seen: Arc<Seen>,
-    known: Option<Arc<Known>>,
+    seen: Arc<ReadSummary>,
+    known: Option<Arc<FirstPassFiles>>,
 }
 
 /// What came of reading a volume.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct ReadSummary {
     /// Everything but directories.
     files: AtomicU64,
     /// Removed by the service before they were read.
@@ -44,7 +44,7 @@ pub struct Seen {
     faults: Mutex<Vec<String>>,
 }
 
-impl Seen {
+impl ReadSummary {
     pub fn fault(&self, text: String) {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner).push(text);
     }
@@ -75,11 +75,11 @@ impl Volume {
     }
 
     /// Notes each entry there.
-    pub fn known_to(self, known: Arc<Known>) -> Volume {
+    pub fn known_to(self, known: Arc<FirstPassFiles>) -> Volume {
         Volume { known: Some(known), ..self }
     }
 
-    pub fn seen(&self) -> Arc<Seen> {
+    pub fn seen(&self) -> Arc<ReadSummary> {
         self.seen.clone()
     }
 
@@ -174,8 +174,8 @@ pub struct Entries {
     root: Option<Root>,
     /// The path of the previous entry. The walk is sorted by path.
     last: PathBuf,
-    seen: Arc<Seen>,
-    known: Option<Arc<Known>>,
+    seen: Arc<ReadSummary>,
+    known: Option<Arc<FirstPassFiles>>,
 }
 
 /// The volume's directory. It is kept open, so that a replacement cannot reuse its inode.
@@ -239,7 +239,7 @@ pub struct Opening {
     /// The size when it was listed. No more is read, so that a file that keeps growing cannot prolong the backup.
     size: u64,
     inode: u64,
-    seen: Arc<Seen>,
+    seen: Arc<ReadSummary>,
 }
 
 impl ReadSourceOpen for Opening {

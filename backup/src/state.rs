@@ -12,9 +12,11 @@ use rustic_core::jiff;
 use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
 use rustic_core::{ReadSource, ReadSourceEntry, RusticResult, SnapshotOptions};
 
-use crate::Told;
+use crate::WorkerMessage;
 use crate::progress::tell;
-use crate::repository::{Fault, Opened, Result};
+use crate::repository::BackupError;
+use crate::repository::OpenRepository;
+use crate::repository::Result;
 use crate::store::millis;
 use crate::tags::TAG;
 
@@ -50,7 +52,7 @@ impl Write for Output {
         /// A line of these is about as long as a pipe is.
         const BYTES_MAX: usize = 48 << 10;
         let part = &bytes[..bytes.len().min(BYTES_MAX)];
-        tell(&Told::Bytes(Opaque(part.to_vec())));
+        tell(&WorkerMessage::Bytes(Opaque(part.to_vec())));
         Ok(part.len())
     }
 
@@ -83,7 +85,7 @@ fn path() -> PathBuf {
     Path::new("/").join(FILE)
 }
 
-impl Opened {
+impl OpenRepository {
     /// `host` is the cluster's name, and `at` when its state was like this.
     pub fn create_state(
         self,
@@ -94,7 +96,7 @@ impl Opened {
     ) -> Result<StateBackup> {
         let time = jiff::Timestamp::from_millisecond(i64::try_from(at.0).unwrap_or(i64::MAX));
         let time =
-            time.map_err(|error| Fault::Volume(format!("the timestamp of the cluster state is invalid: {error}")))?;
+            time.map_err(|error| BackupError::Volume(format!("the timestamp of the cluster state is invalid: {error}")))?;
         let mut options = SnapshotOptions::default();
         (options.host, options.command) = (Some(host.to_owned()), Some("orca backup create".to_owned()));
         options.time = Some(time.to_zoned(jiff::tz::TimeZone::UTC));
@@ -115,10 +117,10 @@ impl Opened {
         let draft = archiver.write(&source, &path(), &path(), snapshot, None)?;
         let arrived = draft.summary.total_bytes_processed;
         if arrived != bytes {
-            return Err(Fault::Volume(format!("received only {arrived} of {bytes} bytes of the cluster state")));
+            return Err(BackupError::Volume(format!("received only {arrived} of {bytes} bytes of the cluster state")));
         }
         known_state(&archiver.commit(draft)?)
-            .ok_or_else(|| Fault::Volume("the repository did not store the snapshot's name".to_owned()))
+            .ok_or_else(|| BackupError::Volume("the repository did not store the snapshot's name".to_owned()))
     }
 
     /// Writes the file of a backup, whose every piece is compared with the hash that it is known by.
@@ -126,7 +128,7 @@ impl Opened {
         let _lock = self.lock_for_reading()?;
         let mut found = self.states()?;
         found.retain(|snapshot| snapshot.id.to_hex().as_str() == id);
-        let gone = || Fault::Volume(format!("backup {id} of the cluster state no longer exists"));
+        let gone = || BackupError::Volume(format!("backup {id} of the cluster state no longer exists"));
         let snapshot = found.pop().ok_or_else(gone)?;
         let backup = known_state(&snapshot).ok_or_else(gone)?;
         let repository = self.repository.to_indexed()?;

@@ -12,7 +12,7 @@ use std::thread;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use orca_cluster::backup::{Copied, Snapshot, VolumeName};
-use orca_cluster::spec::backup::Keep;
+use orca_cluster::spec::backup::RetentionPolicy;
 use orca_cluster::time::Timestamp;
 use s3s::auth::SimpleAuth;
 use s3s::service::S3ServiceBuilder;
@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 
 use crate::create::{Creation, Member, Writers};
 use crate::progress::Bars;
-use crate::repository::Found;
+use crate::repository::RepositoryHandle;
 use crate::worker::attempt;
 use crate::{Access, Job, Outcome, Secret, Task};
 
@@ -143,7 +143,7 @@ impl World {
         self.job(Task::Restore { volume: volume(), snapshot, host: HOST.to_owned(), into: self.path(into) })
     }
 
-    fn forget(&self, keep: Keep) -> Result<Outcome, String> {
+    fn forget(&self, keep: RetentionPolicy) -> Result<Outcome, String> {
         self.job(Task::Forget { keep, host: HOST.to_owned() })
     }
 
@@ -390,9 +390,9 @@ fn old_backups_are_forgotten_and_the_rest_can_still_be_restored() {
             world.create(&[]).unwrap().id
         })
         .collect();
-    assert_eq!(world.forget(Keep::default()), Ok(Outcome::Done));
+    assert_eq!(world.forget(RetentionPolicy::default()), Ok(Outcome::Done));
     assert_eq!(world.list().len(), 4, "without a word nothing is deleted");
-    assert_eq!(world.forget(Keep { last: 2, ..Keep::default() }), Ok(Outcome::Done));
+    assert_eq!(world.forget(RetentionPolicy { last: 2, ..RetentionPolicy::default() }), Ok(Outcome::Done));
     let left: Vec<String> = world.list().into_iter().map(|snapshot| snapshot.id).collect();
     assert_eq!(left, ids[2..]);
     world.restore(Some(&ids[2]), "back").unwrap();
@@ -409,7 +409,7 @@ fn clusters_that_share_a_repository_keep_to_their_own_backups() {
     let others = [world.create_as("other", &[]).unwrap(), world.create_as("other", &[]).unwrap()];
     assert_eq!(world.restore(None, "back"), Ok(Outcome::Restored(own)));
     let newer = world.create(&[]).unwrap();
-    assert_eq!(world.forget(Keep { last: 1, ..Keep::default() }), Ok(Outcome::Done));
+    assert_eq!(world.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }), Ok(Outcome::Done));
     let left = world.list();
     assert_eq!(left.len(), 4, "of its own, the newest; of the other, all three");
     assert!(left.contains(&newer) && others.iter().all(|one| left.contains(one)));
@@ -421,7 +421,7 @@ fn a_clusters_state_is_one_file_that_is_read_back_as_it_was_and_kept_like_volume
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     for world in [World::in_directory(), World::in_bucket()] {
         world.create(&[]).unwrap();
-        let found = || Found::new(world.access.clone(), Bars, runtime.handle().clone()).unwrap();
+        let found = || RepositoryHandle::new(world.access.clone(), Bars, runtime.handle().clone()).unwrap();
         let create = |at: u64, bytes: &[u8], said: u64| {
             let reader = std::io::Cursor::new(bytes.to_vec());
             found().open_or_make().unwrap().create_state(HOST, Timestamp(at), said, reader)
@@ -438,7 +438,7 @@ fn a_clusters_state_is_one_file_that_is_read_back_as_it_was_and_kept_like_volume
         let listed = || found().open().unwrap().list_states().unwrap();
         assert_eq!(listed().len(), 2);
         assert_eq!(world.list().len(), 1, "it is no volume");
-        world.forget(Keep { last: 1, ..Keep::default() }).unwrap();
+        world.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap();
         assert_eq!(listed(), [newer]);
         assert_eq!(world.list().len(), 1);
     }

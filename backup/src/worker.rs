@@ -10,9 +10,16 @@ use tokio::runtime::Handle;
 
 use crate::create::Writers;
 use crate::progress::{Bars, tell};
-use crate::repository::{Fault, Found, Opened};
+use crate::repository::BackupError;
+use crate::repository::RepositoryHandle;
+use crate::repository::OpenRepository;
 use crate::state::{Input, Output};
-use crate::{Answer, Job, NICE, Outcome, Task, Told};
+use crate::WorkerInput;
+use crate::Job;
+use crate::NICE;
+use crate::Outcome;
+use crate::Task;
+use crate::WorkerMessage;
 
 /// Between two looks at whether this process does anything.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
@@ -36,7 +43,7 @@ pub fn work() -> ExitCode {
         std::thread::spawn(move || {
             // They end when whoever asked is gone.
             for line in io::stdin().lock().lines().map_while(Result::ok) {
-                let Ok(said) = serde_json::from_str::<Answer>(&line) else { break };
+                let Ok(said) = serde_json::from_str::<WorkerInput>(&line) else { break };
                 let _ = answer.send(said);
             }
             std::process::exit(1);
@@ -45,39 +52,39 @@ pub fn work() -> ExitCode {
     std::thread::spawn(tell_of_work);
     // What they say comes back as the reason.
     std::panic::set_hook(Box::new(|_| {}));
-    tell(&match attempt(job, &mut Asked(answers)) {
-        Ok(outcome) => Told::Ended(outcome),
-        Err(why) => Told::Failed(why),
+    tell(&match attempt(job, &mut RemoteWriters(answers)) {
+        Ok(outcome) => WorkerMessage::Ended(outcome),
+        Err(why) => WorkerMessage::Failed(why),
     });
     // Threads of the library may wait for something still.
     std::process::exit(0)
 }
 
 /// Writers are paused by whoever started this process.
-struct Asked(Receiver<Answer>);
+struct RemoteWriters(Receiver<WorkerInput>);
 
-impl Asked {
-    fn ask(&mut self, question: &Told) -> Result<(), String> {
+impl RemoteWriters {
+    fn ask(&mut self, question: &WorkerMessage) -> Result<(), String> {
         tell(question);
         match self.0.recv() {
-            Ok(Answer::Done) => Ok(()),
-            Ok(Answer::Failed(why)) => Err(why),
+            Ok(WorkerInput::Done) => Ok(()),
+            Ok(WorkerInput::Failed(why)) => Err(why),
             Err(error) => Err(error.to_string()),
         }
     }
 }
 
-impl Writers for Asked {
+impl Writers for RemoteWriters {
     fn pause(&mut self) -> Result<(), String> {
-        self.ask(&Told::Pause)
+        self.ask(&WorkerMessage::Pause)
     }
 
     fn resume(&mut self) -> Result<(), String> {
-        self.ask(&Told::Resume)
+        self.ask(&WorkerMessage::Resume)
     }
 
     fn are_absent(&mut self) -> bool {
-        self.ask(&Told::CheckIdle).is_ok()
+        self.ask(&WorkerMessage::CheckIdle).is_ok()
     }
 }
 
@@ -92,7 +99,7 @@ fn tell_of_work() {
         std::thread::sleep(LOOK_EVERY);
         let now = used();
         if now.saturating_sub(before) > IDLE_MAX {
-            tell(&Told::Working);
+            tell(&WorkerMessage::Working);
         }
         before = now;
     }
@@ -115,15 +122,15 @@ fn panicked(words: &str) -> String {
     guidance.map_or_else(|| words.to_owned(), |(guidance, _)| crate::store::panicked(guidance))
 }
 
-fn run(job: Job, writers: &mut dyn Writers) -> Result<Outcome, Fault> {
+fn run(job: Job, writers: &mut dyn Writers) -> Result<Outcome, BackupError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let runtime = runtime.map_err(|source| Fault::File { path: "a thread".into(), source })?;
+    let runtime = runtime.map_err(|source| BackupError::File { path: "a thread".into(), source })?;
     run_on(job, writers, runtime.handle().clone())
 }
 
-fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcome, Fault> {
+fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcome, BackupError> {
     let Job { access, task } = job;
-    let found = Found::new(access, Bars, runtime)?;
+    let found = RepositoryHandle::new(access, Bars, runtime)?;
     Ok(match task {
         Task::Create(asked) => Outcome::Made(yielding(found.open_or_make()?).create(&asked, writers)?),
         Task::List if !found.is_there()? => Outcome::Listed(Vec::new(), Vec::new()),
@@ -153,7 +160,7 @@ fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcom
 }
 
 /// From here on, others have processors first. Not before: the key takes a second of one, and somebody may wait for it.
-fn yielding(opened: Opened) -> Opened {
+fn yielding(opened: OpenRepository) -> OpenRepository {
     // Of this thread, and of those that it starts. A test has no process of its own, and others wait for it.
     if cfg!(not(test)) {
         let _ = rustix::process::nice(NICE);

@@ -13,7 +13,13 @@ use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_mai
 use orca_cluster::command::put::PutServices;
 use orca_cluster::command::{Applied, Command, Entry, NewNode};
 use orca_cluster::event::Actor;
-use orca_cluster::id::{Generation, GoalNumber, Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_cluster::id::Generation;
+use orca_cluster::id::DesiredStateVersion;
+use orca_cluster::id::Label;
+use orca_cluster::id::NodeId;
+use orca_cluster::id::ReplicaId;
+use orca_cluster::id::Revision;
+use orca_cluster::id::ServiceName;
 use orca_cluster::leader::{Leader, Order};
 use orca_cluster::plan::{Step, plan, route};
 use orca_cluster::replica::{Engine, Facts, Observed, Phase, ReplicaReport, Usage};
@@ -38,7 +44,7 @@ struct World {
     index: u64,
     now: Timestamp,
     leader: Leader,
-    goals: BTreeMap<NodeId, (GoalNumber, Generation)>,
+    goals: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
     said: BTreeMap<NodeId, Observed>,
 }
 

@@ -13,7 +13,9 @@ use std::io::{self, Sink};
 use criterion::{Criterion, criterion_group, criterion_main};
 use orca_cluster::id::Generation;
 use orca_cluster::status::ServiceStatus;
-use orca_tui::{Fact, Model, Setup};
+use orca_tui::ModelUpdate;
+use orca_tui::Model;
+use orca_tui::DisplayOptions;
 use ratatui::backend::CrosstermBackend;
 use ratatui::crossterm::event::{KeyCode, KeyEvent};
 use ratatui::layout::Rect;
@@ -37,9 +39,9 @@ fn frames(c: &mut Criterion) {
         ("replicas", ":replicas\n"),
         ("replicas by memory, filtered", ":replicas\nM/n7\n"),
     ] {
-        let mut model = Model::new(Setup { colour: true, date }, NOW);
+        let mut model = Model::new(DisplayOptions { colour: true, date }, NOW);
         model.resize(200, 60);
-        model.learn(Fact::Status(large(SERVICES, REPLICAS)));
+        model.learn(ModelUpdate::Status(large(SERVICES, REPLICAS)));
         for c in keys.chars() {
             model.press(KeyEvent::from(if c == '\n' { KeyCode::Enter } else { KeyCode::Char(c) }));
         }
@@ -51,7 +53,7 @@ fn frames(c: &mut Criterion) {
                 let mut changed = services[number % services.len()].clone();
                 changed.recent.requests = number as u64;
                 let services = vec![changed];
-                model.learn(Fact::Changed { generation: Generation(1), services, gone: Vec::new() });
+                model.learn(ModelUpdate::Changed { generation: Generation(1), services, gone: Vec::new() });
                 model.settle();
                 terminal.draw(|frame| orca_tui::draw(&model, frame)).map(drop).unwrap();
             });
@@ -60,7 +62,7 @@ fn frames(c: &mut Criterion) {
             b.iter_batched(
                 || services.clone(),
                 |services| {
-                    model.learn(Fact::Changed { generation: Generation(1), services, gone: Vec::new() });
+                    model.learn(ModelUpdate::Changed { generation: Generation(1), services, gone: Vec::new() });
                     model.settle();
                     terminal.draw(|frame| orca_tui::draw(&model, frame)).map(drop).unwrap();
                 },

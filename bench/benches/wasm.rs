@@ -18,12 +18,24 @@ use std::time::{Duration, Instant};
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use orca_agent::module_log::Logs;
-use orca_agent::wasm::{Compiler, Component, Engine, Module, Replicas, Start, runtime};
+use orca_agent::wasm::Compiler;
+use orca_agent::wasm::Component;
+use orca_agent::wasm::Engine;
+use orca_agent::wasm::Module;
+use orca_agent::wasm::Replicas;
+use orca_agent::wasm::ReplicaConfig;
+use orca_agent::wasm::runtime;
 use orca_cluster::id::{ReplicaId, Revision, ServiceName};
 use orca_cluster::resource::Memory;
 use orca_cluster::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
 use orca_cluster::spec::ModuleLimits;
-use orca_dataplane::{Body, Config, DataPlane, Modules, Offered, Services, WhenBusy};
+use orca_dataplane::Body;
+use orca_dataplane::Config;
+use orca_dataplane::DataPlane;
+use orca_dataplane::Modules;
+use orca_dataplane::CallResult;
+use orca_dataplane::Services;
+use orca_dataplane::WhenBusy;
 
 const COLD_STARTS: usize = 50;
 const REQUESTS: usize = 2_000;
@@ -58,7 +70,7 @@ fn main() {
     let start = |engine: &Engine, component: &Component| {
         engine.start(
             component,
-            Start {
+            ReplicaConfig {
                 replica: ReplicaId(1),
                 service: "hello/web".parse().expect("a name"),
                 env: vec![("GREETING".to_owned(), "Hello".to_owned().into())],
@@ -190,7 +202,7 @@ async fn request(module: &Module) {
 struct Native;
 
 impl Modules for Native {
-    fn call(&self, _: ReplicaId, _: Request<Body>, _: WhenBusy) -> Offered {
+    fn call(&self, _: ReplicaId, _: Request<Body>, _: WhenBusy) -> CallResult {
         Ok(Box::pin(async { Ok(Response::new(Body::whole("Hello, /\n"))) }))
     }
 }

@@ -73,7 +73,7 @@ fn compose(parts: &[Part], notes: &mut Vec<String>) -> String {
             name = format!("{}-{count}", part.name());
             count += 1;
         }
-        let mut text = Edited::new(part.kind.template());
+        let mut text = TemplateEditor::new(part.kind.template());
         if name != part.kind.template_name() {
             text.set("name", &quoted(&name));
         }
@@ -101,17 +101,17 @@ fn compose(parts: &[Part], notes: &mut Vec<String>) -> String {
 }
 
 /// A template that is being changed. Comments stay where they are.
-struct Edited {
+struct TemplateEditor {
     text: String,
     /// `service`, or `job`: what its tables are below.
     owner: &'static str,
 }
 
-impl Edited {
-    fn new(template: &str) -> Edited {
+impl TemplateEditor {
+    fn new(template: &str) -> TemplateEditor {
         let owner = if template.contains("[[job]]") { "job" } else { "service" };
         // What stands for the project's name is in comments only.
-        Edited { text: template.replace(" --project {project}", ""), owner }
+        TemplateEditor { text: template.replace(" --project {project}", ""), owner }
     }
 
     /// Where the keys of the service itself end.

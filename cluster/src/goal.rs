@@ -13,7 +13,12 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::certificate::KeyName;
-use crate::id::{Generation, GoalNumber, Label, ReplicaId, Revision, ServiceName};
+use crate::id::Generation;
+use crate::id::DesiredStateVersion;
+use crate::id::Label;
+use crate::id::ReplicaId;
+use crate::id::Revision;
+use crate::id::ServiceName;
 use crate::resource::Resources;
 use crate::route::Tables;
 use crate::secret::{Sealed, SecretName};
@@ -36,7 +41,7 @@ pub const RUN_WITHIN: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Goal {
-    pub number: GoalNumber,
+    pub number: DesiredStateVersion,
     /// Of the state it was derived from.
     pub generation: Generation,
     /// Shared by the goals in which they are the same.

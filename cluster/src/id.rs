@@ -283,12 +283,12 @@ pub struct VolumeId(pub u64);
 /// The version of a [`Goal`](crate::goal::Goal): the leader's term, then a counter within that term. It increases
 /// monotonically, also across leader changes; a node rejects a lower one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct GoalNumber {
+pub struct DesiredStateVersion {
     pub term: u64,
     pub count: u64,
 }
 
-impl fmt::Display for GoalNumber {
+impl fmt::Display for DesiredStateVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.term, self.count)
     }

@@ -17,7 +17,11 @@ use crate::event::{self, Event, Kind};
 use crate::goal::{
     Duty, Forwarding, Goal, ReplicaGoal, Workload, attach_timeout, attempt_goal, copies_on, replica_goal,
 };
-use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, ServiceName};
+use crate::id::Generation;
+use crate::id::DesiredStateVersion;
+use crate::id::NodeId;
+use crate::id::ReplicaId;
+use crate::id::ServiceName;
 use crate::inventory::{Inventory, Restart};
 use crate::plan::cause::Explain;
 use crate::plan::outage::Outages;
@@ -65,7 +69,7 @@ pub struct Leader {
     secrets_there: BTreeSet<SecretName>,
     /// The volume records at that time.
     volumes_there: BTreeMap<VolumeName, VolumeRecord>,
-    sent: BTreeMap<NodeId, (GoalNumber, Generation)>,
+    sent: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
     /// The secrets that each node was last sent, by their versions: a goal may be the same but for what they say.
     secrets_sent: BTreeMap<NodeId, BTreeMap<SecretName, u32>>,
     /// Each node was heard, or had the time to be. It stays so: a node that joins later has no replicas yet.
@@ -290,7 +294,7 @@ impl Leader {
         &self.goals
     }
 
-    pub fn sent(&self) -> &BTreeMap<NodeId, (GoalNumber, Generation)> {
+    pub fn sent(&self) -> &BTreeMap<NodeId, (DesiredStateVersion, Generation)> {
         &self.sent
     }
 
@@ -378,7 +382,7 @@ impl Leader {
         }
         for (node, mut goal, secrets) in changed {
             self.goals_sent += 1;
-            goal.number = GoalNumber { term: self.term, count: self.goals_sent };
+            goal.number = DesiredStateVersion { term: self.term, count: self.goals_sent };
             goal.generation = self.state.generation;
             goal.tables.number = goal.number;
             goal.tables.generation = goal.generation;

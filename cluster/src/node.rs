@@ -19,7 +19,11 @@ use std::time::Duration;
 
 use crate::certificate::KeyName;
 use crate::goal::{Duty, Goal, ReplicaGoal, Workload};
-use crate::id::{Generation, GoalNumber, ReplicaId, Revision, ServiceName};
+use crate::id::Generation;
+use crate::id::DesiredStateVersion;
+use crate::id::ReplicaId;
+use crate::id::Revision;
+use crate::id::ServiceName;
 use crate::inventory::REPORT_INTERVAL;
 pub use crate::replica::Purpose;
 use crate::replica::{Cause, Phase, Pulled, Pulling, ReplicaReport, RunState, Saw, Usage};
@@ -110,7 +114,7 @@ pub enum Finished {
     Stopped,
     Removed,
     Applied {
-        number: GoalNumber,
+        number: DesiredStateVersion,
         generation: Generation,
     },
     /// Done, failed or not begun.
@@ -195,7 +199,7 @@ pub struct Reconciler {
     applying: Option<ActionId>,
     /// The last ones could not be applied; not before this are tables tried again.
     apply_after: Option<Timestamp>,
-    applied: (GoalNumber, Generation),
+    applied: (DesiredStateVersion, Generation),
     /// The addresses of this node's containers in the goal's tables.
     told: BTreeMap<ReplicaId, SocketAddr>,
     /// Where the tables in use, and those being applied, differ from what the leader made: see [`Rerouted`].
@@ -406,7 +410,7 @@ impl Reconciler {
 
     /// What it says about its replicas, and the tables that are in use: none before a predecessor chooses by its own no
     /// more, or a replica that has left the tables would be stopped under a request that it is just given.
-    pub fn observed(&self) -> (BTreeMap<ReplicaId, Arc<ReplicaReport>>, (GoalNumber, Generation)) {
+    pub fn observed(&self) -> (BTreeMap<ReplicaId, Arc<ReplicaReport>>, (DesiredStateVersion, Generation)) {
         let report = |(id, replica): (&ReplicaId, &Replica)| {
             (*id, Arc::new(ReplicaReport { runs: self.runs.of(*id), ..replica.report() }))
         };
@@ -758,7 +762,7 @@ mod tests {
     use crate::spec::{Check, HostAccess, SecretsAs, Volume, VolumeSource};
 
     fn goal(count: u64) -> Goal {
-        let number = GoalNumber { term: 1, count };
+        let number = DesiredStateVersion { term: 1, count };
         let tables = Tables { number, ..Tables::default() };
         Goal { number, generation: Generation(count), tables, ..Goal::default() }
     }
@@ -795,7 +799,7 @@ mod tests {
         Condition::Unreadable { container: "0123456789ab".to_owned(), reason: "no".to_owned() }
     }
 
-    fn next_tables(node: &mut Reconciler) -> Option<(ActionId, GoalNumber)> {
+    fn next_tables(node: &mut Reconciler) -> Option<(ActionId, DesiredStateVersion)> {
         let Action { id, task } = node.poll_action()?;
         let Task::Apply { tables, .. } = task else { panic!("{task:?}") };
         Some((id, tables.number))
@@ -1031,7 +1035,7 @@ mod tests {
         let failed = || Finished::Failed(Cause::Refused { reason: "the agent failed at it".to_owned() });
         node.handle_finished(id, failed(), start);
         assert!(next_tables(&mut node).is_none(), "it would be tried without a pause");
-        assert_eq!(node.observed().1.0, GoalNumber::default(), "they are not acknowledged");
+        assert_eq!(node.observed().1.0, DesiredStateVersion::default(), "they are not acknowledged");
 
         let (again, _why) = node.poll_timeout().unwrap();
         assert_eq!(again, start + APPLY_PAUSE);

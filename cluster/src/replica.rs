@@ -10,7 +10,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Generation, GoalNumber, ReplicaId, Revision, ServiceName};
+use crate::id::Generation;
+use crate::id::DesiredStateVersion;
+use crate::id::ReplicaId;
+use crate::id::Revision;
+use crate::id::ServiceName;
 use crate::module_memory::ModuleMemoryUse;
 use crate::outbox::Forwarded;
 use crate::port_traffic::PortsTraffic;
@@ -32,7 +36,7 @@ pub struct Observed {
     /// Shared by the reports in which they are the same.
     pub replicas: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
     /// The newest goal whose tables every part of the data plane uses, and its generation.
-    pub acknowledged: (GoalNumber, Generation),
+    pub acknowledged: (DesiredStateVersion, Generation),
     pub traffic: Traffic,
     pub facts: Facts,
     #[serde(default, skip_serializing_if = "VolumeReport::is_empty")]

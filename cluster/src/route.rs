@@ -14,7 +14,12 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use crate::certificate::Challenge;
-use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, Revision, ServiceName};
+use crate::id::Generation;
+use crate::id::DesiredStateVersion;
+use crate::id::NodeId;
+use crate::id::ReplicaId;
+use crate::id::Revision;
+use crate::id::ServiceName;
 use crate::resource::Memory;
 use crate::secret::SecretName;
 use crate::spec::edge::HeaderRules;
@@ -24,7 +29,7 @@ use crate::xdp::XdpMode;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tables {
     /// The goal this came with: what a node acknowledges.
-    pub number: GoalNumber,
+    pub number: DesiredStateVersion,
     pub generation: Generation,
     /// Each route belongs to one service; [`plan::route`](mod@crate::plan::route) says to which.
     pub routes: BTreeMap<RouteKey, ServiceName>,

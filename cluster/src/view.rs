@@ -5,7 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, Revision, ServiceName};
+use crate::id::Generation;
+use crate::id::DesiredStateVersion;
+use crate::id::NodeId;
+use crate::id::ReplicaId;
+use crate::id::Revision;
+use crate::id::ServiceName;
 use crate::inventory::{Inventory, LATE_AFTER, REPORTS_WITHIN};
 use crate::port_traffic::PortTraffic;
 use crate::replica::Observed;
@@ -19,7 +24,7 @@ pub struct View<'a> {
     pub state: &'a State,
     pub inventory: &'a Inventory,
     /// The goal last sent to each node, and the generation it came from.
-    pub sent: &'a BTreeMap<NodeId, (GoalNumber, Generation)>,
+    pub sent: &'a BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
     /// Each service's traffic in the last minute.
     pub recent: &'a BTreeMap<ServiceName, Window>,
     pub now: Timestamp,

@@ -3,7 +3,9 @@
 
 use std::fmt::Write as _;
 
-pub use orca_cluster::spec::compose::{Fate, Key, Section};
+pub use orca_cluster::spec::compose::KeySupport;
+pub use orca_cluster::spec::compose::Key;
+pub use orca_cluster::spec::compose::Section;
 
 /// The tables of docs/compose.md.
 pub fn document() -> String {
@@ -33,11 +35,11 @@ pub fn document() -> String {
         }
         for (Key { fate, ours, remark, .. }, names) in rows {
             let verdict = match fate {
-                Fate::Same => "same",
-                Fate::Renamed => "renamed",
-                Fate::Differs => "differs",
-                Fate::Needless => "not needed",
-                Fate::Absent => "unsupported",
+                KeySupport::Same => "same",
+                KeySupport::Renamed => "renamed",
+                KeySupport::Differs => "differs",
+                KeySupport::Needless => "not needed",
+                KeySupport::Absent => "unsupported",
             };
             let ours = if ours.is_empty() { "–".to_owned() } else { format!("`{ours}`") };
             let remark = remark.replace('|', "\\|");

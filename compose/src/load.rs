@@ -6,7 +6,10 @@ use std::collections::BTreeMap;
 use orca_cluster::spec::toml::{Kind, SourceFile};
 
 use crate::merge::{merge, normalise, without_resets};
-use crate::problem::{At, Fault, Read, printable};
+use crate::problem::SourceSpan;
+use crate::problem::ImportError;
+use crate::problem::LoadedFile;
+use crate::problem::printable;
 use crate::variables::{Variables, assignments};
 use crate::yaml::{self, Entry, Node, Text, Value};
 use crate::{Files, plain};
@@ -17,7 +20,7 @@ const EXTENSIONS_MAX: usize = 16;
 
 pub struct Loader<'a> {
     pub files: &'a dyn Files,
-    pub read: Vec<Read>,
+    pub read: Vec<LoadedFile>,
     pub variables: Variables<'a>,
     /// Files that others refer to, as they were read.
     others: BTreeMap<String, Node>,
@@ -30,11 +33,11 @@ impl<'a> Loader<'a> {
     }
 
     /// The project that these files say together; the later ones win.
-    pub fn project(&mut self, sources: Vec<SourceFile>) -> Result<Node, Fault> {
+    pub fn project(&mut self, sources: Vec<SourceFile>) -> Result<Node, ImportError> {
         if self.files.kind(".env") == crate::PathKind::File {
-            self.env_file(".env", At::default())?;
+            self.env_file(".env", SourceSpan::default())?;
         }
-        let mut project = Node::new(At::default(), Value::Map(Vec::new()));
+        let mut project = Node::new(SourceSpan::default(), Value::Map(Vec::new()));
         for source in sources {
             let root = self.file(source, "")?;
             project = merge(project, root, "");
@@ -44,7 +47,7 @@ impl<'a> Loader<'a> {
     }
 
     /// Adds the variables of a file; those that are known win.
-    fn env_file(&mut self, path: &str, at: At) -> Result<(), Fault> {
+    fn env_file(&mut self, path: &str, at: SourceSpan) -> Result<(), ImportError> {
         let source = self.files.read(path).map_err(|why| unreadable(path, &why, at))?;
         match assignments(&source.text, self.variables.outer) {
             Ok(pairs) => {
@@ -55,19 +58,19 @@ impl<'a> Loader<'a> {
             }
             Err((line, hint)) => {
                 let start = source.text.split_inclusive('\n').take(line - 1).map(str::len).sum();
-                let at = At { file: self.keep(source, ""), start, end: start };
-                Err(Fault::new(at, Kind::Syntax, "this line is not a variable assignment", Some(hint)))
+                let at = SourceSpan { file: self.keep(source, ""), start, end: start };
+                Err(ImportError::new(at, Kind::Syntax, "this line is not a variable assignment", Some(hint)))
             }
         }
     }
 
     fn keep(&mut self, source: SourceFile, directory: &str) -> usize {
-        self.read.push(Read { source, directory: directory.to_owned() });
+        self.read.push(LoadedFile { source, directory: directory.to_owned() });
         self.read.len() - 1
     }
 
     /// A file with everything that it refers to.
-    fn file(&mut self, source: SourceFile, directory: &str) -> Result<Node, Fault> {
+    fn file(&mut self, source: SourceFile, directory: &str) -> Result<Node, ImportError> {
         let root = self.parsed(source, directory)?;
         let mut whole = Node::new(root.at, Value::Map(Vec::new()));
         if let Some(include) = root.get("include") {
@@ -86,7 +89,7 @@ impl<'a> Loader<'a> {
         };
         let mut extended = BTreeMap::new();
         for name in names {
-            let service = self.extended(&root, &name, At::default(), 0)?;
+            let service = self.extended(&root, &name, SourceSpan::default(), 0)?;
             extended.insert(name, service);
         }
         let mut root = root;
@@ -105,27 +108,27 @@ impl<'a> Loader<'a> {
     }
 
     /// Its text as a tree, with variables filled in and services in the form in which they can be merged.
-    fn parsed(&mut self, source: SourceFile, directory: &str) -> Result<Node, Fault> {
+    fn parsed(&mut self, source: SourceFile, directory: &str) -> Result<Node, ImportError> {
         let text = plain(source.text);
         let file = self.keep(SourceFile { text, ..source }, directory);
         if self.read.len() > FILES_MAX {
             let message = format!("this project has more than {FILES_MAX} files");
-            return Err(Fault::new(
-                At { file, ..At::default() },
+            return Err(ImportError::new(
+                SourceSpan { file, ..SourceSpan::default() },
                 Kind::Size,
                 message,
                 Some("check whether a file includes itself"),
             ));
         }
         let documents = yaml::parse(&self.read[file].source.text, file)?;
-        let mut root = Node::new(At { file, ..At::default() }, Value::Map(Vec::new()));
+        let mut root = Node::new(SourceSpan { file, ..SourceSpan::default() }, Value::Map(Vec::new()));
         for mut document in documents {
             match document.value {
                 Value::Null => continue,
                 Value::Map(_) => {}
                 Value::Text(_) | Value::List(_) => {
                     let message = format!("expected a mapping with `services`, not {}", document.kind());
-                    return Err(Fault::new(
+                    return Err(ImportError::new(
                         document.at,
                         Kind::Type,
                         message,
@@ -147,7 +150,7 @@ impl<'a> Loader<'a> {
         Ok(root)
     }
 
-    fn included(&mut self, item: &Node, directory: &str) -> Result<Node, Fault> {
+    fn included(&mut self, item: &Node, directory: &str) -> Result<Node, ImportError> {
         let texts = |node: &Node| -> Vec<String> {
             match &node.value {
                 Value::List(items) => items.iter().filter_map(Node::text).map(Text::flat).collect(),
@@ -159,7 +162,7 @@ impl<'a> Loader<'a> {
                 let known = ["path", "project_directory", "env_file"];
                 if let Some(entry) = entries.iter().find(|entry| !known.contains(&entry.key.as_str())) {
                     let message = format!("`{}` is not a key of `include`", printable(&entry.key));
-                    return Err(Fault::new(entry.key_at, Kind::UnknownKey, message, None));
+                    return Err(ImportError::new(entry.key_at, Kind::UnknownKey, message, None));
                 }
                 let own = item.get("project_directory").and_then(Node::text).map(Text::flat);
                 let of = |key| item.get(key).map(&texts).unwrap_or_default();
@@ -168,7 +171,7 @@ impl<'a> Loader<'a> {
             _ => (texts(item), Vec::new(), None),
         };
         if paths.is_empty() {
-            return Err(Fault::new(
+            return Err(ImportError::new(
                 item.at,
                 Kind::Missing,
                 "this `include` entry specifies no file",
@@ -193,15 +196,15 @@ impl<'a> Loader<'a> {
     }
 
     /// A service on top of the one that it extends.
-    fn extended(&mut self, root: &Node, name: &str, from: At, depth: usize) -> Result<Node, Fault> {
+    fn extended(&mut self, root: &Node, name: &str, from: SourceSpan, depth: usize) -> Result<Node, ImportError> {
         let Some(service) = root.get("services").and_then(|services| services.get(name)) else {
             let message = format!("there is no service `{}` to extend", printable(name));
-            return Err(Fault::new(from, Kind::Missing, message, None));
+            return Err(ImportError::new(from, Kind::Missing, message, None));
         };
         let Some(extends) = service.get("extends") else { return Ok(service.clone()) };
         if depth > EXTENSIONS_MAX {
             let message = format!("`{}` extends itself, or its `extends` chain is too long", printable(name));
-            return Err(Fault::new(extends.at, Kind::Conflict, message, None));
+            return Err(ImportError::new(extends.at, Kind::Conflict, message, None));
         }
         let word = |key: &str| extends.get(key).and_then(Node::text).map(Text::flat);
         let (target, file) = match &extends.value {
@@ -233,8 +236,8 @@ impl<'a> Loader<'a> {
     }
 }
 
-fn unreadable(path: &str, why: &str, at: At) -> Fault {
-    Fault::new(at, Kind::Missing, format!("{} cannot be read: {why}", printable(path)), None)
+fn unreadable(path: &str, why: &str, at: SourceSpan) -> ImportError {
+    ImportError::new(at, Kind::Missing, format!("{} cannot be read: {why}", printable(path)), None)
 }
 
 /// A path that is written in a file of this directory, seen from the project's.

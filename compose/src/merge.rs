@@ -1,6 +1,6 @@
 //! Compose's merge rules for override files and `extends`.
 
-use crate::problem::At;
+use crate::problem::SourceSpan;
 use crate::yaml::{Entry, Node, Tag, Text, Value};
 
 /// Lists of services that are written as mappings, too: brought into that one form, they merge by name.
@@ -70,7 +70,7 @@ pub fn merge(base: Node, over: Node, key: &str) -> Node {
                 match entries.iter().position(|own| own.key == entry.key) {
                     Some(at) => {
                         let own = &mut entries[at];
-                        let before = std::mem::replace(&mut own.node, Node::new(At::default(), Value::Null));
+                        let before = std::mem::replace(&mut own.node, Node::new(SourceSpan::default(), Value::Null));
                         own.key_at = entry.key_at;
                         own.node = merge(before, entry.node, &entry.key);
                     }

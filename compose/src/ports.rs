@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use orca_cluster::spec::toml::Kind;
 
 use crate::keys::Section;
-use crate::problem::{At, printable};
+use crate::problem::SourceSpan;
+use crate::problem::printable;
 use crate::reader::{Fields, Report, Weight};
 use crate::write::{Item, Table};
 use crate::yaml::{Node, Value};
@@ -15,8 +16,8 @@ use crate::yaml::{Node, Value};
 const RANGE_MAX: u16 = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Published {
-    at: At,
+struct PublishedPort {
+    at: SourceSpan,
     address: Option<String>,
     host: Option<u16>,
     container: u16,
@@ -84,7 +85,7 @@ enum Role {
     Local,
 }
 
-impl Published {
+impl PublishedPort {
     fn is_http(&self, known: Option<(u16, bool)>) -> bool {
         self.is_http.unwrap_or_else(|| match known {
             Some((known, is_http)) if known == self.container => is_http,
@@ -116,7 +117,7 @@ fn image_port(image: &str) -> Option<(u16, bool)> {
 }
 
 /// What decides about the ports of a service, besides its `ports`.
-pub struct Around<'a> {
+pub struct PortContext<'a> {
     /// Its name in the cluster.
     pub name: &'a str,
     pub image: &'a str,
@@ -130,7 +131,7 @@ pub struct Around<'a> {
 }
 
 /// Writes `port`, `domain` and `expose`, and returns the port.
-pub fn convert(fields: &mut Fields<'_>, around: &Around<'_>, table: &mut Table, report: &mut Report) -> Option<u16> {
+pub fn convert(fields: &mut Fields<'_>, around: &PortContext<'_>, table: &mut Table, report: &mut Report) -> Option<u16> {
     let key = fields.key("ports");
     let published = fields.take("ports").map(|entry| read(&entry.node, &key, report)).unwrap_or_default();
     let inner = inner(fields, report);
@@ -151,7 +152,7 @@ pub fn convert(fields: &mut Fields<'_>, around: &Around<'_>, table: &mut Table, 
             Role::Exposed => exposed.push(port),
         }
     }
-    let first = |ports: &[&Published]| ports.iter().find(|port| !port.is_udp).map(|port| port.container);
+    let first = |ports: &[&PublishedPort]| ports.iter().find(|port| !port.is_udp).map(|port| port.container);
     let web_port = web.first().map(|port| port.container);
     // Where the service is called is known best by those who call it.
     let port = web_port
@@ -167,7 +168,7 @@ pub fn convert(fields: &mut Fields<'_>, around: &Around<'_>, table: &mut Table, 
                 "other services connect to port {called}, but only `port` ({port}) is reachable \
                      from other nodes: keep them on one node with `[service.placement]`"
             );
-            report.note(Weight::ToDo, &key, At::default(), text);
+            report.note(Weight::ToDo, &key, SourceSpan::default(), text);
         }
     }
     match (&around.domains[..], web.first()) {
@@ -204,7 +205,7 @@ pub fn convert(fields: &mut Fields<'_>, around: &Around<'_>, table: &mut Table, 
     let mut entries = Vec::new();
     for port in exposed {
         let transport = if port.is_udp { "udp" } else { "tcp" };
-        let Published { host, container, .. } = port;
+        let PublishedPort { host, container, .. } = port;
         entries.push(match host {
             Some(host) if host != container => format!("{host}:{container}/{transport}"),
             _ => format!("{container}/{transport}"),
@@ -249,12 +250,12 @@ fn inner(fields: &mut Fields<'_>, report: &mut Report) -> Vec<u16> {
     ports
 }
 
-fn not_a_port(text: &str, at: At, report: &mut Report) {
+fn not_a_port(text: &str, at: SourceSpan, report: &mut Report) {
     let message = format!("`{}` is not a port", printable(text));
     report.fault(at, Kind::Value, message, Some("for example \"8080:80\" or \"5353:53/udp\""));
 }
 
-fn read(node: &Node, key: &str, report: &mut Report) -> Vec<Published> {
+fn read(node: &Node, key: &str, report: &mut Report) -> Vec<PublishedPort> {
     let Value::List(items) = &node.value else {
         report.expected(node, "a list of ports");
         return Vec::new();
@@ -276,7 +277,7 @@ fn read(node: &Node, key: &str, report: &mut Report) -> Vec<Published> {
     ports
 }
 
-fn long(item: &Node, key: &str, report: &mut Report) -> Vec<Published> {
+fn long(item: &Node, key: &str, report: &mut Report) -> Vec<PublishedPort> {
     let mut fields = Fields::of(item, Section::Port, key, report);
     let target = fields.parse("target", report, "a port", range);
     let published = fields.parse("published", report, "a port", range);
@@ -290,7 +291,7 @@ fn long(item: &Node, key: &str, report: &mut Report) -> Vec<Published> {
         }
         return Vec::new();
     };
-    let ports = pair(published, target).map(|(host, container)| Published {
+    let ports = pair(published, target).map(|(host, container)| PublishedPort {
         at: item.at,
         address: address.clone(),
         host,
@@ -302,7 +303,7 @@ fn long(item: &Node, key: &str, report: &mut Report) -> Vec<Published> {
 }
 
 /// `[ADDRESS:][HOST:]CONTAINER[/PROTOCOL]`, with ranges.
-fn short(text: &str, at: At) -> Option<Vec<Published>> {
+fn short(text: &str, at: SourceSpan) -> Option<Vec<PublishedPort>> {
     let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let is_udp = match protocol.to_ascii_lowercase().as_str() {
         "tcp" => false,
@@ -316,7 +317,7 @@ fn short(text: &str, at: At) -> Option<Vec<Published>> {
         host => Some(range(host)?),
     };
     let address = Some(address.trim_matches(['[', ']']).to_owned()).filter(|address| !address.is_empty());
-    let ports = pair(host, range(container)?).map(|(host, container)| Published {
+    let ports = pair(host, range(container)?).map(|(host, container)| PublishedPort {
         at,
         address: address.clone(),
         host,
@@ -375,7 +376,7 @@ mod tests {
     #[test]
     fn every_short_form_is_read() {
         let read = |text: &str| {
-            let ports = short(text, At::default())?;
+            let ports = short(text, SourceSpan::default())?;
             Some(ports.into_iter().map(|port| (port.address, port.host, port.container)).collect::<Vec<_>>())
         };
         assert_eq!(read("80"), Some(vec![(None, None, 80)]));

@@ -4,7 +4,7 @@ use orca_cluster::spec::toml::{Kind, Problem, SourceFile};
 
 /// A place in one of the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct At {
+pub struct SourceSpan {
     /// Its number among the files that were read.
     pub file: usize,
     pub start: usize,
@@ -12,22 +12,22 @@ pub struct At {
 }
 
 #[derive(Debug, Clone)]
-pub struct Fault {
-    pub at: At,
+pub struct ImportError {
+    pub at: SourceSpan,
     pub kind: Kind,
     pub message: String,
     pub hint: Option<String>,
 }
 
-impl Fault {
-    pub fn new(at: At, kind: Kind, message: impl Into<String>, hint: Option<&str>) -> Fault {
-        Fault { at, kind, message: message.into(), hint: hint.map(str::to_owned) }
+impl ImportError {
+    pub fn new(at: SourceSpan, kind: Kind, message: impl Into<String>, hint: Option<&str>) -> ImportError {
+        ImportError { at, kind, message: message.into(), hint: hint.map(str::to_owned) }
     }
 }
 
 /// A file that was read.
 #[derive(Debug, Clone)]
-pub struct Read {
+pub struct LoadedFile {
     pub source: SourceFile,
     /// Where its relative paths begin, seen from the project's directory: empty, or with a slash at the end.
     pub directory: String,
@@ -37,8 +37,8 @@ pub fn line(text: &str, at: usize) -> usize {
     text.as_bytes()[..at.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1
 }
 
-pub fn problem(files: &[Read], fault: Fault) -> Problem {
-    let Fault { at, kind, message, hint } = fault;
+pub fn problem(files: &[LoadedFile], fault: ImportError) -> Problem {
+    let ImportError { at, kind, message, hint } = fault;
     let (name, text) = match files.get(at.file) {
         Some(read) => (read.source.name.clone(), read.source.text.as_str()),
         None => (String::new(), ""),

@@ -7,7 +7,11 @@ use orca_cluster::spec::toml::{Kind, Problem};
 use crate::keys::Section;
 use crate::load::Loader;
 use crate::ports::{called, is_web};
-use crate::problem::{At, Fault, line, printable, problem};
+use crate::problem::SourceSpan;
+use crate::problem::ImportError;
+use crate::problem::line;
+use crate::problem::printable;
+use crate::problem::problem;
 use crate::reader::{Fields, Report, Weight};
 use crate::secret::{Secrets, can_stay_a_file};
 use crate::service::{Converter, Variable};
@@ -55,7 +59,7 @@ fn convert(
     root: &Node,
     variables: &Variables<'_>,
     files: &dyn Files,
-    read: &[crate::problem::Read],
+    read: &[crate::problem::LoadedFile],
     profiles: &[String],
     default_name: &str,
     report: &mut Report,
@@ -189,7 +193,7 @@ fn networks(top: &mut Fields<'_>, report: &mut Report) {
 fn services<'a>(top: &mut Fields<'a>, profiles: &[String], report: &mut Report) -> Vec<&'a Entry> {
     let Some(entry) = top.take("services") else {
         let hint = "check that this is a Compose file";
-        report.fault(At::default(), Kind::Missing, "there are no `services` in this file", Some(hint));
+        report.fault(SourceSpan::default(), Kind::Missing, "there are no `services` in this file", Some(hint));
         return Vec::new();
     };
     let Some(services) = entry.node.map() else {
@@ -249,7 +253,7 @@ fn environment(
     name: &str,
     variables: &Variables<'_>,
     files: &dyn Files,
-    read: &[crate::problem::Read],
+    read: &[crate::problem::LoadedFile],
     report: &mut Report,
 ) -> BTreeMap<String, Variable> {
     let mut all = BTreeMap::new();
@@ -273,7 +277,7 @@ fn environment(
             }
             Err((line, hint)) => {
                 let message = format!("line {line} of {} is not a variable assignment", printable(&path));
-                report.faults.push(Fault::new(item.at, Kind::Syntax, message, Some(hint)));
+                report.faults.push(ImportError::new(item.at, Kind::Syntax, message, Some(hint)));
             }
         }
     }

@@ -2,8 +2,11 @@
 
 use orca_cluster::spec::toml::{Kind, suggestion};
 
-use crate::keys::{Fate, Section};
-use crate::problem::{At, Fault, printable};
+use crate::keys::KeySupport;
+use crate::keys::Section;
+use crate::problem::SourceSpan;
+use crate::problem::ImportError;
+use crate::problem::printable;
 use crate::yaml::{Entry, Node, Text, Value};
 
 /// How much a note matters.
@@ -19,31 +22,31 @@ pub enum Weight {
 }
 
 #[derive(Debug, Clone)]
-pub struct Remark {
+pub struct PendingNote {
     pub weight: Weight,
     /// The key as a path: `services.web.ports`.
     pub key: String,
-    pub at: At,
+    pub at: SourceSpan,
     pub text: String,
 }
 
 /// The notes and errors collected during an import.
 #[derive(Debug, Default)]
 pub struct Report {
-    pub remarks: Vec<Remark>,
-    pub faults: Vec<Fault>,
+    pub remarks: Vec<PendingNote>,
+    pub faults: Vec<ImportError>,
 }
 
 impl Report {
-    pub fn note(&mut self, weight: Weight, key: &str, at: At, text: impl Into<String>) {
+    pub fn note(&mut self, weight: Weight, key: &str, at: SourceSpan, text: impl Into<String>) {
         let text = text.into();
         if !self.remarks.iter().any(|other| other.key == key && other.text == text) {
-            self.remarks.push(Remark { weight, key: key.to_owned(), at, text });
+            self.remarks.push(PendingNote { weight, key: key.to_owned(), at, text });
         }
     }
 
-    pub fn fault(&mut self, at: At, kind: Kind, message: impl Into<String>, hint: Option<&str>) {
-        self.faults.push(Fault::new(at, kind, message, hint));
+    pub fn fault(&mut self, at: SourceSpan, kind: Kind, message: impl Into<String>, hint: Option<&str>) {
+        self.faults.push(ImportError::new(at, kind, message, hint));
     }
 
     /// A value of the wrong type.
@@ -134,7 +137,7 @@ impl<'a> Fields<'a> {
     }
 
     /// A list of texts, or a single one.
-    pub fn texts(&mut self, name: &str, report: &mut Report) -> Vec<(&'a Text, At)> {
+    pub fn texts(&mut self, name: &str, report: &mut Report) -> Vec<(&'a Text, SourceSpan)> {
         let Some(entry) = self.take(name) else { return Vec::new() };
         let items = match &entry.node.value {
             Value::List(items) => items.as_slice(),
@@ -170,8 +173,8 @@ impl<'a> Fields<'a> {
                 continue;
             }
             let weight = match key.fate {
-                Fate::Needless => Weight::NotNeeded,
-                Fate::Same | Fate::Renamed | Fate::Differs | Fate::Absent => Weight::ToDo,
+                KeySupport::Needless => Weight::NotNeeded,
+                KeySupport::Same | KeySupport::Renamed | KeySupport::Differs | KeySupport::Absent => Weight::ToDo,
             };
             report.note(weight, &self.key(name), *key_at, key.remark);
         }

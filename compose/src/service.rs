@@ -13,7 +13,8 @@ use crate::keys::Section;
 use crate::label;
 use crate::load::{join, written};
 use crate::ports;
-use crate::problem::{At, printable};
+use crate::problem::SourceSpan;
+use crate::problem::printable;
 use crate::reader::{Fields, Report, Weight};
 use crate::secret::{Secrets, can_stay_a_file};
 use crate::variables::assignments;
@@ -50,7 +51,7 @@ pub struct Converter<'a> {
 }
 
 impl Converter<'_> {
-    pub fn service(&mut self, name: &str, at: At, node: &Node) -> Option<Table> {
+    pub fn service(&mut self, name: &str, at: SourceSpan, node: &Node) -> Option<Table> {
         let path = format!("services.{name}");
         let mut fields = Fields::of(node, Section::Service, &path, self.report);
         let is_job = self.jobs.contains(name);
@@ -68,7 +69,7 @@ impl Converter<'_> {
         let _ = fields.take("profiles"); // Decided already.
         let image = self.image(&mut fields, name, at, &mut table)?;
         let mut deploy = Table::default();
-        let around = ports::Around {
+        let around = ports::PortContext {
             name: &ours,
             image: &image,
             called_at: self.called.get(name).copied(),
@@ -121,7 +122,7 @@ impl Converter<'_> {
         self.environments.values().any(|environment| environment.values().any(names))
     }
 
-    fn image(&mut self, fields: &mut Fields<'_>, name: &str, at: At, table: &mut Table) -> Option<String> {
+    fn image(&mut self, fields: &mut Fields<'_>, name: &str, at: SourceSpan, table: &mut Table) -> Option<String> {
         let image = fields.word("image", self.report);
         let build = fields.take("build");
         if let Some(entry) = build {

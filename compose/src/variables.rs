@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use orca_cluster::spec::toml::Kind;
 
-use crate::problem::{At, Fault, printable};
+use crate::problem::SourceSpan;
+use crate::problem::ImportError;
+use crate::problem::printable;
 use crate::secret::is_secret;
 use crate::yaml::{Node, Part, Text, Value};
 
@@ -19,7 +21,7 @@ pub struct Variables<'a> {
     pub outer: &'a dyn Fn(&str) -> Option<String>,
     pub files: BTreeMap<String, String>,
     /// Not set, and used without a default.
-    pub missing: Vec<(String, At)>,
+    pub missing: Vec<(String, SourceSpan)>,
     pub expanded_bytes: usize,
 }
 
@@ -29,7 +31,7 @@ impl Variables<'_> {
     }
 
     /// Replaces the references in all values below this node.
-    pub fn fill(&mut self, node: &mut Node) -> Result<(), Fault> {
+    pub fn fill(&mut self, node: &mut Node) -> Result<(), ImportError> {
         let at = node.at;
         match &mut node.value {
             Value::Null => Ok(()),
@@ -45,13 +47,13 @@ impl Variables<'_> {
         }
     }
 
-    fn parts(&mut self, text: &str, at: At, depth: usize) -> Result<Vec<Part>, Fault> {
+    fn parts(&mut self, text: &str, at: SourceSpan, depth: usize) -> Result<Vec<Part>, ImportError> {
         let wrong = |what: &str| {
             let message = format!("`{}` is not a valid variable reference", printable(what));
-            Fault::new(at, Kind::Value, message, Some("write `${NAME}`, or `$$` for a literal `$`"))
+            ImportError::new(at, Kind::Value, message, Some("write `${NAME}`, or `$$` for a literal `$`"))
         };
         if depth > NESTING_MAX {
-            return Err(Fault::new(at, Kind::Size, "variable references are nested too deeply", None));
+            return Err(ImportError::new(at, Kind::Size, "variable references are nested too deeply", None));
         }
         let mut parts = Vec::new();
         let mut literal = String::new();
@@ -91,13 +93,13 @@ impl Variables<'_> {
         };
         self.expanded_bytes += parts.iter().map(bytes).sum::<usize>();
         if self.expanded_bytes > EXPANDED_BYTES_MAX {
-            return Err(Fault::new(at, Kind::Size, "this file is too large after variable substitution", None));
+            return Err(ImportError::new(at, Kind::Size, "this file is too large after variable substitution", None));
         }
         Ok(parts)
     }
 
     /// What a reference with this operator stands for; nothing if there is no such operator.
-    fn refer(&mut self, name: &str, operator: &str, at: At, depth: usize) -> Result<Option<Vec<Part>>, Fault> {
+    fn refer(&mut self, name: &str, operator: &str, at: SourceSpan, depth: usize) -> Result<Option<Vec<Part>>, ImportError> {
         let set = self.get(name);
         let of = |value| vec![Part::Variable { name: name.to_owned(), value }];
         // With a colon, an empty value is as good as none.
@@ -130,7 +132,7 @@ impl Variables<'_> {
                     why => format!(": {}", printable(why)),
                 };
                 let message = format!("the variable `{name}` is not set{why}");
-                return Err(Fault::new(at, Kind::Missing, message, Some("set it in `.env`, or in your shell")));
+                return Err(ImportError::new(at, Kind::Missing, message, Some("set it in `.env`, or in your shell")));
             }
             (Some(_), _) => return Ok(None),
         };
@@ -212,7 +214,7 @@ pub fn assignments(
             }
         };
         // A reference that is none is text in this place.
-        let value = match variables.parts(&value, At::default(), 0) {
+        let value = match variables.parts(&value, SourceSpan::default(), 0) {
             Ok(parts) => Text { parts }.flat(),
             Err(_) => value,
         };
@@ -263,7 +265,7 @@ mod tests {
             _ => None,
         };
         let mut variables = Variables { outer: &set, files: BTreeMap::new(), missing: Vec::new(), expanded_bytes: 0 };
-        let mut node = Node::new(At::default(), Value::Text(Text::literal(text)));
+        let mut node = Node::new(SourceSpan::default(), Value::Text(Text::literal(text)));
         variables.fill(&mut node).map_err(|fault| fault.message)?;
         Ok(node.text().unwrap().flat())
     }

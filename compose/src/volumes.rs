@@ -6,7 +6,9 @@ use orca_cluster::spec::toml::Kind;
 
 use crate::keys::Section;
 use crate::load::{join, written};
-use crate::problem::{At, Read, printable};
+use crate::problem::SourceSpan;
+use crate::problem::LoadedFile;
+use crate::problem::printable;
 use crate::reader::{Fields, Report, Weight};
 use crate::secret::Secrets;
 use crate::units::bytes;
@@ -38,7 +40,7 @@ pub enum Source {
 /// What all services mount from.
 pub struct Mounts<'a> {
     pub files: &'a dyn Files,
-    pub read: &'a [Read],
+    pub read: &'a [LoadedFile],
     pub project: String,
     pub volumes: BTreeMap<String, Storage>,
     pub configs: BTreeMap<String, Source>,
@@ -48,12 +50,12 @@ pub struct Mounts<'a> {
     /// The volumes that services use: today's and ours.
     pub used: BTreeMap<String, String>,
     /// What is declared and was not mounted yet, by its key in the file.
-    pub unused: BTreeMap<String, At>,
+    pub unused: BTreeMap<String, SourceSpan>,
 }
 
 /// One thing that is mounted.
 struct Mount {
-    at: At,
+    at: SourceSpan,
     kind: MountKind,
     target: String,
     read_only: bool,
@@ -64,7 +66,7 @@ struct Service<'a> {
     name: &'a str,
     /// Of its `volumes`, for notes.
     key: &'a str,
-    at: At,
+    at: SourceSpan,
     table: &'a mut Table,
     report: &'a mut Report,
 }
@@ -178,7 +180,7 @@ impl Mounts<'_> {
         }
     }
 
-    fn directory(&self, at: At) -> &str {
+    fn directory(&self, at: SourceSpan) -> &str {
         self.read.get(at.file).map_or("", |read| &read.directory)
     }
 
@@ -395,7 +397,7 @@ fn mode(text: &str) -> Option<String> {
 }
 
 /// `[SOURCE:]TARGET[:OPTIONS]`
-fn short(text: &str, at: At) -> Option<Mount> {
+fn short(text: &str, at: SourceSpan) -> Option<Mount> {
     let mut parts = text.splitn(3, ':');
     let first = parts.next()?;
     let (source, target) = match parts.next() {

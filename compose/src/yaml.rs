@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use orca_cluster::spec::toml::Kind;
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle};
 
-use crate::problem::{At, Fault};
+use crate::problem::SourceSpan;
+use crate::problem::ImportError;
 
 /// Most bytes of one file.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
@@ -18,7 +19,7 @@ const NODE_BYTES: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    pub at: At,
+    pub at: SourceSpan,
     pub value: Value,
     pub tag: Tag,
 }
@@ -34,7 +35,7 @@ pub enum Value {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub key: String,
-    pub key_at: At,
+    pub key_at: SourceSpan,
     pub node: Node,
 }
 
@@ -100,7 +101,7 @@ impl Text {
 }
 
 impl Node {
-    pub fn new(at: At, value: Value) -> Node {
+    pub fn new(at: SourceSpan, value: Value) -> Node {
         Node { at, value, tag: Tag::None }
     }
 
@@ -134,11 +135,11 @@ impl Node {
 }
 
 /// The documents of a file; most have one.
-pub fn parse(text: &str, file: usize) -> Result<Vec<Node>, Fault> {
-    let here = |start, end| At { file, start, end };
+pub fn parse(text: &str, file: usize) -> Result<Vec<Node>, ImportError> {
+    let here = |start, end| SourceSpan { file, start, end };
     if text.len() > FILE_BYTES_MAX {
         let message = format!("the file has {} bytes; the limit is {FILE_BYTES_MAX}", text.len());
-        return Err(Fault::new(here(0, 0), Kind::Size, message, Some("check that this is the right file")));
+        return Err(ImportError::new(here(0, 0), Kind::Size, message, Some("check that this is the right file")));
     }
     // The parser counts characters, everybody else bytes.
     let offsets: Vec<usize> = text.char_indices().map(|(at, _)| at).chain([text.len()]).collect();
@@ -153,7 +154,7 @@ pub fn parse(text: &str, file: usize) -> Result<Vec<Node>, Fault> {
                 return too_deep(here(at, at));
             }
             let (message, hint) = syntax(error.info(), &text[at..]);
-            Fault::new(here(at, at), Kind::Syntax, message, hint)
+            ImportError::new(here(at, at), Kind::Syntax, message, hint)
         })?;
         let at = here(offset(&span.start), offset(&span.end));
         tree.handle(event, at)?;
@@ -175,7 +176,7 @@ fn syntax(message: &str, rest: &str) -> (String, Option<&'static str>) {
 
 /// A list or mapping that is not closed yet.
 struct Open {
-    at: At,
+    at: SourceSpan,
     anchor: usize,
     tag: Tag,
     /// Bytes of the tree before it.
@@ -193,7 +194,7 @@ enum Inner {
         names: BTreeSet<String>,
         merged: Vec<Node>,
         /// One whose value comes next, and whether it was written without quotes.
-        key: Option<(String, At, bool)>,
+        key: Option<(String, SourceSpan, bool)>,
     },
 }
 
@@ -214,7 +215,7 @@ struct Tree {
 }
 
 impl Tree {
-    fn handle(&mut self, event: Event<'_>, at: At) -> Result<(), Fault> {
+    fn handle(&mut self, event: Event<'_>, at: SourceSpan) -> Result<(), ImportError> {
         let tag = |tag: &Option<std::borrow::Cow<'_, saphyr_parser::Tag>>| match tag.as_ref().map(|tag| &*tag.suffix) {
             Some("reset") => Tag::Reset,
             Some("override") => Tag::Override,
@@ -233,7 +234,7 @@ impl Tree {
             Event::Alias(id) => {
                 let Some(Anchored { node, bytes, height }) = self.anchors.get(&id) else {
                     let message = "this alias refers to a node that contains it";
-                    return Err(Fault::new(at, Kind::Value, message, Some("refer to another anchor")));
+                    return Err(ImportError::new(at, Kind::Value, message, Some("refer to another anchor")));
                 };
                 let (bytes, height, node) = (*bytes, *height, node.clone());
                 self.grow(bytes, at)?;
@@ -262,11 +263,11 @@ impl Tree {
         }
     }
 
-    fn grow(&mut self, bytes: usize, at: At) -> Result<(), Fault> {
+    fn grow(&mut self, bytes: usize, at: SourceSpan) -> Result<(), ImportError> {
         self.bytes += bytes;
         if self.bytes + self.copied > EXPANDED_BYTES_MAX {
             let message = "this file is too large after expanding its aliases (`*name`)";
-            return Err(Fault::new(
+            return Err(ImportError::new(
                 at,
                 Kind::Size,
                 message,
@@ -276,7 +277,7 @@ impl Tree {
         Ok(())
     }
 
-    fn begin(&mut self, at: At, anchor: usize, tag: Tag, inner: Inner) -> Result<(), Fault> {
+    fn begin(&mut self, at: SourceSpan, anchor: usize, tag: Tag, inner: Inner) -> Result<(), ImportError> {
         let before = self.bytes;
         self.grow(NODE_BYTES, at)?;
         if self.open.len() >= NESTING_MAX {
@@ -287,7 +288,7 @@ impl Tree {
     }
 
     /// Puts a complete node where it belongs.
-    fn finish(&mut self, node: Node, anchor: usize, bytes: usize, height: usize, is_plain: bool) -> Result<(), Fault> {
+    fn finish(&mut self, node: Node, anchor: usize, bytes: usize, height: usize, is_plain: bool) -> Result<(), ImportError> {
         if self.open.len() + height > NESTING_MAX {
             return Err(too_deep(node.at));
         }
@@ -310,7 +311,7 @@ impl Tree {
                         Value::Text(text) => text.flat(),
                         Value::List(_) | Value::Map(_) => {
                             let message = format!("a key must be a string, not {}", node.kind());
-                            return Err(Fault::new(node.at, Kind::Type, message, None));
+                            return Err(ImportError::new(node.at, Kind::Type, message, None));
                         }
                     };
                     *key = Some((text, node.at, is_plain));
@@ -321,13 +322,13 @@ impl Tree {
                     Value::Null => {}
                     Value::Text(_) => {
                         let hint = "write `<<: *name`, and put the anchor `&name` on the mapping";
-                        return Err(Fault::new(node.at, Kind::Type, "only a mapping can be merged", Some(hint)));
+                        return Err(ImportError::new(node.at, Kind::Type, "only a mapping can be merged", Some(hint)));
                     }
                 },
                 Some((name, key_at, _)) => {
                     if !names.insert(name.clone()) {
                         let message = format!("`{}` is given twice", crate::problem::printable(&name));
-                        return Err(Fault::new(key_at, Kind::Conflict, message, Some("keep one of them")));
+                        return Err(ImportError::new(key_at, Kind::Conflict, message, Some("keep one of them")));
                     }
                     entries.push(Entry { key: name, key_at, node });
                 }
@@ -337,15 +338,15 @@ impl Tree {
     }
 }
 
-fn too_deep(at: At) -> Fault {
-    Fault::new(at, Kind::Size, format!("nested more than {NESTING_MAX} levels deep"), Some("check the indentation"))
+fn too_deep(at: SourceSpan) -> ImportError {
+    ImportError::new(at, Kind::Size, format!("nested more than {NESTING_MAX} levels deep"), Some("check the indentation"))
 }
 
 /// Keys of the mapping itself win; of merged mappings, the first that has the key.
-fn with_merged(mut entries: Vec<Entry>, mut names: BTreeSet<String>, merged: Vec<Node>) -> Result<Vec<Entry>, Fault> {
+fn with_merged(mut entries: Vec<Entry>, mut names: BTreeSet<String>, merged: Vec<Node>) -> Result<Vec<Entry>, ImportError> {
     for node in merged {
         let Value::Map(more) = node.value else {
-            return Err(Fault::new(node.at, Kind::Type, "only a mapping can be merged", None));
+            return Err(ImportError::new(node.at, Kind::Type, "only a mapping can be merged", None));
         };
         for entry in more {
             if names.insert(entry.key.clone()) {

@@ -38,8 +38,13 @@ use crate::clock::{now, steady};
 use crate::driver::Overview;
 use crate::edge_authority;
 use crate::raft::Raft;
-use crate::vault::{Place, Secret, Vault, VaultError};
-use client::{Client, Fault, said};
+use crate::vault::SealContext;
+use crate::vault::Secret;
+use crate::vault::Vault;
+use crate::vault::VaultError;
+use client::Client;
+use client::AcmeError;
+use client::said;
 
 /// Before something that could not be written is proposed again.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
@@ -70,7 +75,7 @@ const POLLING: RetryPolicy =
 const EDGE_KEY_LENGTH: usize = 32;
 
 #[derive(Debug)]
-pub struct Certifier {
+pub struct AcmeIssuer {
     pub raft: Raft,
     pub vault: Arc<Vault>,
     pub overview: watch::Receiver<Arc<Overview>>,
@@ -80,7 +85,7 @@ pub struct Certifier {
 
 /// Why an order came to nothing.
 #[derive(Debug)]
-struct Failed {
+struct OrderFailure {
     problem: Problem,
     detail: String,
     retry_at: Option<Timestamp>,
@@ -88,7 +93,7 @@ struct Failed {
     is_nonce: bool,
 }
 
-impl Certifier {
+impl AcmeIssuer {
     /// Works whenever this node is the leader, until it is dropped.
     pub async fn run(self) -> Infallible {
         let certifier = Arc::new(self);
@@ -177,11 +182,11 @@ impl Certifier {
 
     /// Carries one order out, and tells the state how it ended.
     async fn order(self: Arc<Self>, host: String) {
-        let late = || Failed::other(format!("timed out after {} minutes", ORDER_MAX.as_secs() / 60));
+        let late = || OrderFailure::other(format!("timed out after {} minutes", ORDER_MAX.as_secs() / 60));
         let orders = async {
             for _ in 1..ORDERS_MAX {
                 match self.ordered(&host).await {
-                    Err(Failed { is_nonce: true, detail, .. }) => {
+                    Err(OrderFailure { is_nonce: true, detail, .. }) => {
                         debug!(host, detail, "restarting the certificate order")
                     }
                     ended => return ended,
@@ -195,7 +200,7 @@ impl Certifier {
                 info!(host, issuer = issued.issuer, not_after = ?issued.not_after, "certificate issued");
                 Update::Issue { host, issued }
             }
-            Err(Failed { problem, detail, retry_at, .. }) => {
+            Err(OrderFailure { problem, detail, retry_at, .. }) => {
                 warn!(host, %problem, detail, "certificate issuance failed");
                 Update::Fail { host, failure: Failure { at: now(), problem, detail, retry_at } }
             }
@@ -203,7 +208,7 @@ impl Certifier {
         self.put(update).await;
     }
 
-    async fn ordered(&self, host: &str) -> Result<Issued, Failed> {
+    async fn ordered(&self, host: &str) -> Result<Issued, OrderFailure> {
         let state = self.raft.state();
         let mut account = self.account(&state).await?;
         let before = state.certificates.hosts.get(host).and_then(|record| record.issued.as_ref());
@@ -222,7 +227,7 @@ impl Certifier {
         let secret = Zeroizing::new(key.serialize_der());
         order.finalize_csr(&request(host, &key)?).await?;
         let pem = order.poll_certificate(&POLLING).await?;
-        let unfit = |error| Failed::other(format!("the CA issued an unusable certificate: {error}"));
+        let unfit = |error| OrderFailure::other(format!("the CA issued an unusable certificate: {error}"));
         let issued = Chain::parse(&pem).map_err(unfit)?;
         issued.check(host, issued.not_before).map_err(unfit)?;
 
@@ -238,7 +243,7 @@ impl Certifier {
     }
 
     /// Has the proxies show what the authority asks for, and the authority look.
-    async fn prove(&self, order: &mut Order, host: &str, proof: Proof) -> Result<(), Failed> {
+    async fn prove(&self, order: &mut Order, host: &str, proof: Proof) -> Result<(), OrderFailure> {
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
@@ -250,7 +255,7 @@ impl Certifier {
                 | AuthorizationStatus::Revoked
                 | AuthorizationStatus::Expired
                 | AuthorizationStatus::Deactivated => {
-                    return Err(Failed::other("the CA invalidated the order before validation started".to_owned()));
+                    return Err(OrderFailure::other("the CA invalidated the order before validation started".to_owned()));
                 }
             }
             let ways = match proof {
@@ -259,7 +264,7 @@ impl Certifier {
             };
             let is_offered = |way: &ChallengeType| authorization.challenges.iter().any(|one| one.r#type == *way);
             let way = ways.into_iter().find(is_offered);
-            let none = || Failed::other("the CA offers neither HTTP-01 nor TLS-ALPN-01".to_owned());
+            let none = || OrderFailure::other("the CA offers neither HTTP-01 nor TLS-ALPN-01".to_owned());
             let mut challenge = way.and_then(|way| authorization.challenge(way)).ok_or_else(none)?;
             let authorization = challenge.key_authorization().as_str().to_owned();
             let shown = Challenge { token: challenge.token.clone(), authorization };
@@ -273,12 +278,12 @@ impl Certifier {
             ended => Err(match (refusal(order).await, ended) {
                 (Some(why), _) => why,
                 (None, Err(error)) => error.into(),
-                (None, Ok(_)) => Failed::other("the CA rejected the order without a reason".to_owned()),
+                (None, Ok(_)) => OrderFailure::other("the CA rejected the order without a reason".to_owned()),
             }),
         }
     }
 
-    async fn until_shown(&self, host: &str) -> Result<(), Failed> {
+    async fn until_shown(&self, host: &str) -> Result<(), OrderFailure> {
         let mut overview = self.overview.clone();
         let is_shown = |overview: &Arc<Overview>| certificate::is_shown(overview.view(steady()), host);
         let shown = async { overview.wait_for(is_shown).await.is_ok() };
@@ -287,24 +292,24 @@ impl Certifier {
             Ok(false) => std::future::pending().await,
             Err(_) => {
                 let message = format!("not all proxies served the challenge within {} s", SHOW_MAX.as_secs());
-                Err(Failed::other(message))
+                Err(OrderFailure::other(message))
             }
         }
     }
 
     /// The cluster's account with the authority; a new one if there is none.
-    async fn account(&self, state: &State) -> Result<Account, Failed> {
+    async fn account(&self, state: &State) -> Result<Account, OrderFailure> {
         let Some(account) = certificate::account(state) else { return self.new_account(state).await };
         let credentials = self.open(state, &KeyName::Account, &account.credentials)?;
         let credentials: AccountCredentials = serde_json::from_slice(credentials.expose())
-            .map_err(|_| Failed::other("the ACME account credentials are corrupt".to_owned()))?;
+            .map_err(|_| OrderFailure::other("the ACME account credentials are corrupt".to_owned()))?;
         Ok(Account::builder_with_http(Box::new(self.client().await)).from_credentials(credentials).await?)
     }
 
-    async fn new_account(&self, state: &State) -> Result<Account, Failed> {
+    async fn new_account(&self, state: &State) -> Result<Account, OrderFailure> {
         let directory = state.settings.acme_directory().to_owned();
         let email = state.settings.acme_email.clone();
-        let email = email.ok_or_else(|| Failed::other("`acme_email` is no longer set".to_owned()))?;
+        let email = email.ok_or_else(|| OrderFailure::other("`acme_email` is no longer set".to_owned()))?;
         let contact = format!("mailto:{email}");
         let new = NewAccount { contact: &[&contact], terms_of_service_agreed: true, only_return_existing: false };
         let builder = Account::builder_with_http(Box::new(self.client().await));
@@ -364,7 +369,7 @@ impl Certifier {
     }
 
     async fn seal(&self, name: &KeyName, version: u32, secret: &Secret) -> Result<SealedValue, VaultError> {
-        self.vault.seal(&self.data_key().await, &Place::key(&name.to_string(), version), secret)
+        self.vault.seal(&self.data_key().await, &SealContext::key(&name.to_string(), version), secret)
     }
 
     /// The cluster's own data key for new values.
@@ -379,10 +384,10 @@ impl Certifier {
         }
     }
 
-    fn open(&self, state: &State, name: &KeyName, sealed: &SealedValue) -> Result<Secret, Failed> {
-        let lost = || Failed::other(format!("the data key of {name} no longer exists"));
+    fn open(&self, state: &State, name: &KeyName, sealed: &SealedValue) -> Result<Secret, OrderFailure> {
+        let lost = || OrderFailure::other(format!("the data key of {name} no longer exists"));
         let key = state.data_keys.get(&sealed.key).ok_or_else(lost)?;
-        Ok(self.vault.open_value(&key.key, &Place::key(&name.to_string(), sealed.version), sealed)?)
+        Ok(self.vault.open_value(&key.key, &SealContext::key(&name.to_string(), sealed.version), sealed)?)
     }
 }
 
@@ -418,17 +423,17 @@ async fn new_order(account: &Account, host: &str, replaces: Option<&Issued>) -> 
 
 /// Whether an order was refused, or not understood, because of the certificate that it names. Another account may have
 /// ordered that, or an order that was interrupted may replace it already.
-fn is_about_replacing(fault: Option<&Fault>) -> bool {
+fn is_about_replacing(fault: Option<&AcmeError>) -> bool {
     match fault {
-        Some(Fault::Refused { status, .. }) => matches!(status.as_u16(), 403 | 404 | 409),
+        Some(AcmeError::Refused { status, .. }) => matches!(status.as_u16(), 403 | 404 | 409),
         Some(_) => false,
         // The answer does not repeat what it replaces.
         None => true,
     }
 }
 
-fn request(host: &str, key: &KeyPair) -> Result<Vec<u8>, Failed> {
-    let unfit = |error: rcgen::Error| Failed::other(format!("invalid name for a certificate: {error}"));
+fn request(host: &str, key: &KeyPair) -> Result<Vec<u8>, OrderFailure> {
+    let unfit = |error: rcgen::Error| OrderFailure::other(format!("invalid name for a certificate: {error}"));
     let mut params = CertificateParams::new([host.to_owned()]).map_err(unfit)?;
     params.distinguished_name = DistinguishedName::new();
     Ok(params.serialize_request(key).map_err(unfit)?.der().to_vec())
@@ -453,12 +458,12 @@ async fn renewal(account: &Account, chain: &Chain, before: Option<Timestamp>) ->
 }
 
 /// What the authority found when it looked.
-async fn refusal(order: &mut Order) -> Option<Failed> {
+async fn refusal(order: &mut Order) -> Option<OrderFailure> {
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
         let looked = authorization.refresh().await.ok()?;
         if let Some(problem) = looked.challenges.iter().find_map(|challenge| challenge.error.as_ref()) {
-            return Some(Failed::new(kind(problem), said(problem)));
+            return Some(OrderFailure::new(kind(problem), said(problem)));
         }
     }
     None
@@ -483,48 +488,48 @@ fn kind(problem: &instant_acme::Problem) -> Problem {
     }
 }
 
-impl Failed {
-    fn new(problem: Problem, detail: String) -> Failed {
-        Failed { problem, detail, retry_at: None, is_nonce: false }
+impl OrderFailure {
+    fn new(problem: Problem, detail: String) -> OrderFailure {
+        OrderFailure { problem, detail, retry_at: None, is_nonce: false }
     }
 
-    fn other(detail: String) -> Failed {
-        Failed::new(Problem::Other, detail)
+    fn other(detail: String) -> OrderFailure {
+        OrderFailure::new(Problem::Other, detail)
     }
 
     /// Of a request, not of a look at our servers.
-    fn of_request(problem: &instant_acme::Problem) -> Failed {
+    fn of_request(problem: &instant_acme::Problem) -> OrderFailure {
         let kind = match kind(problem) {
             // We are, for the authority: an account that was closed, say.
             Problem::WrongAnswer => Problem::Other,
             kind => kind,
         };
-        Failed { is_nonce: acme_error(problem) == "badNonce", ..Failed::new(kind, said(problem)) }
+        OrderFailure { is_nonce: acme_error(problem) == "badNonce", ..OrderFailure::new(kind, said(problem)) }
     }
 }
 
-impl From<Error> for Failed {
-    fn from(error: Error) -> Failed {
+impl From<Error> for OrderFailure {
+    fn from(error: Error) -> OrderFailure {
         let detail = chain_of(&error);
         match &error {
-            Error::Api(problem) => Failed::of_request(problem),
-            Error::Other(other) => match other.downcast_ref::<Fault>() {
-                Some(Fault::Refused { status, problem, retry_at, .. }) => {
-                    let kind = match problem.as_ref().map(Failed::of_request) {
-                        Some(Failed { problem: kind, .. }) if kind != Problem::Other => kind,
+            Error::Api(problem) => OrderFailure::of_request(problem),
+            Error::Other(other) => match other.downcast_ref::<AcmeError>() {
+                Some(AcmeError::Refused { status, problem, retry_at, .. }) => {
+                    let kind = match problem.as_ref().map(OrderFailure::of_request) {
+                        Some(OrderFailure { problem: kind, .. }) if kind != Problem::Other => kind,
                         _ if status.as_u16() == 429 => Problem::RateLimited,
                         _ if status.is_server_error() => Problem::Unreachable,
                         _ => Problem::Other,
                     };
-                    Failed { retry_at: *retry_at, ..Failed::new(kind, detail) }
+                    OrderFailure { retry_at: *retry_at, ..OrderFailure::new(kind, detail) }
                 }
-                Some(Fault::Unanswered(outbound::Fault::Untrusted { .. })) => Failed::new(Problem::Untrusted, detail),
-                Some(Fault::Unanswered(outbound::Fault::Address(_)) | Fault::Address(_)) | None => {
-                    Failed::other(detail)
+                Some(AcmeError::Unanswered(outbound::Fault::Untrusted { .. })) => OrderFailure::new(Problem::Untrusted, detail),
+                Some(AcmeError::Unanswered(outbound::Fault::Address(_)) | AcmeError::Address(_)) | None => {
+                    OrderFailure::other(detail)
                 }
-                Some(Fault::Unanswered(_)) => Failed::new(Problem::Unreachable, detail),
+                Some(AcmeError::Unanswered(_)) => OrderFailure::new(Problem::Unreachable, detail),
             },
-            _ => Failed::other(detail),
+            _ => OrderFailure::other(detail),
         }
     }
 }
@@ -537,8 +542,8 @@ fn chain_of(error: &Error) -> String {
     }
 }
 
-impl From<VaultError> for Failed {
-    fn from(error: VaultError) -> Failed {
-        Failed::other(chain(&error))
+impl From<VaultError> for OrderFailure {
+    fn from(error: VaultError) -> OrderFailure {
+        OrderFailure::other(chain(&error))
     }
 }

@@ -10,13 +10,17 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Request, StatusCode};
 use orca_cluster::spec::ai::Ai;
 use orca_cluster::state::State;
-use orca_outbound::{Client, Fault, Limits};
+use orca_outbound::Client;
+use orca_outbound::RequestError;
+use orca_outbound::Limits;
 use orca_wire::cause::chain;
 use serde::{Deserialize, Serialize};
 
 pub use redact::Redactor;
 
-use crate::vault::{Place, Vault, VaultError};
+use crate::vault::SealContext;
+use crate::vault::Vault;
+use crate::vault::VaultError;
 
 /// One answer of a model. The command line waits a little longer than for all that one request takes.
 const ANSWER: Limits = Limits { within: Duration::from_secs(45), bytes: 1 << 20 };
@@ -32,7 +36,7 @@ pub enum ModelError {
     #[error("cannot redact secrets from the log lines, so nothing was sent: {0}")]
     Sealed(#[from] VaultError),
     #[error("{}", chain(.0))]
-    Unanswered(#[from] Fault),
+    Unanswered(#[from] RequestError),
     #[error("{host} responded with {status}: {said}")]
     Refused { host: String, status: StatusCode, said: String },
     #[error("the response from {host} is not a chat completion: {said}")]
@@ -90,23 +94,23 @@ impl std::fmt::Debug for Model {
 }
 
 #[derive(Serialize)]
-struct Completion<'a> {
+struct CompletionRequest<'a> {
     model: &'a str,
     messages: &'a [Message],
 }
 
 #[derive(Deserialize)]
-struct Completed {
+struct CompletionResponse {
     choices: Vec<Choice>,
 }
 
 #[derive(Deserialize)]
 struct Choice {
-    message: Said,
+    message: ChoiceMessage,
 }
 
 #[derive(Deserialize)]
-struct Said {
+struct ChoiceMessage {
     content: Option<String>,
 }
 
@@ -139,7 +143,7 @@ impl Model {
             Message::new(message.role, content)
         };
         let messages: Vec<Message> = messages.iter().map(clean).collect();
-        let body = serde_json::to_vec(&Completion { model: &self.name, messages: &messages })
+        let body = serde_json::to_vec(&CompletionRequest { model: &self.name, messages: &messages })
             .expect("text has a form in JSON");
         let mut request = Request::post(&self.url).header(CONTENT_TYPE, "application/json");
         if let Some(key) = &self.key {
@@ -155,7 +159,7 @@ impl Model {
         if response.status() != StatusCode::OK {
             return Err(ModelError::Refused { host: self.host.clone(), status: response.status(), said: quoted() });
         }
-        let completed: Option<Completed> = serde_json::from_slice(response.body()).ok();
+        let completed: Option<CompletionResponse> = serde_json::from_slice(response.body()).ok();
         let text = completed.and_then(|completed| completed.choices.into_iter().next()?.message.content);
         let text = text.filter(|text| !text.trim().is_empty());
         text.ok_or_else(|| ModelError::Strange { host: self.host.clone(), said: quoted() })
@@ -167,7 +171,7 @@ fn bearer(name: &str, state: &State, vault: &Vault) -> Result<HeaderValue, Model
     let missing = || ModelError::NoKey(name.to_owned());
     let (full, record) = state.settings_secret(name).ok_or_else(missing)?;
     let key = state.data_keys.get(&record.value.key).ok_or_else(missing)?;
-    let opened = vault.open_value(&key.key, &Place::secret(full, record.version), &record.value)?;
+    let opened = vault.open_value(&key.key, &SealContext::secret(full, record.version), &record.value)?;
     let header = zeroize::Zeroizing::new([b"Bearer ", opened.expose().trim_ascii()].concat());
     let mut header = HeaderValue::from_bytes(&header).map_err(|_| ModelError::Key)?;
     header.set_sensitive(true);

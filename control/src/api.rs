@@ -46,7 +46,7 @@ use orca_cluster::state::State;
 use orca_cluster::version::ClusterVersion;
 use orca_wire::cause::chain;
 use orca_wire::identity::Fingerprint;
-use orca_wire::message::agent::Errand;
+use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
 use orca_wire::message::downgrade::Downgrade;
 use orca_wire::message::volume::VolumeRequest;
@@ -65,8 +65,14 @@ use crate::disk::Disk;
 use crate::driver::Overview;
 use crate::inbox::Inbox;
 use crate::peer::Peers;
-use crate::raft::{Doubt, Fatal, Leads, ProposeError, Raft, ReadError};
-use crate::session::{ErrandError, Sessions};
+use crate::raft::UnknownOutcome;
+use crate::raft::Fatal;
+use crate::raft::LeaderLocation;
+use crate::raft::ProposeError;
+use crate::raft::Raft;
+use crate::raft::ReadError;
+use crate::session::AgentRpcError;
+use crate::session::Sessions;
 use crate::vault::{Origin, Vault};
 
 /// How long a request waits for this node to lead: the time right after a start, or an election.
@@ -84,7 +90,7 @@ const STREAM_QUEUE: usize = 256;
 /// A token's end is looked at this often at the latest, however far away it is.
 const EXPIRY_CHECK: Duration = Duration::from_secs(60 * 60);
 
-pub type Answer = Result<Response, Refused>;
+pub type ApiResult = Result<Response, Refused>;
 
 /// What comes on a stream; or, as the last of it, why that is not all.
 pub type Items<T> = mpsc::Receiver<Result<T, Refused>>;
@@ -140,7 +146,7 @@ impl Changed {
 
 impl Core {
     /// Opens an RPC stream to the agent of a node.
-    pub async fn call_agent(&self, node: NodeId, request: &Errand) -> Result<Stream, ErrandError> {
+    pub async fn call_agent(&self, node: NodeId, request: &AgentRpc) -> Result<Stream, AgentRpcError> {
         let name = self.raft.state().node_name(node);
         self.sessions.errand(node, &name, request).await
     }
@@ -210,7 +216,7 @@ impl Core {
         let entry = Entry { at: steady(), actor: caller.actor(), source, command };
         let proposed = tokio::select! {
             proposed = self.raft.propose(entry) => proposed,
-            () = self.given_up() => Err(ProposeError::Unknown(Doubt::LeaderChanged)),
+            () = self.given_up() => Err(ProposeError::Unknown(UnknownOutcome::LeaderChanged)),
         };
         let committed = proposed.map_err(|error| match &error {
             ProposeError::NotLeader { .. } | ProposeError::NoQuorum => no_quorum(error.to_string()),
@@ -241,7 +247,7 @@ impl Core {
     }
 
     /// Where the leader is; waits a moment for one.
-    pub async fn leader(&self) -> Result<Leads, Refused> {
+    pub async fn leader(&self) -> Result<LeaderLocation, Refused> {
         let leader = timeout(LEADER_DEADLINE, self.raft.leader()).await;
         leader.ok().flatten().ok_or_else(|| self.nobody_leads())
     }
@@ -354,7 +360,7 @@ pub async fn answer_shown(
 }
 
 /// Sends the only answer, and waits until it has arrived: a connection that is closed before takes it along.
-async fn reply(stream: Stream, answer: Answer) -> Result<(), StreamError> {
+async fn reply(stream: Stream, answer: ApiResult) -> Result<(), StreamError> {
     let received = stream.closed();
     stream.answer(&answer.unwrap_or_else(Response::Refused)).await?;
     received.await;

@@ -3,7 +3,9 @@
 use orca_cluster::state::State;
 use orca_wire::identity::{Authority, AuthorityError};
 
-use crate::vault::{Place, Vault, VaultError};
+use crate::vault::SealContext;
+use crate::vault::Vault;
+use crate::vault::VaultError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
@@ -19,7 +21,7 @@ pub enum CaError {
 pub fn open_authority(state: &State, vault: &Vault) -> Result<Authority, CaError> {
     let cluster = state.cluster.as_ref().ok_or(CaError::Corrupt)?;
     let key = state.data_keys.get(&cluster.ca_key.key).ok_or(CaError::Corrupt)?;
-    let opened = vault.open_value(&key.key, &Place::authority(cluster.ca_key.version), &cluster.ca_key)?;
+    let opened = vault.open_value(&key.key, &SealContext::authority(cluster.ca_key.version), &cluster.ca_key)?;
     let certificate = pem::parse(&cluster.ca_certificate).map_err(|_| CaError::Corrupt)?;
     Ok(Authority::open(certificate.contents(), opened.expose())?)
 }

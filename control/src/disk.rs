@@ -24,12 +24,12 @@ const FRESH: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Disk {
     path: PathBuf,
-    last: Mutex<Option<Look>>,
+    last: Mutex<Option<DiskProbe>>,
 }
 
 /// One write. It has its own thread, since it may never end; there is one at a time.
 #[derive(Debug, Clone)]
-struct Look {
+struct DiskProbe {
     begun: Instant,
     /// When it had returned. That it failed is for the store to tell, which then fails too.
     ended: watch::Receiver<Option<Instant>>,
@@ -56,9 +56,9 @@ impl Disk {
     }
 
     /// The look that is under way, or was a moment ago, else a new one.
-    fn look(&self) -> Look {
+    fn look(&self) -> DiskProbe {
         let mut last = lock(&self.last);
-        let counts = |look: &&Look| match *look.ended.borrow() {
+        let counts = |look: &&DiskProbe| match *look.ended.borrow() {
             Some(ended) => ended.elapsed() < FRESH,
             // Its writer is at it still, and has not just gone.
             None => look.ended.has_changed().is_ok(),
@@ -74,7 +74,7 @@ impl Disk {
             }
             done.send_replace(Some(Instant::now()));
         };
-        let look = Look { begun: Instant::now(), ended };
+        let look = DiskProbe { begun: Instant::now(), ended };
         // Without a thread nothing is known, which is not that it hangs.
         if let Err(error) = thread::Builder::new().name("orca-disk".to_owned()).spawn(write) {
             tracing::warn!(%error, "cannot start a thread to check the disk");

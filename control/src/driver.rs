@@ -9,7 +9,11 @@ use orca_cluster::certificate::KeyName;
 use orca_cluster::command::Entry;
 use orca_cluster::event::Actor;
 use orca_cluster::goal::Goal;
-use orca_cluster::id::{ClusterId, Generation, GoalNumber, NodeId, ServiceName};
+use orca_cluster::id::ClusterId;
+use orca_cluster::id::Generation;
+use orca_cluster::id::DesiredStateVersion;
+use orca_cluster::id::NodeId;
+use orca_cluster::id::ServiceName;
 use orca_cluster::inventory::Inventory;
 use orca_cluster::leader::{Leader, Order};
 use orca_cluster::secret::{Opaque, Sealed, SealedValue, SecretName};
@@ -26,10 +30,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, error, info, warn};
 
 use crate::clock::{advance, now, steady};
-use crate::inbox::{Held, Inbox};
+use crate::inbox::PendingInput;
+use crate::inbox::Inbox;
 use crate::raft::{Committed, ProposeError, Raft, Term};
 use crate::session::Sessions;
-use crate::vault::{Place, Vault};
+use crate::vault::SealContext;
+use crate::vault::Vault;
 
 /// After a proposal that failed, before the brain hears of it and proposes again: a few heartbeats, so that a
 /// lasting fault is not a busy loop.
@@ -44,7 +50,7 @@ pub struct Overview {
     pub state: Arc<State>,
     pub inventory: Arc<Inventory>,
     pub waiting: Arc<BTreeMap<ServiceName, Vec<Waiting>>>,
-    pub sent: Arc<BTreeMap<NodeId, (GoalNumber, Generation)>>,
+    pub sent: Arc<BTreeMap<NodeId, (DesiredStateVersion, Generation)>>,
     /// Each service's traffic in the last minute.
     pub recent: Arc<BTreeMap<ServiceName, Window>>,
 }
@@ -212,7 +218,7 @@ impl Driver {
     }
 
     fn take_in(&self, term: Term, brain: &mut Leader) {
-        let Held { reports, connected } = self.inbox.take(term);
+        let PendingInput { reports, connected } = self.inbox.take(term);
         read_clock(brain);
         self.note_contacts(brain);
         for node in connected {
@@ -271,7 +277,7 @@ impl Driver {
         let to = state.nodes.get(&node).ok_or("the node no longer exists")?;
         let text = name.to_string();
         let opened =
-            self.vault.open_value(&key.key, &Place::key(&text, value.version), value).map_err(|error| chain(&error))?;
+            self.vault.open_value(&key.key, &SealContext::key(&text, value.version), value).map_err(|error| chain(&error))?;
         let context = key_context(self.cluster, node, name);
         let sealed = seal(&to.sealing_key, context.as_bytes(), opened.expose()).map_err(|error| chain(&error))?;
         Ok((value.value.nonce.clone(), sealed))
@@ -281,7 +287,7 @@ impl Driver {
         let record = state.secrets.get(name).ok_or("it no longer exists")?;
         let key = state.data_keys.get(&record.value.key).ok_or("its data key no longer exists")?;
         let to = state.nodes.get(&node).ok_or("the node no longer exists")?;
-        let place = Place::secret(name, record.version);
+        let place = SealContext::secret(name, record.version);
         let secret = self.vault.open_value(&key.key, &place, &record.value).map_err(|error| chain(&error))?;
         let context = goal_context(self.cluster, node, name);
         let sealed = seal(&to.sealing_key, context.as_bytes(), secret.expose()).map_err(|error| chain(&error))?;

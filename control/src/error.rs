@@ -12,14 +12,14 @@ use orca_wire::message::agent::CLONED;
 
 use crate::blob::BlobError;
 use crate::cluster_ca::CaError;
-use crate::found::FoundError;
+use crate::found::BootstrapError;
 use crate::raft::{self, Fatal};
 use crate::vault::VaultError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("cannot bootstrap the cluster")]
-    Found(#[from] FoundError),
+    Found(#[from] BootstrapError),
     #[error("cannot check whether a store exists at {}", path.display())]
     Store {
         path: PathBuf,

@@ -29,7 +29,10 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::config::{Config, Layout, UnsealSource};
 use crate::raft::{CallError, InitialiseError, Lane, Member, PeerTransport, ProposeError, Raft, RaftConfig, RaftId};
-use crate::vault::{Place, UnsealKey, Vault, VaultError};
+use crate::vault::SealContext;
+use crate::vault::UnsealKey;
+use crate::vault::Vault;
+use crate::vault::VaultError;
 
 /// The founder's node id and Raft id: the index of the entry that founds a cluster, after the membership (0) and the
 /// first leader's blank entry (1).
@@ -46,7 +49,7 @@ pub(crate) const FIRST_USER: &str = "admin";
 pub(crate) const RESTORER: &str = "restorer";
 
 /// The information displayed once after a cluster is bootstrapped.
-pub struct Founded {
+pub struct BootstrapInfo {
     /// The cluster's.
     pub name: Label,
     /// The whole token, secret included.
@@ -61,9 +64,9 @@ pub struct Founded {
     kept: PathBuf,
 }
 
-/// The form of [`Founded`] in its file; the identity lies beside it.
+/// The form of [`BootstrapInfo`] in its file; the identity lies beside it.
 #[derive(Serialize, Deserialize)]
-struct Untold {
+struct PendingBootstrapInfo {
     name: Label,
     token: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -72,17 +75,17 @@ struct Untold {
     is_restored: bool,
 }
 
-impl Drop for Untold {
+impl Drop for PendingBootstrapInfo {
     fn drop(&mut self) {
         self.token.zeroize();
     }
 }
 
-impl Founded {
-    fn keep(&self) -> Result<(), FoundError> {
-        let Founded { name, token, unseal_key, is_restored, .. } = self;
+impl BootstrapInfo {
+    fn keep(&self) -> Result<(), BootstrapError> {
+        let BootstrapInfo { name, token, unseal_key, is_restored, .. } = self;
         let (name, token, unseal_key) = (name.clone(), token.to_string(), unseal_key.clone());
-        let untold = Untold { name, token, unseal_key, is_restored: *is_restored };
+        let untold = PendingBootstrapInfo { name, token, unseal_key, is_restored: *is_restored };
         let text = Zeroizing::new(serde_json::to_vec(&untold).expect("a form of our own can be written"));
         Ok(file::replace(&self.kept, &text)?)
     }
@@ -97,15 +100,15 @@ impl Founded {
 }
 
 /// What an earlier start that founded the cluster did not come to say.
-pub fn untold(layout: &Layout) -> Option<Founded> {
+pub fn untold(layout: &Layout) -> Option<BootstrapInfo> {
     let kept = layout.untold();
     let read = || {
         let text = file::read(&kept).map_err(|error| chain(&error))?;
-        let untold: Untold = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
+        let untold: PendingBootstrapInfo = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
         let user = Identity::load(&layout.admin(), None, Timestamp(0)).map_err(|error| chain(&error))?;
         let (name, unseal_key) = (untold.name.clone(), untold.unseal_key.clone());
         let token = Zeroizing::new(untold.token.clone());
-        Ok::<_, String>(Founded { name, token, user, unseal_key, is_restored: untold.is_restored, kept: kept.clone() })
+        Ok::<_, String>(BootstrapInfo { name, token, user, unseal_key, is_restored: untold.is_restored, kept: kept.clone() })
     };
     if !kept.exists() {
         return None;
@@ -121,14 +124,14 @@ pub fn untold(layout: &Layout) -> Option<Founded> {
         .ok()
 }
 
-impl std::fmt::Debug for Founded {
+impl std::fmt::Debug for BootstrapInfo {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Founded").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("BootstrapInfo").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum FoundError {
+pub enum BootstrapError {
     #[error(transparent)]
     Vault(#[from] VaultError),
     #[error("cannot issue the first certificate")]
@@ -170,9 +173,9 @@ pub enum FoundError {
 
 /// There are no peers while a cluster is founded.
 #[derive(Clone)]
-struct Alone;
+struct BootstrapTransport;
 
-impl PeerTransport for Alone {
+impl PeerTransport for BootstrapTransport {
     async fn call(
         &self,
         to: RaftId,
@@ -186,9 +189,9 @@ impl PeerTransport for Alone {
 }
 
 /// Founds a cluster in this data directory, which holds none.
-pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<Founded, FoundError> {
+pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<BootstrapInfo, BootstrapError> {
     if layout.restoring().exists() {
-        return Err(FoundError::Restoring(config.data_dir.clone()));
+        return Err(BootstrapError::Restoring(config.data_dir.clone()));
     }
     let advertise = config.advertise.clone();
     let cluster = ClusterId(rand::random());
@@ -196,7 +199,7 @@ pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<F
     let (vault, root) = Vault::create(cluster, &unseal);
     let data_key = vault.new_data_key(Scope::Cluster, 1, now);
     let authority = Authority::create(cluster, now);
-    let ca_key = vault.seal(&data_key, &Place::authority(1), &authority.key().into())?;
+    let ca_key = vault.seal(&data_key, &SealContext::authority(1), &authority.key().into())?;
 
     let (token, user, first_user) = administrator(FIRST_USER, &authority, layout, now)?;
 
@@ -218,7 +221,7 @@ pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<F
         version: ClusterVersion::NEWEST,
     };
     let member = Member { id: RaftId(FOUNDER), name: config.node_name.clone(), address: advertise };
-    let founded = Founded {
+    let founded = BootstrapInfo {
         name: config.cluster_name.clone(),
         token: token.reveal(),
         user,
@@ -238,7 +241,7 @@ fn administrator(
     authority: &Authority,
     layout: &Layout,
     now: Timestamp,
-) -> Result<(Token, Identity, TokenRecord), FoundError> {
+) -> Result<(Token, Identity, TokenRecord), BootstrapError> {
     let token = Token::create(authority.fingerprint());
     let request = KeyRequest::generate();
     let issued = authority.issue_user(&request.request(), token.id.clone(), FIRST_USER_LIFE, now)?;
@@ -256,27 +259,27 @@ pub fn let_in(
     authority: &Authority,
     layout: &Layout,
     now: Timestamp,
-) -> Result<(TokenId, TokenRecord), FoundError> {
+) -> Result<(TokenId, TokenRecord), BootstrapError> {
     let (token, user, record) = administrator(RESTORER, authority, layout, now)?;
     let (id, token) = (token.id.clone(), token.reveal());
-    Founded { name: cluster, token, user, unseal_key: None, is_restored: true, kept: layout.untold() }.keep()?;
+    BootstrapInfo { name: cluster, token, user, unseal_key: None, is_restored: true, kept: layout.untold() }.keep()?;
     Ok((id, record))
 }
 
 /// The key, and where it was put if it is new. One that was there before anything was made here is of a cluster whose
 /// data is elsewhere, on a disk that is not mounted perhaps: beside it, a new cluster would look like the loss of the
 /// old one. Whoever brings a key along gives it in the variable.
-fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<PathBuf>), FoundError> {
+fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<PathBuf>), BootstrapError> {
     let begun = layout.founding().exists();
     if layout.node().exists() && !begun {
-        return Err(FoundError::OlderNode { node: layout.node(), store: layout.raft() });
+        return Err(BootstrapError::OlderNode { node: layout.node(), store: layout.raft() });
     }
     let path = match &config.unseal {
         UnsealSource::Variable(value) => return Ok((UnsealKey::from_variable(value)?, None)),
         UnsealSource::File(path) => path,
     };
     if path.exists() && !begun {
-        return Err(FoundError::OlderKey { data: config.data_dir.clone(), key: path.clone() });
+        return Err(BootstrapError::OlderKey { data: config.data_dir.clone(), key: path.clone() });
     }
     begin(&layout.founding())?;
     match UnsealKey::create(path, &config.data_dir) {
@@ -288,9 +291,9 @@ fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<Pat
 }
 
 /// Leaves a trace of the founding, before there is a key: by it an interrupted one is told from data that is away.
-pub(crate) fn begin(making: &Path) -> Result<(), FoundError> {
+pub(crate) fn begin(making: &Path) -> Result<(), BootstrapError> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(making);
-    made.and_then(|()| sync_parent(making)).map_err(|source| FoundError::Directory { path: making.to_owned(), source })
+    made.and_then(|()| sync_parent(making)).map_err(|source| BootstrapError::Directory { path: making.to_owned(), source })
 }
 
 pub(crate) fn empty(directory: &Path) -> io::Result<()> {
@@ -312,25 +315,25 @@ async fn write(
     member: Member,
     founding: Founding,
     now: Timestamp,
-) -> Result<(), FoundError> {
+) -> Result<(), BootstrapError> {
     let making = layout.founding();
     // What an interrupted founding left in it goes; the directory stays, which is the trace of this one.
-    empty(&making).map_err(|source| FoundError::Directory { path: making.clone(), source })?;
-    let raft = Raft::start(RaftConfig::new(member.id, cluster.to_string(), &making), Alone).await?;
+    empty(&making).map_err(|source| BootstrapError::Directory { path: making.clone(), source })?;
+    let raft = Raft::start(RaftConfig::new(member.id, cluster.to_string(), &making), BootstrapTransport).await?;
     let committed = async {
         raft.initialise(member).await?;
         let command = Command::Found(Box::new(founding));
         let entry = Entry { at: now, actor: Actor::Orca, source: None, command };
-        Ok::<_, FoundError>(raft.propose(entry).await?)
+        Ok::<_, BootstrapError>(raft.propose(entry).await?)
     };
     let committed = committed.await;
     raft.shutdown().await;
     let committed = committed?;
     match committed.applied {
         Applied::Done { detail: Detail::Node(NodeId(FOUNDER)), .. } => {}
-        other => return Err(FoundError::Disturbed(format!("entry {}: {other:?}", committed.index))),
+        other => return Err(BootstrapError::Disturbed(format!("entry {}: {other:?}", committed.index))),
     }
-    put_in_place(&making, layout).map_err(|source| FoundError::Directory { path: layout.raft(), source })
+    put_in_place(&making, layout).map_err(|source| BootstrapError::Directory { path: layout.raft(), source })
 }
 
 /// Makes the store that was prepared the one of this server.

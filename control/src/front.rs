@@ -26,7 +26,7 @@ use crate::session::REMOVED;
 
 /// The listening ports of a control node. Cheap to clone; they close when the last clone is dropped.
 #[derive(Debug, Clone)]
-pub struct Front {
+pub struct ApiListener {
     shared: Arc<Shared>,
 }
 
@@ -36,7 +36,7 @@ struct Shared {
     /// Held by the control plane that answers.
     listener: Arc<Mutex<Listener>>,
     http: HttpPorts,
-    door: Arc<Door>,
+    door: Arc<AdmissionPolicy>,
     identity: watch::Sender<Identity>,
     quic_address: SocketAddr,
 }
@@ -95,14 +95,14 @@ impl From<TcpListener> for HttpPorts {
     }
 }
 
-impl Front {
+impl ApiListener {
     /// Opens the ports of a node that has an identity. Nobody is let in before there is a control plane.
-    pub async fn open(config: &Config) -> Result<Front, StartError> {
+    pub async fn open(config: &Config) -> Result<ApiListener, StartError> {
         let http = HttpPorts::bind(config).await?;
-        Front::with(config, http)
+        ApiListener::with(config, http)
     }
 
-    pub(crate) fn with(config: &Config, http: HttpPorts) -> Result<Front, StartError> {
+    pub(crate) fn with(config: &Config, http: HttpPorts) -> Result<ApiListener, StartError> {
         let layout = Layout::new(&config.data_dir);
         // Even one that has expired says who we are; it is renewed when the control plane is opened.
         let identity = Identity::load(&layout.node(), None, Timestamp(0))
@@ -110,7 +110,7 @@ impl Front {
         if !matches!(identity.peer(), Peer::Node { raft: Some(_), .. }) {
             return Err(StartError::NoVoter { path: layout.node(), peer: identity.peer().clone() });
         }
-        let door = Arc::new(Door(RwLock::new(Behind::Nothing { why: STARTING.to_owned() })));
+        let door = Arc::new(AdmissionPolicy(RwLock::new(Behind::Nothing { why: STARTING.to_owned() })));
         let admits = door.clone();
         let admit = move |dialer: &Dialer<'_>| admits.admit(dialer);
         let quic = Endpoint::server(config.listen_quic, identity.clone(), admit);
@@ -120,7 +120,7 @@ impl Front {
         let listener = Arc::new(Mutex::new(listener));
         let identity = watch::Sender::new(identity);
         let shared = Shared { endpoint, listener, http, door, identity, quic_address };
-        Ok(Front { shared: Arc::new(shared) })
+        Ok(ApiListener { shared: Arc::new(shared) })
     }
 
     /// No control plane is up, for this reason.
@@ -201,20 +201,20 @@ const STARTING: &str = "this control node is starting; try again";
 type Applied = Box<dyn Fn() -> Option<u64> + Send + Sync>;
 
 /// Decides at the handshake who comes in. What they may do is decided with each request.
-struct Door(RwLock<Behind>);
+struct AdmissionPolicy(RwLock<Behind>);
 
 enum Behind {
     Nothing { why: String },
     Control { states: watch::Receiver<Arc<State>>, applied: Applied, refusals: Arc<Refusals> },
 }
 
-impl fmt::Debug for Door {
+impl fmt::Debug for AdmissionPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Door")
     }
 }
 
-impl Door {
+impl AdmissionPolicy {
     fn put(&self, behind: Behind) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = behind;
     }

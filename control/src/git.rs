@@ -85,7 +85,7 @@ pub enum GitError {
 
 /// What is read, and as whom.
 #[derive(Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct FetchRequest<'a> {
     pub repo: &'a Repo,
     pub branch: &'a Branch,
     pub credential: Option<&'a Secret>,
@@ -120,7 +120,7 @@ impl Mirror {
     }
 
     /// Fetches the branch, and says how its commit relates to the one that was dealt with last.
-    pub async fn fetch(&self, wanted: Wanted<'_>, last: Option<&str>) -> Result<(Commit, Relation), GitError> {
+    pub async fn fetch(&self, wanted: FetchRequest<'_>, last: Option<&str>) -> Result<(Commit, Relation), GitError> {
         if let Some(why) = wanted.rules.refuses(wanted.repo) {
             return Err(GitError::Refused(why));
         }
@@ -131,7 +131,7 @@ impl Mirror {
                 Err(GitError::Redirected { repo }) if !repo.as_str().ends_with(".git") => {
                     let whole = format!("{}.git", repo.as_str().trim_end_matches('/'));
                     let Ok(whole) = whole.parse::<Repo>() else { return Err(GitError::Redirected { repo }) };
-                    self.fetched(Wanted { repo: &whole, ..wanted }).await
+                    self.fetched(FetchRequest { repo: &whole, ..wanted }).await
                 }
                 ended => ended,
             }
@@ -165,8 +165,8 @@ impl Mirror {
     }
 
     /// The command, without what is fetched.
-    async fn fetching(&self, wanted: Wanted<'_>) -> Result<Command, GitError> {
-        let Wanted { repo, credential, rules, .. } = wanted;
+    async fn fetching(&self, wanted: FetchRequest<'_>) -> Result<Command, GitError> {
+        let FetchRequest { repo, credential, rules, .. } = wanted;
         let address = address(repo, rules).await?;
         let (mut options, mut environment) = (Vec::new(), Vec::new());
         match repo.scheme() {
@@ -212,8 +212,8 @@ impl Mirror {
         Ok(command)
     }
 
-    async fn fetched(&self, wanted: Wanted<'_>) -> Result<(), GitError> {
-        let Wanted { repo, branch, .. } = wanted;
+    async fn fetched(&self, wanted: FetchRequest<'_>) -> Result<(), GitError> {
+        let FetchRequest { repo, branch, .. } = wanted;
         let mut command = self.fetching(wanted).await?;
         command.args(["fetch", "--quiet", "--force", "--no-tags", "--no-recurse-submodules", "--no-auto-maintenance"]);
         command.args(["--", repo.as_str(), &format!("+refs/heads/{branch}:{REFERENCE}")]);

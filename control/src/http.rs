@@ -39,8 +39,11 @@ use tokio_rustls::server::TlsStream;
 use tracing::{debug, error, warn};
 
 use crate::api::Core;
-use crate::front::{Front, HttpPorts};
-use crate::slots::{Places, Slot, Slots};
+use crate::front::ApiListener;
+use crate::front::HttpPorts;
+use crate::slots::ConnectionLimits;
+use crate::slots::Slot;
+use crate::slots::Slots;
 use problem::Problem;
 
 pub use document::document;
@@ -51,22 +54,22 @@ const HEAD_BYTES_MAX: usize = 32 << 10;
 
 /// A connection without a token has one request, and then is over or has shown one. With a token there is room for a
 /// script that asks many things at once; large bodies, of 4 MiB each, are held in memory: 96 MiB of them.
-const PLACES: Places = Places { strangers: 128, holders: 384, each: 64, bodies: 24, bodies_each: 8 };
+const PLACES: ConnectionLimits = ConnectionLimits { strangers: 128, holders: 384, each: 64, bodies: 24, bodies_each: 8 };
 
 /// Timeouts for reading a request.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct Timeouts {
     /// For the head of a request. Without it, connections that say nothing would be kept for ever.
     pub head: Duration,
     /// Between two pieces of a body, and before the first.
     pub piece: Duration,
-    /// For a whole body, beside what its length takes at [`Patience::bytes_per_second`].
+    /// For a whole body, beside what its length takes at [`Timeouts::bytes_per_second`].
     pub body: Duration,
     pub bytes_per_second: u64,
 }
 
-impl Patience {
-    const OURS: Patience = Patience {
+impl Timeouts {
+    const OURS: Timeouts = Timeouts {
         head: Duration::from_secs(10),
         piece: Duration::from_secs(10),
         body: Duration::from_secs(30),
@@ -85,7 +88,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 struct Origin {
     source: SocketAddr,
     slot: Arc<Slot>,
-    patience: Patience,
+    patience: Timeouts,
     /// It came to the loopback interface without TLS: from this machine, or by way of its proxy.
     is_local: bool,
 }
@@ -103,12 +106,12 @@ fn routes() -> Router<Arc<Core>> {
 }
 
 /// What answers while no control plane is up: each request with the reason.
-pub fn router_without_control(front: Front) -> Router {
+pub fn router_without_control(front: ApiListener) -> Router {
     let router = Router::new().fallback(problem::no_control);
     router.layer(axum::middleware::from_fn(problem::only_addressed)).with_state(front)
 }
 
-impl Front {
+impl ApiListener {
     /// Answers HTTP for a control plane that is not there, until it is dropped. QUIC is answered at the handshake.
     pub async fn answer_without_control(&self) -> Infallible {
         // Nobody ever ends it in good order.
@@ -120,12 +123,12 @@ impl Front {
 
 /// Serves until the control plane ends, and then until what was asked is answered.
 pub(crate) async fn serve(router: Router, ports: &HttpPorts, ending: watch::Receiver<Option<String>>) {
-    serve_within(PLACES, Patience::OURS, router, ports, ending).await;
+    serve_within(PLACES, Timeouts::OURS, router, ports, ending).await;
 }
 
 async fn serve_within(
-    places: Places,
-    patience: Patience,
+    places: ConnectionLimits,
+    patience: Timeouts,
     router: Router,
     ports: &HttpPorts,
     mut ending: watch::Receiver<Option<String>>,
@@ -167,8 +170,8 @@ async fn serve_within(
                 () = &mut told => return,
             };
             match greeted {
-                Ok(Ok(Greeted::Plain(socket))) => serve_one(service, socket, origin, told).await,
-                Ok(Ok(Greeted::Tls(stream))) => {
+                Ok(Ok(AcceptedStream::Plain(socket))) => serve_one(service, socket, origin, told).await,
+                Ok(Ok(AcceptedStream::Tls(stream))) => {
                     serve_one(service, *stream, Origin { is_local: false, ..origin }, told).await;
                 }
                 Ok(Err(error)) => debug!(%source, %error, "cannot establish an HTTP connection"),
@@ -180,13 +183,13 @@ async fn serve_within(
 }
 
 /// A connection that has begun.
-enum Greeted {
+enum AcceptedStream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 /// Finds out by its first byte whether a client speaks TLS. One on another machine that does not is told to.
-async fn greet(mut socket: TcpStream, tls: Option<TlsAcceptor>, is_local: bool) -> io::Result<Greeted> {
+async fn greet(mut socket: TcpStream, tls: Option<TlsAcceptor>, is_local: bool) -> io::Result<AcceptedStream> {
     /// A record with a part of a handshake (RFC 8446, section 5.1).
     const HANDSHAKE: u8 = 22;
     let mut first = [0];
@@ -195,7 +198,7 @@ async fn greet(mut socket: TcpStream, tls: Option<TlsAcceptor>, is_local: bool) 
     }
     if first != [HANDSHAKE] {
         if is_local {
-            return Ok(Greeted::Plain(socket));
+            return Ok(AcceptedStream::Plain(socket));
         }
         socket.write_all(&written(Problem::plain()).await).await?;
         socket.shutdown().await?;
@@ -204,7 +207,7 @@ async fn greet(mut socket: TcpStream, tls: Option<TlsAcceptor>, is_local: bool) 
         return Err(io::Error::other("the connection is not encrypted"));
     }
     let tls = tls.ok_or_else(|| io::Error::other("no certificate is available until the control plane has started"))?;
-    Ok(Greeted::Tls(Box::new(tls.accept(socket).await?)))
+    Ok(AcceptedStream::Tls(Box::new(tls.accept(socket).await?)))
 }
 
 /// Serves one connection to its end, or until it gives up its place.
@@ -293,15 +296,15 @@ mod tests {
 
     /// Generous: two cores that others use too.
     const SOON: Duration = Duration::from_secs(20);
-    const PATIENT: Patience = Patience { head: SOON, piece: SOON, body: SOON, bytes_per_second: 1 << 20 };
+    const PATIENT: Timeouts = Timeouts { head: SOON, piece: SOON, body: SOON, bytes_per_second: 1 << 20 };
     const AT_ONCE: Duration = Duration::from_millis(20);
 
     /// What is answered to these bytes, after which nothing more is sent.
-    async fn answer(patience: Patience, sent: &[u8]) -> String {
+    async fn answer(patience: Timeouts, sent: &[u8]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let ports = listener.into();
-        let length = |body::Whole(body): body::Whole| async move { body.len().to_string() };
+        let length = |body::BufferedBody(body): body::BufferedBody| async move { body.len().to_string() };
         let router = Router::new().route("/length", post(length));
         let (_never, ending) = watch::channel(None);
         let asking = async {
@@ -319,7 +322,7 @@ mod tests {
 
     #[tokio::test]
     async fn who_does_not_finish_a_head_or_a_body_is_told_so_and_let_go() {
-        let head = Patience { head: AT_ONCE, ..PATIENT };
+        let head = Timeouts { head: AT_ONCE, ..PATIENT };
         let late = answer(head, b"POST /length HTTP/1.1\r\nhost: local").await;
         assert!(late.starts_with("HTTP/1.1 408 Request Timeout\r\n") && late.contains("connection: close"), "{late}");
         assert!(late.contains("\"reason\":\"timed_out\"") && late.contains("the request header was not"), "{late}");
@@ -327,8 +330,8 @@ mod tests {
 
         let begun = b"POST /length HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\n\r\nab";
         for (patience, why) in [
-            (Patience { piece: AT_ONCE, ..PATIENT }, "no more of the request body arrived within 0.02 s"),
-            (Patience { body: AT_ONCE, ..PATIENT }, "the body arrived more slowly than 1024 KiB/s"),
+            (Timeouts { piece: AT_ONCE, ..PATIENT }, "no more of the request body arrived within 0.02 s"),
+            (Timeouts { body: AT_ONCE, ..PATIENT }, "the body arrived more slowly than 1024 KiB/s"),
         ] {
             let late = answer(patience, begun).await;
             assert!(late.starts_with("HTTP/1.1 408 ") && late.contains(why), "{late}");

@@ -21,7 +21,7 @@ pub struct Inbox {
 struct Shared {
     /// The term that `held` is for.
     term: Option<Term>,
-    held: Held,
+    held: PendingInput,
     /// When each node was last heard here, as leader or not.
     contacts: BTreeMap<NodeId, Timestamp>,
     /// Each node's restart notice, until its next session begins.
@@ -29,7 +29,7 @@ struct Shared {
 }
 
 #[derive(Debug, Default)]
-pub struct Held {
+pub struct PendingInput {
     pub reports: BTreeMap<NodeId, Observed>,
     pub connected: BTreeSet<NodeId>,
 }
@@ -103,18 +103,18 @@ impl Inbox {
     }
 
     /// What has come for the leader of this term.
-    pub fn take(&self, term: Term) -> Held {
+    pub fn take(&self, term: Term) -> PendingInput {
         self.with(|shared| match shared.term == Some(term) {
             true => std::mem::take(&mut shared.held),
-            false => Held::default(),
+            false => PendingInput::default(),
         })
     }
 
-    fn put(&self, term: Term, put: impl FnOnce(&mut Held)) {
+    fn put(&self, term: Term, put: impl FnOnce(&mut PendingInput)) {
         self.with(|shared| {
             if shared.term < Some(term) {
                 shared.term = Some(term);
-                shared.held = Held::default();
+                shared.held = PendingInput::default();
             }
             if shared.term == Some(term) {
                 put(&mut shared.held);

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! [`Control::start`] opens or bootstraps a cluster, [`Control::run`] serves until shutdown, and a [`Handle`] gives
-//! access to the running node. The ports belong to a [`Front`], which keeps them open if the control plane fails.
+//! access to the running node. The ports belong to a [`ApiListener`], which keeps them open if the control plane fails.
 
 pub mod config;
 mod error;
@@ -53,6 +53,6 @@ mod local_admin;
 pub use cluster_ca::CaError;
 pub use config::{Config, Layout, UnsealSource};
 pub use error::{RunError, StartError};
-pub use found::Founded;
-pub use front::Front;
+pub use found::BootstrapInfo;
+pub use front::ApiListener;
 pub use server::{Control, Handle};

@@ -24,7 +24,7 @@ pub fn render(core: &Core, overview: &Overview) -> String {
     // Of the cluster only the leader knows something, once it has heard the nodes. Zeros before that would be counters that
     // begin anew, and all that was ever counted would then come as new.
     let is_known = overview.term.is_some() && overview.view(overview.at).is_informed();
-    let mut page = Page { is_known, ..Page::default() };
+    let mut page = MetricsWriter { is_known, ..MetricsWriter::default() };
     traffic(&mut page, overview);
     exposed_ports(&mut page, overview);
     replicas(&mut page, overview);
@@ -63,7 +63,7 @@ pub fn render(core: &Core, overview: &Overview) -> String {
     page.text
 }
 
-fn traffic(page: &mut Page, overview: &Overview) {
+fn traffic(page: &mut MetricsWriter, overview: &Overview) {
     let view = overview.view(overview.at);
     let services: Vec<_> = overview
         .state
@@ -127,7 +127,7 @@ fn word(fault: &Fault) -> String {
     serde_json::to_value(fault).ok().and_then(|word| word.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
-fn latency(page: &mut Page, labels: &[(&'static str, String)], totals: &Counters) {
+fn latency(page: &mut MetricsWriter, labels: &[(&'static str, String)], totals: &Counters) {
     let counts = totals.latency.counts();
     for power in LATENCY_POWERS {
         let bound = Duration::from_micros(1 << power);
@@ -145,7 +145,7 @@ fn latency(page: &mut Page, labels: &[(&'static str, String)], totals: &Counters
 }
 
 /// For each node: their counters begin anew at different times, which a sum would hide.
-fn exposed_ports(page: &mut Page, overview: &Overview) {
+fn exposed_ports(page: &mut MetricsWriter, overview: &Overview) {
     let mut ports = Vec::new();
     for (name, deployed) in &overview.state.services {
         for port in deployed.spec().expose.keys() {
@@ -189,7 +189,7 @@ fn exposed_ports(page: &mut Page, overview: &Overview) {
     }
 }
 
-fn replicas(page: &mut Page, overview: &Overview) {
+fn replicas(page: &mut MetricsWriter, overview: &Overview) {
     let mut ready: BTreeMap<_, u64> = BTreeMap::new();
     let mut busy: BTreeMap<_, u64> = BTreeMap::new();
     let view = overview.view(overview.at);
@@ -227,7 +227,7 @@ fn replicas(page: &mut Page, overview: &Overview) {
     }
 }
 
-fn nodes(page: &mut Page, overview: &Overview) {
+fn nodes(page: &mut MetricsWriter, overview: &Overview) {
     let Overview { state, inventory, at, .. } = overview;
     page.head("orca_node_alive", "gauge", "1 if the node is reachable, else 0.");
     for (id, node) in &state.nodes {
@@ -244,7 +244,7 @@ fn nodes(page: &mut Page, overview: &Overview) {
 }
 
 /// Those that an authority has issued: nobody else's are renewed by Orca.
-fn certificates(page: &mut Page, overview: &Overview) {
+fn certificates(page: &mut MetricsWriter, overview: &Overview) {
     let metric = "orca_certificate_expiry_timestamp_seconds";
     page.head(metric, "gauge", "Expiry time of a host's certificate, in seconds since the Unix epoch.");
     for shown in certificate::certificates(&overview.state) {
@@ -254,7 +254,7 @@ fn certificates(page: &mut Page, overview: &Overview) {
     }
 }
 
-fn backups(page: &mut Page, overview: &Overview) {
+fn backups(page: &mut MetricsWriter, overview: &Overview) {
     let state = &overview.state;
     // Of what is gone, there is nothing to wait for.
     let is_there =
@@ -275,7 +275,7 @@ fn backups(page: &mut Page, overview: &Overview) {
 }
 
 /// What the modules of each node share of its memory.
-fn module_memory(page: &mut Page, overview: &Overview) {
+fn module_memory(page: &mut MetricsWriter, overview: &Overview) {
     let nodes: Vec<_> = overview
         .state
         .nodes
@@ -307,7 +307,7 @@ fn module_memory(page: &mut Page, overview: &Overview) {
 }
 
 /// How the nodes get on with the collectors of log lines.
-fn forwarded(page: &mut Page, overview: &Overview) {
+fn forwarded(page: &mut MetricsWriter, overview: &Overview) {
     let nodes = overview.state.nodes.iter().filter_map(|(id, node)| Some((node, overview.inventory.observed(*id)?)));
     let all: Vec<_> = nodes
         .flat_map(|(node, seen)| {
@@ -333,13 +333,13 @@ fn forwarded(page: &mut Page, overview: &Overview) {
 }
 
 #[derive(Default)]
-struct Page {
+struct MetricsWriter {
     text: String,
     /// Without it metrics have a head, and no samples.
     is_known: bool,
 }
 
-impl Page {
+impl MetricsWriter {
     fn gauge(&mut self, name: &str, help: &str, value: u64) {
         self.head(name, "gauge", help);
         self.sample(name, &[], value);
@@ -385,7 +385,7 @@ mod tests {
         counts[bucket_of(Duration::from_millis(250))] = 2;
         let latency_of = Histogram::from_counts(counts);
         let totals = Counters { latency: latency_of, latency_total_us: 500_250, ..Counters::default() };
-        let mut page = Page { is_known: true, ..Page::default() };
+        let mut page = MetricsWriter { is_known: true, ..MetricsWriter::default() };
         latency(&mut page, &[("service", "web".to_owned())], &totals);
         let last: Vec<&str> = page.text.lines().rev().take(3).collect();
         assert_eq!(

@@ -29,8 +29,9 @@ use tokio::time::timeout;
 use crate::clock::now;
 use crate::driver::Overview;
 use crate::raft::Raft;
-use crate::vault::{Place, Vault};
-use mail::Letter;
+use crate::vault::SealContext;
+use crate::vault::Vault;
+use mail::MailMessage;
 
 const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 64 << 10 };
 /// For each receiver of a test: whoever asked for it waits, and not for much longer.
@@ -174,7 +175,7 @@ impl Notifier {
         let open = |name: &str| {
             let (name, record) = state.settings_secret(name)?;
             let key = state.data_keys.get(&record.value.key)?;
-            let opened = self.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value).ok()?;
+            let opened = self.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value).ok()?;
             String::from_utf8(opened.expose().to_vec()).ok()
         };
         let missing = |name| format!("secret {name} is not set: `orca secrets set {name} --settings`");
@@ -194,10 +195,10 @@ fn subject(state: &State, event: &Event) -> String {
     format!("[{cluster}]{service} {}: {}", event.kind, event.text)
 }
 
-fn letter(state: &State, event: &Event) -> Letter {
+fn letter(state: &State, event: &Event) -> MailMessage {
     let (entry, place) = event.index;
     let id = format!("orca.{}.{entry}.{place}", event.at.0);
-    Letter { id, subject: subject(state, event), body: body(state, event) }
+    MailMessage { id, subject: subject(state, event), body: body(state, event) }
 }
 
 fn body(state: &State, event: &Event) -> String {

@@ -11,7 +11,11 @@ use orca_cluster::version::ClusterVersion;
 use orca_wire::cause::chain;
 use orca_wire::message::peer::PeerRequest;
 use orca_wire::stream::StreamError;
-use orca_wire::{Connection, Endpoint, Plane, Stream, Wanted};
+use orca_wire::Connection;
+use orca_wire::Endpoint;
+use orca_wire::Plane;
+use orca_wire::Stream;
+use orca_wire::ExpectedPeer;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -26,11 +30,11 @@ const REDIAL_AFTER: Duration = Duration::from_millis(500);
 type DialOutcome = watch::Receiver<Option<Result<Connection, String>>>;
 
 /// The newest dial for each connection, and when it began.
-type Dials = HashMap<(RaftId, Use), (Instant, DialOutcome)>;
+type Dials = HashMap<(RaftId, ConnectionPurpose), (Instant, DialOutcome)>;
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Use {
+enum ConnectionPurpose {
     Raft(Lane),
     /// What clients ask, and modules.
     Requests,
@@ -42,7 +46,7 @@ enum Use {
 #[derive(Debug, Clone)]
 pub struct Peers {
     endpoint: Endpoint,
-    connections: Arc<Mutex<HashMap<(RaftId, Use), Connection>>>,
+    connections: Arc<Mutex<HashMap<(RaftId, ConnectionPurpose), Connection>>>,
     dials: Arc<Mutex<Dials>>,
 }
 
@@ -51,7 +55,7 @@ impl Peers {
         Peers { endpoint, connections: Arc::default(), dials: Arc::default() }
     }
 
-    async fn connection(&self, to: RaftId, address: &str, purpose: Use) -> Result<Connection, CallError> {
+    async fn connection(&self, to: RaftId, address: &str, purpose: ConnectionPurpose) -> Result<Connection, CallError> {
         let known = self.with(|connections| connections.get(&(to, purpose)).cloned());
         if let Some(connection) = known.filter(|connection| !connection.is_closed()) {
             return Ok(connection);
@@ -64,7 +68,7 @@ impl Peers {
 
     /// Joins a recent dial or begins one. It runs in a task of its own: a Raft call may allow less time than a handshake
     /// takes on a slow machine or link, and would otherwise cancel every attempt.
-    fn dial(&self, to: RaftId, address: &str, purpose: Use) -> DialOutcome {
+    fn dial(&self, to: RaftId, address: &str, purpose: ConnectionPurpose) -> DialOutcome {
         let mut dials = self.dials.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((began, outcome)) = dials.get(&(to, purpose))
             && began.elapsed() < REDIAL_AFTER
@@ -81,11 +85,11 @@ impl Peers {
         outcome
     }
 
-    async fn connect(&self, to: RaftId, address: &str, purpose: Use) -> Result<Connection, String> {
+    async fn connect(&self, to: RaftId, address: &str, purpose: ConnectionPurpose) -> Result<Connection, String> {
         let found: Option<SocketAddr> =
             tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
         let found = found.ok_or("the name does not resolve to an address")?;
-        let dialed = self.endpoint.dial(found, Plane::Peer, Wanted::Raft(to.0)).await;
+        let dialed = self.endpoint.dial(found, Plane::Peer, ExpectedPeer::Raft(to.0)).await;
         let connection = dialed.map_err(|error| chain(&error))?;
         self.with(|connections| connections.insert((to, purpose), connection.clone()));
         Ok(connection)
@@ -94,8 +98,8 @@ impl Peers {
     /// Asks another server for something. What follows is between the two.
     pub async fn ask(&self, server: &Member, request: &PeerRequest) -> Result<Stream, CallError> {
         let purpose = match request {
-            PeerRequest::Forward(forward) if forward.request.is_lasting() => Use::Lasting,
-            _ => Use::Requests,
+            PeerRequest::Forward(forward) if forward.request.is_lasting() => ConnectionPurpose::Lasting,
+            _ => ConnectionPurpose::Requests,
         };
         let connection = self.connection(server.id, &server.address, purpose).await?;
         let opened = connection.open(request).await;
@@ -104,10 +108,10 @@ impl Peers {
 
     /// The newest cluster version that both this server and the other one support.
     pub async fn cluster_version(&self, server: &Member) -> Result<ClusterVersion, CallError> {
-        Ok(self.connection(server.id, &server.address, Use::Requests).await?.agreed().cluster_version())
+        Ok(self.connection(server.id, &server.address, ConnectionPurpose::Requests).await?.agreed().cluster_version())
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut HashMap<(RaftId, Use), Connection>) -> T) -> T {
+    fn with<T>(&self, act: impl FnOnce(&mut HashMap<(RaftId, ConnectionPurpose), Connection>) -> T) -> T {
         // Whole values go in and out, so a panic elsewhere has left it whole.
         act(&mut self.connections.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -123,7 +127,7 @@ impl PeerTransport for Peers {
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
         let call = async {
-            let connection = self.connection(to, address, Use::Raft(lane)).await?;
+            let connection = self.connection(to, address, ConnectionPurpose::Raft(lane)).await?;
             let answered = async {
                 let mut stream = connection.open(&PeerRequest::Raft { length: request.len() }).await?;
                 stream.send_bytes(&request).await?;

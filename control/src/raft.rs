@@ -45,7 +45,11 @@ use self::codec::{CodecError, Identity};
 use self::log::Log;
 use self::machine::Machine;
 pub use self::network::{CallError, Lane, PeerTransport};
-use crate::store::{Kept, OpenError, Slot, Store, StoreError};
+use crate::store::StoredSnapshot;
+use crate::store::OpenError;
+use crate::store::Slot;
+use crate::store::Store;
+use crate::store::StoreError;
 
 /// Measured: with these and pre-vote, a killed leader is replaced within 1.2 s at the 99th percentile; shorter
 /// ones trip over a store write that takes 200 ms, as one does now and then.
@@ -155,7 +159,7 @@ pub struct Member {
 
 /// Where the leader is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Leads {
+pub enum LeaderLocation {
     Here,
     At(Member),
 }
@@ -223,7 +227,7 @@ pub enum ProposeError {
     NoQuorum,
     /// The entry may be in the log or may yet get there. Look before proposing again.
     #[error("{0}; the change may still have been applied, so check before trying again")]
-    Unknown(Doubt),
+    Unknown(UnknownOutcome),
     #[error("the change has {bytes} bytes, and the limit is {ENTRY_BYTES_MAX}")]
     TooLarge { bytes: usize },
     /// Nothing was proposed: some node may not understand the entry.
@@ -235,7 +239,7 @@ pub enum ProposeError {
 
 /// Why the outcome of a proposal is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Doubt {
+pub enum UnknownOutcome {
     #[error("a majority did not respond in time")]
     TimedOut,
     #[error("the leader changed in the meantime")]
@@ -261,7 +265,7 @@ pub enum MembershipError {
     #[error("the membership change was rejected: {0}")]
     Refused(String),
     #[error("{0}; the membership may still have changed, so check before trying again")]
-    Unknown(Doubt),
+    Unknown(UnknownOutcome),
     #[error(transparent)]
     Fatal(#[from] Fatal),
 }
@@ -422,14 +426,14 @@ impl Raft {
                     ProposeError::NoQuorum
                 }
                 ClientWriteError::ForwardToLeader(leader) => ProposeError::NotLeader { leader: member(leader) },
-                ClientWriteError::LogEntryDiscarded(_) => ProposeError::Unknown(Doubt::LeaderChanged),
+                ClientWriteError::LogEntryDiscarded(_) => ProposeError::Unknown(UnknownOutcome::LeaderChanged),
                 // Neither a membership nor a precondition was asked for.
                 ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => {
-                    ProposeError::Unknown(Doubt::LeaderChanged)
+                    ProposeError::Unknown(UnknownOutcome::LeaderChanged)
                 }
             }),
             Some(Err(RaftError::Fatal(fatal))) => Err(self.reason(&fatal).into()),
-            None => Err(ProposeError::Unknown(Doubt::TimedOut)),
+            None => Err(ProposeError::Unknown(UnknownOutcome::TimedOut)),
         }
     }
 
@@ -518,12 +522,12 @@ impl Raft {
 
     /// Who leads, as far as this node knows: itself only once a majority has confirmed it. Waits until somebody does;
     /// nothing if Raft ends, or if this node was the leader and is cut off from the others.
-    pub async fn leader(&self) -> Option<Leads> {
+    pub async fn leader(&self) -> Option<LeaderLocation> {
         let mut leadership = self.leadership();
         let mut metrics = self.inner.node.metrics();
         loop {
             if leadership.borrow_and_update().is_some() {
-                return Some(Leads::Here);
+                return Some(LeaderLocation::Here);
             }
             let (leader, is_cut_off) = {
                 let metrics = metrics.borrow_watched();
@@ -533,7 +537,7 @@ impl Raft {
                 return None;
             }
             if let Some(leader) = self.members().into_iter().find(|member| Some(member.id) == leader) {
-                return Some(Leads::At(leader));
+                return Some(LeaderLocation::At(leader));
             }
             tokio::select! {
                 changed = leadership.changed() => changed.ok()?,
@@ -673,11 +677,11 @@ impl Raft {
                 Err(MembershipError::NotLeader { leader: member(leader) })
             }
             Some(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => {
-                Err(MembershipError::Unknown(Doubt::LeaderChanged))
+                Err(MembershipError::Unknown(UnknownOutcome::LeaderChanged))
             }
             Some(Err(RaftError::APIError(error))) => Err(MembershipError::Refused(error.to_string())),
             Some(Err(RaftError::Fatal(fatal))) => Err(self.reason(&fatal).into()),
-            None => Err(MembershipError::Unknown(Doubt::TimedOut)),
+            None => Err(MembershipError::Unknown(UnknownOutcome::TimedOut)),
         }
     }
 
@@ -764,7 +768,7 @@ impl RestoredStore {
         let failures = store.failures();
         let vote = codec::Vote { term: last.term, node: only.id, committed: false };
         store.save(Slot::Vote, codec::encode(&vote)).await?;
-        store.keep(Kept { upto: Some(last.index), frame: codec::encode(&snapshot) }).await?;
+        store.keep(StoredSnapshot { upto: Some(last.index), frame: codec::encode(&snapshot) }).await?;
         store.purge(last.index, codec::encode(&codec::Purged(last))).await?;
         drop(store);
         released(failures).await;

@@ -19,7 +19,11 @@ use crate::archive::Archive;
 use crate::blob::{BlobError, Blobs};
 use crate::cluster_ca::{CaError, open_authority};
 use crate::config::{Config, Layout};
-use crate::found::{FoundError, begin, empty, let_in, put_in_place};
+use crate::found::BootstrapError;
+use crate::found::begin;
+use crate::found::empty;
+use crate::found::let_in;
+use crate::found::put_in_place;
 use crate::raft::codec::CodecError;
 use crate::raft::{Member, RaftId, RestoreStoreError};
 use crate::vault::{UnsealKey, Vault, VaultError};
@@ -37,7 +41,7 @@ pub enum RestoreError {
     #[error("cannot open the CA in the snapshot")]
     Authority(#[source] Box<CaError>),
     #[error("cannot create the administrator credentials")]
-    Access(#[from] FoundError),
+    Access(#[from] BootstrapError),
     #[error("cannot create the identity of this server")]
     Identity(#[from] IdentityError),
     #[error("cannot issue the certificate of this server")]

@@ -24,15 +24,15 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 
-use crate::acme::Certifier;
+use crate::acme::AcmeIssuer;
 use crate::api::backup::keeper::schedule;
 use crate::api::{self, Core};
 use crate::auth::Refusal;
 use crate::config::Layout;
 use crate::driver::{Driver, Overview};
 use crate::error::RunError;
-use crate::found::Founded;
-use crate::front::Front;
+use crate::found::BootstrapInfo;
+use crate::front::ApiListener;
 use crate::notify::Notifier;
 use crate::raft::Fatal;
 use crate::session::AgentPlane;
@@ -52,15 +52,15 @@ const GOODBYES_MAX: Duration = Duration::from_secs(1);
 pub struct Control {
     core: Arc<Core>,
     driver: Driver,
-    certifier: Certifier,
+    certifier: AcmeIssuer,
     notifier: Notifier,
     plane: AgentPlane,
-    front: Front,
+    front: ApiListener,
     listener: OwnedMutexGuard<Listener>,
     refused: mpsc::Receiver<Refusal>,
     layout: Layout,
     names: Vec<String>,
-    founded: Option<Founded>,
+    founded: Option<BootstrapInfo>,
     stop: CancellationToken,
 }
 
@@ -68,13 +68,13 @@ pub struct Control {
 #[derive(Debug, Clone)]
 pub struct Handle {
     core: Arc<Core>,
-    front: Front,
+    front: ApiListener,
     stop: CancellationToken,
 }
 
 impl Control {
     /// What is to be told once, if this start founded the cluster, or an earlier one that did not come to tell it.
-    pub fn founded(&mut self) -> Option<Founded> {
+    pub fn founded(&mut self) -> Option<BootstrapInfo> {
         self.founded.take()
     }
 
@@ -175,7 +175,7 @@ impl Handle {
     }
 
     /// The ports, which stay open when the control plane cannot go on.
-    pub fn front(&self) -> &Front {
+    pub fn front(&self) -> &ApiListener {
         &self.front
     }
 

@@ -20,7 +20,14 @@ use orca_cluster::secret::Opaque;
 use orca_cluster::state::{NodeRole, State};
 use orca_cluster::version::ClusterVersion;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::{AgentRequest, Attach, Blob, Errand, FromAgent, Noted, Renewed, ToAgent};
+use orca_wire::message::agent::AgentRequest;
+use orca_wire::message::agent::Attach;
+use orca_wire::message::agent::Blob;
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::agent::FromAgent;
+use orca_wire::message::agent::RestartAck;
+use orca_wire::message::agent::Renewed;
+use orca_wire::message::agent::ToAgent;
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
 use tokio::io::AsyncReadExt as _;
@@ -43,11 +50,11 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(3);
 /// The connected agents. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
-    held: Arc<Mutex<Held>>,
+    held: Arc<Mutex<SessionTable>>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct SessionTable {
     /// Numbers sessions, so that the end of an old one is not taken for the end of its successor.
     opened: u64,
     sessions: BTreeMap<NodeId, Session>,
@@ -63,7 +70,7 @@ struct Session {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum ErrandError {
+pub enum AgentRpcError {
     #[error("node {0} is not connected")]
     NotConnected(String),
     #[error("cannot send the request to node {node}")]
@@ -90,11 +97,11 @@ impl Sessions {
     }
 
     /// Opens an RPC stream to the agent of a node. `name` identifies the node in errors.
-    pub async fn errand(&self, node: NodeId, name: &str, errand: &Errand) -> Result<Stream, ErrandError> {
+    pub async fn errand(&self, node: NodeId, name: &str, errand: &AgentRpc) -> Result<Stream, AgentRpcError> {
         let connection = self.with(|held| held.sessions.get(&node).map(|session| session.connection.clone()));
-        let connection = connection.ok_or_else(|| ErrandError::NotConnected(name.to_owned()))?;
+        let connection = connection.ok_or_else(|| AgentRpcError::NotConnected(name.to_owned()))?;
         let opened =
-            connection.open(errand).await.map_err(|source| ErrandError::Stream { node: name.to_owned(), source });
+            connection.open(errand).await.map_err(|source| AgentRpcError::Stream { node: name.to_owned(), source });
         opened.map(|mut stream| {
             // It is as fast as whoever reads it, and what that leaves unread keeps no report of the node from us.
             stream.may_rest();
@@ -126,7 +133,7 @@ impl Sessions {
         })
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut Held) -> T) -> T {
+    fn with<T>(&self, act: impl FnOnce(&mut SessionTable) -> T) -> T {
         // Whole values go in and out, so a panic elsewhere has left it whole.
         act(&mut self.held.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -181,7 +188,7 @@ impl AgentPlane {
                     AgentRequest::Restarting { is_handover } => {
                         info!(node = %name, is_handover, "node is restarting");
                         plane.inbox.notice(node, Restart { announced: steady(), is_handover });
-                        stream.answer(&Noted).await
+                        stream.answer(&RestartAck).await
                     }
                 };
                 if let Err(error) = served {
@@ -215,7 +222,7 @@ impl AgentPlane {
         self.inbox.attached(node, steady());
         let name = self.raft.state().node_name(node);
         let _session =
-            Closing { sessions: self.sessions.clone(), inbox: self.inbox.clone(), node, name: name.clone(), serial };
+            SessionGuard { sessions: self.sessions.clone(), inbox: self.inbox.clone(), node, name: name.clone(), serial };
         let Stream { mut sender, mut receiver } = stream;
         let (mut leadership, mut states) = (self.raft.leadership(), self.raft.watch());
         // In which reports were asked for last.
@@ -387,7 +394,7 @@ pub async fn send_module(blobs: &Blobs, digest: &str, mut stream: Stream) -> Res
 }
 
 /// Ends the session when its stream is dropped, however that comes.
-struct Closing {
+struct SessionGuard {
     sessions: Sessions,
     inbox: Arc<Inbox>,
     node: NodeId,
@@ -395,7 +402,7 @@ struct Closing {
     serial: u64,
 }
 
-impl Drop for Closing {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         if self.sessions.close(self.node, self.serial) {
             self.inbox.gone(self.node);
@@ -410,8 +417,11 @@ pub mod tests {
 
     use orca_cluster::id::{ClusterId, ServiceName};
     use orca_wire::identity::{Authority, KeyRequest};
-    use orca_wire::message::agent::LogsErrand;
-    use orca_wire::{Access, Endpoint, Plane, Wanted};
+    use orca_wire::message::agent::LogsRpc;
+    use orca_wire::Access;
+    use orca_wire::Endpoint;
+    use orca_wire::Plane;
+    use orca_wire::ExpectedPeer;
     use tokio::sync::mpsc;
     use tokio::time::timeout;
 
@@ -431,7 +441,7 @@ pub mod tests {
         let address = (Ipv4Addr::LOCALHOST, 0).into();
         let (server, mut accepted) = Endpoint::server(address, node(NodeId(1), Some(1)), |_: &_| Ok(())).unwrap();
         let agent = Endpoint::client(Access::Certificate(node(NODE, None))).unwrap();
-        let dialed = agent.dial(server.local_address().unwrap(), Plane::Agent, Wanted::Control).await.unwrap();
+        let dialed = agent.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Control).await.unwrap();
         (dialed, accepted.accept().await.unwrap(), (server, agent))
     }
 
@@ -442,7 +452,7 @@ pub mod tests {
         const ALMOST_FULL: usize = 15;
         let (agent, ours, _endpoints) = connections().await;
         let (tell, mut told) = mpsc::unbounded_channel();
-        let serving = agent.serve(move |_: Errand, mut stream| {
+        let serving = agent.serve(move |_: AgentRpc, mut stream| {
             let tell = tell.clone();
             async move {
                 for _ in 0..ALMOST_FULL {
@@ -457,7 +467,7 @@ pub mod tests {
         let asking = async {
             let service: ServiceName = "shop/web".parse().unwrap();
             let (replica, module, since, tail, follow) = (orca_cluster::id::ReplicaId(1), false, None, None, true);
-            let errand = Errand::Logs(LogsErrand { replica, service, module, since, tail, follow });
+            let errand = AgentRpc::Logs(LogsRpc { replica, service, module, since, tail, follow });
             let mut resting = Vec::new();
             for _ in 0..RESTING {
                 resting.push(sessions.errand(NODE, "worker", &errand).await.unwrap());

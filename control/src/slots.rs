@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Connection limits.
 #[derive(Debug, Clone, Copy)]
-pub struct Places {
+pub struct ConnectionLimits {
     /// For connections without a valid token.
     pub strangers: usize,
     /// For connections with one.
@@ -30,7 +30,7 @@ pub struct Places {
 
 /// Why a connection with a valid token gets no place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Crowded {
+pub enum LimitExceeded {
     #[error("this token already has {0} connections to this server, the limit for one token")]
     Holder(usize),
     #[error("all {0} connections for tokens are in use")]
@@ -44,19 +44,19 @@ pub enum Crowded {
 /// All connections of one port; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Slots {
-    places: Places,
+    places: ConnectionLimits,
     table: Arc<Mutex<Table>>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     /// By age: numbers only grow.
-    held: BTreeMap<u64, Held>,
+    held: BTreeMap<u64, SlotEntry>,
     next: u64,
 }
 
 #[derive(Debug)]
-struct Held {
+struct SlotEntry {
     source: IpAddr,
     holder: Option<TokenId>,
     body: bool,
@@ -74,7 +74,7 @@ pub struct Slot {
 }
 
 impl Slots {
-    pub fn new(places: Places) -> Slots {
+    pub fn new(places: ConnectionLimits) -> Slots {
         Slots { places, table: Arc::default() }
     }
 
@@ -86,7 +86,7 @@ impl Slots {
     }
 
     /// A place for a connection that has shown its token.
-    pub fn enter_as(&self, source: SocketAddr, token: &TokenId) -> Result<Slot, Crowded> {
+    pub fn enter_as(&self, source: SocketAddr, token: &TokenId) -> Result<Slot, LimitExceeded> {
         let slot = self.add(source);
         slot.held_by(token)?;
         Ok(slot)
@@ -97,7 +97,7 @@ impl Slots {
         let number = table.next;
         table.next += 1;
         let evicted = CancellationToken::new();
-        let held = Held { source: network(source.ip()), holder: None, body: false, evicted: evicted.clone() };
+        let held = SlotEntry { source: network(source.ip()), holder: None, body: false, evicted: evicted.clone() };
         table.held.insert(number, held);
         Slot { slots: self.clone(), number, evicted, is_held: AtomicBool::new(false) }
     }
@@ -147,11 +147,11 @@ fn oldest_of_most<K: Hash + Eq>(members: impl Iterator<Item = (u64, K)>) -> Opti
 
 impl Slot {
     /// Moves it to where those with a valid token are.
-    pub fn held_by(&self, token: &TokenId) -> Result<(), Crowded> {
+    pub fn held_by(&self, token: &TokenId) -> Result<(), LimitExceeded> {
         let places = self.slots.places;
         let mut table = self.slots.table();
         // One that was given up just now is about to end.
-        let Some(own) = table.held.get(&self.number) else { return Err(Crowded::All(places.holders)) };
+        let Some(own) = table.held.get(&self.number) else { return Err(LimitExceeded::All(places.holders)) };
         if own.holder.as_ref() == Some(token) {
             return Ok(());
         }
@@ -160,12 +160,12 @@ impl Slot {
             others().filter_map(|(number, held)| Some((*number, held.holder.as_ref()?))).collect();
         let count = holders.iter().filter(|(_, holder)| *holder == token).count();
         if count >= places.each {
-            return Err(Crowded::Holder(places.each));
+            return Err(LimitExceeded::Holder(places.each));
         }
         if holders.len() >= places.holders {
             match oldest_of_most(holders.into_iter()) {
                 Some((most, oldest)) if most > count + 1 => table.evict(oldest),
-                Some(_) | None => return Err(Crowded::All(places.holders)),
+                Some(_) | None => return Err(LimitExceeded::All(places.holders)),
             }
         }
         if let Some(own) = table.held.get_mut(&self.number) {
@@ -186,7 +186,7 @@ impl Slot {
     }
 
     /// Leave to receive a large body, for as long as what it returns is kept.
-    pub fn receives(&self) -> Result<Receiving<'_>, Crowded> {
+    pub fn receives(&self) -> Result<Receiving<'_>, LimitExceeded> {
         let places = self.slots.places;
         let mut table = self.slots.table();
         let holder = table.held.get(&self.number).and_then(|own| own.holder.clone());
@@ -196,10 +196,10 @@ impl Slot {
             each += usize::from(held.holder == holder);
         }
         if each >= places.bodies_each {
-            return Err(Crowded::HolderBodies(places.bodies_each));
+            return Err(LimitExceeded::HolderBodies(places.bodies_each));
         }
         if all >= places.bodies {
-            return Err(Crowded::AllBodies(places.bodies));
+            return Err(LimitExceeded::AllBodies(places.bodies));
         }
         if let Some(own) = table.held.get_mut(&self.number) {
             own.body = true;
@@ -239,7 +239,7 @@ impl Drop for Receiving<'_> {
 mod tests {
     use super::*;
 
-    const PLACES: Places = Places { strangers: 4, holders: 6, each: 3, bodies: 3, bodies_each: 2 };
+    const PLACES: ConnectionLimits = ConnectionLimits { strangers: 4, holders: 6, each: 3, bodies: 3, bodies_each: 2 };
 
     fn from(host: u8) -> SocketAddr {
         SocketAddr::from(([192, 0, 2, host], 1))
@@ -273,14 +273,14 @@ mod tests {
             slot.held_by(&token(letter)).map(|()| slot)
         };
         let a: Vec<Slot> = (0..3).map(|_| enter('a').unwrap()).collect();
-        assert_eq!(enter('a').unwrap_err(), Crowded::Holder(3));
+        assert_eq!(enter('a').unwrap_err(), LimitExceeded::Holder(3));
         let b: Vec<Slot> = (0..3).map(|_| enter('b').unwrap()).collect();
         let c = enter('c').unwrap();
         assert!(a[0].is_held(), "so that it may end in good order");
         assert!(is_out(&a[0]) && !is_out(&a[1]) && !b.iter().any(is_out), "its oldest goes");
         let d = enter('d').unwrap();
         assert!(is_out(&b[0]));
-        assert_eq!(enter('c').unwrap_err(), Crowded::All(6), "nobody has more than it would have");
+        assert_eq!(enter('c').unwrap_err(), LimitExceeded::All(6), "nobody has more than it would have");
         // A request on a connection that has its place needs no other.
         c.held_by(&token('c')).unwrap();
         // One that ends makes room.
@@ -298,12 +298,12 @@ mod tests {
         };
         let (a, b, c, d) = (enter('a'), enter('a'), enter('a'), enter('d'));
         let (first, _second) = (a.receives().unwrap(), b.receives().unwrap());
-        assert_eq!(c.receives().unwrap_err(), Crowded::HolderBodies(2));
+        assert_eq!(c.receives().unwrap_err(), LimitExceeded::HolderBodies(2));
         let _third = d.receives().unwrap();
         drop(first);
         let _fourth = c.receives().unwrap();
         let e = enter('e');
-        assert_eq!(e.receives().unwrap_err(), Crowded::AllBodies(3));
+        assert_eq!(e.receives().unwrap_err(), LimitExceeded::AllBodies(3));
     }
 
     #[test]

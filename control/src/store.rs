@@ -172,7 +172,7 @@ pub type Entries = Vec<(u64, Arc<[u8]>)>;
 
 /// A snapshot as kept: the index it covers up to (none if nothing had been applied) and its sealed bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kept {
+pub struct StoredSnapshot {
     pub upto: Option<u64>,
     pub frame: Vec<u8>,
 }
@@ -201,7 +201,7 @@ impl Store {
         let length = path.metadata().map_err(failed)?.len();
         if bloated(&db, length).map_err(|fault| fault.at(&path))? {
             tracing::info!(path = %path.display(), bytes = length, "compacting the store, which is mostly empty");
-            db.compact().map_err(|error| Fault::from(redb::Error::from(error)).at(&path))?;
+            db.compact().map_err(|error| OpenFailure::from(redb::Error::from(error)).at(&path))?;
         }
         Ok(Store::run(db))
     }
@@ -274,7 +274,7 @@ impl Store {
     }
 
     /// Replaces the snapshot, unless the one kept covers more already. On disk when this returns.
-    pub async fn keep(&self, snapshot: Kept) -> Result<(), StoreError> {
+    pub async fn keep(&self, snapshot: StoredSnapshot) -> Result<(), StoreError> {
         self.write(Write::Snapshot(snapshot)).await
     }
 
@@ -361,7 +361,7 @@ impl Store {
         Ok(taken)
     }
 
-    pub fn snapshot(&self) -> Result<Option<Kept>, StoreError> {
+    pub fn snapshot(&self) -> Result<Option<StoredSnapshot>, StoreError> {
         self.read(|db| {
             let snapshots = db.begin_read()?.open_table(SNAPSHOT)?;
             Ok(snapshots.last()?.map(|(key, frame)| kept(key.value(), frame.value())))
@@ -372,9 +372,9 @@ impl Store {
     pub fn scrub(&self) -> Result<(), StoreError> {
         self.read(|db| {
             scrub(db).map_err(|fault| match fault {
-                Fault::Database(error) => error,
-                Fault::Value { what, error } => redb::Error::Corrupted(format!("{what}: {error}")),
-                Fault::Order(why) => redb::Error::Corrupted(why),
+                OpenFailure::Database(error) => error,
+                OpenFailure::Value { what, error } => redb::Error::Corrupted(format!("{what}: {error}")),
+                OpenFailure::Order(why) => redb::Error::Corrupted(why),
             })
         })
     }
@@ -400,24 +400,24 @@ pub enum Fresh {
 }
 
 /// What is wrong with a store that is being opened or scrubbed.
-enum Fault {
+enum OpenFailure {
     Database(redb::Error),
     Value { what: String, error: FrameError },
     Order(String),
 }
 
-impl Fault {
+impl OpenFailure {
     fn at(self, path: &Path) -> OpenError {
         let path = path.to_owned();
         match self {
-            Fault::Value { error: FrameError::Newer { found }, .. } => OpenError::NewerFormat { path, found },
-            Fault::Value { what, error } => OpenError::Corrupt { path, why: format!("{what}: {error}") },
-            Fault::Order(why) => OpenError::Corrupt { path, why },
-            Fault::Database(redb::Error::DatabaseAlreadyOpen | redb::Error::LockProtocolMismatch) => {
+            OpenFailure::Value { error: FrameError::Newer { found }, .. } => OpenError::NewerFormat { path, found },
+            OpenFailure::Value { what, error } => OpenError::Corrupt { path, why: format!("{what}: {error}") },
+            OpenFailure::Order(why) => OpenError::Corrupt { path, why },
+            OpenFailure::Database(redb::Error::DatabaseAlreadyOpen | redb::Error::LockProtocolMismatch) => {
                 OpenError::InUse { path }
             }
-            Fault::Database(redb::Error::UpgradeRequired(found)) => OpenError::NewerFormat { path, found },
-            Fault::Database(redb::Error::Io(source)) => match source.kind() {
+            OpenFailure::Database(redb::Error::UpgradeRequired(found)) => OpenError::NewerFormat { path, found },
+            OpenFailure::Database(redb::Error::Io(source)) => match source.kind() {
                 io::ErrorKind::StorageFull => OpenError::Full { path },
                 // A short read or a wrong magic number: the file is there, and is not what we wrote.
                 io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
@@ -425,16 +425,16 @@ impl Fault {
                 }
                 _ => OpenError::Io { path, source },
             },
-            Fault::Database(other) => OpenError::Corrupt { path, why: other.to_string() },
+            OpenFailure::Database(other) => OpenError::Corrupt { path, why: other.to_string() },
         }
     }
 }
 
 macro_rules! fault_from {
     ($($error:ty),*) => {$(
-        impl From<$error> for Fault {
-            fn from(error: $error) -> Fault {
-                Fault::Database(error.into())
+        impl From<$error> for OpenFailure {
+            fn from(error: $error) -> OpenFailure {
+                OpenFailure::Database(error.into())
             }
         }
     )*};
@@ -458,7 +458,7 @@ fn file_backend(path: &Path) -> Result<FileBackend, OpenError> {
         .mode(0o600)
         .open(path)
         .map_err(|source| OpenError::of_file(path, source))?;
-    FileBackend::new(file).map_err(|error| Fault::from(error).at(path))
+    FileBackend::new(file).map_err(|error| OpenFailure::from(error).at(path))
 }
 
 /// Opens what is there, all of it read and found right.
@@ -481,7 +481,7 @@ fn check(path: &Path, backend: impl StorageBackend, fresh: Fresh) -> Result<Data
 }
 
 /// Whether most of the file is empty space, which redb does not give back by itself.
-fn bloated(db: &Database, length: u64) -> Result<bool, Fault> {
+fn bloated(db: &Database, length: u64) -> Result<bool, OpenFailure> {
     if length < COMPACT_BYTES_MIN {
         return Ok(false);
     }
@@ -492,7 +492,7 @@ fn bloated(db: &Database, length: u64) -> Result<bool, Fault> {
     Ok(used < length / 2)
 }
 
-fn make_tables(db: &Database) -> Result<(), Fault> {
+fn make_tables(db: &Database) -> Result<(), OpenFailure> {
     let mut txn = db.begin_write()?;
     txn.set_two_phase_commit(true);
     txn.open_table(LOG)?;
@@ -503,11 +503,11 @@ fn make_tables(db: &Database) -> Result<(), Fault> {
 }
 
 /// Checks every value, that the log has no holes, and that log and snapshot together cover everything.
-fn scrub(db: &Database) -> Result<(), Fault> {
+fn scrub(db: &Database) -> Result<(), OpenFailure> {
     let txn = db.begin_read()?;
     let check = |what: &dyn Fn() -> String, kind, frame: &[u8]| match frame::open(kind, frame) {
         Ok(_) => Ok(()),
-        Err(error) => Err(Fault::Value { what: what(), error }),
+        Err(error) => Err(OpenFailure::Value { what: what(), error }),
     };
 
     let records: ReadOnlyTable<u8, &[u8]> = txn.open_table(RECORDS)?;
@@ -526,7 +526,7 @@ fn scrub(db: &Database) -> Result<(), Fault> {
 
     let purged = records.get(Slot::Purged as u8)?.is_some();
     if purged && covered.is_none() {
-        return Err(Fault::Order("the log was purged, but there is no snapshot".into()));
+        return Err(OpenFailure::Order("the log was purged, but there is no snapshot".into()));
     }
     let mut next = None;
     for row in txn.open_table(LOG)?.range::<u64>(..)? {
@@ -534,19 +534,19 @@ fn scrub(db: &Database) -> Result<(), Fault> {
         let index = index.value();
         check(&|| format!("log entry {index}"), Kind::Entry, frame.value())?;
         if next.is_none() && purged && covered.is_some_and(|covered| index > covered) {
-            return Err(Fault::Order(format!("the log starts at {index}, but no snapshot covers the earlier entries")));
+            return Err(OpenFailure::Order(format!("the log starts at {index}, but no snapshot covers the earlier entries")));
         }
         if next.is_some_and(|next| next != index) {
-            return Err(Fault::Order(format!("the log has a gap before entry {index}")));
+            return Err(OpenFailure::Order(format!("the log has a gap before entry {index}")));
         }
         next = Some(index + 1);
     }
     Ok(())
 }
 
-fn kept(key: u64, frame: &[u8]) -> Kept {
+fn kept(key: u64, frame: &[u8]) -> StoredSnapshot {
     let upto = (key != SNAPSHOT_OF_NOTHING).then(|| key - 1);
-    Kept { upto, frame: frame.to_vec() }
+    StoredSnapshot { upto, frame: frame.to_vec() }
 }
 
 fn snapshot_key(upto: Option<u64>) -> u64 {

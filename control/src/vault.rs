@@ -181,30 +181,30 @@ impl fmt::Debug for UnsealKey {
 
 /// The context that a sealed value is bound to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place<'a> {
+pub struct SealContext<'a> {
     pub scope: Scope,
     pub name: &'a str,
     /// Of the value: see [`SealedValue::version`].
     pub version: u32,
 }
 
-impl<'a> Place<'a> {
-    pub fn secret(name: &'a SecretName, version: u32) -> Place<'a> {
-        Place { scope: name.scope(), name: name.name(), version }
+impl<'a> SealContext<'a> {
+    pub fn secret(name: &'a SecretName, version: u32) -> SealContext<'a> {
+        SealContext { scope: name.scope(), name: name.name(), version }
     }
 
     /// A private key of the edge, by its [name](orca_cluster::certificate::KeyName).
-    pub fn key(name: &'a str, version: u32) -> Place<'a> {
-        Place { scope: Scope::Cluster, name, version }
+    pub fn key(name: &'a str, version: u32) -> SealContext<'a> {
+        SealContext { scope: Scope::Cluster, name, version }
     }
 
     /// The key of the cluster's certificate authority.
-    pub fn authority(version: u32) -> Place<'static> {
-        Place { scope: Scope::Cluster, name: AUTHORITY, version }
+    pub fn authority(version: u32) -> SealContext<'static> {
+        SealContext { scope: Scope::Cluster, name: AUTHORITY, version }
     }
 }
 
-impl fmt::Display for Place<'_> {
+impl fmt::Display for SealContext<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "secret {}/{} version {}", self.scope, self.name, self.version)
     }
@@ -262,7 +262,7 @@ impl Vault {
         SealedDataKey { id, root: self.root_version, created: now, key }
     }
 
-    pub fn seal(&self, key: &SealedDataKey, place: &Place<'_>, secret: &Secret) -> Result<SealedValue, VaultError> {
+    pub fn seal(&self, key: &SealedDataKey, place: &SealContext<'_>, secret: &Secret) -> Result<SealedValue, VaultError> {
         if secret.0.len() > SECRET_LENGTH_MAX {
             return Err(VaultError::TooLong(secret.0.len()));
         }
@@ -276,7 +276,7 @@ impl Vault {
     pub fn open_value(
         &self,
         key: &SealedDataKey,
-        place: &Place<'_>,
+        place: &SealContext<'_>,
         sealed: &SealedValue,
     ) -> Result<Secret, VaultError> {
         if key.id != sealed.key {
@@ -291,7 +291,7 @@ impl Vault {
         &self,
         old: &SealedDataKey,
         new: &SealedDataKey,
-        place: &Place<'_>,
+        place: &SealContext<'_>,
         sealed: &SealedValue,
     ) -> Result<SealedValue, VaultError> {
         self.seal(new, place, &self.open_value(old, place, sealed)?)
@@ -308,8 +308,8 @@ impl Vault {
     }
 
     /// No part can hold a `|`, so that no two places have the same text.
-    fn value_place(&self, place: &Place<'_>, key: &DataKeyId) -> String {
-        let Place { scope, name, version } = place;
+    fn value_place(&self, place: &SealContext<'_>, key: &DataKeyId) -> String {
+        let SealContext { scope, name, version } = place;
         format!("orca.v1|{}|{scope}|{name}|{version}|{key}", self.cluster)
     }
 }
@@ -418,7 +418,7 @@ mod tests {
         let vault = Vault::open(CLUSTER, &unseal(1), &SealedRoot { version: 1, key: root }).unwrap();
         let key = SealedDataKey { id: id.clone(), root: 1, created: NOW, key };
         let name: SecretName = "web/DB_URL".parse().unwrap();
-        let opened = vault.open_value(&key, &Place::secret(&name, 1), &SealedValue { key: id, version: 1, value });
+        let opened = vault.open_value(&key, &SealContext::secret(&name, 1), &SealedValue { key: id, version: 1, value });
         assert_eq!(opened.unwrap().expose(), b"postgres://db/shop");
     }
 
@@ -427,7 +427,7 @@ mod tests {
         let (vault, root) = Vault::create(CLUSTER, &unseal(1));
         let key = vault.new_data_key(project("web"), 1, NOW);
         let name: SecretName = "web/DB_URL".parse().unwrap();
-        let place = Place::secret(&name, 1);
+        let place = SealContext::secret(&name, 1);
         let sealed = vault.seal(&key, &place, &Secret::new(b"ORCA-CANARY".to_vec())).unwrap();
 
         let stored = serde_json::to_string(&(&root, &key, &sealed)).unwrap();
@@ -453,7 +453,7 @@ mod tests {
                 let key = vault.new_data_key(scope.clone(), key_version, NOW);
                 for name in ["A", "B", AUTHORITY] {
                     for version in [1, 2] {
-                        let place = Place { scope: scope.clone(), name, version };
+                        let place = SealContext { scope: scope.clone(), name, version };
                         let secret = Secret::new(format!("{place} {key_version}").into_bytes());
                         let sealed = vault.seal(&key, &place, &secret).unwrap();
                         assert_eq!(vault.open_value(&key, &place, &sealed).unwrap().expose(), secret.expose());
@@ -482,7 +482,7 @@ mod tests {
         let (vault, root) = Vault::create(CLUSTER, &unseal(1));
         let key = vault.new_data_key(project("web"), 1, NOW);
         let name: SecretName = "web/A".parse().unwrap();
-        let place = Place::secret(&name, 1);
+        let place = SealContext::secret(&name, 1);
         let sealed = vault.seal(&key, &place, &Secret::new(b"value".to_vec())).unwrap();
         for at in 0..sealed.value.bytes.0.len() {
             let mut damaged = sealed.clone();
@@ -494,11 +494,11 @@ mod tests {
         let relabelled = SealedDataKey { id: DataKeyId { scope: project("api"), version: 1 }, ..key.clone() };
         let theirs: SecretName = "api/A".parse().unwrap();
         assert!(matches!(
-            vault.seal(&relabelled, &Place::secret(&theirs, 1), &Secret::new(vec![])),
+            vault.seal(&relabelled, &SealContext::secret(&theirs, 1), &Secret::new(vec![])),
             Err(VaultError::DataKey { .. })
         ));
         assert!(matches!(
-            vault.seal(&key, &Place::secret(&theirs, 1), &Secret::new(vec![])),
+            vault.seal(&key, &SealContext::secret(&theirs, 1), &Secret::new(vec![])),
             Err(VaultError::OtherKey { .. })
         ));
         assert!(Vault::open(CLUSTER, &unseal(1), &SealedRoot { version: 2, ..root.clone() }).is_err());
@@ -512,7 +512,7 @@ mod tests {
         let (vault, _) = Vault::create(CLUSTER, &unseal(1));
         let [old, new] = [1, 2].map(|version| vault.new_data_key(Scope::Global, version, NOW));
         let name: SecretName = "A".parse().unwrap();
-        let place = Place::secret(&name, 3);
+        let place = SealContext::secret(&name, 3);
         let value = vault.seal(&old, &place, &Secret::new(b"value".into())).unwrap();
         let resealed = vault.reseal(&old, &new, &place, &value).unwrap();
         assert_eq!((&resealed.key, resealed.version), (&new.id, 3));
@@ -525,8 +525,8 @@ mod tests {
         let (vault, _) = Vault::create(CLUSTER, &unseal(1));
         let key = vault.new_data_key(Scope::Cluster, 1, NOW);
         let authority = orca_wire::identity::Authority::create(CLUSTER, NOW);
-        let sealed = vault.seal(&key, &Place::authority(1), &authority.key().into()).unwrap();
-        let opened = vault.open_value(&key, &Place::authority(1), &sealed).unwrap();
+        let sealed = vault.seal(&key, &SealContext::authority(1), &authority.key().into()).unwrap();
+        let opened = vault.open_value(&key, &SealContext::authority(1), &sealed).unwrap();
         let again = orca_wire::identity::Authority::open(authority.certificate(), opened.expose()).unwrap();
         assert_eq!(again.fingerprint(), authority.fingerprint());
     }
@@ -571,10 +571,10 @@ mod tests {
         let (vault, _) = Vault::create(CLUSTER, &unseal(1));
         let key = vault.new_data_key(Scope::Global, 1, NOW);
         let name: SecretName = "A".parse().unwrap();
-        let sealed = vault.seal(&key, &Place::secret(&name, 1), &Secret::new(b"x".to_vec())).unwrap();
+        let sealed = vault.seal(&key, &SealContext::secret(&name, 1), &Secret::new(b"x".to_vec())).unwrap();
         let root = vault.sealed_root(&unseal(2));
         assert!(Vault::open(CLUSTER, &unseal(1), &root).is_err());
         let vault = Vault::open(CLUSTER, &unseal(2), &root).unwrap();
-        assert_eq!(vault.open_value(&key, &Place::secret(&name, 1), &sealed).unwrap().expose(), b"x");
+        assert_eq!(vault.open_value(&key, &SealContext::secret(&name, 1), &sealed).unwrap().expose(), b"x");
     }
 }

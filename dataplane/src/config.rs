@@ -12,7 +12,7 @@ use orca_cluster::certificate::KeyName;
 use orca_cluster::secret::SecretName;
 use zeroize::Zeroizing;
 
-use crate::neighbours::Neighbours;
+use crate::neighbours::MeshConnector;
 
 #[derive(Debug, Default)]
 pub struct Config {
@@ -30,7 +30,7 @@ pub struct Config {
     /// address is added, `X-Forwarded-Proto` and `X-Forwarded-Host`. For all other clients we write these fields ourselves.
     pub trusted_proxies: Vec<IpNet>,
     /// The way to replicas on other nodes, if there are any.
-    pub neighbours: Option<Arc<dyn Neighbours>>,
+    pub neighbours: Option<Arc<dyn MeshConnector>>,
 }
 
 /// The destination of the access log, which has one line of JSON for each request.
@@ -104,15 +104,15 @@ impl Default for Limits {
 
 /// The decrypted keys and secrets that the routing tables refer to. They are zeroed when dropped.
 #[derive(Default)]
-pub struct Opened {
+pub struct DecryptedSecrets {
     /// Of the certificates in the tables, PKCS#8; and what proxies have of their own.
     pub keys: BTreeMap<KeyName, Zeroizing<Vec<u8>>>,
     pub secrets: BTreeMap<SecretName, Zeroizing<String>>,
 }
 
-impl fmt::Debug for Opened {
+impl fmt::Debug for DecryptedSecrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Opened { keys, secrets } = self;
+        let DecryptedSecrets { keys, secrets } = self;
         write!(f, "{} keys and {} secrets", keys.len(), secrets.len())
     }
 }

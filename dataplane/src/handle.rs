@@ -12,21 +12,27 @@ use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::{Legacy, Traffic};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::config::{AccessLog, Config, Opened};
+use crate::config::AccessLog;
+use crate::config::Config;
+use crate::config::DecryptedSecrets;
 use crate::drain::Unfinished;
-use crate::l7::accept::{self, Entrance, Order};
-use crate::l7::access_log::{Fault, Log};
+use crate::l7::accept;
+use crate::l7::accept::WorkerListeners;
+use crate::l7::accept::WorkerCommand;
+use crate::l7::access_log::WriteStatus;
+use crate::l7::access_log::Log;
 use crate::l7::certificate::Certificates;
-use crate::l7::count::Book;
+use crate::l7::count::MetricsRegistry;
 use crate::l7::https;
-use crate::l7::rules::Rulebook;
+use crate::l7::rules::RuleCompiler;
 use crate::l7::serve::Scheme;
 use crate::l7::splice::PIPES_MAX;
 use crate::l7::tls::PROVIDER;
 use crate::l7::wasm::Modules;
-use crate::l7::worker::{self, Sources};
+use crate::l7::worker;
+use crate::l7::worker::ConnectionCounts;
 use crate::listeners::{Listeners, StartError, addresses_of, are_free, bind, deal};
-use crate::neighbours::NoNeighbours;
+use crate::neighbours::NoMesh;
 use crate::now;
 use crate::services::Services;
 
@@ -50,8 +56,8 @@ struct Shared {
     certificates: Mutex<Option<Arc<Certificates>>>,
     /// For the requests of modules.
     services: Services,
-    access_log: Option<Fault>,
-    rulebook: Rulebook,
+    access_log: Option<WriteStatus>,
+    rulebook: RuleCompiler,
     /// Orders reach all workers in the same order.
     ordering: tokio::sync::Mutex<()>,
     /// Whether the first tables are in use, and connections accepted.
@@ -59,8 +65,8 @@ struct Shared {
 }
 
 struct Worker {
-    orders: mpsc::UnboundedSender<Order>,
-    book: Arc<Book>,
+    orders: mpsc::UnboundedSender<WorkerCommand>,
+    book: Arc<MetricsRegistry>,
 }
 
 impl DataPlane {
@@ -95,10 +101,10 @@ impl DataPlane {
             AccessLog::File(path) => Some(Log::start(path).map_err(StartError::AccessLog)?),
         };
         let access_log = log.as_ref().map(Log::fault);
-        let neighbours = config.neighbours.unwrap_or_else(|| Arc::new(NoNeighbours));
+        let neighbours = config.neighbours.unwrap_or_else(|| Arc::new(NoMesh));
         let count = config.workers.max(1);
-        let sources = Arc::new(Sources::default());
-        let services_book = Book::default();
+        let sources = Arc::new(ConnectionCounts::default());
+        let services_book = MetricsRegistry::default();
         let mut workers = Vec::with_capacity(count);
         for index in 0..count {
             let of_scheme = |listeners, addresses, scheme| {
@@ -108,7 +114,7 @@ impl DataPlane {
             let mut of_worker: Vec<_> = of_scheme(http, &addresses, Scheme::Http)?.collect();
             of_worker.extend(of_scheme(https, &secure_addresses, Scheme::Https)?);
             let book = Arc::new(services_book.sibling());
-            let parts = worker::Parts {
+            let parts = worker::WorkerConfig {
                 limits: config.limits.clone(),
                 trusted_proxies: config.trusted_proxies.clone(),
                 modules: Arc::clone(&modules),
@@ -119,7 +125,7 @@ impl DataPlane {
                 https_port,
                 api: config.api,
             };
-            let entrance = Entrance { listeners: of_worker, chooser: book.chooser() };
+            let entrance = WorkerListeners { listeners: of_worker, chooser: book.chooser() };
             let orders = spawn(index, parts, entrance).map_err(StartError::Worker)?;
             workers.push(Worker { orders, book });
         }
@@ -139,7 +145,7 @@ impl DataPlane {
                 config.limits.hold_time_max,
             ),
             access_log,
-            rulebook: Rulebook::new(),
+            rulebook: RuleCompiler::new(),
             ordering: tokio::sync::Mutex::new(()),
             serving: tokio::sync::watch::Sender::new(false),
         })))
@@ -152,7 +158,7 @@ impl DataPlane {
 
     /// Routes by these tables from now on. When it returns, no request can be given to a replica that is not in them;
     /// requests that were given to one before go on.
-    pub async fn apply_with(&self, tables: Arc<Tables>, opened: Arc<Opened>) {
+    pub async fn apply_with(&self, tables: Arc<Tables>, opened: Arc<DecryptedSecrets>) {
         let _ordered = self.0.ordering.lock().await;
         let certificates = self.certificates(&tables, &opened);
         let rules = Arc::new(self.0.rulebook.read(&tables, &opened));
@@ -160,7 +166,7 @@ impl DataPlane {
         for worker in &self.0.workers {
             let (done, is_done) = oneshot::channel();
             // A worker that is gone serves nothing, by old tables or new ones.
-            let order = Order::Apply {
+            let order = WorkerCommand::Apply {
                 tables: Arc::clone(&tables),
                 certificates: certificates.clone(),
                 rules: Arc::clone(&rules),
@@ -179,7 +185,7 @@ impl DataPlane {
     }
 
     /// What clients are shown by these tables.
-    fn certificates(&self, tables: &Tables, opened: &Opened) -> Option<Arc<Certificates>> {
+    fn certificates(&self, tables: &Tables, opened: &DecryptedSecrets) -> Option<Arc<Certificates>> {
         if self.0.secure_addresses.is_empty() {
             return None;
         }
@@ -262,17 +268,17 @@ impl DataPlane {
 
     /// Keeps accepting, but closes each connection after its next response. Returns when the idle connections are closed.
     pub async fn end_keep_alive(&self) {
-        self.order_all(|done| Order::EndKeepAlive { done }).await;
+        self.order_all(|done| WorkerCommand::EndKeepAlive { done }).await;
     }
 
     /// Accepts no more, ends idle connections, lets requests and upgraded connections finish, and cuts what is left
     /// after the grace. Another call can shorten the grace.
     pub async fn shutdown(self, grace: Duration) {
         *self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner) = Listeners::default();
-        self.order_all(|done| Order::Shutdown { grace, done }).await;
+        self.order_all(|done| WorkerCommand::Shutdown { grace, done }).await;
     }
 
-    async fn order_all(&self, order: impl Fn(oneshot::Sender<()>) -> Order) {
+    async fn order_all(&self, order: impl Fn(oneshot::Sender<()>) -> WorkerCommand) {
         let mut ending = Vec::with_capacity(self.0.workers.len());
         for worker in &self.0.workers {
             let (done, is_done) = oneshot::channel();
@@ -287,7 +293,7 @@ impl DataPlane {
     }
 }
 
-fn spawn(index: usize, parts: worker::Parts, entrance: Entrance) -> io::Result<mpsc::UnboundedSender<Order>> {
+fn spawn(index: usize, parts: worker::WorkerConfig, entrance: WorkerListeners) -> io::Result<mpsc::UnboundedSender<WorkerCommand>> {
     // Unbounded, and bounded by its senders: each waits for its order to be carried out before it sends another.
     let (orders, incoming) = mpsc::unbounded_channel();
     let runtime_is_made = std::sync::mpsc::sync_channel(1);

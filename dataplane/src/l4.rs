@@ -43,9 +43,14 @@ use orca_ebpf::{Counts, Endpoint, Port, Service};
 pub use orca_ebpf::{Protocol, Reason};
 
 pub use hook::{Hook, TcAttachment};
-use network::{Network, Witness};
+use network::Network;
+use network::ProbeHost;
 use pins::{AttachError, Pins};
-use plan::{Balanced, Held, Remembered, Surroundings, Way};
+use plan::BalancedPort;
+use plan::MapContents;
+use plan::TrackedConnections;
+use plan::HostNetwork;
+use plan::NextHop;
 use tables::{Layout, Tables};
 pub use unavailable::Unavailable;
 use unavailable::{describe, not_created, refused, unloaded};
@@ -78,7 +83,7 @@ pub struct Kernel {
     pins: Pins,
     programs: Ebpf,
     tables: Tables,
-    held: Held,
+    held: MapContents,
 }
 
 /// A port that clients reach on every address of this node.
@@ -120,7 +125,7 @@ pub struct Node {
 
 /// A container that the eBPF programs cannot reach. Its clients need the userspace forwarder.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unreached {
+pub struct UnreachableBackend {
     pub id: u64,
     pub address: SocketAddr,
     pub why: String,
@@ -215,7 +220,7 @@ impl Kernel {
 
     /// Makes the tables say this and nothing else. `nodes` are the addresses of all others: what they send on is let in.
     /// When it returns, new flows meet no older state. What it returns are containers that get nothing from the kernel.
-    pub fn apply(&mut self, exposed: &[Exposed], nodes: &BTreeSet<IpAddr>) -> Result<Vec<Unreached>, ApplyError> {
+    pub fn apply(&mut self, exposed: &[Exposed], nodes: &BTreeSet<IpAddr>) -> Result<Vec<UnreachableBackend>, ApplyError> {
         let network = Network::read().map_err(ApplyError::Network)?;
         let (cables, unreached) = self.cables(&network, exposed)?;
         let external = self.present(&network);
@@ -234,17 +239,17 @@ impl Kernel {
         }
         let external: Vec<u32> = external.into_iter().map(|(device, _)| device).collect();
         let ways = self.ways(&network, &external, exposed);
-        let around = Surroundings::new(&network, &external, cables).with_nodes(nodes, ways);
+        let around = HostNetwork::new(&network, &external, cables).with_nodes(nodes, ways);
         let has_moving = self.held.services.values().any(|balanced| balanced.slots.iter().any(|slot| slot.is_moving()));
         // Only those that have a container again may have no such clients any more.
         let has_container = |port: &Port| {
             let mut with = exposed.iter().filter(|exposed| !exposed.backends.is_empty());
             with.any(|exposed| (exposed.protocol, exposed.port) == outside(port))
         };
-        let is_relayed = |(port, balanced): (&Port, &Balanced)| {
+        let is_relayed = |(port, balanced): (&Port, &BalancedPort)| {
             balanced.service.flags & Service::RELAYED != 0 && has_container(port)
         };
-        let remembered = Remembered {
+        let remembered = TrackedConnections {
             slots: if has_moving { self.tables.tracked()? } else { BTreeSet::new() },
             relayed: match self.held.services.iter().any(is_relayed) {
                 true => self.tables.relayed()?,
@@ -365,7 +370,7 @@ impl Kernel {
         self.xdp_loaded.get_or_insert_with(load).clone()?;
         let failed = |error: &dyn std::error::Error| format!("attaching XDP failed: {}", describe(error));
         let is_there = self.pins.devices("guard").is_ok_and(|devices| devices.contains(&device));
-        let witness = if is_there { None } else { Witness::find(device).map_err(|error| failed(&error))? };
+        let witness = if is_there { None } else { ProbeHost::find(device).map_err(|error| failed(&error))? };
         let is_new = self.pins.attach_to_driver("guard", device, guard(&mut self.programs));
         let is_new = is_new.map_err(|error| failed(&error))?;
         let Some(witness) = witness.filter(|_| is_new) else { return Ok(()) };
@@ -379,14 +384,14 @@ impl Kernel {
     /// How the kernel can send clients on to other nodes. To be recognised there, they must come from an address of this
     /// node that the others know, and answers must come back by a device that we see. A way that takes shorter packets than
     /// clients send is left to the host, which can cut them.
-    fn ways(&self, network: &Network, external: &[u32], exposed: &[Exposed]) -> BTreeMap<IpAddr, Way> {
+    fn ways(&self, network: &Network, external: &[u32], exposed: &[Exposed]) -> BTreeMap<IpAddr, NextHop> {
         let mtu = |device: &u32| network.devices.get(device).map_or(0, |device| device.mtu);
         let usual = external.first().map_or(0, mtu);
         let way = |address: IpAddr| {
             // An address without a route is none to send anything to.
             let from = network::source_for(address).ok().filter(|from| self.addresses.contains(from))?;
             let (device, _) = network.device_of(from)?;
-            (external.contains(&device) && mtu(&device) >= usual).then_some((address, Way { device, from }))
+            (external.contains(&device) && mtu(&device) >= usual).then_some((address, NextHop { device, from }))
         };
         let nodes: BTreeSet<IpAddr> =
             exposed.iter().flat_map(|exposed| &exposed.nodes).map(|node| node.address).collect();
@@ -398,7 +403,7 @@ impl Kernel {
         &self,
         network: &Network,
         exposed: &[Exposed],
-    ) -> Result<(BTreeMap<IpAddr, u32>, Vec<Unreached>), ApplyError> {
+    ) -> Result<(BTreeMap<IpAddr, u32>, Vec<UnreachableBackend>), ApplyError> {
         let held: BTreeMap<_, _> =
             self.held.backends.values().map(|held| ((held.id, held.endpoint.address), held.device)).collect();
         let known = |backend: &Backend| {
@@ -420,7 +425,7 @@ impl Kernel {
         }
         let unreached = |backend: &Backend| {
             let why = reasons.get(&backend.address.ip())?.clone();
-            Some(Unreached { id: backend.id, address: backend.address, why })
+            Some(UnreachableBackend { id: backend.id, address: backend.address, why })
         };
         Ok((cables, backends().filter_map(unreached).collect()))
     }

@@ -27,16 +27,26 @@ use std::time::SystemTime;
 
 use orca_cluster::time::Timestamp;
 
-pub use config::{AccessLog, Config, Limits, Opened};
+pub use config::AccessLog;
+pub use config::Config;
+pub use config::Limits;
+pub use config::DecryptedSecrets;
 pub use handle::{DataPlane, FILES_PER_WORKER};
 pub use header::strip as strip_hop_fields;
 pub use l7::body::{Body, BodyError};
-pub use l7::count::Boarded;
+pub use l7::count::InFlightGuard;
 pub use l7::listen::Families;
 pub use l7::retry::Attempts;
-pub use l7::wasm::{ModuleError, ModuleResponse, Modules, NoModules, Offered, WhenBusy};
+pub use l7::wasm::ModuleError;
+pub use l7::wasm::ModuleResponse;
+pub use l7::wasm::Modules;
+pub use l7::wasm::NoModules;
+pub use l7::wasm::CallResult;
+pub use l7::wasm::WhenBusy;
 pub use listeners::{Listeners, StartError, listen_on};
-pub use services::{Here, Passage, Services};
+pub use services::LocalTarget;
+pub use services::SelectedReplica;
+pub use services::Services;
 
 /// The wall clock. One set before 1970 reads as 1970.
 fn now() -> Timestamp {

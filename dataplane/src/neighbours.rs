@@ -11,7 +11,7 @@ use std::time::Duration;
 use orca_cluster::id::{NodeId, ReplicaId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// The error of [`Neighbours::connect`] while the other node restarts. Nothing was sent, and waiting helps.
+/// The error of [`MeshConnector::connect`] while the other node restarts. Nothing was sent, and waiting helps.
 pub const RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
 /// How long a request waits for such a node if no other node has a replica.
 pub const RESTART_WAIT_MAX: Duration = Duration::from_secs(15);
@@ -46,7 +46,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 pub type Connecting<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Duplex>>> + Send + 'a>>;
 
-pub trait Neighbours: fmt::Debug + Send + Sync + 'static {
+pub trait MeshConnector: fmt::Debug + Send + Sync + 'static {
     /// Connects to the port of a replica that runs on another node. That node knows the replica's address, and refuses
     /// the connection if the replica is not, or no longer, there. `port` is for one that has several; without it, it is the
     /// one by which the replica is known.
@@ -60,9 +60,9 @@ pub trait Neighbours: fmt::Debug + Send + Sync + 'static {
 
 /// The implementation for a node without a mesh.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct NoNeighbours;
+pub struct NoMesh;
 
-impl Neighbours for NoNeighbours {
+impl MeshConnector for NoMesh {
     fn connect(&self, _: NodeId, _: ReplicaId, _: Channel, _: Option<u16>) -> Connecting<'_> {
         let error = io::Error::new(io::ErrorKind::HostUnreachable, "this node is not connected to other nodes");
         Box::pin(std::future::ready(Err(error)))

@@ -23,14 +23,27 @@ use tokio::sync::futures::Notified;
 use tokio::sync::mpsc::WeakUnboundedSender;
 
 use crate::drain::{Active, Activity, Stage};
-use crate::l7::accept::Order;
+use crate::l7::accept::WorkerCommand;
 use crate::l7::backend::{BackendEntry, ReplicaHandle, is_replica_failure};
 use crate::l7::balance::{Health, Locality, choose};
 use crate::l7::body::Body;
-use crate::l7::count::{Boarded, Book, Cell, Ended, Flight, Usage};
+use crate::l7::count::InFlightGuard;
+use crate::l7::count::MetricsRegistry;
+use crate::l7::count::Cell;
+use crate::l7::count::FinishedRequest;
+use crate::l7::count::ReplicaTraffic;
+use crate::l7::count::TrafficKind;
 use crate::l7::target::Target;
-use crate::l7::wasm::{Modules, NoModules, Offered, WhenBusy};
-use crate::neighbours::{Channel, Duplex, Neighbours, NoNeighbours, RESTART_WAIT_MAX, RESTARTING};
+use crate::l7::wasm::Modules;
+use crate::l7::wasm::NoModules;
+use crate::l7::wasm::CallResult;
+use crate::l7::wasm::WhenBusy;
+use crate::neighbours::Channel;
+use crate::neighbours::Duplex;
+use crate::neighbours::MeshConnector;
+use crate::neighbours::NoMesh;
+use crate::neighbours::RESTART_WAIT_MAX;
+use crate::neighbours::RESTARTING;
 
 mod measure;
 mod module;
@@ -48,14 +61,14 @@ pub struct Services(Arc<Shared>);
 
 /// The replica selected for a request. The request counts as in flight until this is dropped.
 #[derive(Debug)]
-pub struct Passage {
+pub struct SelectedReplica {
     replica: Arc<Replica>,
     target: Target,
     revision: Revision,
     /// Where the request counts and when it began, while a canary is measured.
     measured: Option<(Arc<Cell>, Instant)>,
     services: Arc<Shared>,
-    _boarded: Boarded,
+    _boarded: InFlightGuard,
     _active: Active,
 }
 
@@ -63,21 +76,21 @@ struct Shared {
     table: RwLock<Table>,
     /// Rings when it has changed.
     changed: Notify,
-    book: Book,
+    book: MetricsRegistry,
     /// How long a request may wait for a replica where the tables do not say it.
     hold_time_max: Duration,
     began: Instant,
     /// They hold us.
     modules: Weak<dyn Modules>,
     /// So do they.
-    neighbours: Weak<dyn Neighbours>,
+    neighbours: Weak<dyn MeshConnector>,
     /// The proxy's workers. They stop when the last strong sender is dropped.
-    workers: Vec<WeakUnboundedSender<Order>>,
+    workers: Vec<WeakUnboundedSender<WorkerCommand>>,
 }
 
 /// How a replica on this node is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Here {
+pub enum LocalTarget {
     Address(SocketAddr),
     /// A module, which is [served](Services::serve).
     Module,
@@ -96,7 +109,7 @@ struct Table {
     services: HashMap<ServiceName, Service>,
     replicas: HashMap<ReplicaId, Arc<Replica>>,
     /// Those of this node.
-    here: HashMap<ReplicaId, Here>,
+    here: HashMap<ReplicaId, LocalTarget>,
 }
 
 #[derive(Debug)]
@@ -120,7 +133,7 @@ type Backend = BackendEntry<Arc<Replica>, Option<Arc<Cell>>>;
 struct Replica {
     id: ReplicaId,
     health: Mutex<Health>,
-    flight: Arc<Flight>,
+    flight: Arc<ReplicaTraffic>,
 }
 
 impl fmt::Debug for Shared {
@@ -132,17 +145,17 @@ impl fmt::Debug for Shared {
 /// No services.
 impl Default for Services {
     fn default() -> Services {
-        let (modules, neighbours) = (Weak::<NoModules>::new(), Weak::<NoNeighbours>::new());
-        Services::new(modules, neighbours, Vec::new(), Book::default(), Duration::ZERO)
+        let (modules, neighbours) = (Weak::<NoModules>::new(), Weak::<NoMesh>::new());
+        Services::new(modules, neighbours, Vec::new(), MetricsRegistry::default(), Duration::ZERO)
     }
 }
 
 impl Services {
     pub(crate) fn new(
         modules: Weak<dyn Modules>,
-        neighbours: Weak<dyn Neighbours>,
-        workers: Vec<WeakUnboundedSender<Order>>,
-        book: Book,
+        neighbours: Weak<dyn MeshConnector>,
+        workers: Vec<WeakUnboundedSender<WorkerCommand>>,
+        book: MetricsRegistry,
         hold_time_max: Duration,
     ) -> Services {
         let (table, changed) = Default::default();
@@ -151,7 +164,7 @@ impl Services {
     }
 
     /// Where a replica is on this node; nothing if it is not, or no longer, one that takes requests here.
-    pub fn here(&self, replica: ReplicaId) -> Option<Here> {
+    pub fn here(&self, replica: ReplicaId) -> Option<LocalTarget> {
         self.0.table.read().unwrap_or_else(PoisonError::into_inner).here.get(&replica).copied()
     }
 
@@ -202,22 +215,22 @@ impl Services {
 
     /// The way to the replica that should get the next request; to one that is to be avoided only if there is no other.
     /// Nothing if none is ready.
-    pub fn choose(&self, service: &ServiceName, avoid: &[ReplicaId]) -> Option<Passage> {
+    pub fn choose(&self, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
         self.choose_as(Purpose::Request, service, avoid)
     }
 
-    /// The same for a caller that can only [call](Passage::call) a module: a replica on another node is returned only if
+    /// The same for a caller that can only [call](SelectedReplica::call) a module: a replica on another node is returned only if
     /// this node has none.
-    pub fn choose_local(&self, service: &ServiceName, avoid: &[ReplicaId]) -> Option<Passage> {
+    pub fn choose_local(&self, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
         self.choose_as(Purpose::LocalRequest, service, avoid)
     }
 
     /// The same for a TCP connection or a UDP flow. Replicas on this node are preferred.
-    pub fn choose_l4(&self, service: &ServiceName, avoid: &[ReplicaId], channel: Channel) -> Option<Passage> {
+    pub fn choose_l4(&self, service: &ServiceName, avoid: &[ReplicaId], channel: Channel) -> Option<SelectedReplica> {
         self.choose_as(Purpose::L4(channel), service, avoid)
     }
 
-    fn choose_as(&self, purpose: Purpose, service: &ServiceName, avoid: &[ReplicaId]) -> Option<Passage> {
+    fn choose_as(&self, purpose: Purpose, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
         let now = millis_since(self.0.began);
         let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
         let mut backends: Vec<&Backend> = table.services.get(service)?.backends.iter().collect();
@@ -226,9 +239,9 @@ impl Services {
             backends.retain(is_local);
         }
         let (locality, usage) = match purpose {
-            Purpose::Request | Purpose::LocalRequest => (Locality::BreaksTie, Usage::Request),
-            Purpose::L4(Channel::Stream) => (Locality::Preferred, Usage::Connection),
-            Purpose::L4(Channel::Datagrams) => (Locality::Preferred, Usage::Flow),
+            Purpose::Request | Purpose::LocalRequest => (Locality::BreaksTie, TrafficKind::Request),
+            Purpose::L4(Channel::Stream) => (Locality::Preferred, TrafficKind::Connection),
+            Purpose::L4(Channel::Datagrams) => (Locality::Preferred, TrafficKind::Flow),
         };
         let candidate = |index: usize| backends[index].candidate(usage, backends[index].is_available(now, avoid));
         let chosen = choose(backends.len(), candidate, locality, rand::random())?;
@@ -238,7 +251,7 @@ impl Services {
         let boarded = replica.flight.board(usage);
         let (replica, services) = (Arc::clone(replica), Arc::clone(&self.0));
         let active = self.activity().begin(Stage::Connection);
-        Some(Passage {
+        Some(SelectedReplica {
             replica,
             target: *target,
             revision: *revision,
@@ -250,8 +263,8 @@ impl Services {
     }
 
     /// Counts a TCP connection that the kernel carries to a replica, until the result is dropped.
-    pub fn board(&self, replica: ReplicaId) -> Boarded {
-        self.0.book.flight(replica).board(Usage::Connection)
+    pub fn board(&self, replica: ReplicaId) -> InFlightGuard {
+        self.0.book.flight(replica).board(TrafficKind::Connection)
     }
 
     /// How long a request may wait for a replica of this service, from its beginning: as long as a client's.
@@ -290,7 +303,7 @@ impl Services {
 
 impl Table {
     /// What was learned of a replica stays with it from one table to the next.
-    fn new(tables: &Tables, before: &Table, book: &Book, hold_time_max: Duration) -> Table {
+    fn new(tables: &Tables, before: &Table, book: &MetricsRegistry, hold_time_max: Duration) -> Table {
         let mut replicas: HashMap<ReplicaId, Arc<Replica>> = HashMap::new();
         let mut services = HashMap::with_capacity(tables.services.len());
         let mut here = HashMap::new();
@@ -299,8 +312,8 @@ impl Table {
             for backend in &upstream.backends {
                 let (target, id) = (Target::of(backend), backend.replica);
                 let place = match target {
-                    Target::Address(address) => Some(Here::Address(address)),
-                    Target::Module => Some(Here::Module),
+                    Target::Address(address) => Some(LocalTarget::Address(address)),
+                    Target::Module => Some(LocalTarget::Module),
                     Target::Via(_) => None,
                 };
                 here.extend(place.map(|place| (id, place)));
@@ -320,7 +333,7 @@ impl Table {
     }
 }
 
-impl Passage {
+impl SelectedReplica {
     pub fn replica(&self) -> ReplicaId {
         self.replica.id
     }
@@ -337,7 +350,7 @@ impl Passage {
         }
     }
 
-    /// Whether it is a module of this node, which is [called](Passage::call); a connection is made to all others.
+    /// Whether it is a module of this node, which is [called](SelectedReplica::call); a connection is made to all others.
     pub fn is_module(&self) -> bool {
         self.target == Target::Module
     }
@@ -370,7 +383,7 @@ impl Passage {
                         tokio::time::sleep(RESTART_POLL).await;
                     }
                 }
-                None => NoNeighbours.connect(node, self.replica.id, channel, port).await,
+                None => NoMesh.connect(node, self.replica.id, channel, port).await,
             },
             Target::Module => Err(io::ErrorKind::Unsupported.into()),
         }
@@ -394,7 +407,7 @@ impl Passage {
     }
 
     /// Gives a request to a module. As with [`Modules::call`] it may come back; it does if this is none.
-    pub fn call(&self, request: http::Request<Body>, when_busy: WhenBusy) -> Offered {
+    pub fn call(&self, request: http::Request<Body>, when_busy: WhenBusy) -> CallResult {
         match (self.target, self.services.modules.upgrade()) {
             (Target::Module, Some(modules)) => modules.call(self.replica.id, request, when_busy),
             _ => Err(Box::new(request)),
@@ -405,7 +418,7 @@ impl Passage {
     pub fn count(&self, status: Option<StatusCode>) {
         if let Some((cell, began)) = &self.measured {
             let status = Some(status.unwrap_or(StatusCode::BAD_GATEWAY));
-            cell.count(Ended { status, cut: false, moved: false, latency: began.elapsed() });
+            cell.count(FinishedRequest { status, cut: false, moved: false, latency: began.elapsed() });
         }
     }
 
@@ -440,7 +453,7 @@ impl ReplicaHandle for Arc<Replica> {
         !self.health().is_available(now)
     }
 
-    fn flight(&self) -> &Flight {
+    fn flight(&self) -> &ReplicaTraffic {
         &self.flight
     }
 }

@@ -2,7 +2,7 @@
 //! and GitOps deploys read a directory in the same way.
 //!
 //! A local deploy may refer to any file on the user's machine. A repository may not, because anyone with push access
-//! could then read the server's files. Its reader therefore sets a [root](Rules::within), outside which nothing is
+//! could then read the server's files. Its reader therefore sets a [root](ReadOptions::within), outside which nothing is
 //! opened.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,11 @@ use std::path::{Path, PathBuf};
 use aws_lc_rs::digest;
 use orca_cluster::id::{LABEL_LENGTH_MAX, Label};
 use orca_cluster::limit::MODULE_BYTES_MAX;
-use orca_cluster::spec::toml::{self, FILE_BYTES_MAX, NotRead, Problem, SourceFile};
+use orca_cluster::spec::toml;
+use orca_cluster::spec::toml::FILE_BYTES_MAX;
+use orca_cluster::spec::toml::FileReadError;
+use orca_cluster::spec::toml::Problem;
+use orca_cluster::spec::toml::SourceFile;
 use orca_cluster::spec::{Project, Settings, Source};
 
 pub const SERVICE_FILE: &str = "service.toml";
@@ -23,14 +27,14 @@ const SERVICES_DIRECTORY: &str = "services";
 
 /// The configuration files that were found.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct ConfigPaths {
     pub services: Vec<PathBuf>,
     pub settings: Option<PathBuf>,
 }
 
 /// The parsed contents of the configuration files.
 #[derive(Debug)]
-pub struct Written {
+pub struct LoadedConfig {
     pub projects: Vec<Project>,
     pub settings: Option<Settings>,
     /// The bytes of their modules, by hex SHA-256.
@@ -41,7 +45,7 @@ pub struct Written {
 
 /// How files are read.
 #[derive(Debug, Clone, Copy)]
-pub struct Rules<'a> {
+pub struct ReadOptions<'a> {
     /// Nothing outside this directory is opened, whatever the files name.
     pub within: Option<&'a Path>,
     /// What bytes are that are no module, and what to do about it.
@@ -50,7 +54,7 @@ pub struct Rules<'a> {
 
 /// Why the files cannot be deployed.
 #[derive(Debug, Default)]
-pub struct Fault {
+pub struct ConfigLoadError {
     pub message: String,
     pub why: Vec<String>,
     pub fix: Vec<String>,
@@ -58,33 +62,33 @@ pub struct Fault {
     pub problems: Vec<(Problem, String)>,
 }
 
-impl Fault {
-    fn new(message: String) -> Fault {
-        Fault { message, ..Fault::default() }
+impl ConfigLoadError {
+    fn new(message: String) -> ConfigLoadError {
+        ConfigLoadError { message, ..ConfigLoadError::default() }
     }
 
-    fn why(mut self, why: impl Into<String>) -> Fault {
+    fn why(mut self, why: impl Into<String>) -> ConfigLoadError {
         self.why.push(why.into());
         self
     }
 
-    fn fix(mut self, fix: impl Into<String>) -> Fault {
+    fn fix(mut self, fix: impl Into<String>) -> ConfigLoadError {
         self.fix.push(fix.into());
         self
     }
 }
 
-pub fn unreadable(path: &Path, error: &io::Error) -> Fault {
-    Fault::new(format!("{} cannot be read", path.display()))
+pub fn unreadable(path: &Path, error: &io::Error) -> ConfigLoadError {
+    ConfigLoadError::new(format!("{} cannot be read", path.display()))
         .why(error.to_string())
         .fix("specify a service.toml or a directory that contains one; `orca init` creates a new one")
 }
 
 /// A lone project, or one in each directory below `services`, with the cluster's settings.
-pub fn in_directory(directory: &Path) -> Result<Found, Fault> {
+pub fn in_directory(directory: &Path) -> Result<ConfigPaths, ConfigLoadError> {
     // As people would type it: without `./` in front.
     let join = |name: &str| if directory == Path::new(".") { PathBuf::from(name) } else { directory.join(name) };
-    let mut found = Found::default();
+    let mut found = ConfigPaths::default();
     if join(CLUSTER_FILE).is_file() {
         found.settings = Some(join(CLUSTER_FILE));
     }
@@ -94,7 +98,7 @@ pub fn in_directory(directory: &Path) -> Result<Found, Fault> {
     let services = join(SERVICES_DIRECTORY);
     if services.is_dir() {
         let failed =
-            |error: io::Error| Fault::new(format!("{} cannot be read", services.display())).why(error.to_string());
+            |error: io::Error| ConfigLoadError::new(format!("{} cannot be read", services.display())).why(error.to_string());
         let mut below = Vec::new();
         for entry in fs::read_dir(&services).map_err(failed)? {
             let file = entry.map_err(failed)?.path().join(SERVICE_FILE);
@@ -109,7 +113,7 @@ pub fn in_directory(directory: &Path) -> Result<Found, Fault> {
 }
 
 /// Reads what was found. Every problem of every file is in the fault.
-pub fn read(found: &Found, rules: Rules<'_>) -> Result<Written, Fault> {
+pub fn read(found: &ConfigPaths, rules: ReadOptions<'_>) -> Result<LoadedConfig, ConfigLoadError> {
     let source_file = |path: &Path| match rules.text(path) {
         Ok(text) => Ok(SourceFile { name: path.display().to_string(), text }),
         Err(error) => Err(unreadable(path, &error)),
@@ -147,10 +151,10 @@ pub fn read(found: &Found, rules: Rules<'_>) -> Result<Written, Fault> {
         }
     };
     if !problems.is_empty() {
-        return Err(Fault { message: counted(&problems), problems, ..Fault::default() });
+        return Err(ConfigLoadError { message: counted(&problems), problems, ..ConfigLoadError::default() });
     }
     let sources = files.into_iter().map(|(file, _)| file).collect();
-    let mut written = Written { projects, settings, modules: BTreeMap::new(), sources };
+    let mut written = LoadedConfig { projects, settings, modules: BTreeMap::new(), sources };
     for (project, path) in written.projects.iter_mut().zip(&found.services) {
         rules.read_modules(project, path, &mut written.modules)?;
     }
@@ -169,7 +173,7 @@ pub fn counted(problems: &[(Problem, String)]) -> String {
     format!("{number} {noun} in {place}")
 }
 
-impl Rules<'_> {
+impl ReadOptions<'_> {
     fn open(&self, path: &Path) -> io::Result<fs::File> {
         if let Some(root) = self.within
             && !fs::canonicalize(path)?.starts_with(fs::canonicalize(root)?)
@@ -187,16 +191,16 @@ impl Rules<'_> {
     }
 
     /// The text of a file that a service file names.
-    pub fn beside(&self, file: &SourceFile, path: &str) -> Result<String, NotRead> {
+    pub fn beside(&self, file: &SourceFile, path: &str) -> Result<String, FileReadError> {
         match self.text(&Path::new(&file.name).parent().unwrap_or(Path::new(".")).join(path)) {
             Ok(text) if text.len() > FILE_BYTES_MAX => {
-                Err(NotRead::Failed(format!("it is larger than {FILE_BYTES_MAX} bytes")))
+                Err(FileReadError::Failed(format!("it is larger than {FILE_BYTES_MAX} bytes")))
             }
             Ok(text) => Ok(text),
             Err(error) => Err(match error.kind() {
-                io::ErrorKind::NotFound => NotRead::Absent,
-                io::ErrorKind::InvalidData => NotRead::Failed("it is not valid UTF-8".to_owned()),
-                _ => NotRead::Failed(error.to_string()),
+                io::ErrorKind::NotFound => FileReadError::Absent,
+                io::ErrorKind::InvalidData => FileReadError::Failed("it is not valid UTF-8".to_owned()),
+                _ => FileReadError::Failed(error.to_string()),
             }),
         }
     }
@@ -207,14 +211,14 @@ impl Rules<'_> {
         project: &mut Project,
         file: &Path,
         modules: &mut BTreeMap<String, Vec<u8>>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ConfigLoadError> {
         for service in project.services.values_mut() {
             let Source::Module(module) = &mut service.source else { continue };
             let path = file.parent().unwrap_or(Path::new(".")).join(&module.path);
             let name = format!("the module of `{}`, {},", service.name, path.display());
             let failed = |error: io::Error| {
                 let fix = "build it, or correct `module`; the path is relative to the file that refers to it";
-                Fault::new(format!("{name} cannot be read")).why(error.to_string()).fix(fix)
+                ConfigLoadError::new(format!("{name} cannot be read")).why(error.to_string()).fix(fix)
             };
             let mut bytes = Vec::new();
             let opened = self.open(&path).map_err(failed)?;
@@ -223,13 +227,13 @@ impl Rules<'_> {
                 let fix =
                     "build it for release (`cargo build --release`), and strip it; large data belongs in a volume";
                 let message = format!("{name} exceeds the limit of {} MiB", MODULE_BYTES_MAX >> 20);
-                return Err(Fault::new(message).fix(fix));
+                return Err(ConfigLoadError::new(message).fix(fix));
             }
             // What is WebAssembly of another kind is refused by its node, with the same words.
             if !bytes.starts_with(b"\0asm")
                 && let Some((what, fix)) = (self.not_a_module)(&bytes)
             {
-                return Err(Fault::new(format!("{name} is {what}")).fix(fix));
+                return Err(ConfigLoadError::new(format!("{name} is {what}")).fix(fix));
             }
             let digest = hex(digest::digest(&digest::SHA256, &bytes).as_ref());
             module.digest = Some(digest.clone());
@@ -240,13 +244,13 @@ impl Rules<'_> {
 }
 
 /// A project that does not say is called after its directory.
-pub fn default_name(path: &Path) -> Result<Label, Fault> {
+pub fn default_name(path: &Path) -> Result<Label, ConfigLoadError> {
     let full = fs::canonicalize(path).map_err(|error| unreadable(path, &error))?;
     name_of(full.parent().unwrap_or(&full))
 }
 
 /// What a project in this directory is called.
-pub fn name_of(directory: &Path) -> Result<Label, Fault> {
+pub fn name_of(directory: &Path) -> Result<Label, ConfigLoadError> {
     let full = fs::canonicalize(directory).map_err(|error| unreadable(directory, &error))?;
     let directory = full.file_name().map(|name| name.to_string_lossy().to_lowercase());
     let name: String =
@@ -275,7 +279,7 @@ mod tests {
         std::os::unix::fs::symlink(tree.path().join("outside.env"), root.join("services/shop/link.env")).unwrap();
         fs::write(root.join("inside.env"), "COLOUR=red\n").unwrap();
         let outside = tree.path().join("outside.env");
-        let rules = Rules { within: Some(&root), not_a_module: |_| None };
+        let rules = ReadOptions { within: Some(&root), not_a_module: |_| None };
         let with = |path: &str| {
             let text = format!("[[service]]\nname = \"web\"\nimage = \"a\"\nenv_file = \"{path}\"\n");
             fs::write(root.join("services/shop/service.toml"), text).unwrap();

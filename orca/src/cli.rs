@@ -39,7 +39,8 @@ use crate::cmd::up::UpArgs;
 use crate::cmd::update::UpdateArgs;
 use crate::cmd::volume::Volumes;
 use crate::cmd::webhooks::Webhooks;
-use crate::options::{Global, ServiceArgs};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArgs;
 
 #[derive(Debug, Parser)]
 #[command(
@@ -52,7 +53,7 @@ use crate::options::{Global, ServiceArgs};
 )]
 pub struct Cli {
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalOptions,
     #[command(subcommand)]
     pub command: Command,
 }

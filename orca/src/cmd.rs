@@ -49,31 +49,33 @@ use orca_cluster::state::Receipt;
 use orca_wire::message::client::{Request, Response, RevisionInfo};
 use serde::Serialize;
 
-use crate::context::{Chosen, Surroundings, choose};
+use crate::context::ClusterTarget;
+use crate::context::ClientEnvironment;
+use crate::context::choose;
 use crate::exit::{Exit, Failure};
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::session::{Session, unexpected};
 
 /// Connects for a command whose `--timeout` applies to each response.
-async fn session(global: &Global) -> Result<Session, Failure> {
+async fn session(global: &GlobalOptions) -> Result<Session, Failure> {
     opened(global, global.timeout).await
 }
 
 /// Connects for a command whose `--timeout` applies to the wait for a change to complete.
-async fn patient_session(global: &Global) -> Result<Session, Failure> {
+async fn patient_session(global: &GlobalOptions) -> Result<Session, Failure> {
     opened(global, None).await
 }
 
-async fn opened(global: &Global, answer: Option<Duration>) -> Result<Session, Failure> {
-    let around = Surroundings::read();
+async fn opened(global: &GlobalOptions, answer: Option<Duration>) -> Result<Session, Failure> {
+    let around = ClientEnvironment::read();
     let session = Session::open(chosen(global, &around)?, answer).await?;
     session.learn_servers(around);
     Ok(session)
 }
 
 /// The cluster of the chosen context; without one, the cluster of the server on this machine.
-fn chosen(global: &Global, around: &Surroundings) -> Result<Chosen, Failure> {
+fn chosen(global: &GlobalOptions, around: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
     match choose(global.context.as_deref(), around) {
         Err(failure) if failure.exit == Exit::Unreachable => {
             install::installed_server().or_else(up::own_server).ok_or(failure)

@@ -91,7 +91,7 @@ impl fmt::Display for Origin {
 
 /// The cluster that a command connects to.
 #[derive(Debug)]
-pub struct Chosen {
+pub struct ClusterTarget {
     pub origin: Origin,
     pub addresses: Vec<String>,
     pub access: Access,
@@ -106,7 +106,7 @@ pub struct ContextFile {
 /// The environment variables that select a cluster. They are passed as a value so that tests need not change the
 /// environment.
 #[derive(Debug, Clone, Default)]
-pub struct Surroundings {
+pub struct ClientEnvironment {
     pub file: Option<PathBuf>,
     pub home: Option<PathBuf>,
     pub config_home: Option<PathBuf>,
@@ -114,10 +114,10 @@ pub struct Surroundings {
     pub token: Option<String>,
 }
 
-impl Surroundings {
-    pub fn read() -> Surroundings {
+impl ClientEnvironment {
+    pub fn read() -> ClientEnvironment {
         let text = |name| env::var(name).ok().filter(|value| !value.is_empty());
-        Surroundings {
+        ClientEnvironment {
             file: text("ORCA_CONTEXT").map(PathBuf::from),
             home: text("HOME").map(PathBuf::from),
             config_home: text("XDG_CONFIG_HOME").map(PathBuf::from),
@@ -142,7 +142,7 @@ impl Surroundings {
 /// Writes the context of a cluster that was founded on this machine, and makes it the current one: whoever starts a
 /// server means to use it.
 pub fn write_founded(name: &str, addresses: Vec<String>, credential: Credential<'_>) -> Result<PathBuf, Failure> {
-    let file = Surroundings::read().file()?;
+    let file = ClientEnvironment::read().file()?;
     let contexts = file.load()?.contexts;
     // Another cluster may have had this host's name: its access is not to be written over.
     let numbered = (2..).map(|number| format!("{name}-{number}"));
@@ -152,20 +152,20 @@ pub fn write_founded(name: &str, addresses: Vec<String>, credential: Credential<
 }
 
 /// The cluster to talk to.
-pub fn choose(wanted: Option<&str>, around: &Surroundings) -> Result<Chosen, Failure> {
+pub fn choose(wanted: Option<&str>, around: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
     let from_environment = wanted.is_none();
     let token = around.token.as_deref().filter(|_| from_environment).map(parse_token).transpose()?;
     let address = around.address.clone().filter(|_| from_environment);
     let addresses: Option<Vec<String>> = address.map(|list| list.split(',').map(|one| with_port(one.trim())).collect());
     match (addresses, token) {
         (Some(addresses), Some(token)) => {
-            Ok(Chosen { origin: Origin::Variable("ORCA_ADDRESS"), addresses, access: Access::Token(token) })
+            Ok(ClusterTarget { origin: Origin::Variable("ORCA_ADDRESS"), addresses, access: Access::Token(token) })
         }
         (None, Some(token)) => {
             // A pipeline on the machine itself needs the token only.
             let known = around.file().and_then(|file| file.load()).ok().and_then(|contexts| contexts.current_entry());
             let addresses = known.map_or_else(|| vec![LOCAL.to_owned()], |(_, entry)| entry.all());
-            Ok(Chosen { origin: Origin::Variable("ORCA_TOKEN"), addresses, access: Access::Token(token) })
+            Ok(ClusterTarget { origin: Origin::Variable("ORCA_TOKEN"), addresses, access: Access::Token(token) })
         }
         (addresses, None) => {
             let file = around.file()?;
@@ -176,7 +176,7 @@ pub fn choose(wanted: Option<&str>, around: &Surroundings) -> Result<Chosen, Fai
             };
             let access = file.access(&name, &entry)?;
             let origin = Origin::Context(name);
-            Ok(Chosen { origin, addresses: addresses.unwrap_or_else(|| entry.all()), access })
+            Ok(ClusterTarget { origin, addresses: addresses.unwrap_or_else(|| entry.all()), access })
         }
     }
 }
@@ -417,8 +417,8 @@ mod tests {
     use orca_wire::identity::Fingerprint;
     use std::os::unix::fs::PermissionsExt as _;
 
-    fn around(directory: &Path) -> Surroundings {
-        Surroundings { file: Some(directory.join("contexts.toml")), ..Surroundings::default() }
+    fn around(directory: &Path) -> ClientEnvironment {
+        ClientEnvironment { file: Some(directory.join("contexts.toml")), ..ClientEnvironment::default() }
     }
 
     fn token() -> Token {

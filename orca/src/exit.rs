@@ -80,11 +80,11 @@ impl From<Exit> for ExitCode {
 #[derive(Debug, Clone, Serialize)]
 #[serde(transparent)]
 pub struct Failure {
-    account: Box<Account>,
+    account: Box<FailureDetails>,
 }
 
 #[derive(Debug, Clone, Serialize)]
-pub struct Account {
+pub struct FailureDetails {
     #[serde(rename = "code")]
     pub exit: Exit,
     pub message: String,
@@ -117,7 +117,7 @@ pub struct Account {
 
 impl Failure {
     pub fn new(exit: Exit, message: impl Into<String>) -> Failure {
-        let account = Account {
+        let account = FailureDetails {
             exit,
             message: message.into(),
             why: Vec::new(),
@@ -196,14 +196,14 @@ impl Failure {
 }
 
 impl Deref for Failure {
-    type Target = Account;
-    fn deref(&self) -> &Account {
+    type Target = FailureDetails;
+    fn deref(&self) -> &FailureDetails {
         &self.account
     }
 }
 
 impl DerefMut for Failure {
-    fn deref_mut(&mut self) -> &mut Account {
+    fn deref_mut(&mut self) -> &mut FailureDetails {
         &mut self.account
     }
 }

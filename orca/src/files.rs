@@ -13,16 +13,20 @@ use orca_cluster::command::put::faults;
 use orca_cluster::id::Label;
 use orca_cluster::spec::toml::{self, Problem, SourceFile};
 use orca_cluster::spec::{Project, Settings};
-use orca_files::{CLUSTER_FILE, Fault, Found, Rules, SERVICE_FILE};
+use orca_files::CLUSTER_FILE;
+use orca_files::ConfigLoadError;
+use orca_files::ConfigPaths;
+use orca_files::ReadOptions;
+use orca_files::SERVICE_FILE;
 
 use crate::exit::{Exit, Failure};
 
 /// A person's files are wherever they say.
-const RULES: Rules<'static> = Rules { within: None, not_a_module: not_a_component };
+const RULES: ReadOptions<'static> = ReadOptions { within: None, not_a_module: not_a_component };
 
 /// The parsed contents of the configuration files.
 #[derive(Debug)]
-pub struct Written {
+pub struct ProjectFiles {
     pub projects: Vec<Project>,
     pub settings: Option<Settings>,
     /// The bytes of their modules, by hex SHA-256.
@@ -32,7 +36,7 @@ pub struct Written {
     colour: bool,
 }
 
-impl Written {
+impl ProjectFiles {
     /// What `.env` beside each file has put into it, one line each.
     pub fn variables(&self) -> Vec<String> {
         let line = |file: &SourceFile| {
@@ -48,7 +52,7 @@ impl Written {
     pub fn place(&self, failure: Failure) -> Failure {
         let mut problems = Vec::new();
         for (project, file) in self.projects.iter().zip(&self.sources) {
-            let found = toml::misfits(file, &faults(project, &failure.unfit));
+            let found = toml::locate_conflicts(file, &faults(project, &failure.unfit));
             problems.extend(found.into_iter().map(|problem| (problem, file.text.clone())));
         }
         if problems.is_empty() {
@@ -64,8 +68,8 @@ impl Written {
     }
 }
 
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Failure {
+impl From<ConfigLoadError> for Failure {
+    fn from(fault: ConfigLoadError) -> Failure {
         let mut failure = Failure::input(fault.message);
         (failure.why, failure.fix) = (fault.why, fault.fix);
         failure
@@ -74,7 +78,7 @@ impl From<Fault> for Failure {
 
 /// Reads `paths`, or what the current directory holds if there are none. Every problem of every file is in the
 /// failure.
-pub fn read(paths: &[PathBuf], colour: bool) -> Result<Written, Failure> {
+pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
     let found = find(paths)?;
     for path in &found.services {
         let refused = match text(path) {
@@ -90,7 +94,7 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<Written, Failure> {
         true => fault.into(),
         false => refused(fault.problems, "nothing was sent", colour),
     })?;
-    Ok(Written {
+    Ok(ProjectFiles {
         projects: read.projects,
         settings: read.settings,
         modules: read.modules,
@@ -109,7 +113,7 @@ pub fn refused(problems: Vec<(Problem, String)>, so: &str, colour: bool) -> Fail
     failure
 }
 
-fn find(paths: &[PathBuf]) -> Result<Found, Failure> {
+fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
     if paths.is_empty() {
         let found = orca_files::in_directory(Path::new("."))?;
         if found.services.is_empty() {
@@ -120,7 +124,7 @@ fn find(paths: &[PathBuf]) -> Result<Found, Failure> {
         }
         return Ok(found);
     }
-    let mut all = Found::default();
+    let mut all = ConfigPaths::default();
     for path in paths {
         let meta = fs::metadata(path).map_err(|error| Failure::from(orca_files::unreadable(path, &error)))?;
         if meta.is_dir() {

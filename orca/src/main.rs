@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use clap::FromArgMatches as _;
 use cli::{Cli, Command, dispatch, mistake};
 use exit::{Exit, Failure};
-use options::Global;
+use options::GlobalOptions;
 use output::Output;
 
 /// Turns of the runtime in which connections say that they are closed: one sends the packet, the others are for tasks
@@ -64,7 +64,7 @@ fn misunderstood(error: &clap::Error, tree: &clap::Command) -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let Some(failure) = mistake::explain(error, &arguments, tree) else { error.exit() };
     let before_command = arguments.iter().take_while(|word| *word != "--");
-    let global = Global { json: before_command.into_iter().any(|word| word == "--json"), ..Global::default() };
+    let global = GlobalOptions { json: before_command.into_iter().any(|word| word == "--json"), ..GlobalOptions::default() };
     Output::new(&global).fail(&failure);
     failure.exit.into()
 }

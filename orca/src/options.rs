@@ -14,7 +14,7 @@ use crate::moment;
 // No doc comment: clap would use it as the description of the top-level command.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "General options")]
-pub struct Global {
+pub struct GlobalOptions {
     /// Context to use; `orca context list` lists the contexts
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,

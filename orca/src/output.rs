@@ -26,9 +26,10 @@ use orca_cluster::human::age;
 use orca_cluster::time::Timestamp;
 use serde::Serialize;
 
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::exit::{Exit, Failure};
-use text::{Ink, Text};
+use text::TextStyle;
+use text::Text;
 
 /// Raised when a field changes its meaning or goes; new fields may come at any time.
 pub const SCHEMA: u32 = 1;
@@ -70,7 +71,7 @@ struct Envelope<'a, T: Serialize> {
 }
 
 impl Output {
-    pub fn new(global: &Global) -> Output {
+    pub fn new(global: &GlobalOptions) -> Output {
         let (out, err) = (io::stdout().is_terminal(), io::stderr().is_terminal());
         // https://no-color.org: set and not empty.
         let allowed = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -129,7 +130,7 @@ impl Output {
 
     /// Said even with `-q`.
     pub fn warn(&self, message: &str) {
-        let line = Text::of(Ink::Yellow, "warning:").and(Ink::Plain, format!(" {message}"));
+        let line = Text::of(TextStyle::Yellow, "warning:").and(TextStyle::Plain, format!(" {message}"));
         self.complain(&(line.render(self.err_colour) + "\n"));
     }
 
@@ -201,11 +202,11 @@ pub fn failed(failure: &Failure) -> Vec<Text> {
 
 /// What, why, what was seen, what to do.
 fn account(failure: &Failure, exit: Option<Exit>) -> Vec<Text> {
-    let mut lines = vec![Text::of(Ink::Red, "error:").and(Ink::Plain, format!(" {}", failure.message))];
+    let mut lines = vec![Text::of(TextStyle::Red, "error:").and(TextStyle::Plain, format!(" {}", failure.message))];
     let mut labelled = |label: &'static str, texts: &[String]| {
         for (at, text) in texts.iter().enumerate() {
             let label = if at == 0 { label } else { "" };
-            lines.push(Text::of(Ink::Cyan, format!("  {label:<5} ")).and(Ink::Plain, text));
+            lines.push(Text::of(TextStyle::Cyan, format!("  {label:<5} ")).and(TextStyle::Plain, text));
         }
     };
     labelled("why", &failure.why);

@@ -12,7 +12,8 @@ use orca_cluster::id::{Label, ReplicaId, ServiceName};
 use orca_cluster::status::Status;
 use orca_cluster::version::Requirement;
 use orca_wire::client::ClientError;
-use orca_wire::endpoint::{DialError, Stranger};
+use orca_wire::endpoint::DialError;
+use orca_wire::endpoint::UntrustedPeer;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
 use orca_wire::stream::{Item, Receiver, StreamError};
 use orca_wire::{Client, Endpoint, Plane, Stream};
@@ -24,7 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::options::ServiceArg;
-use crate::context::{Chosen, Origin, Surroundings};
+use crate::context::ClusterTarget;
+use crate::context::Origin;
+use crate::context::ClientEnvironment;
 use crate::exit::{Exit, Failure};
 
 /// For one answer, unless `--timeout` says otherwise.
@@ -48,48 +51,48 @@ pub struct Session {
 
 /// A message on a stream: an item or a refusal.
 #[derive(Debug)]
-enum Said<T> {
+enum StreamMessage<T> {
     Refused { refused: Refused },
     Item(T),
 }
 
 /// Not derived as untagged: what serde keeps aside to look at twice loses the numbers among the keys of maps, and a status
 /// of hundreds of services is read twice for it. The first key says which it is.
-impl<'de, T: DeserializeOwned> Deserialize<'de> for Said<T> {
-    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Said<T>, D::Error> {
-        from.deserialize_any(SaidVisitor(PhantomData))
+impl<'de, T: DeserializeOwned> Deserialize<'de> for StreamMessage<T> {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<StreamMessage<T>, D::Error> {
+        from.deserialize_any(StreamMessageVisitor(PhantomData))
     }
 }
 
-struct SaidVisitor<T>(PhantomData<T>);
+struct StreamMessageVisitor<T>(PhantomData<T>);
 
-impl<'de, T: DeserializeOwned> Visitor<'de> for SaidVisitor<T> {
-    type Value = Said<T>;
+impl<'de, T: DeserializeOwned> Visitor<'de> for StreamMessageVisitor<T> {
+    type Value = StreamMessage<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a stream item or a refusal")
     }
 
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<Said<T>, E> {
-        T::deserialize(text.into_deserializer()).map(Said::Item)
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<StreamMessage<T>, E> {
+        T::deserialize(text.into_deserializer()).map(StreamMessage::Item)
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Said<T>, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<StreamMessage<T>, A::Error> {
         let first: Option<String> = map.next_key()?;
         if first.as_deref() == Some("refused") {
-            return map.next_value().map(|refused| Said::Refused { refused });
+            return map.next_value().map(|refused| StreamMessage::Refused { refused });
         }
-        T::deserialize(MapAccessDeserializer::new(Begun { first, map })).map(Said::Item)
+        T::deserialize(MapAccessDeserializer::new(PeekedMap { first, map })).map(StreamMessage::Item)
     }
 }
 
 /// A map of which the first key was read.
-struct Begun<A> {
+struct PeekedMap<A> {
     first: Option<String>,
     map: A,
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Begun<A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for PeekedMap<A> {
     type Error = A::Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
@@ -105,8 +108,8 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Begun<A> {
 }
 
 impl Session {
-    pub async fn open(chosen: Chosen, answer: Option<Duration>) -> Result<Session, Failure> {
-        let Chosen { origin, addresses, access } = chosen;
+    pub async fn open(chosen: ClusterTarget, answer: Option<Duration>) -> Result<Session, Failure> {
+        let ClusterTarget { origin, addresses, access } = chosen;
         let mut resolved = Vec::new();
         for address in &addresses {
             match tokio::net::lookup_host(address).await {
@@ -132,7 +135,7 @@ impl Session {
 
     /// Requests the list of servers in the background, so that this command can reconnect to any of them and the next
     /// one finds the cluster when today's servers are gone.
-    pub fn learn_servers(&self, around: Surroundings) {
+    pub fn learn_servers(&self, around: ClientEnvironment) {
         let (client, origin, known) = (Arc::clone(&self.client), self.origin.clone(), Arc::clone(&self.servers));
         let learn = async move {
             let told = client.request(&Request::Whoami, ANSWER).await;
@@ -234,10 +237,10 @@ impl Session {
     }
 
     /// A request that is answered by a stream.
-    pub async fn follow(&self, request: &Request) -> Result<Following, Failure> {
+    pub async fn follow(&self, request: &Request) -> Result<ResponseStream, Failure> {
         let mut stream = self.stream(request).await?;
         stream.finish().await.map_err(|error| self.broken(&error))?;
-        Ok(Following::new(stream.receiver))
+        Ok(ResponseStream::new(stream.receiver))
     }
 
     pub async fn stream(&self, request: &Request) -> Result<Stream, Failure> {
@@ -274,11 +277,11 @@ impl Session {
     }
 
     /// What is meant by a name that may be a service's or a project's.
-    pub async fn aim(&self, arg: &ServiceArg) -> Result<Aim, Failure> {
+    pub async fn aim(&self, arg: &ServiceArg) -> Result<CommandTarget, Failure> {
         match arg {
             // Whether it is there is for the cluster to say.
             ServiceArg::Full(_) | ServiceArg::Replica { project: Some(_), .. } => {
-                self.resolve(arg).await.map(|(name, replica)| Aim::Service(name, replica))
+                self.resolve(arg).await.map(|(name, replica)| CommandTarget::Service(name, replica))
             }
             ServiceArg::Bare(_) | ServiceArg::Project(_) | ServiceArg::Replica { project: None, .. } => {
                 let status = self.status(None).await?;
@@ -310,7 +313,7 @@ impl Session {
             ),
             DialError::Busy { .. } => self.unreachable("it has too many connections; try again in a moment"),
             DialError::Stranger {
-                stranger: untimely @ (Stranger::TooEarly { .. } | Stranger::TooLate { .. }), ..
+                stranger: untimely @ (UntrustedPeer::TooEarly { .. } | UntrustedPeer::TooLate { .. }), ..
             } => Failure::new(
                 Exit::Unreachable,
                 format!("the certificate of {} is not valid according to this machine's clock", self.where_to()),
@@ -393,56 +396,56 @@ impl Session {
 
 /// Receives the messages of a response stream.
 #[derive(Debug)]
-pub struct Following {
+pub struct ResponseStream {
     receiver: Receiver,
 }
 
 /// The error of a response stream.
 #[derive(Debug)]
-pub enum Broken {
+pub enum ResponseStreamError {
     Refused(Failure),
     /// The connection is gone; asking again may help.
     Lost(StreamError),
 }
 
-impl Following {
-    pub fn new(receiver: Receiver) -> Following {
-        Following { receiver }
+impl ResponseStream {
+    pub fn new(receiver: Receiver) -> ResponseStream {
+        ResponseStream { receiver }
     }
 
     /// Can be given up at any point and taken up again.
-    pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Broken> {
-        match self.receiver.next::<Said<T>>().await {
-            Ok(Some(Said::Item(item))) => Ok(Some(item)),
-            Ok(Some(Said::Refused { refused })) => Err(Broken::Refused(refused.into())),
+    pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, ResponseStreamError> {
+        match self.receiver.next::<StreamMessage<T>>().await {
+            Ok(Some(StreamMessage::Item(item))) => Ok(Some(item)),
+            Ok(Some(StreamMessage::Refused { refused })) => Err(ResponseStreamError::Refused(refused.into())),
             Ok(None) => Ok(None),
-            Err(error) => Err(Broken::Lost(error)),
+            Err(error) => Err(ResponseStreamError::Lost(error)),
         }
     }
 
-    /// As [`next`](Following::next), for a stream that also has raw bytes.
-    pub async fn next_item<T: DeserializeOwned>(&mut self) -> Result<Option<Item<T>>, Broken> {
-        match self.receiver.next_item::<Said<T>>().await.map_err(Broken::Lost)? {
-            Some(Item::Message(Said::Item(item))) => Ok(Some(Item::Message(item))),
-            Some(Item::Message(Said::Refused { refused })) => Err(Broken::Refused(refused.into())),
+    /// As [`next`](ResponseStream::next), for a stream that also has raw bytes.
+    pub async fn next_item<T: DeserializeOwned>(&mut self) -> Result<Option<Item<T>>, ResponseStreamError> {
+        match self.receiver.next_item::<StreamMessage<T>>().await.map_err(ResponseStreamError::Lost)? {
+            Some(Item::Message(StreamMessage::Item(item))) => Ok(Some(Item::Message(item))),
+            Some(Item::Message(StreamMessage::Refused { refused })) => Err(ResponseStreamError::Refused(refused.into())),
             Some(Item::Bytes(bytes)) => Ok(Some(Item::Bytes(bytes))),
             None => Ok(None),
         }
     }
 }
 
-impl Broken {
+impl ResponseStreamError {
     pub fn into_failure(self, session: &Session) -> Failure {
         match self {
-            Broken::Refused(failure) => failure,
-            Broken::Lost(error) => session.broken(&error),
+            ResponseStreamError::Refused(failure) => failure,
+            ResponseStreamError::Lost(error) => session.broken(&error),
         }
     }
 
     /// For a command that reconnects. A server that forwards a stream cuts it off when it loses the leader.
     pub fn into_wait_failure(self, session: &Session) -> Failure {
         let is_cut_off =
-            matches!(self, Broken::Lost(StreamError::Cancelled | StreamError::Ended | StreamError::Stalled(_)));
+            matches!(self, ResponseStreamError::Lost(StreamError::Cancelled | StreamError::Ended | StreamError::Stalled(_)));
         let mut failure = self.into_failure(session);
         if is_cut_off {
             failure.exit = Exit::Unreachable;
@@ -453,30 +456,30 @@ impl Broken {
 
 /// The service or project that a command acts on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Aim {
+pub enum CommandTarget {
     Service(ServiceName, Option<ReplicaId>),
     /// A project, and its services, of which there is at least one.
     Project(Label, Vec<ServiceName>),
 }
 
-impl Aim {
+impl CommandTarget {
     pub fn services(&self) -> Vec<ServiceName> {
         match self {
-            Aim::Service(name, _) => vec![name.clone()],
-            Aim::Project(_, names) => names.clone(),
+            CommandTarget::Service(name, _) => vec![name.clone()],
+            CommandTarget::Project(_, names) => names.clone(),
         }
     }
 }
 
 /// The service that a name means, or the project: the one that is called so with a slash behind it, or where no service
 /// is called so.
-fn aim<'a>(arg: &ServiceArg, known: impl Iterator<Item = &'a ServiceName>) -> Result<Aim, Failure> {
+fn aim<'a>(arg: &ServiceArg, known: impl Iterator<Item = &'a ServiceName>) -> Result<CommandTarget, Failure> {
     const ELSEWHERE: &str = "`orca status` lists all services";
     let known: Vec<&ServiceName> = known.collect();
-    let of_project = |project: &Label| -> Option<Aim> {
+    let of_project = |project: &Label| -> Option<CommandTarget> {
         let names: Vec<ServiceName> =
             known.iter().filter(|name| name.project == *project).map(|name| (*name).clone()).collect();
-        (!names.is_empty()).then(|| Aim::Project(project.clone(), names))
+        (!names.is_empty()).then(|| CommandTarget::Project(project.clone(), names))
     };
     match arg {
         ServiceArg::Project(project) => of_project(project).ok_or_else(|| {
@@ -495,7 +498,7 @@ fn aim<'a>(arg: &ServiceArg, known: impl Iterator<Item = &'a ServiceName>) -> Re
             }
         },
         ServiceArg::Bare(_) | ServiceArg::Full(_) | ServiceArg::Replica { .. } => {
-            pick(arg, known.iter().copied(), ELSEWHERE).map(|(name, replica)| Aim::Service(name, replica))
+            pick(arg, known.iter().copied(), ELSEWHERE).map(|(name, replica)| CommandTarget::Service(name, replica))
         }
     }
 }
@@ -595,8 +598,8 @@ mod tests {
 
         fn read<T: DeserializeOwned>(text: &str) -> T {
             match serde_json::from_str(text) {
-                Ok(Said::Item(item)) => item,
-                other => panic!("{:?}", other.map(|_: Said<T>| "refused")),
+                Ok(StreamMessage::Item(item)) => item,
+                other => panic!("{:?}", other.map(|_: StreamMessage<T>| "refused")),
             }
         }
         // Numbers among the keys of maps are read as such.
@@ -617,9 +620,9 @@ mod tests {
         let refused =
             Refused { reason: Reason::Unauthorised, message: "not for you".to_owned(), hint: None, unfit: Vec::new() };
         let text = serde_json::to_string(&serde_json::json!({ "refused": refused })).unwrap();
-        let Ok(Said::Refused { refused }) = serde_json::from_str::<Said<Progress>>(&text) else { panic!("{text}") };
+        let Ok(StreamMessage::Refused { refused }) = serde_json::from_str::<StreamMessage<Progress>>(&text) else { panic!("{text}") };
         assert_eq!(refused.message, "not for you");
-        assert!(serde_json::from_str::<Said<Progress>>("{}").is_err());
+        assert!(serde_json::from_str::<StreamMessage<Progress>>("{}").is_err());
     }
 
     fn check(arg: &str, known: &[&str], expect: &str) {
@@ -637,8 +640,8 @@ mod tests {
         let told = |arg: &str, known: &[&str]| {
             let known: Vec<ServiceName> = known.iter().map(|name| name.parse().unwrap()).collect();
             match aim(&arg.parse().unwrap(), known.iter()) {
-                Ok(Aim::Service(name, replica)) => format!("{name} {replica:?}"),
-                Ok(Aim::Project(project, names)) => {
+                Ok(CommandTarget::Service(name, replica)) => format!("{name} {replica:?}"),
+                Ok(CommandTarget::Project(project, names)) => {
                     format!("{project}: {}", names.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
                 }
                 Err(failure) => format!("{}: {} ({})", failure.exit.code(), failure.message, failure.fix.join("; ")),

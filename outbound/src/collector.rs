@@ -9,7 +9,9 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER}
 use hyper::{Request, Response, StatusCode, Uri};
 use serde_json::Value;
 
-use crate::{Client, Fault, Limits};
+use crate::Client;
+use crate::RequestError;
+use crate::Limits;
 
 const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 64 << 10 };
 /// Characters of an answer that people are shown.
@@ -94,14 +96,14 @@ impl fmt::Debug for Collector {
 
 impl Collector {
     /// By the address that people write, without the path that every such collector has.
-    pub fn new(protocol: Protocol, endpoint: &str, headers: HeaderMap, client: Client) -> Result<Collector, Fault> {
+    pub fn new(protocol: Protocol, endpoint: &str, headers: HeaderMap, client: Client) -> Result<Collector, RequestError> {
         let path = match protocol {
             Protocol::Otlp => "/v1/logs",
             Protocol::Loki => "/loki/api/v1/push",
         };
         let endpoint = endpoint.trim_end_matches('/');
         let whole = if endpoint.ends_with(path) { endpoint.to_owned() } else { format!("{endpoint}{path}") };
-        let address = whole.parse().map_err(|_| Fault::Address(Uri::default()))?;
+        let address = whole.parse().map_err(|_| RequestError::Address(Uri::default()))?;
         Ok(Collector { protocol, address, headers, client })
     }
 

@@ -33,7 +33,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(5);
 
 /// The reason why no response was received. The caller interprets the status of a response.
 #[derive(Debug, thiserror::Error)]
-pub enum Fault {
+pub enum RequestError {
     #[error("{host} cannot be reached")]
     Unreachable {
         host: String,
@@ -112,27 +112,27 @@ impl Client {
     }
 
     /// The URI has a scheme and a host. Whatever the status is, an answer is an answer.
-    pub async fn send(&self, request: Request<Bytes>, limits: Limits) -> Result<Response<Bytes>, Fault> {
+    pub async fn send(&self, request: Request<Bytes>, limits: Limits) -> Result<Response<Bytes>, RequestError> {
         let uri = request.uri().clone();
         let Some(host) = uri.authority().map(|authority| authority.host().to_owned()) else {
-            return Err(Fault::Address(uri));
+            return Err(RequestError::Address(uri));
         };
         let Limits { within, bytes } = limits;
-        timeout(within, self.answer(&host, request, bytes)).await.unwrap_or(Err(Fault::Late { host, within }))
+        timeout(within, self.answer(&host, request, bytes)).await.unwrap_or(Err(RequestError::Late { host, within }))
     }
 
-    async fn answer(&self, host: &str, request: Request<Bytes>, bytes_max: usize) -> Result<Response<Bytes>, Fault> {
+    async fn answer(&self, host: &str, request: Request<Bytes>, bytes_max: usize) -> Result<Response<Bytes>, RequestError> {
         let uri = request.uri().clone();
         let mut request = request.map(Full::new);
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
-        *request.uri_mut() = path.parse().map_err(|_| Fault::Address(uri.clone()))?;
+        *request.uri_mut() = path.parse().map_err(|_| RequestError::Address(uri.clone()))?;
         // Without a name and password, which a URI may have.
         let authority = uri.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
-        let name = HeaderValue::from_str(&authority).map_err(|_| Fault::Address(uri.clone()))?;
+        let name = HeaderValue::from_str(&authority).map_err(|_| RequestError::Address(uri.clone()))?;
         request.headers_mut().insert(HOST, name);
 
         let origin = format!("{}://{authority}", uri.scheme_str().unwrap_or_default());
-        let broken = |source: hyper::Error| Fault::Broken { host: host.to_owned(), source: source.into() };
+        let broken = |source: hyper::Error| RequestError::Broken { host: host.to_owned(), source: source.into() };
         let (mut sender, response) = match self.idle(&origin).await {
             Some(mut sender) => match sender.try_send_request(request).await {
                 Ok(response) => (sender, response),
@@ -146,7 +146,7 @@ impl Client {
         };
         let (parts, body) = response.into_parts();
         let body = Limited::new(body, bytes_max).collect().await;
-        let body = body.map_err(|source| Fault::Broken { host: host.to_owned(), source })?.to_bytes();
+        let body = body.map_err(|source| RequestError::Broken { host: host.to_owned(), source })?.to_bytes();
         if sender.ready().await.is_ok() {
             *self.0.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(Idle { origin, sender });
         }
@@ -165,15 +165,15 @@ impl Client {
         host: &str,
         uri: &Uri,
         request: Request<Full<Bytes>>,
-    ) -> Result<(Sender, Response<Incoming>), Fault> {
+    ) -> Result<(Sender, Response<Incoming>), RequestError> {
         let mut sender = self.connect(host, uri).await?;
         let response = sender.send_request(request).await;
-        let response = response.map_err(|source| Fault::Broken { host: host.to_owned(), source: source.into() })?;
+        let response = response.map_err(|source| RequestError::Broken { host: host.to_owned(), source: source.into() })?;
         Ok((sender, response))
     }
 
-    async fn connect(&self, host: &str, uri: &Uri) -> Result<Sender, Fault> {
-        let unreachable = |source| Fault::Unreachable { host: host.to_owned(), source };
+    async fn connect(&self, host: &str, uri: &Uri) -> Result<Sender, RequestError> {
+        let unreachable = |source| RequestError::Unreachable { host: host.to_owned(), source };
         let name = host.trim_start_matches('[').trim_end_matches(']');
         match uri.scheme_str() {
             Some("http") => {
@@ -181,20 +181,20 @@ impl Client {
                 shake_hands(host, socket).await
             }
             Some("https") => {
-                let server = ServerName::try_from(name.to_owned()).map_err(|_| Fault::Address(uri.clone()))?;
+                let server = ServerName::try_from(name.to_owned()).map_err(|_| RequestError::Address(uri.clone()))?;
                 let socket = dial(name, uri.port_u16().unwrap_or(443)).await.map_err(unreachable)?;
                 let stream = self.0.tls.connect(server, socket).await.map_err(|error| {
                     let why = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
                     match why {
                         Some(why @ TlsError::InvalidCertificate(_)) => {
-                            Fault::Untrusted { host: host.to_owned(), source: why.clone() }
+                            RequestError::Untrusted { host: host.to_owned(), source: why.clone() }
                         }
                         Some(_) | None => unreachable(error),
                     }
                 })?;
                 shake_hands(host, stream).await
             }
-            _ => Err(Fault::Address(uri.clone())),
+            _ => Err(RequestError::Address(uri.clone())),
         }
     }
 }
@@ -202,11 +202,11 @@ impl Client {
 async fn shake_hands(
     host: &str,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> Result<Sender, Fault> {
+) -> Result<Sender, RequestError> {
     let host = host.to_owned();
     let (sender, connection) = match http1::handshake(TokioIo::new(stream)).await {
         Ok(shaken) => shaken,
-        Err(source) => return Err(Fault::Broken { host, source: source.into() }),
+        Err(source) => return Err(RequestError::Broken { host, source: source.into() }),
     };
     // It ends with its sender.
     tokio::spawn(async move {

@@ -13,9 +13,15 @@ mod rows;
 mod view;
 pub mod words;
 
-pub use log::{LogRow, LogsOf, Stream};
+pub use log::LogRow;
+pub use log::LogSelector;
+pub use log::Stream;
 pub use model::draw::draw;
-pub use model::{Fact, Load, Me, Model, Setup};
+pub use model::ModelUpdate;
+pub use model::Load;
+pub use model::CurrentUser;
+pub use model::Model;
+pub use model::DisplayOptions;
 pub use page::Page;
 pub use rows::{CertificateRow, SecretRow, WebhookRow};
 
@@ -25,10 +31,10 @@ use orca_cluster::id::{ReplicaId, ServiceName};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Intent {
     Quit,
-    /// Ask once; the answer is a [`Fact`].
+    /// Ask once; the answer is a [`ModelUpdate`].
     Load(Load),
     /// Follow these logs instead of those before.
-    Read(LogsOf),
+    Read(LogSelector),
     /// Nobody looks at logs any more.
     StopReading,
     Change(ServiceName, Change),

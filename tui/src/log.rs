@@ -16,7 +16,7 @@ const LINE_MAX: usize = 8_000;
 
 /// Selects the logs to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogsOf {
+pub struct LogSelector {
     pub service: ServiceName,
     pub replica: Option<ReplicaId>,
     /// Those of replicas that are gone too, and none that come.

@@ -13,11 +13,18 @@ use orca_cluster::status::{NodeStatus, ServiceState, ServiceStatus, Status};
 use orca_cluster::time::Timestamp;
 use ratatui::text::Line;
 
-use crate::log::{Log, LogRow, LogsOf};
-use crate::page::{Page, Text};
+use crate::log::Log;
+use crate::log::LogRow;
+use crate::log::LogSelector;
+use crate::page::Page;
+use crate::page::PageText;
 use crate::paint::clean;
 use crate::rows::{CertificateRow, SecretRow, WebhookRow};
-use crate::view::{Item, Key, Of, Sort, View};
+use crate::view::Item;
+use crate::view::RowKey;
+use crate::view::ReplicaScope;
+use crate::view::Sort;
+use crate::view::View;
 use crate::{Change, Intent};
 use draw::{areas, help};
 
@@ -30,7 +37,7 @@ const ROLLOUT_SHOWN_MS: u64 = 15 * 60 * 1_000;
 
 /// Settings that are fixed for the lifetime of the dashboard.
 #[derive(Debug, Clone, Copy)]
-pub struct Setup {
+pub struct DisplayOptions {
     pub colour: bool,
     /// `2026-01-31 14:02:11`, in the zone of the person.
     pub date: fn(Timestamp) -> String,
@@ -38,7 +45,7 @@ pub struct Setup {
 
 /// The authenticated user.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Me {
+pub struct CurrentUser {
     pub name: String,
     pub role: Role,
     pub project: Option<Label>,
@@ -57,8 +64,8 @@ pub enum Load {
 
 /// An update from the cluster or the event loop.
 #[derive(Debug)]
-pub enum Fact {
-    Me(Me),
+pub enum ModelUpdate {
+    Me(CurrentUser),
     /// Everything, after each new connection.
     Status(Box<Status>),
     /// What is different since.
@@ -69,9 +76,9 @@ pub enum Fact {
     },
     Nodes(Vec<NodeStatus>),
     Events(Vec<Event>),
-    Lines(LogsOf, Vec<LogRow>),
+    Lines(LogSelector, Vec<LogRow>),
     /// There are no more, and why.
-    LinesEnded(LogsOf, String),
+    LinesEnded(LogSelector, String),
     Secrets(Vec<SecretRow>),
     Certificates(Vec<CertificateRow>),
     Webhooks(Vec<WebhookRow>),
@@ -87,47 +94,47 @@ pub enum Fact {
 
 /// The loading state of requested rows.
 #[derive(Debug)]
-pub enum Known<T> {
+pub enum Loadable<T> {
     NotYet,
     Yes(Vec<T>),
     Refused(String),
 }
 
-impl<T> Known<T> {
+impl<T> Loadable<T> {
     fn rows(&self) -> &[T] {
         match self {
-            Known::Yes(rows) => rows,
-            Known::NotYet | Known::Refused(_) => &[],
+            Loadable::Yes(rows) => rows,
+            Loadable::NotYet | Loadable::Refused(_) => &[],
         }
     }
 
     /// What stands in the place of rows, if there are none.
     fn instead(&self, none: &str) -> String {
         match self {
-            Known::NotYet => "loading".to_owned(),
-            Known::Yes(_) => none.to_owned(),
-            Known::Refused(why) => why.clone(),
+            Loadable::NotYet => "loading".to_owned(),
+            Loadable::Yes(_) => none.to_owned(),
+            Loadable::Refused(why) => why.clone(),
         }
     }
 }
 
 /// A view with its filter, sort order, selection and scroll position.
 #[derive(Debug)]
-pub struct Place {
+pub struct ViewState {
     pub view: View,
     pub filter: String,
     /// Backwards if the same letter was pressed again.
     pub sort: Option<(Sort, bool)>,
     /// The selected row, wherever it moves; absent while it is always the first.
-    selected: Option<Key>,
+    selected: Option<RowKey>,
     /// Where it was last, for when it is gone.
     at: usize,
     pub top: usize,
 }
 
-impl Place {
-    pub fn new(view: View) -> Place {
-        Place { view, filter: String::new(), sort: None, selected: None, at: 0, top: 0 }
+impl ViewState {
+    pub fn new(view: View) -> ViewState {
+        ViewState { view, filter: String::new(), sort: None, selected: None, at: 0, top: 0 }
     }
 
     /// The index of the selected row.
@@ -155,17 +162,17 @@ pub struct Notice {
 }
 
 #[derive(Debug)]
-pub struct Lost {
+pub struct ConnectionLoss {
     pub since: Timestamp,
     pub why: String,
 }
 
 #[derive(Debug)]
 pub struct Model {
-    pub(crate) setup: Setup,
+    pub(crate) setup: DisplayOptions,
     pub(crate) now: Timestamp,
     pub(crate) size: (u16, u16),
-    pub(crate) me: Option<Me>,
+    pub(crate) me: Option<CurrentUser>,
     pub(crate) cluster: String,
     pub(crate) generation: Generation,
     pub(crate) is_known: bool,
@@ -173,21 +180,21 @@ pub struct Model {
     pub(crate) nodes: Vec<NodeStatus>,
     /// Newest first.
     pub(crate) events: VecDeque<Event>,
-    pub(crate) secrets: Known<SecretRow>,
-    pub(crate) certificates: Known<CertificateRow>,
+    pub(crate) secrets: Loadable<SecretRow>,
+    pub(crate) certificates: Loadable<CertificateRow>,
     /// Absent until somebody feeds it: then the view can be reached.
-    pub(crate) webhooks: Known<WebhookRow>,
+    pub(crate) webhooks: Loadable<WebhookRow>,
     pub(crate) log: Log,
-    pub(crate) text: Text,
-    pub(crate) lost: Option<Lost>,
+    pub(crate) text: PageText,
+    pub(crate) lost: Option<ConnectionLoss>,
     pub(crate) mode: Mode,
     pub(crate) notice: Option<Notice>,
     /// Never empty; the last is looked at.
-    pub(crate) places: Vec<Place>,
+    pub(crate) places: Vec<ViewState>,
 }
 
 impl Model {
-    pub fn new(setup: Setup, now: Timestamp) -> Model {
+    pub fn new(setup: DisplayOptions, now: Timestamp) -> Model {
         Model {
             setup,
             now,
@@ -199,15 +206,15 @@ impl Model {
             services: Vec::new(),
             nodes: Vec::new(),
             events: VecDeque::new(),
-            secrets: Known::NotYet,
-            certificates: Known::NotYet,
-            webhooks: Known::NotYet,
+            secrets: Loadable::NotYet,
+            certificates: Loadable::NotYet,
+            webhooks: Loadable::NotYet,
             log: Log::default(),
-            text: Text::default(),
+            text: PageText::default(),
             lost: None,
             mode: Mode::Browse,
             notice: None,
-            places: vec![Place::new(View::Services)],
+            places: vec![ViewState::new(View::Services)],
         }
     }
 
@@ -251,11 +258,11 @@ impl Model {
 
     /// Takes what has become known, and may want to know more. Before the next frame, [`Model::settle`] finds the selected
     /// row again: once, however much has come.
-    pub fn learn(&mut self, fact: Fact) -> Vec<Intent> {
+    pub fn learn(&mut self, fact: ModelUpdate) -> Vec<Intent> {
         let mut intents = Vec::new();
         match fact {
-            Fact::Me(me) => self.me = Some(me),
-            Fact::Status(status) => {
+            ModelUpdate::Me(me) => self.me = Some(me),
+            ModelUpdate::Status(status) => {
                 let Status { cluster, generation, nodes, mut services, .. } = *status;
                 services.sort_by(|one, other| one.name.cmp(&other.name));
                 (self.cluster, self.generation, self.nodes, self.services) =
@@ -264,7 +271,7 @@ impl Model {
                 self.lost = None;
                 intents.extend(self.wanted());
             }
-            Fact::Changed { generation, services, gone } => {
+            ModelUpdate::Changed { generation, services, gone } => {
                 self.generation = self.generation.max(generation);
                 self.services.retain(|service| !gone.contains(&service.name));
                 for service in services {
@@ -277,8 +284,8 @@ impl Model {
                     }
                 }
             }
-            Fact::Nodes(nodes) => self.nodes = nodes,
-            Fact::Events(events) => {
+            ModelUpdate::Nodes(nodes) => self.nodes = nodes,
+            ModelUpdate::Events(events) => {
                 for event in events {
                     if self.events.front().is_some_and(|newest| newest.index >= event.index) {
                         continue;
@@ -289,28 +296,28 @@ impl Model {
                 self.events.truncate(EVENTS_MAX);
                 intents.dedup();
             }
-            Fact::Lines(of, lines) if self.reads(&of) => self.log.add(lines),
-            Fact::LinesEnded(of, why) if self.reads(&of) => self.log.ended = Some(clean(&why)),
-            Fact::Lines(..) | Fact::LinesEnded(..) => {}
-            Fact::Secrets(secrets) => self.secrets = Known::Yes(secrets),
-            Fact::Certificates(certificates) => self.certificates = Known::Yes(certificates),
-            Fact::Webhooks(webhooks) => self.webhooks = Known::Yes(webhooks),
-            Fact::Refused(Load::Secrets, why) => self.secrets = Known::Refused(clean(&why)),
-            Fact::Refused(Load::Certificates, why) => self.certificates = Known::Refused(clean(&why)),
-            Fact::Refused(Load::Webhooks, why) => self.webhooks = Known::Refused(clean(&why)),
-            Fact::Refused(_, why) | Fact::Failed(why) => {
+            ModelUpdate::Lines(of, lines) if self.reads(&of) => self.log.add(lines),
+            ModelUpdate::LinesEnded(of, why) if self.reads(&of) => self.log.ended = Some(clean(&why)),
+            ModelUpdate::Lines(..) | ModelUpdate::LinesEnded(..) => {}
+            ModelUpdate::Secrets(secrets) => self.secrets = Loadable::Yes(secrets),
+            ModelUpdate::Certificates(certificates) => self.certificates = Loadable::Yes(certificates),
+            ModelUpdate::Webhooks(webhooks) => self.webhooks = Loadable::Yes(webhooks),
+            ModelUpdate::Refused(Load::Secrets, why) => self.secrets = Loadable::Refused(clean(&why)),
+            ModelUpdate::Refused(Load::Certificates, why) => self.certificates = Loadable::Refused(clean(&why)),
+            ModelUpdate::Refused(Load::Webhooks, why) => self.webhooks = Loadable::Refused(clean(&why)),
+            ModelUpdate::Refused(_, why) | ModelUpdate::Failed(why) => {
                 self.notice = Some(Notice { text: clean(&why), failed: true });
             }
-            Fact::Done(text) => self.notice = Some(Notice { text: clean(&text), failed: false }),
-            Fact::Lost(why) => {
+            ModelUpdate::Done(text) => self.notice = Some(Notice { text: clean(&text), failed: false }),
+            ModelUpdate::Lost(why) => {
                 let since = self.lost.as_ref().map_or(self.now, |lost| lost.since);
-                self.lost = Some(Lost { since, why: clean(&why) });
+                self.lost = Some(ConnectionLoss { since, why: clean(&why) });
             }
         }
         intents
     }
 
-    fn reads(&self, of: &LogsOf) -> bool {
+    fn reads(&self, of: &LogSelector) -> bool {
         matches!(&self.place().view, View::Logs(looked_at) if looked_at == of)
     }
 
@@ -357,11 +364,11 @@ impl Model {
         })
     }
 
-    pub(crate) fn place(&self) -> &Place {
+    pub(crate) fn place(&self) -> &ViewState {
         self.places.last().expect("the first view stays")
     }
 
-    pub(crate) fn place_mut(&mut self) -> &mut Place {
+    pub(crate) fn place_mut(&mut self) -> &mut ViewState {
         self.places.last_mut().expect("the first view stays")
     }
 
@@ -374,16 +381,16 @@ impl Model {
         if self.places.len() >= PLACES_MAX {
             self.places.remove(1);
         }
-        self.places.push(Place::new(view));
+        self.places.push(ViewState::new(view));
         self.arrive(left)
     }
 
     /// Looks at something else, with the services behind it and nothing more.
     pub(crate) fn go_to(&mut self, view: View) -> Vec<Intent> {
         let left = self.leave();
-        self.places = vec![Place::new(View::Services)];
+        self.places = vec![ViewState::new(View::Services)];
         if view != View::Services {
-            self.places.push(Place::new(view));
+            self.places.push(ViewState::new(view));
         }
         self.arrive(left)
     }
@@ -404,7 +411,7 @@ impl Model {
 
     fn arrive(&mut self, left: Option<Intent>) -> Vec<Intent> {
         self.log = Log::new(&self.log);
-        self.text = Text::default();
+        self.text = PageText::default();
         self.settle();
         left.into_iter().chain(self.wanted()).collect()
     }
@@ -417,9 +424,9 @@ impl Model {
             View::Services => services().map(Item::Service).collect(),
             View::Rollouts => services().filter(|service| self.is_rolled_out(service)).map(Item::Rollout).collect(),
             View::Replicas(of) => {
-                let wanted = services().filter(|service| !matches!(of, Of::Service(name) if *name != service.name));
+                let wanted = services().filter(|service| !matches!(of, ReplicaScope::Service(name) if *name != service.name));
                 let all = wanted.flat_map(|service| service.replicas.iter().map(move |replica| (service, replica)));
-                let there = all.filter(|(_, replica)| !matches!(of, Of::Node(node) if *node != replica.node));
+                let there = all.filter(|(_, replica)| !matches!(of, ReplicaScope::Node(node) if *node != replica.node));
                 there.map(|(service, replica)| Item::Replica(service, replica)).collect()
             }
             View::Nodes => self.nodes.iter().map(Item::Node).collect(),

@@ -23,14 +23,14 @@ impl Page {
 }
 
 #[derive(Debug, Default)]
-pub struct Text {
+pub struct PageText {
     lines: Vec<Line<'static>>,
     /// Broken for the present width.
     rows: Vec<Line<'static>>,
     pub top: usize,
 }
 
-impl Text {
+impl PageText {
     pub fn set(&mut self, lines: Vec<Line<'static>>, width: usize) {
         self.lines = lines;
         self.fit(width);

@@ -7,9 +7,10 @@ use orca_cluster::event::Event;
 use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::status::{NodeStatus, ReplicaStatus, ServiceStatus};
 
-pub use columns::{Side, share};
+pub use columns::Align;
+pub use columns::share;
 
-use crate::log::LogsOf;
+use crate::log::LogSelector;
 use crate::page::Page;
 use crate::paint::contains;
 use crate::rows::{CertificateRow, SecretRow, WebhookRow};
@@ -19,21 +20,21 @@ use crate::words;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum View {
     Services,
-    Replicas(Of),
+    Replicas(ReplicaScope),
     Rollouts,
     Nodes,
     Events,
     Secrets,
     Certificates,
     Webhooks,
-    Logs(LogsOf),
+    Logs(LogSelector),
     Page(Page),
     Help,
 }
 
 /// Selects the replicas to list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Of {
+pub enum ReplicaScope {
     All,
     Service(ServiceName),
     Node(NodeId),
@@ -55,7 +56,7 @@ pub enum Item<'a> {
 
 /// The stable identity of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Key {
+pub enum RowKey {
     Service(ServiceName),
     Replica(ReplicaId),
     Node(NodeId),
@@ -92,28 +93,28 @@ impl Sort {
 }
 
 impl Item<'_> {
-    pub fn key(&self) -> Key {
+    pub fn key(&self) -> RowKey {
         match self {
-            Item::Service(service) | Item::Rollout(service) => Key::Service(service.name.clone()),
-            Item::Replica(_, replica) => Key::Replica(replica.id),
-            Item::Node(node) => Key::Node(node.id),
-            Item::Event(event) => Key::Event(event.index),
-            Item::Secret(secret) => Key::Name(secret.name.clone()),
-            Item::Certificate(certificate) => Key::Name(certificate.host.clone()),
-            Item::Webhook(webhook) => Key::Name(webhook.name.clone()),
+            Item::Service(service) | Item::Rollout(service) => RowKey::Service(service.name.clone()),
+            Item::Replica(_, replica) => RowKey::Replica(replica.id),
+            Item::Node(node) => RowKey::Node(node.id),
+            Item::Event(event) => RowKey::Event(event.index),
+            Item::Secret(secret) => RowKey::Name(secret.name.clone()),
+            Item::Certificate(certificate) => RowKey::Name(certificate.host.clone()),
+            Item::Webhook(webhook) => RowKey::Name(webhook.name.clone()),
         }
     }
 
     /// Without making a key for each row there is.
-    pub fn is(&self, key: &Key) -> bool {
+    pub fn is(&self, key: &RowKey) -> bool {
         match (self, key) {
-            (Item::Service(service) | Item::Rollout(service), Key::Service(name)) => service.name == *name,
-            (Item::Replica(_, replica), Key::Replica(id)) => replica.id == *id,
-            (Item::Node(node), Key::Node(id)) => node.id == *id,
-            (Item::Event(event), Key::Event(index)) => event.index == *index,
-            (Item::Secret(secret), Key::Name(name)) => secret.name == *name,
-            (Item::Certificate(certificate), Key::Name(name)) => certificate.host == *name,
-            (Item::Webhook(webhook), Key::Name(name)) => webhook.name == *name,
+            (Item::Service(service) | Item::Rollout(service), RowKey::Service(name)) => service.name == *name,
+            (Item::Replica(_, replica), RowKey::Replica(id)) => replica.id == *id,
+            (Item::Node(node), RowKey::Node(id)) => node.id == *id,
+            (Item::Event(event), RowKey::Event(index)) => event.index == *index,
+            (Item::Secret(secret), RowKey::Name(name)) => secret.name == *name,
+            (Item::Certificate(certificate), RowKey::Name(name)) => certificate.host == *name,
+            (Item::Webhook(webhook), RowKey::Name(name)) => webhook.name == *name,
             _ => false,
         }
     }

@@ -8,9 +8,20 @@ use expect_test::{Expect, expect};
 use orca_cluster::event::Kind;
 use orca_cluster::id::{Generation, ReplicaId, ServiceName};
 use orca_cluster::state::Role;
-use orca_tui::{
-    CertificateRow, Change, Fact, Intent, Load, LogRow, LogsOf, Me, Model, Page, SecretRow, Setup, Stream, WebhookRow,
-};
+use orca_tui::CertificateRow;
+use orca_tui::Change;
+use orca_tui::ModelUpdate;
+use orca_tui::Intent;
+use orca_tui::Load;
+use orca_tui::LogRow;
+use orca_tui::LogSelector;
+use orca_tui::CurrentUser;
+use orca_tui::Model;
+use orca_tui::Page;
+use orca_tui::SecretRow;
+use orca_tui::DisplayOptions;
+use orca_tui::Stream;
+use orca_tui::WebhookRow;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -23,10 +34,10 @@ fn name(text: &str) -> ServiceName {
 }
 
 fn model(role: Role) -> Model {
-    let mut model = Model::new(Setup { colour: false, date }, NOW);
+    let mut model = Model::new(DisplayOptions { colour: false, date }, NOW);
     model.resize(80, 24);
-    model.learn(Fact::Me(Me { name: "alice".to_owned(), role, project: None }));
-    model.learn(Fact::Status(shop()));
+    model.learn(ModelUpdate::Me(CurrentUser { name: "alice".to_owned(), role, project: None }));
+    model.learn(ModelUpdate::Status(shop()));
     model
 }
 
@@ -253,7 +264,7 @@ fn events_come_first_and_the_first_stays_selected() {
     let mut model = model(Role::Viewer);
     press(&mut model, ":events<enter>");
     let deployed = event(7, Kind::Deployed, Some("shop/api"), "v5: image myorg/api:1.4.3");
-    model.learn(Fact::Events(vec![event(3, Kind::NodeAlive, None, "n1 is back"), deployed.clone()]));
+    model.learn(ModelUpdate::Events(vec![event(3, Kind::NodeAlive, None, "n1 is back"), deployed.clone()]));
     check(
         &mut model,
         8,
@@ -270,7 +281,7 @@ fn events_come_first_and_the_first_stays_selected() {
     );
     // The same again after a new connection is the same.
     let crash = event(9, Kind::ReplicaExited, Some("shop/worker"), "r9 exited with code 1\x1b[2J");
-    model.learn(Fact::Events(vec![deployed, crash]));
+    model.learn(ModelUpdate::Events(vec![deployed, crash]));
     check(
         &mut model,
         8,
@@ -315,7 +326,7 @@ fn secrets_certificates_and_webhooks_are_rows() {
         settings: if name == "AI_KEY" { vec!["[ai]".to_owned()] } else { Vec::new() },
     };
     let url = secret("shop/DB_URL", &["shop/api", "shop/worker"]);
-    model.learn(Fact::Secrets(vec![url, secret("OLD", &[]), secret("AI_KEY", &[])]));
+    model.learn(ModelUpdate::Secrets(vec![url, secret("OLD", &[]), secret("AI_KEY", &[])]));
     check(
         &mut model,
         8,
@@ -332,10 +343,10 @@ fn secrets_certificates_and_webhooks_are_rows() {
     );
     // An event says that they are old.
     let set = event(11, Kind::SecretSet, None, "shop/DB_URL");
-    assert_eq!(model.learn(Fact::Events(vec![set])), [Intent::Load(Load::Secrets)]);
+    assert_eq!(model.learn(ModelUpdate::Events(vec![set])), [Intent::Load(Load::Secrets)]);
 
     press(&mut model, ":certs<enter>");
-    model.learn(Fact::Certificates(vec![CertificateRow {
+    model.learn(ModelUpdate::Certificates(vec![CertificateRow {
         host: "shop.example.com".to_owned(),
         services: vec![name("shop/api")],
         not_after: Some(NOW + std::time::Duration::from_secs(60 * 86_400)),
@@ -357,7 +368,7 @@ fn secrets_certificates_and_webhooks_are_rows() {
         "#]],
     );
 
-    model.learn(Fact::Webhooks(vec![WebhookRow {
+    model.learn(ModelUpdate::Webhooks(vec![WebhookRow {
         name: "infra".to_owned(),
         repo: "myorg/infra".to_owned(),
         branch: "main".to_owned(),
@@ -396,11 +407,11 @@ fn lines(count: u64) -> Vec<LogRow> {
 #[test]
 fn logs_are_followed_until_one_scrolls() {
     let mut model = model(Role::Viewer);
-    let of = LogsOf { service: name("shop/api"), replica: None, past: false };
+    let of = LogSelector { service: name("shop/api"), replica: None, past: false };
     assert_eq!(press(&mut model, "/api<enter>l"), [Intent::Read(of.clone())]);
-    model.learn(Fact::Lines(of.clone(), lines(30)));
+    model.learn(ModelUpdate::Lines(of.clone(), lines(30)));
     // Of what was looked at before.
-    model.learn(Fact::Lines(LogsOf { past: true, ..of.clone() }, lines(1)));
+    model.learn(ModelUpdate::Lines(LogSelector { past: true, ..of.clone() }, lines(1)));
     check(
         &mut model,
         8,
@@ -416,7 +427,7 @@ fn logs_are_followed_until_one_scrolls() {
         "#]],
     );
     press(&mut model, "kkt");
-    model.learn(Fact::Lines(of.clone(), lines(3)));
+    model.learn(ModelUpdate::Lines(of.clone(), lines(3)));
     check(
         &mut model,
         8,
@@ -446,7 +457,7 @@ fn logs_are_followed_until_one_scrolls() {
             | w wrap  t times  p previous  esc back  / filter  : go to  ? help
         "#]],
     );
-    let past = LogsOf { past: true, ..of };
+    let past = LogSelector { past: true, ..of };
     assert_eq!(press(&mut model, "p"), [Intent::Read(past)]);
     assert_eq!(press(&mut model, "<esc>"), [Intent::StopReading]);
 }
@@ -455,9 +466,9 @@ fn logs_are_followed_until_one_scrolls() {
 fn long_lines_are_cut_or_broken_also_between_wide_characters() {
     let mut model = model(Role::Viewer);
     press(&mut model, "l");
-    let of = LogsOf { service: name("blog/front"), replica: None, past: false };
+    let of = LogSelector { service: name("blog/front"), replica: None, past: false };
     let text = format!("日本語のログ {}", "とても長い行です ".repeat(6));
-    model.learn(Fact::Lines(of, vec![LogRow { at: NOW, replica: ReplicaId(1), stream: Stream::Out, text }]));
+    model.learn(ModelUpdate::Lines(of, vec![LogRow { at: NOW, replica: ReplicaId(1), stream: Stream::Out, text }]));
     check(
         &mut model,
         8,
@@ -566,7 +577,7 @@ fn nothing_is_changed_without_a_yes() {
     assert_eq!(press(&mut model, ":stop api<enter>y"), [Intent::Change(name("shop/api"), Change::Stop)]);
     assert_eq!(press(&mut model, "s"), [Intent::Shell(name("shop/worker"), None)]);
     // In the server's own words, as many rows as it takes.
-    model.learn(Fact::Failed(
+    model.learn(ModelUpdate::Failed(
         "token alice may not remove services of shop: its role is viewer; ask an administrator for a token with the \
          role deployer"
             .to_owned(),
@@ -667,9 +678,9 @@ fn help_lists_what_one_may_do() {
 #[test]
 fn a_lost_connection_is_said_with_its_age() {
     let mut model = model(Role::Viewer);
-    model.learn(Fact::Lost("no answer in time".to_owned()));
+    model.learn(ModelUpdate::Lost("no answer in time".to_owned()));
     model.tick(NOW + std::time::Duration::from_secs(21));
-    model.learn(Fact::Lost("nothing listens there".to_owned()));
+    model.learn(ModelUpdate::Lost("nothing listens there".to_owned()));
     check(
         &mut model,
         6,
@@ -682,7 +693,7 @@ fn a_lost_connection_is_said_with_its_age() {
             | enter open  l logs  d why  / filter  : go to  ? help
         "#]],
     );
-    model.learn(Fact::Status(shop()));
+    model.learn(ModelUpdate::Status(shop()));
     assert!(!picture(&mut model, 80, 6).contains("no connection"));
 }
 
@@ -691,17 +702,17 @@ fn a_selected_row_stays_selected_wherever_it_moves() {
     let mut model = model(Role::Deployer);
     press(&mut model, "<down>");
     let new = world::service("a/first", "redis:7", 1, Vec::new());
-    model.learn(Fact::Changed { generation: Generation(9), services: vec![new], gone: vec![name("blog/front")] });
+    model.learn(ModelUpdate::Changed { generation: Generation(9), services: vec![new], gone: vec![name("blog/front")] });
     assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/api"), Change::Restart)]);
     // One that is gone leaves its place to the next.
-    model.learn(Fact::Changed { generation: Generation(10), services: Vec::new(), gone: vec![name("shop/api")] });
+    model.learn(ModelUpdate::Changed { generation: Generation(10), services: Vec::new(), gone: vec![name("shop/api")] });
     assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/web"), Change::Restart)]);
 }
 
 #[test]
 fn no_size_is_too_small_and_nothing_is_in_colour_without_colours() {
     let mut model = model(Role::Deployer);
-    let of = LogsOf { service: name("blog/front"), replica: None, past: false };
+    let of = LogSelector { service: name("blog/front"), replica: None, past: false };
     for keys in [
         "",
         ":nodes<enter>",
@@ -714,7 +725,7 @@ fn no_size_is_too_small_and_nothing_is_in_colour_without_colours() {
         "r",
     ] {
         press(&mut model, keys);
-        model.learn(Fact::Lines(of.clone(), lines(9)));
+        model.learn(ModelUpdate::Lines(of.clone(), lines(9)));
         for width in (1..=30).chain([59, 60, 61, 79, 200]) {
             for height in [1, 2, 3, 4, 5, 7, 8, 24, 60] {
                 picture(&mut model, width, height);
@@ -739,7 +750,7 @@ fn no_size_is_too_small_and_nothing_is_in_colour_without_colours() {
 #[test]
 fn the_largest_cluster_is_filtered_and_sorted() {
     let mut model = model(Role::Viewer);
-    model.learn(Fact::Status(world::large(500, 4)));
+    model.learn(ModelUpdate::Status(world::large(500, 4)));
     press(&mut model, "R/project-3/<enter>");
     check(
         &mut model,

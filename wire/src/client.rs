@@ -13,7 +13,9 @@ use tracing::debug;
 use crate::Plane;
 use crate::cause::chain;
 use crate::connection::Connection;
-use crate::endpoint::{DialError, Endpoint, Wanted};
+use crate::endpoint::DialError;
+use crate::endpoint::Endpoint;
+use crate::endpoint::ExpectedPeer;
 use crate::stream::{Stream, StreamError};
 
 /// How long one address is tried alone before the next is tried beside it (RFC 8305 recommends 250 ms).
@@ -165,7 +167,7 @@ impl Client {
             let begin = start + HEAD_START * u32::try_from(place).unwrap_or(u32::MAX);
             dials.spawn(async move {
                 sleep_until(begin).await;
-                endpoint.dial(address, plane, Wanted::Control).await.map(|connection| (address, connection))
+                endpoint.dial(address, plane, ExpectedPeer::Control).await.map(|connection| (address, connection))
             });
         }
         let mut most: Option<DialError> = None;

@@ -28,11 +28,17 @@ use crate::cause;
 use crate::connection::{Connection, code, reason};
 use crate::identity::{Identity, Peer, ResetKey, Token, TokenSecret, named};
 use crate::stream::{Account, CONNECTION_WINDOW, STREAM_WINDOW, Stream, StreamError};
-use crate::version::{Agreed, Answer, Hello, Incompatible, Opening, Shown};
+use crate::version::Agreed;
+use crate::version::HelloResponse;
+use crate::version::Hello;
+use crate::version::Incompatible;
+use crate::version::Opening;
+use crate::version::PresentedToken;
 
 pub use gate::network;
-use gate::{Entry, Gate};
-use runtime::Watched;
+use gate::Entry;
+use gate::HandshakeLimiter;
+use runtime::WatchedRuntime;
 
 mod gate;
 mod mesh;
@@ -79,7 +85,7 @@ pub enum Access {
 
 /// The identity that the remote node must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
+pub enum ExpectedPeer {
     /// Any node of the cluster.
     Anyone,
     /// Any node that is certified as a voter: only those may be told a token, and only those may say what runs.
@@ -89,24 +95,24 @@ pub enum Wanted {
     Raft(u64),
 }
 
-impl fmt::Display for Wanted {
+impl fmt::Display for ExpectedPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Wanted::Anyone => f.write_str("a node"),
-            Wanted::Control => f.write_str("a control node"),
-            Wanted::Node(node) => write!(f, "node ID {}", node.0),
-            Wanted::Raft(raft) => write!(f, "the voter with raft id {raft}"),
+            ExpectedPeer::Anyone => f.write_str("a node"),
+            ExpectedPeer::Control => f.write_str("a control node"),
+            ExpectedPeer::Node(node) => write!(f, "node ID {}", node.0),
+            ExpectedPeer::Raft(raft) => write!(f, "the voter with raft id {raft}"),
         }
     }
 }
 
 /// The server's identity could not be verified.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Stranger {
+pub enum UntrustedPeer {
     #[error("it belongs to another cluster, or the connection is being intercepted")]
     OtherAuthority,
     #[error("it is {found}, not {wanted}")]
-    Other { found: Peer, wanted: Wanted },
+    Other { found: Peer, wanted: ExpectedPeer },
     #[error("its certificate contains no identity")]
     Nobody,
     #[error(
@@ -134,7 +140,7 @@ pub enum DialError {
         source: StreamError,
     },
     #[error("{address} cannot be trusted: {stranger}")]
-    Stranger { address: SocketAddr, stranger: Stranger },
+    Stranger { address: SocketAddr, stranger: UntrustedPeer },
     #[error("{address} denied access: {reason}")]
     Refused { address: SocketAddr, reason: String },
     #[error("{address} has too many connections")]
@@ -266,7 +272,7 @@ impl Endpoint {
         planes: &'static [Plane],
         config: quinn::EndpointConfig,
     ) -> Result<Endpoint, LocalError> {
-        let (runtime, ended) = Watched::new();
+        let (runtime, ended) = WatchedRuntime::new();
         let quinn = quinn::Endpoint::new(config, server, socket.into(), runtime).map_err(LocalError::Bind)?;
         let brisk = Arc::new(transport(BRISK_IDLE, Some(BRISK_KEEP_ALIVE)));
         let calm = Arc::new(transport(CALM_IDLE, Some(CALM_KEEP_ALIVE)));
@@ -300,7 +306,7 @@ impl Endpoint {
         let _ = timeout(HANDSHAKE_DEADLINE, self.shared.quinn.wait_idle()).await;
     }
 
-    pub async fn dial(&self, address: SocketAddr, plane: Plane, wanted: Wanted) -> Result<Connection, DialError> {
+    pub async fn dial(&self, address: SocketAddr, plane: Plane, wanted: ExpectedPeer) -> Result<Connection, DialError> {
         if *self.shared.ended.borrow() {
             return Err(DialError::Local { address, source: LocalError::Ended });
         }
@@ -334,9 +340,9 @@ impl Endpoint {
         &self,
         address: SocketAddr,
         plane: Plane,
-        wanted: Wanted,
+        wanted: ExpectedPeer,
         access: &Access,
-        stranger: Arc<OnceLock<Stranger>>,
+        stranger: Arc<OnceLock<UntrustedPeer>>,
     ) -> Result<Connection, DialError> {
         let local = |source: LocalError| DialError::Local { address, source };
         let tls = tls::client(access, plane, wanted, stranger).map_err(|error| local(error.into()))?;
@@ -354,7 +360,7 @@ impl Endpoint {
         let peer = certificate_of(&quinn).and_then(|der| named(&der)).map_or(Peer::Anonymous, |named| named.peer);
         let token = match access {
             Access::Certificate(_) => None,
-            Access::Token(token) => Some(Shown { id: token.id.to_string(), secret: token.secret.reveal().to_string() }),
+            Access::Token(token) => Some(PresentedToken { id: token.id.to_string(), secret: token.secret.reveal().to_string() }),
         };
         let own = Hello::own();
         let answer = async {
@@ -362,7 +368,7 @@ impl Endpoint {
             let mut control = Stream::new(send, receive, Account::of(&quinn, plane));
             control.send(&Opening { hello: own.clone(), token }).await?;
             control.finish().await?;
-            control.next::<Answer>().await?.ok_or(StreamError::Ended)
+            control.next::<HelloResponse>().await?.ok_or(StreamError::Ended)
         };
         let answer = answer.await.map_err(|error| match (error, quinn.close_reason()) {
             // The connection was ended under the stream: that is the cause.
@@ -409,7 +415,7 @@ impl Listener {
 }
 
 async fn listen<A: Admit>(shared: Arc<Shared>, accepted: mpsc::Sender<Connection>, admit: Arc<A>) {
-    let mut gate = Gate::new(Instant::now());
+    let mut gate = HandshakeLimiter::new(Instant::now());
     let mut handshakes = JoinSet::new();
     let mut ended = shared.ended.clone();
     loop {
@@ -513,7 +519,7 @@ async fn welcome(shared: &Shared, incoming: quinn::Incoming, admit: &impl Admit)
         // By the code of the close, which the dialer can tell from a denial.
         Err(Rejection::Unavailable(reason)) => return refuse(code::UNAVAILABLE, reason),
     };
-    control.send(&Answer { hello, refused: refused.clone() }).await.map_err(NotAdmitted::Hello)?;
+    control.send(&HelloResponse { hello, refused: refused.clone() }).await.map_err(NotAdmitted::Hello)?;
     control.finish().await.map_err(NotAdmitted::Hello)?;
     match (admitted, refused) {
         (Some((agreed, token)), _) => Ok(Connection::new(quinn, plane, peer, token, agreed)),
@@ -632,7 +638,7 @@ mod tests {
         let (server, mut listener) =
             Endpoint::server(ANY_PORT, node(&authority, 1, now()), |_: &Caller<'_>| Ok(())).unwrap();
         let client = Endpoint::client(Access::Certificate(node(&authority, 2, now()))).unwrap();
-        let dialed = client.dial(server.local_address().unwrap(), Plane::Agent, Wanted::Anyone).await.unwrap();
+        let dialed = client.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
         let accepted = listener.accept().await.unwrap();
 
         let (mut sending, mut reading) = (JoinSet::new(), JoinSet::new());
@@ -674,7 +680,7 @@ mod tests {
         let access = Access::Certificate(node(&authority, 2, now));
         let client = Endpoint::client(access.clone()).unwrap();
         let handshake = async || {
-            let tls = tls::client(&access, Plane::Agent, Wanted::Anyone, Arc::default()).unwrap();
+            let tls = tls::client(&access, Plane::Agent, ExpectedPeer::Anyone, Arc::default()).unwrap();
             let config = quinn::ClientConfig::new(Arc::new(tls));
             let address = client.reachable_form(address);
             client.shared.quinn.connect_with(config, address, "orca").unwrap().await.unwrap()
@@ -690,7 +696,7 @@ mod tests {
         assert!(matches!(dropped, ConnectionError::ApplicationClosed(_)), "{dropped:?}");
         assert!(listener.accepted.try_recv().is_err());
 
-        let sound = client.dial(address, Plane::Agent, Wanted::Anyone).await.unwrap();
+        let sound = client.dial(address, Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
         assert_eq!(listener.accept().await.unwrap().peer(), &Peer::Node { node: NodeId(2), raft: None });
         drop(sound);
         server.close("the test is over").await;

@@ -27,7 +27,11 @@ pub mod version;
 
 pub use client::Client;
 pub use connection::{Connection, Path};
-pub use endpoint::{Access, Endpoint, Listener, Rejection, Wanted};
+pub use endpoint::Access;
+pub use endpoint::Endpoint;
+pub use endpoint::Listener;
+pub use endpoint::Rejection;
+pub use endpoint::ExpectedPeer;
 pub use identity::Peer;
 pub use stream::{Pipe, Stream};
 

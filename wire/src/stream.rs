@@ -111,7 +111,7 @@ impl From<WriteError> for StreamError {
 
 /// Which of two streams broke when one was passed on to the other.
 #[derive(Debug, thiserror::Error)]
-pub enum PassError {
+pub enum RelayError {
     #[error("the sending side failed")]
     From(#[source] StreamError),
     #[error("the receiving side failed")]
@@ -248,12 +248,12 @@ impl Stream {
 
     /// Passes one direction of another stream on, frame by frame and unread, until its end, which is passed on too.
     /// `any` becomes true with the first frame.
-    pub async fn pass_on(from: &mut Receiver, to: &mut Sender, any: &mut bool) -> Result<(), PassError> {
-        while let Some(frame) = from.next_frame().await.map_err(PassError::From)? {
+    pub async fn pass_on(from: &mut Receiver, to: &mut Sender, any: &mut bool) -> Result<(), RelayError> {
+        while let Some(frame) = from.next_frame().await.map_err(RelayError::From)? {
             *any = true;
-            to.send_frame(&frame).await.map_err(PassError::To)?;
+            to.send_frame(&frame).await.map_err(RelayError::To)?;
         }
-        to.finish().await.map_err(PassError::To)
+        to.finish().await.map_err(RelayError::To)
     }
 
     /// Comes to an end when the other side wants no more from us: it dropped its end, or is gone.

@@ -93,19 +93,19 @@ pub(crate) struct Opening {
     pub hello: Hello,
     /// Instead of a certificate, on the client plane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub token: Option<Shown>,
+    pub token: Option<PresentedToken>,
 }
 
 /// A token without its fingerprint. No `Debug`: the secret is in it.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Shown {
+pub(crate) struct PresentedToken {
     pub id: String,
     pub secret: String,
 }
 
 /// The answer to it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Answer {
+pub(crate) struct HelloResponse {
     pub hello: Hello,
     /// Why the connection will not be served.
     #[serde(default, skip_serializing_if = "Option::is_none")]

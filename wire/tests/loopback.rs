@@ -10,10 +10,21 @@ use std::time::{Duration, SystemTime};
 use orca_cluster::id::{ClusterId, NodeId};
 use orca_cluster::time::Timestamp;
 use orca_wire::client::ClientError;
-use orca_wire::endpoint::{Caller, DialError, Stranger};
+use orca_wire::endpoint::Caller;
+use orca_wire::endpoint::DialError;
+use orca_wire::endpoint::UntrustedPeer;
 use orca_wire::identity::{Authority, Identity, KeyRequest, SealingKey, Token};
 use orca_wire::stream::{Item, StreamError};
-use orca_wire::{Access, Client, Connection, Endpoint, Listener, Peer, Plane, Rejection, Stream, Wanted};
+use orca_wire::Access;
+use orca_wire::Client;
+use orca_wire::Connection;
+use orca_wire::Endpoint;
+use orca_wire::Listener;
+use orca_wire::Peer;
+use orca_wire::Plane;
+use orca_wire::Rejection;
+use orca_wire::Stream;
+use orca_wire::ExpectedPeer;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UdpSocket;
@@ -55,7 +66,7 @@ fn server(identity: Identity) -> (Endpoint, Listener, SocketAddr) {
     (endpoint, listener, address)
 }
 
-async fn dial(access: Access, address: SocketAddr, plane: Plane, wanted: Wanted) -> Result<Connection, DialError> {
+async fn dial(access: Access, address: SocketAddr, plane: Plane, wanted: ExpectedPeer) -> Result<Connection, DialError> {
     Endpoint::client(access).unwrap().dial(address, plane, wanted).await
 }
 
@@ -64,7 +75,7 @@ async fn pair() -> (Connection, Connection, (Endpoint, Endpoint, Listener)) {
     let authority = authority();
     let (server, mut listener, address) = server(node(&authority, 1, Some(1)));
     let client = Endpoint::client(Access::Certificate(node(&authority, 2, None))).unwrap();
-    let dialed = client.dial(address, Plane::Agent, Wanted::Node(NodeId(1))).await.unwrap();
+    let dialed = client.dial(address, Plane::Agent, ExpectedPeer::Node(NodeId(1))).await.unwrap();
     let accepted = listener.accept().await.unwrap();
     (dialed, accepted, (server, client, listener))
 }
@@ -168,7 +179,7 @@ async fn every_certificate_opens_its_own_planes_only() {
     ];
     for (name, access, opens) in holders {
         for plane in Plane::ALL {
-            let dialed = dial(access.clone(), address, plane, Wanted::Anyone).await;
+            let dialed = dial(access.clone(), address, plane, ExpectedPeer::Anyone).await;
             assert_eq!(dialed.is_ok(), opens.contains(&plane), "{name} on the {plane} plane: {dialed:?}");
         }
     }
@@ -181,8 +192,8 @@ async fn a_server_whose_certificate_has_ended_is_not_trusted() {
     let (_server, _listener, address) = server(node_at(&authority, 1, Some(1), now() - week));
     let token = Access::Token(Token::create(authority.fingerprint()));
     for access in [token, Access::Certificate(user(&authority))] {
-        let error = dial(access, address, Plane::Client, Wanted::Anyone).await.unwrap_err();
-        assert!(matches!(&error, DialError::Stranger { stranger: Stranger::TooLate { .. }, .. }), "{error:?}");
+        let error = dial(access, address, Plane::Client, ExpectedPeer::Anyone).await.unwrap_err();
+        assert!(matches!(&error, DialError::Stranger { stranger: UntrustedPeer::TooLate { .. }, .. }), "{error:?}");
     }
 }
 
@@ -198,13 +209,13 @@ async fn only_the_owner_admits_a_token_and_its_reason_is_told() {
     let (server, mut listener) = Endpoint::server(ANY_PORT, node(&authority, 1, Some(1)), admit).unwrap();
     let address = server.local_address().unwrap();
 
-    let connection = dial(Access::Token(good.clone()), address, Plane::Client, Wanted::Anyone).await.unwrap();
+    let connection = dial(Access::Token(good.clone()), address, Plane::Client, ExpectedPeer::Anyone).await.unwrap();
     assert!(!connection.is_closed());
     let accepted = listener.accept().await.unwrap();
     assert_eq!((accepted.peer(), accepted.token()), (&Peer::Anonymous, Some(&good.id)));
 
     let other = Token::create(authority.fingerprint());
-    let error = dial(Access::Token(other), address, Plane::Client, Wanted::Anyone).await.unwrap_err();
+    let error = dial(Access::Token(other), address, Plane::Client, ExpectedPeer::Anyone).await.unwrap_err();
     assert!(matches!(&error, DialError::Refused { reason, .. } if reason.contains("used up")), "{error:?}");
 }
 
@@ -220,8 +231,8 @@ async fn a_token_is_never_shown_to_a_server_of_another_authority() {
     .unwrap();
     let token = Token::create(real.fingerprint());
     let address = server.local_address().unwrap();
-    let error = dial(Access::Token(token), address, Plane::Client, Wanted::Anyone).await.unwrap_err();
-    assert!(matches!(error, DialError::Stranger { stranger: Stranger::OtherAuthority, .. }), "{error:?}");
+    let error = dial(Access::Token(token), address, Plane::Client, ExpectedPeer::Anyone).await.unwrap_err();
+    assert!(matches!(error, DialError::Stranger { stranger: UntrustedPeer::OtherAuthority, .. }), "{error:?}");
     assert_eq!(seen.load(Ordering::Relaxed), 0);
 }
 
@@ -241,10 +252,10 @@ async fn a_node_that_is_no_voter_cannot_stand_in_for_a_control_node() {
     for (access, plane) in [(agent, Plane::Agent), (token, Plane::Client)] {
         let client = Client::new(Endpoint::client(access).unwrap(), plane, vec![address]);
         let error = client.connection(Duration::from_secs(2)).await.unwrap_err();
-        let ClientError::Dial(DialError::Stranger { stranger: Stranger::Other { wanted, .. }, .. }) = error else {
+        let ClientError::Dial(DialError::Stranger { stranger: UntrustedPeer::Other { wanted, .. }, .. }) = error else {
             panic!("{error:?}");
         };
-        assert_eq!(wanted, Wanted::Control);
+        assert_eq!(wanted, ExpectedPeer::Control);
     }
     assert_eq!(seen.load(Ordering::Relaxed), 0, "and no token was shown");
 }
@@ -254,14 +265,14 @@ async fn the_node_that_answers_must_be_the_one_that_is_wanted() {
     let authority = authority();
     let (_server, _listener, address) = server(node(&authority, 1, Some(10)));
     let own = || Access::Certificate(node(&authority, 2, Some(20)));
-    for right in [Wanted::Anyone, Wanted::Node(NodeId(1)), Wanted::Raft(10)] {
+    for right in [ExpectedPeer::Anyone, ExpectedPeer::Node(NodeId(1)), ExpectedPeer::Raft(10)] {
         dial(own(), address, Plane::Peer, right).await.unwrap();
     }
-    for wrong in [Wanted::Node(NodeId(2)), Wanted::Raft(20)] {
+    for wrong in [ExpectedPeer::Node(NodeId(2)), ExpectedPeer::Raft(20)] {
         let error = dial(own(), address, Plane::Peer, wrong).await.unwrap_err();
-        assert!(matches!(&error, DialError::Stranger { stranger: Stranger::Other { .. }, .. }), "{error:?}");
+        assert!(matches!(&error, DialError::Stranger { stranger: UntrustedPeer::Other { .. }, .. }), "{error:?}");
     }
-    let text = dial(own(), address, Plane::Peer, Wanted::Raft(20)).await.unwrap_err().to_string();
+    let text = dial(own(), address, Plane::Peer, ExpectedPeer::Raft(20)).await.unwrap_err().to_string();
     assert!(text.contains("it is node ID 1 (raft 10), not the voter with raft id 20"), "{text}");
 }
 
@@ -271,10 +282,10 @@ async fn a_renewed_certificate_is_used_at_once_and_open_connections_stay() {
     let authority = authority();
     let (server, mut listener, address) = server(node(&authority, 1, Some(1)));
     let client = Endpoint::client(Access::Certificate(node(&authority, 2, None))).unwrap();
-    let before = client.dial(address, Plane::Agent, Wanted::Anyone).await.unwrap();
+    let before = client.dial(address, Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
     server.renew(node(&authority, 1, Some(11))).unwrap();
     client.renew(node(&authority, 3, None)).unwrap();
-    let after = client.dial(address, Plane::Agent, Wanted::Anyone).await.unwrap();
+    let after = client.dial(address, Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
     assert_eq!(before.peer(), &Peer::Node { node: NodeId(1), raft: Some(1) });
     assert_eq!(after.peer(), &Peer::Node { node: NodeId(1), raft: Some(11) });
     assert!(!before.is_closed());
@@ -450,7 +461,7 @@ async fn who_cannot_serve_now_says_why_and_is_not_taken_for_one_that_denies() {
     let address = server.local_address().unwrap();
     let token = Access::Token(Token::create(authority.fingerprint()));
     for access in [token, Access::Certificate(user(&authority))] {
-        let error = dial(access, address, Plane::Client, Wanted::Control).await.unwrap_err();
+        let error = dial(access, address, Plane::Client, ExpectedPeer::Control).await.unwrap_err();
         assert!(matches!(&error, DialError::Unavailable { reason, .. } if reason == "the disk is full"), "{error:?}");
     }
 }
@@ -528,7 +539,7 @@ async fn a_silent_agent_is_missed_within_its_idle_time() {
     let authority = authority();
     let (_server, mut listener, address) = server(node(&authority, 1, Some(1)));
     let (relayed, passes) = relay(address).await;
-    let dialed = dial(Access::Certificate(node(&authority, 2, None)), relayed, Plane::Agent, Wanted::Anyone);
+    let dialed = dial(Access::Certificate(node(&authority, 2, None)), relayed, Plane::Agent, ExpectedPeer::Anyone);
     let dialed = dialed.await.unwrap();
     let accepted = listener.accept().await.unwrap();
     passes.send_replace(false);
@@ -595,20 +606,20 @@ async fn the_mesh_is_for_nodes_of_the_cluster_and_on_a_port_of_its_own() {
     };
     let ((near, _), (far, mut accepted)) = (open(1), open(2));
     let address = far.local_address().unwrap();
-    let dialed = near.dial(address, Plane::Mesh, Wanted::Node(NodeId(2))).await.unwrap();
+    let dialed = near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.unwrap();
     assert_eq!(accepted.accept().await.unwrap().peer(), &Peer::Node { node: NodeId(1), raft: None });
     assert!(!dialed.is_closed());
 
-    let wrong = near.dial(address, Plane::Mesh, Wanted::Node(NodeId(3))).await.unwrap_err();
-    assert!(matches!(wrong, DialError::Stranger { stranger: Stranger::Other { .. }, .. }), "{wrong}");
+    let wrong = near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(3))).await.unwrap_err();
+    assert!(matches!(wrong, DialError::Stranger { stranger: UntrustedPeer::Other { .. }, .. }), "{wrong}");
     let stranger = node(&Authority::create(ClusterId(8), now()), 1, None);
     for access in [Access::Certificate(stranger), Access::Certificate(user(&authority))] {
-        assert!(dial(access, address, Plane::Mesh, Wanted::Node(NodeId(2))).await.is_err());
+        assert!(dial(access, address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.is_err());
     }
     // The planes of the other port are not served here, nor this one there.
-    assert!(near.dial(address, Plane::Agent, Wanted::Node(NodeId(2))).await.is_err());
+    assert!(near.dial(address, Plane::Agent, ExpectedPeer::Node(NodeId(2))).await.is_err());
     let (_control, _listener, address) = server(node(&authority, 2, Some(1)));
-    assert!(near.dial(address, Plane::Mesh, Wanted::Node(NodeId(2))).await.is_err());
+    assert!(near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.is_err());
 }
 
 #[tokio::test]

@@ -2,7 +2,12 @@
 
 use std::path::Path;
 
-use orca_backup::{Access, Job, Outcome, Running, Task, Told};
+use orca_backup::Access;
+use orca_backup::Job;
+use orca_backup::Outcome;
+use orca_backup::RunningJob;
+use orca_backup::Task;
+use orca_backup::WorkerMessage;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::backup::BackupStep;
@@ -29,7 +34,7 @@ pub async fn create(access: Access, task: Task, mut stream: Stream) -> Result<()
 
 async fn make(access: Access, task: Task, stream: &mut Stream) -> Result<Result<Outcome, String>, StreamError> {
     let job = Job { access, task };
-    let mut running = match Running::start(Path::new(PROGRAM), &job).await {
+    let mut running = match RunningJob::start(Path::new(PROGRAM), &job).await {
         Ok(running) => running,
         Err(error) => return Ok(Err(chain(&error))),
     };
@@ -40,8 +45,8 @@ async fn make(access: Access, task: Task, stream: &mut Stream) -> Result<Result<
     }
     loop {
         match running.next().await {
-            Ok(Told::Ended(outcome)) => return Ok(Ok(outcome)),
-            Ok(Told::Failed(why)) => return Ok(Err(why)),
+            Ok(WorkerMessage::Ended(outcome)) => return Ok(Ok(outcome)),
+            Ok(WorkerMessage::Failed(why)) => return Ok(Err(why)),
             Ok(_) => {}
             Err(error) => return Ok(Err(chain(&error))),
         }
@@ -52,7 +57,7 @@ pub async fn read(access: Access, id: String, mut stream: Stream) -> Result<(), 
     let gone = stream.closed();
     let working = async {
         let job = Job { access, task: Task::ReadState { id } };
-        let why = match Running::start(Path::new(PROGRAM), &job).await {
+        let why = match RunningJob::start(Path::new(PROGRAM), &job).await {
             Ok(running) => pass(running, &mut stream).await?,
             Err(error) => Some(chain(&error)),
         };
@@ -68,15 +73,15 @@ pub async fn read(access: Access, id: String, mut stream: Stream) -> Result<(), 
 }
 
 /// Passes the file on; why it is not whole, if it is not.
-async fn pass(mut running: Running, stream: &mut Stream) -> Result<Option<String>, StreamError> {
+async fn pass(mut running: RunningJob, stream: &mut Stream) -> Result<Option<String>, StreamError> {
     loop {
         match running.next().await {
-            Ok(Told::Bytes(bytes)) => stream.send_bytes(&bytes.0).await?,
-            Ok(Told::Ended(_)) => return Ok(None),
+            Ok(WorkerMessage::Bytes(bytes)) => stream.send_bytes(&bytes.0).await?,
+            Ok(WorkerMessage::Ended(_)) => return Ok(None),
             Ok(
-                Told::Progress { .. } | Told::Working | Told::Reading(_) | Told::Pause | Told::Resume | Told::CheckIdle,
+                WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Reading(_) | WorkerMessage::Pause | WorkerMessage::Resume | WorkerMessage::CheckIdle,
             ) => {}
-            Ok(Told::Failed(why)) => return Ok(Some(why)),
+            Ok(WorkerMessage::Failed(why)) => return Ok(Some(why)),
             Err(error) => return Ok(Some(chain(&error))),
         }
     }

@@ -11,7 +11,9 @@ use bollard::models::{ContainerInspectResponse, Health, HealthConfig, HealthStat
 use orca_cluster::id::ReplicaId;
 use orca_cluster::replica::Saw;
 
-use super::{Docker, Ended, is_running};
+use super::Docker;
+use super::ExecResult;
+use super::is_running;
 
 /// What the engine does with a check that says nothing of it.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
@@ -61,8 +63,8 @@ impl Docker {
             None => (Vec::new(), TIMEOUT_DEFAULT),
         };
         match self.run(replica, &argv, timeout).await? {
-            Ended { code: 0, .. } => Ok(()),
-            Ended { code, output } => Err(Saw::Exit { code, output }),
+            ExecResult { code: 0, .. } => Ok(()),
+            ExecResult { code, output } => Err(Saw::Exit { code, output }),
         }
     }
 }

@@ -18,10 +18,17 @@ use orca_cluster::spec::init::is_init;
 use orca_cluster::volume::{Location, scan};
 
 use super::secrets::{Environment, Open};
-use super::{
-    Docker, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_PORT, LABEL_REPLICA, LABEL_RESOLVER, LABEL_REVISION,
-    LABEL_SERVICE, Naming, error,
-};
+use super::Docker;
+use super::Identity;
+use super::LABEL_CLUSTER;
+use super::LABEL_DIGEST;
+use super::LABEL_PORT;
+use super::LABEL_REPLICA;
+use super::LABEL_RESOLVER;
+use super::LABEL_REVISION;
+use super::LABEL_SERVICE;
+use super::DnsMode;
+use super::error;
 
 /// Processes and threads in one container; a fork bomb ends here, and no honest service comes near.
 pub(super) const PIDS_MAX: i64 = 4096;
@@ -154,7 +161,7 @@ impl Docker {
         goal: &ReplicaGoal,
         container: &Container,
         image: &str,
-        naming: Naming,
+        naming: DnsMode,
     ) -> HashMap<String, String> {
         let digest = container.digest.clone().unwrap_or_else(|| image.to_owned());
         let mut labels = vec![

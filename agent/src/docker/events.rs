@@ -44,7 +44,7 @@ const OVERLAP: Duration = Duration::from_millis(50);
 const GAPS_SAID: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Notice {
+pub enum ContainerEvent {
     Seen(Seen),
     /// The engine came, went, or is another version. Told before anything is seen through it.
     Engine(Engine),
@@ -53,13 +53,13 @@ pub enum Notice {
 /// A stream of container events that reconnects automatically until it is dropped.
 #[derive(Debug)]
 pub struct Events {
-    notices: mpsc::Receiver<Notice>,
+    notices: mpsc::Receiver<ContainerEvent>,
     task: JoinHandle<()>,
 }
 
 impl Events {
     /// Waits for the next. Nothing is lost when the wait is given up.
-    pub async fn next(&mut self) -> Notice {
+    pub async fn next(&mut self) -> ContainerEvent {
         match self.notices.recv().await {
             Some(notice) => notice,
             // The task ends only by a panic, and has no more to say.
@@ -104,7 +104,7 @@ struct Exit {
 
 struct Watch {
     docker: Docker,
-    sender: mpsc::Sender<Notice>,
+    sender: mpsc::Sender<ContainerEvent>,
     engine: Engine,
     /// The newest exit that was told of each replica.
     told: BTreeMap<ReplicaId, Exit>,
@@ -119,7 +119,7 @@ struct Watch {
 }
 
 /// The result of inspecting one container.
-enum Look {
+enum Inspection {
     Here(Box<ContainerInspectResponse>),
     Gone,
     /// It cannot say, and why: that is about this container, and no gap.
@@ -135,7 +135,7 @@ impl Watch {
             let is_ready = matches!(engine, Engine::Ready { .. });
             if engine != self.engine {
                 self.engine = engine.clone();
-                if self.tell(Notice::Engine(engine)).await.is_err() {
+                if self.tell(ContainerEvent::Engine(engine)).await.is_err() {
                     return;
                 }
             }
@@ -208,9 +208,9 @@ impl Watch {
                 self.ours.insert(id.clone(), identity.replica);
             }
             let found = match self.look(&id).await? {
-                Look::Here(inspected) => self.found(*inspected).await,
-                Look::Gone => None,
-                Look::Unreadable(reason) => {
+                Inspection::Here(inspected) => self.found(*inspected).await,
+                Inspection::Gone => None,
+                Inspection::Unreadable(reason) => {
                     let container = id.chars().take(ID_SHOWN).collect();
                     self.ask_later(id);
                     let identity = labels.as_ref().and_then(Identity::of);
@@ -242,15 +242,15 @@ impl Watch {
     async fn ask_again(&mut self) -> Result<(), Gap> {
         for id in self.unreadable.clone() {
             match self.look(&id).await? {
-                Look::Here(inspected) => {
+                Inspection::Here(inspected) => {
                     self.unreadable.remove(&id);
                     if let Some(found) = self.found(*inspected).await {
                         self.see(Seen::Found(found)).await?;
                     }
                 }
                 // An event tells that.
-                Look::Gone => drop(self.unreadable.remove(&id)),
-                Look::Unreadable(_) => {}
+                Inspection::Gone => drop(self.unreadable.remove(&id)),
+                Inspection::Unreadable(_) => {}
             }
         }
         self.pause = (self.pause * 2).min(AGAIN_MAX);
@@ -304,14 +304,14 @@ impl Watch {
     /// It was started, or has joined or left a network: tells where it is reached now.
     async fn readdressed(&mut self, id: String, replica: ReplicaId) -> Result<(), Gap> {
         match self.look(&id).await? {
-            Look::Here(inspected) if is_running(&inspected) => {
+            Inspection::Here(inspected) if is_running(&inspected) => {
                 self.unreadable.remove(&id);
                 let has_check = check::is_in(&inspected);
                 self.see(Seen::Running { replica, address: address(&inspected), has_check }).await
             }
             // What became of it is another event.
-            Look::Here(_) | Look::Gone => Ok(()),
-            Look::Unreadable(_) => {
+            Inspection::Here(_) | Inspection::Gone => Ok(()),
+            Inspection::Unreadable(_) => {
                 self.ask_later(id);
                 Ok(())
             }
@@ -321,7 +321,7 @@ impl Watch {
     async fn died(&mut self, replica: ReplicaId, id: &str, code: i64, end: Timestamp) -> Result<(), Gap> {
         let mut out_of_memory = self.oom.remove(id);
         let mut last_lines = Vec::new();
-        if let Look::Here(inspected) = self.look(id).await? {
+        if let Inspection::Here(inspected) = self.look(id).await? {
             let state = inspected.state.clone().unwrap_or_default();
             let finished = state.finished_at.unwrap_or_default();
             let before = self.told.get(&replica);
@@ -335,10 +335,10 @@ impl Watch {
         self.see(Seen::Exited { replica, exited: Exited { code, out_of_memory, last_lines } }).await
     }
 
-    async fn look(&self, id: &str) -> Result<Look, Gap> {
+    async fn look(&self, id: &str) -> Result<Inspection, Gap> {
         match self.docker.inspect(id).await {
-            Ok(Some(inspected)) => Ok(Look::Here(Box::new(inspected))),
-            Ok(None) => Ok(Look::Gone),
+            Ok(Some(inspected)) => Ok(Inspection::Here(Box::new(inspected))),
+            Ok(None) => Ok(Inspection::Gone),
             Err(cause @ Cause::NoEngine { .. }) => Err(cause.into()),
             Err(cause) => {
                 let cause = error::words(&cause);
@@ -350,16 +350,16 @@ impl Watch {
                          docker rm --force"
                     );
                 }
-                Ok(Look::Unreadable(cause))
+                Ok(Inspection::Unreadable(cause))
             }
         }
     }
 
     async fn see(&self, seen: Seen) -> Result<(), Gap> {
-        self.tell(Notice::Seen(seen)).await.map_err(|Closed| Gap::Closed)
+        self.tell(ContainerEvent::Seen(seen)).await.map_err(|Closed| Gap::Closed)
     }
 
-    async fn tell(&self, notice: Notice) -> Result<(), Closed> {
+    async fn tell(&self, notice: ContainerEvent) -> Result<(), Closed> {
         self.sender.send(notice).await.map_err(|_| Closed)
     }
 }

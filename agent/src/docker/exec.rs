@@ -89,7 +89,7 @@ pub struct ExecControl {
 
 /// How a command without input ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ended {
+pub struct ExecResult {
     pub code: i64,
     /// The end of what it wrote.
     pub output: String,
@@ -139,7 +139,7 @@ impl Docker {
     }
 
     /// Runs a command to its end, at most so long. One that takes longer is killed, where this process may do that.
-    pub async fn run(&self, replica: ReplicaId, argv: &[String], longest: Duration) -> Result<Ended, Saw> {
+    pub async fn run(&self, replica: ReplicaId, argv: &[String], longest: Duration) -> Result<ExecResult, Saw> {
         let request = ExecRequest { argv: argv.to_vec(), ..Default::default() };
         let begun = tokio::time::timeout(longest, self.exec(replica, request));
         let mut exec = match begun.await {
@@ -157,7 +157,7 @@ impl Docker {
             let output = String::from_utf8_lossy(&end).trim().to_owned();
             match not_started(&output) {
                 Some(reason) if code != 0 => Err(Saw::Error(reason.to_owned())),
-                _ => Ok(Ended { code, output }),
+                _ => Ok(ExecResult { code, output }),
             }
         };
         match tokio::time::timeout(longest, finish).await {
@@ -194,16 +194,16 @@ fn not_started(output: &str) -> Option<&str> {
 /// Tells what a command printed from what the engine prints in the place of one that it could not start: that is on
 /// standard output too, and would be taken for the command's by whoever reads it.
 #[derive(Debug, Default)]
-pub struct Screen {
+pub struct StartErrorFilter {
     is_terminal: bool,
     begun: bool,
     /// All there is so far, if it may be the engine's.
     held: Vec<u8>,
 }
 
-impl Screen {
-    pub fn new(is_terminal: bool) -> Screen {
-        Screen { is_terminal, ..Screen::default() }
+impl StartErrorFilter {
+    pub fn new(is_terminal: bool) -> StartErrorFilter {
+        StartErrorFilter { is_terminal, ..StartErrorFilter::default() }
     }
 
     /// What may be shown now.
@@ -386,7 +386,7 @@ mod tests {
             pieces in prop::collection::vec((any::<bool>(), "(OCI runtime exec failed: )?[a-z]{0,9}"), 0..6),
             code in prop_oneof![Just(0_i64), Just(1)],
         ) {
-            let mut screen = Screen::default();
+            let mut screen = StartErrorFilter::default();
             let piece = |(is_error, text): &(bool, String)| Output {
                 source: if *is_error { Source::Stderr } else { Source::Stdout },
                 bytes: text.clone().into(),
@@ -414,7 +414,7 @@ mod tests {
     fn why_a_command_cannot_be_started_is_no_output_of_it_and_has_the_code_that_a_shell_gives() {
         let engine = "OCI runtime exec failed: exec failed: unable to start container process: exec: ";
         let ended = |text: &str, code| {
-            let mut screen = Screen::default();
+            let mut screen = StartErrorFilter::default();
             let printed = text.as_bytes().chunks(100);
             let piece = |bytes: &[u8]| Output { source: Source::Stdout, bytes: Bytes::copy_from_slice(bytes) };
             let shown = printed.filter_map(|bytes| screen.show(piece(bytes))).count();

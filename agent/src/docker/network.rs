@@ -123,8 +123,8 @@ impl Docker {
         let ServiceName { project, service } = &goal.service;
         let (name, full) = (service.to_string(), format!("{service}.{project}"));
         let mut aliases = match self.naming().await {
-            Naming::Pending | Naming::Aliases => vec![name],
-            Naming::Resolver(resolver) => {
+            DnsMode::Pending | DnsMode::Aliases => vec![name],
+            DnsMode::Resolver(resolver) => {
                 let mut aliases = vec![format!("{name}.{SEARCH_DOMAIN}"), format!("{full}.{SEARCH_DOMAIN}")];
                 if goal.port.is_none() {
                     // The tables do not say where it is: nobody but Docker can.
@@ -162,16 +162,16 @@ impl Docker {
     }
 
     /// How containers that are made from now on find services by name.
-    pub fn set_naming(&self, naming: Naming) {
+    pub fn set_naming(&self, naming: DnsMode) {
         self.inner.naming.send_replace(naming);
     }
 
     /// As soon as it is known.
-    pub(crate) async fn naming(&self) -> Naming {
+    pub(crate) async fn naming(&self) -> DnsMode {
         let mut naming = self.inner.naming.subscribe();
-        let known = timeout(NAMING_TIME_MAX, naming.wait_for(|naming| *naming != Naming::Pending)).await;
+        let known = timeout(NAMING_TIME_MAX, naming.wait_for(|naming| *naming != DnsMode::Pending)).await;
         // The sender lives in `self`.
-        known.ok().and_then(Result::ok).map_or(Naming::Aliases, |naming| *naming)
+        known.ok().and_then(Result::ok).map_or(DnsMode::Aliases, |naming| *naming)
     }
 
     /// Rises when a network is made or removed.
@@ -180,13 +180,13 @@ impl Docker {
     }
 
     /// The running containers in the networks of their projects.
-    pub async fn residents(&self) -> Result<Vec<Resident>, Cause> {
+    pub async fn residents(&self) -> Result<Vec<NetworkMember>, Cause> {
         let resident = |container: ContainerSummary| {
             let (labels, networks) = (container.labels?, container.network_settings?.networks?);
             let Identity { replica, service, .. } = Identity::of(&labels)?;
             // One that does not run has none.
             let address = networks.get(&network_name(&service))?.ip_address.as_deref()?.parse().ok()?;
-            Some(Resident {
+            Some(NetworkMember {
                 replica,
                 service,
                 address,
@@ -213,7 +213,7 @@ impl Docker {
 
 /// A container in the network of its project.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Resident {
+pub struct NetworkMember {
     pub replica: ReplicaId,
     pub service: ServiceName,
     pub address: Ipv4Addr,
@@ -223,7 +223,7 @@ pub struct Resident {
 
 /// How containers find services by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Naming {
+pub enum DnsMode {
     /// That is being found out.
     Pending,
     /// Docker tells them of the containers of their project on their node.
@@ -232,11 +232,11 @@ pub enum Naming {
     Resolver(Ipv4Addr),
 }
 
-impl Naming {
+impl DnsMode {
     pub(super) fn resolver(self) -> Option<Ipv4Addr> {
         match self {
-            Naming::Resolver(resolver) => Some(resolver),
-            Naming::Pending | Naming::Aliases => None,
+            DnsMode::Resolver(resolver) => Some(resolver),
+            DnsMode::Pending | DnsMode::Aliases => None,
         }
     }
 

@@ -42,7 +42,7 @@ const LATE_PAUSE_POLL: Duration = Duration::from_millis(200);
 
 /// The containers that this process has paused, with their names by ID.
 #[derive(Debug, Default)]
-pub(super) struct Standing {
+pub(super) struct PauseState {
     containers: BTreeMap<String, String>,
     /// The limit of the latest pause.
     limit: Duration,
@@ -190,8 +190,8 @@ impl Docker {
     }
 
     /// Whether containers stand still at the moment, and changes of that.
-    pub fn standing(&self) -> Pauses {
-        Pauses(self.inner.standing.subscribe())
+    pub fn standing(&self) -> PauseWatcher {
+        PauseWatcher(self.inner.standing.subscribe())
     }
 
     /// In a place that a restart of the machine empties: after that, nothing is paused.
@@ -363,9 +363,9 @@ impl Drop for Paused {
 
 /// A shutdown guard. Dropping it resumes all containers and prevents further pauses.
 #[derive(Debug)]
-pub struct Resuming(pub Docker);
+pub struct ResumeGuard(pub Docker);
 
-impl Drop for Resuming {
+impl Drop for ResumeGuard {
     fn drop(&mut self) {
         self.0.inner.standing.send_modify(|standing| standing.is_over = true);
         self.0.resume_now();
@@ -374,15 +374,15 @@ impl Drop for Resuming {
 
 /// Lets health checks detect that a pause overlapped a probe.
 #[derive(Debug)]
-pub struct Pauses(watch::Receiver<Standing>);
+pub struct PauseWatcher(watch::Receiver<PauseState>);
 
-impl Pauses {
-    /// From now on, [`disturbed`](Pauses::disturbed) looks at what happens.
+impl PauseWatcher {
+    /// From now on, [`disturbed`](PauseWatcher::disturbed) looks at what happens.
     pub fn begin(&mut self) -> bool {
         !self.0.borrow_and_update().containers.is_empty()
     }
 
-    /// Whether containers stood still since the [beginning](Pauses::begin), at which they did if `before`. Returns when none
+    /// Whether containers stood still since the [beginning](PauseWatcher::begin), at which they did if `before`. Returns when none
     /// does any more.
     pub async fn disturbed(&mut self, before: bool) -> bool {
         if !before && !self.0.has_changed().unwrap_or(false) {

@@ -27,13 +27,13 @@ use super::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, words};
 
 /// The notes about anonymous volumes: one file for each, named after the volume.
 #[derive(Debug, Clone)]
-pub struct Leftovers {
+pub struct AnonymousVolumes {
     directory: PathBuf,
 }
 
-impl Leftovers {
-    pub fn in_directory(directory: PathBuf) -> Leftovers {
-        Leftovers { directory }
+impl AnonymousVolumes {
+    pub fn in_directory(directory: PathBuf) -> AnonymousVolumes {
+        AnonymousVolumes { directory }
     }
 
     fn note(&self, volume: &str, leftover: &Leftover) -> Result<(), Cause> {
@@ -66,7 +66,7 @@ impl Leftovers {
 
 impl Docker {
     /// Deletes the copies that the goal marks for deletion, then reports the node's volumes.
-    pub async fn scan_volumes(&self, goal: VolumeGoal, leftovers: &Leftovers) -> Result<VolumeReport, Cause> {
+    pub async fn scan_volumes(&self, goal: VolumeGoal, leftovers: &AnonymousVolumes) -> Result<VolumeReport, Cause> {
         let mut undeletable = BTreeMap::new();
         for copy in goal.copies.iter().filter(|copy| copy.delete) {
             if let Location::Docker(name) = &copy.location
@@ -101,7 +101,7 @@ impl Docker {
         (replica, service): (ReplicaId, &ServiceName),
         goal: Option<&ReplicaGoal>,
         erase: bool,
-        leftovers: &Leftovers,
+        leftovers: &AnonymousVolumes,
     ) -> Finished {
         let mut disposable = Vec::new();
         if !erase {
@@ -128,7 +128,7 @@ impl Docker {
         &self,
         (replica, service): (ReplicaId, &ServiceName),
         goal: Option<&Container>,
-        leftovers: &Leftovers,
+        leftovers: &AnonymousVolumes,
     ) -> Result<Vec<String>, Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(Vec::new()) };
         let mounts = self.inspect(&id).await?.and_then(|inspected| inspected.mounts).unwrap_or_default();
@@ -160,7 +160,7 @@ struct Scan {
 }
 
 impl Scan {
-    fn report(&self, leftovers: &Leftovers) -> VolumeReport {
+    fn report(&self, leftovers: &AnonymousVolumes) -> VolumeReport {
         let recorded: BTreeSet<&Location> = self.goal.copies.iter().map(|copy| &copy.location).collect();
         let mut report = VolumeReport { rescan: self.goal.rescan.clone(), ..VolumeReport::default() };
         report.copies = self.goal.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
@@ -272,7 +272,7 @@ mod tests {
             mounts: BTreeMap::from([(ReplicaId(1), (service, mounts))]),
             volumes,
         };
-        let report = scan.report(&Leftovers::in_directory(directory.path().to_owned()));
+        let report = scan.report(&AnonymousVolumes::in_directory(directory.path().to_owned()));
         let paths: Vec<&str> = report.paths_of(ReplicaId(1)).map(|(path, _)| path.as_str()).collect();
         assert_eq!(paths, ["/image"]);
     }

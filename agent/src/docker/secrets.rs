@@ -17,7 +17,9 @@ use orca_cluster::replica::Cause;
 use orca_cluster::secret::SecretName;
 use orca_cluster::spec::SecretsAs;
 use orca_cluster::spec::container::{File, Owner};
-use orca_cluster::spec::size::{TooLong, What, too_long_of};
+use orca_cluster::spec::size::TooLong;
+use orca_cluster::spec::size::OversizedPart;
+use orca_cluster::spec::size::too_long_of;
 use orca_cluster::spec::template::{Template, url_encoded};
 use zeroize::Zeroizing;
 
@@ -30,10 +32,10 @@ pub const SECRETS_PATH: &str = "/run/secrets";
 const MEMORY_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Decrypts one sealed secret of the desired state.
-pub type Open<'a> = &'a (dyn Fn(&SecretName) -> Result<Zeroizing<Vec<u8>>, Unopened> + Send + Sync);
+pub type Open<'a> = &'a (dyn Fn(&SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> + Send + Sync);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unopened {
+pub enum UnsealError {
     #[error("it is not in the node's desired state")]
     Absent,
     #[error("{0}")]
@@ -86,14 +88,14 @@ impl Environment {
     /// The first thing that the kernel would not give to a process.
     fn too_long(&self) -> Option<TooLong> {
         let name = |variable: &str| variable.split_once('=').map_or("", |(name, _)| name).to_owned();
-        let variables = self.variables.iter().map(|variable| (What::Variable(name(variable)), variable.len()));
+        let variables = self.variables.iter().map(|variable| (OversizedPart::Variable(name(variable)), variable.len()));
         let arguments = self
             .entrypoint
             .iter()
             .flatten()
             .chain(&self.arguments)
             .enumerate()
-            .map(|(at, argument)| (What::Argument(at), argument.len()));
+            .map(|(at, argument)| (OversizedPart::Argument(at), argument.len()));
         too_long_of(variables.chain(arguments))
     }
 }
@@ -134,8 +136,8 @@ fn resolve_bytes(template: &Template, goal: &ReplicaGoal, open: Open<'_>) -> Res
     let mut damaged = None;
     let resolved = template.resolve_bytes(|name| match open(goal.secrets.get(name)?) {
         Ok(value) => Some(value),
-        Err(Unopened::Absent) => None,
-        Err(Unopened::Damaged(reason)) => {
+        Err(UnsealError::Absent) => None,
+        Err(UnsealError::Damaged(reason)) => {
             damaged = Some(format!("secret `{name}` cannot be decrypted: {reason}"));
             None
         }

@@ -10,7 +10,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, sleep_until};
 use tracing::{error, info};
 
-use crate::ledger::{Ledger, LedgerError, Writer};
+use crate::ledger::Checkpoint;
+use crate::ledger::CheckpointError;
+use crate::ledger::CheckpointWriter;
 
 /// Between two tries to write a goal into the ledger.
 const LEDGER_PAUSE: Duration = Duration::from_secs(1);
@@ -19,25 +21,25 @@ const LEDGER_LATE: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub struct Intake {
-    ledger: Ledger,
+    ledger: Checkpoint,
     /// Absent while it writes.
-    writer: Option<Writer>,
+    writer: Option<CheckpointWriter>,
     /// The newest that came, if it is not being written.
     waiting: Option<Goal>,
-    writing: Option<Writing>,
+    writing: Option<PendingWrite>,
     /// Why the last one could not be written, and when that is tried again.
     fault: Option<(String, Instant)>,
 }
 
 #[derive(Debug)]
-struct Writing {
+struct PendingWrite {
     goal: Goal,
     begun: Instant,
-    task: JoinHandle<(Writer, Result<(), LedgerError>)>,
+    task: JoinHandle<(CheckpointWriter, Result<(), CheckpointError>)>,
 }
 
 impl Intake {
-    pub fn new(ledger: Ledger) -> Intake {
+    pub fn new(ledger: Checkpoint) -> Intake {
         Intake { ledger, writer: None, waiting: None, writing: None, fault: None }
     }
 
@@ -73,12 +75,12 @@ impl Intake {
                         let result = writer.write(&written);
                         (writer, result)
                     });
-                    Writing { goal, begun: Instant::now(), task }
+                    PendingWrite { goal, begun: Instant::now(), task }
                 });
             }
             let Some(writing) = &mut self.writing else { continue };
             let result = (&mut writing.task).await;
-            let Some(Writing { goal, .. }) = self.writing.take() else { continue };
+            let Some(PendingWrite { goal, .. }) = self.writing.take() else { continue };
             let result = result.map(|(writer, result)| {
                 self.writer = Some(writer);
                 result
@@ -108,7 +110,7 @@ impl Intake {
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::id::GoalNumber;
+    use orca_cluster::id::DesiredStateVersion;
 
     use super::*;
 
@@ -119,10 +121,10 @@ mod tests {
             tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {
             let directory = tempfile::tempdir().unwrap();
-            let mut intake = Intake::new(Ledger::in_directory(directory.path()));
+            let mut intake = Intake::new(Checkpoint::in_directory(directory.path()));
             let (release, held) = std::sync::mpsc::channel::<()>();
             let disk = tokio::task::spawn_blocking(move || held.recv());
-            intake.take(Goal { number: GoalNumber { term: 1, count: 1 }, ..Goal::default() });
+            intake.take(Goal { number: DesiredStateVersion { term: 1, count: 1 }, ..Goal::default() });
             assert!(futures_util::FutureExt::now_or_never(intake.written()).is_none());
             assert_eq!(intake.fault(), None);
             tokio::time::pause();

@@ -20,7 +20,8 @@ use orca_cluster::route::{self, Reach, Tables};
 use orca_cluster::spec::{ExposedPort, Transport};
 use orca_cluster::xdp::DeviceHook;
 use orca_dataplane::l4::{self, Exposed, Kernel, Protocol};
-use orca_dataplane::{Boarded, Services};
+use orca_dataplane::InFlightGuard;
+use orca_dataplane::Services;
 use orca_wire::cause::chain;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -36,14 +37,14 @@ const ENGINE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The eBPF forwarding state of this node's exposed ports.
 #[derive(Debug)]
-pub struct InKernel {
+pub struct KernelForwarder {
     pins: PathBuf,
     docker: Docker,
     services: Services,
     mesh: Arc<Mesh>,
     kernel: Option<Kernel>,
     /// Containers of this node that have got connections from the kernel, and may have some still.
-    known: BTreeMap<ReplicaId, Known>,
+    known: BTreeMap<ReplicaId, KnownContainer>,
     /// Addresses of the other nodes, those of before too.
     others: BTreeSet<IpAddr>,
     /// Who does it, in words; nothing as long as there is nothing to do.
@@ -51,7 +52,7 @@ pub struct InKernel {
 }
 
 #[derive(Debug)]
-struct Known {
+struct KnownContainer {
     service: ServiceName,
     /// Where the tables have it.
     address: SocketAddr,
@@ -60,13 +61,13 @@ struct Known {
     /// It gets nothing new.
     is_leaving: bool,
     /// One for each of its connections once it leaves, so that it is not stopped before they have ended.
-    in_flight: Vec<Boarded>,
+    in_flight: Vec<InFlightGuard>,
 }
 
-impl InKernel {
+impl KernelForwarder {
     /// `pins` is where programs and tables are kept while no process has them.
-    pub fn new(pins: PathBuf, docker: Docker, services: Services, mesh: Arc<Mesh>) -> InKernel {
-        InKernel {
+    pub fn new(pins: PathBuf, docker: Docker, services: Services, mesh: Arc<Mesh>) -> KernelForwarder {
+        KernelForwarder {
             pins,
             docker,
             services,
@@ -78,7 +79,7 @@ impl InKernel {
         }
     }
 
-    /// Whether there are containers whose connections have to be [looked after](InKernel::look).
+    /// Whether there are containers whose connections have to be [looked after](KernelForwarder::look).
     pub fn is_waiting(&self) -> bool {
         self.known.values().any(|known| known.is_leaving)
     }
@@ -132,11 +133,11 @@ impl InKernel {
             for backend in &upstream.backends {
                 let Some(address) = backend.reach.address() else { continue };
                 ready.insert(backend.replica, backend.weight);
-                let is_known = |known: &Known| known.address == address && known.process.is_some_and(is_alive);
+                let is_known = |known: &KnownContainer| known.address == address && known.process.is_some_and(is_alive);
                 if !self.known.get(&backend.replica).is_some_and(is_known) {
                     let process = self.process(backend.replica).await.ok().flatten();
                     let known =
-                        Known { service: service.clone(), address, process, is_leaving: false, in_flight: Vec::new() };
+                        KnownContainer { service: service.clone(), address, process, is_leaving: false, in_flight: Vec::new() };
                     self.known.insert(backend.replica, known);
                 }
             }
@@ -147,7 +148,7 @@ impl InKernel {
         let backends = |service: &ServiceName, to: u16| {
             let known_by = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
             let of_service = self.known.iter().filter(|(_, known)| known.service == *service);
-            let backend = |(replica, known): (&ReplicaId, &Known)| l4::Backend {
+            let backend = |(replica, known): (&ReplicaId, &KnownContainer)| l4::Backend {
                 id: replica.0,
                 // That port may be another one for replicas of before.
                 address: match known_by == Some(to) {
@@ -284,7 +285,7 @@ impl InKernel {
             let is_it = |exposed: &ExposedPort| (exposed.number.get(), protocol(exposed.transport)) == (port, of);
             if let Some((_, exposed)) = tables.exposed.iter().find(|(exposed, _)| is_it(exposed)) {
                 let service = exposed.service.clone();
-                let known = Known { service, address, process: None, is_leaving: true, in_flight: Vec::new() };
+                let known = KnownContainer { service, address, process: None, is_leaving: true, in_flight: Vec::new() };
                 self.known.entry(ReplicaId(id)).or_insert(known);
             }
         }

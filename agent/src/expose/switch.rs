@@ -19,15 +19,15 @@ const FILE: &str = "dataplane-off";
 const TEXT: &str = "`orca dataplane off` created this file, and `orca dataplane on` removes it.\n";
 
 #[derive(Debug, Clone)]
-pub struct Switch {
+pub struct EbpfSwitch {
     /// The agent's own directory.
     directory: PathBuf,
 }
 
-impl Switch {
-    pub fn of(directory: PathBuf) -> Switch {
+impl EbpfSwitch {
+    pub fn of(directory: PathBuf) -> EbpfSwitch {
         // Its name decides where the pins are.
-        Switch { directory: std::path::absolute(&directory).unwrap_or(directory) }
+        EbpfSwitch { directory: std::path::absolute(&directory).unwrap_or(directory) }
     }
 
     /// By the directory: a node that joins anew from it finds what the node before has left in the kernel.
@@ -99,13 +99,13 @@ mod tests {
     #[test]
     fn it_stays_as_it_was_turned() {
         let directory = tempfile::tempdir().unwrap();
-        let switch = || Switch::of(directory.path().to_owned());
+        let switch = || EbpfSwitch::of(directory.path().to_owned());
         assert!(!switch().is_off());
         for (on, times) in [(false, 2), (true, 2)] {
             (0..times).for_each(|_| switch().turn(on).unwrap());
             assert_eq!(switch().is_off(), !on);
         }
-        let removed = Switch::of(directory.path().join("removed"));
+        let removed = EbpfSwitch::of(directory.path().join("removed"));
         removed.turn(false).unwrap();
         removed.clear().unwrap();
         assert!(!removed.has_node());

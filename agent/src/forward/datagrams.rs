@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use orca_cluster::route::Tables;
-use orca_dataplane::Passage;
+use orca_dataplane::SelectedReplica;
 use orca_dataplane::neighbours::{Channel, Duplex};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, split};
 use tokio::net::UdpSocket;
@@ -17,7 +17,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::{Door, Forward, Led, PAUSE, Way};
+use super::Ingress;
+use super::Forwarder;
+use super::ForwardTarget;
+use super::PAUSE;
+use super::NextHop;
 use crate::socket::{Datagrams, Received};
 
 /// A conversation in which nobody has said anything for so long is over.
@@ -30,19 +34,19 @@ const DATAGRAM_MAX: usize = 65_535;
 
 type Datagram = Vec<u8>;
 /// The flows by client address, with the time of their last datagram.
-type Conversations = HashMap<SocketAddr, (mpsc::Sender<Datagram>, Instant)>;
+type Flows = HashMap<SocketAddr, (mpsc::Sender<Datagram>, Instant)>;
 
-impl Forward {
+impl Forwarder {
     /// Takes datagrams for as long as it is polled.
     pub async fn datagrams(self, socket: Datagrams) {
         let socket = Arc::new(socket);
-        let mut by_destination: HashMap<Option<SocketAddr>, Conversations> = HashMap::new();
+        let mut by_destination: HashMap<Option<SocketAddr>, Flows> = HashMap::new();
         loop {
             match socket.receive().await {
                 Ok(received) => {
                     for one in received {
                         // One socket receives for all services. The clients of one must not evict those of another.
-                        let destination = matches!(self.door, Door::Name(_)).then_some(one.to);
+                        let destination = matches!(self.door, Ingress::Name(_)).then_some(one.to);
                         if !by_destination.contains_key(&destination) {
                             by_destination.retain(|_, known| known.values().any(|(sender, _)| !sender.is_closed()));
                         }
@@ -57,7 +61,7 @@ impl Forward {
         }
     }
 
-    fn take(&self, received: Received, socket: &Arc<Datagrams>, conversations: &mut Conversations) {
+    fn take(&self, received: Received, socket: &Arc<Datagrams>, conversations: &mut Flows) {
         let Received { datagram, from, to } = received;
         let now = Instant::now();
         let datagram = match conversations.get_mut(&from) {
@@ -87,13 +91,13 @@ impl Forward {
         tokio::spawn(async move {
             if let Some(led) = forward.admit(from, to).await {
                 forward.count.fetch_add(1, Ordering::Relaxed);
-                Conversation { socket, from, to, received, tables: forward.tables.clone() }.run(&led, &forward).await;
+                Flow { socket, from, to, received, tables: forward.tables.clone() }.run(&led, &forward).await;
             }
         });
     }
 }
 
-struct Conversation {
+struct Flow {
     socket: Arc<Datagrams>,
     from: SocketAddr,
     /// Answers come from where the question went.
@@ -103,14 +107,14 @@ struct Conversation {
 }
 
 /// The reason a flow to one replica ended.
-enum Ended {
+enum FlowEnd {
     Over,
     /// This one is for another replica.
     Moved(Datagram),
 }
 
-impl Conversation {
-    async fn run(mut self, led: &Led, forward: &Forward) {
+impl Flow {
+    async fn run(mut self, led: &ForwardTarget, forward: &Forwarder) {
         let mut next = None;
         loop {
             let datagram = match next.take() {
@@ -121,14 +125,14 @@ impl Conversation {
                 },
             };
             let ended = match forward.reach(led, Channel::Datagrams).await {
-                Some(Way::Here(address, passage)) => self.here(address, datagram, &passage).await,
-                Some(Way::There(stream, passage)) => self.elsewhere(stream, datagram, &passage).await,
+                Some(NextHop::Here(address, passage)) => self.here(address, datagram, &passage).await,
+                Some(NextHop::There(stream, passage)) => self.elsewhere(stream, datagram, &passage).await,
                 // Nobody is ready, and the datagram is lost.
-                Some(Way::Connected(..) | Way::Module) | None => continue,
+                Some(NextHop::Connected(..) | NextHop::Module) | None => continue,
             };
             match ended {
-                Ok(Ended::Moved(datagram)) => next = Some(datagram),
-                Ok(Ended::Over) => return,
+                Ok(FlowEnd::Moved(datagram)) => next = Some(datagram),
+                Ok(FlowEnd::Over) => return,
                 Err(error) => {
                     debug!(service = %led.service, from = %self.from, %error, "cannot send datagrams to a replica")
                 }
@@ -137,25 +141,25 @@ impl Conversation {
     }
 
     /// With a container of this node.
-    async fn here(&mut self, address: SocketAddr, first: Datagram, passage: &Passage) -> io::Result<Ended> {
+    async fn here(&mut self, address: SocketAddr, first: Datagram, passage: &SelectedReplica) -> io::Result<FlowEnd> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
         socket.connect(address).await?;
         socket.send(&first).await?;
         loop {
             tokio::select! {
                 datagram = self.received.recv() => match datagram {
-                    Some(datagram) if self.has_left(passage) => return Ok(Ended::Moved(datagram)),
+                    Some(datagram) if self.has_left(passage) => return Ok(FlowEnd::Moved(datagram)),
                     Some(datagram) => _ = socket.send(&datagram).await?,
-                    None => return Ok(Ended::Over),
+                    None => return Ok(FlowEnd::Over),
                 },
                 answer = receive(&socket) => self.socket.send(&answer?, self.from, self.to).await?,
-                () = tokio::time::sleep(IDLE_MAX) => return Ok(Ended::Over),
+                () = tokio::time::sleep(IDLE_MAX) => return Ok(FlowEnd::Over),
             }
         }
     }
 
     /// With one that another node reaches for us: each datagram follows its length.
-    async fn elsewhere(&mut self, stream: Box<dyn Duplex>, first: Datagram, passage: &Passage) -> io::Result<Ended> {
+    async fn elsewhere(&mut self, stream: Box<dyn Duplex>, first: Datagram, passage: &SelectedReplica) -> io::Result<FlowEnd> {
         let (mut reader, mut writer) = split(stream);
         writer.write_all(&framed(&first)?).await?;
         let (socket, from, to, heard) = (Arc::clone(&self.socket), self.from, self.to, AtomicBool::new(false));
@@ -170,10 +174,10 @@ impl Conversation {
         let questions = async {
             loop {
                 match timeout(IDLE_MAX, self.received.recv()).await {
-                    Ok(Some(datagram)) if self.has_left(passage) => return Ok(Ended::Moved(datagram)),
+                    Ok(Some(datagram)) if self.has_left(passage) => return Ok(FlowEnd::Moved(datagram)),
                     Ok(Some(datagram)) => writer.write_all(&framed(&datagram)?).await?,
                     Err(_) if heard.swap(false, Ordering::Relaxed) => {}
-                    Ok(None) | Err(_) => return Ok(Ended::Over),
+                    Ok(None) | Err(_) => return Ok(FlowEnd::Over),
                 }
             }
         };
@@ -184,7 +188,7 @@ impl Conversation {
     }
 
     /// Whether there are other tables, without this replica. Ours come after those that the passage looks at.
-    fn has_left(&mut self, passage: &Passage) -> bool {
+    fn has_left(&mut self, passage: &SelectedReplica) -> bool {
         let has_changed = self.tables.has_changed().unwrap_or_default();
         self.tables.mark_unchanged();
         has_changed && !passage.still_leads_there()

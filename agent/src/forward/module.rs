@@ -12,7 +12,13 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use orca_cluster::id::ServiceName;
-use orca_dataplane::{Body, BodyError, ModuleError, Passage, Services, WhenBusy, strip_hop_fields};
+use orca_dataplane::Body;
+use orca_dataplane::BodyError;
+use orca_dataplane::ModuleError;
+use orca_dataplane::SelectedReplica;
+use orca_dataplane::Services;
+use orca_dataplane::WhenBusy;
+use orca_dataplane::strip_hop_fields;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
@@ -26,7 +32,7 @@ pub(super) async fn serve(caller: TcpStream, service: ServiceName, services: Ser
     connection.await.map_err(io::Error::other)
 }
 
-async fn answer(request: Request<Incoming>, service: &ServiceName, services: &Services) -> Response<Held> {
+async fn answer(request: Request<Incoming>, service: &ServiceName, services: &Services) -> Response<InFlightBody> {
     let mut request = request.map(Body::from);
     strip_hop_fields(request.headers_mut());
     let until = Instant::now() + services.hold(service);
@@ -55,7 +61,7 @@ async fn answer(request: Request<Incoming>, service: &ServiceName, services: &Se
                     Ok(mut response) => {
                         passage.succeeded();
                         strip_hop_fields(response.headers_mut());
-                        response.map(|body| Held { body, _passage: Some(passage) })
+                        response.map(|body| InFlightBody { body, _passage: Some(passage) })
                     }
                     Err(ModuleError::TimedOut) => {
                         refusal(StatusCode::GATEWAY_TIMEOUT, &ModuleError::TimedOut.to_string())
@@ -77,20 +83,20 @@ async fn answer(request: Request<Incoming>, service: &ServiceName, services: &Se
     }
 }
 
-fn refusal(status: StatusCode, why: &str) -> Response<Held> {
-    let mut response = Response::new(Held { body: Body::whole(format!("{why}\n")), _passage: None });
+fn refusal(status: StatusCode, why: &str) -> Response<InFlightBody> {
+    let mut response = Response::new(InFlightBody { body: Body::whole(format!("{why}\n")), _passage: None });
     *response.status_mut() = status;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
 
 /// A body whose request is in flight until it has ended.
-struct Held {
+struct InFlightBody {
     body: Body,
-    _passage: Option<Passage>,
+    _passage: Option<SelectedReplica>,
 }
 
-impl http_body::Body for Held {
+impl http_body::Body for InFlightBody {
     type Data = bytes::Bytes;
     type Error = BodyError;
 

@@ -1,6 +1,7 @@
 use orca_cluster::id::{NodeId, ReplicaId};
 use orca_cluster::route::{Reach, Upstream};
-use orca_dataplane::neighbours::{Connecting, Neighbours};
+use orca_dataplane::neighbours::Connecting;
+use orca_dataplane::neighbours::MeshConnector;
 use orca_dataplane::{Config, DataPlane, NoModules};
 
 use super::*;
@@ -12,7 +13,7 @@ struct Lagging {
     attempts: AtomicU64,
 }
 
-impl Neighbours for Lagging {
+impl MeshConnector for Lagging {
     fn connect(&self, _: NodeId, _: ReplicaId, _: Channel, _: Option<u16>) -> Connecting<'_> {
         let connected = match self.attempts.fetch_add(1, Ordering::Relaxed) {
             0..5 => Err(io::ErrorKind::NotFound.into()),
@@ -24,7 +25,7 @@ impl Neighbours for Lagging {
 
 #[tokio::test]
 async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_late() {
-    let neighbours: Arc<dyn Neighbours> = Arc::new(Lagging::default());
+    let neighbours: Arc<dyn MeshConnector> = Arc::new(Lagging::default());
     let http = vec![([127, 0, 0, 1], 0).into()];
     let config = Config { http, workers: 1, neighbours: Some(Arc::clone(&neighbours)), ..Config::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
@@ -35,19 +36,19 @@ async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_lat
         Arc::new(Tables { services: [(service.clone(), Arc::new(replaced))].into(), ..Tables::default() })
     };
     dataplane.apply(tables(&[])).await;
-    let forward = Forward {
-        door: Door::Port(ExposedPort {
+    let forward = Forwarder {
+        door: Ingress::Port(ExposedPort {
             number: 5432.try_into().unwrap(),
             transport: orca_cluster::spec::Transport::Tcp,
         }),
         services: dataplane.services(),
         tables: watch::channel(tables(&[])).1,
-        forwarded: Forwarded::default(),
+        forwarded: ForwardedConnections::default(),
         count: Arc::default(),
     };
-    let led = Led { service: service.clone(), port: None, is_announced: false };
+    let led = ForwardTarget { service: service.clone(), port: None, is_announced: false };
     let mut reaching = Box::pin(forward.reach(&led, Channel::Stream));
     assert!(futures_util::FutureExt::now_or_never(&mut reaching).is_none(), "it is held");
     dataplane.apply(tables(&[Reach::Via(NodeId(2))])).await;
-    assert!(matches!(reaching.await, Some(Way::There(..))));
+    assert!(matches!(reaching.await, Some(NextHop::There(..))));
 }

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use orca_dataplane::drain::Active;
-use orca_dataplane::{Here, Services};
+use orca_dataplane::LocalTarget;
+use orca_dataplane::Services;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::mesh::{Carries, Connect, Connected};
@@ -40,7 +41,7 @@ pub async fn carry(
     let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
     let refused = match (here, carries) {
         (None, _) => Connected::Gone,
-        (Some(Here::Module), Carries::Stream) => {
+        (Some(LocalTarget::Module), Carries::Stream) => {
             if stream.send(&Connected::Here).await.is_ok()
                 && let Err(error) = services.serve(replica, stream.into_pipe()).await
             {
@@ -48,10 +49,10 @@ pub async fn carry(
             }
             return;
         }
-        (Some(Here::Module), Carries::Datagrams) => {
+        (Some(LocalTarget::Module), Carries::Datagrams) => {
             Connected::Refused { why: "modules do not accept datagrams".to_owned() }
         }
-        (Some(Here::Address(address)), Carries::Stream) => match connect(at_port(address)).await {
+        (Some(LocalTarget::Address(address)), Carries::Stream) => match connect(at_port(address)).await {
             // Another container may have got the address meanwhile.
             Ok(_) if services.here(replica) != here => Connected::Gone,
             Ok(socket) => {
@@ -62,7 +63,7 @@ pub async fn carry(
             }
             Err(error) => Connected::Refused { why: error.to_string() },
         },
-        (Some(Here::Address(address)), Carries::Datagrams) => match face(at_port(address)).await {
+        (Some(LocalTarget::Address(address)), Carries::Datagrams) => match face(at_port(address)).await {
             Ok(socket) => {
                 if stream.send(&Connected::Here).await.is_ok()
                     && let Err(error) =

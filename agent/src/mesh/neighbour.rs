@@ -12,7 +12,10 @@ use orca_cluster::id::NodeId;
 use orca_dataplane::neighbours::{Lease, RESTART_WAIT_MAX};
 use orca_wire::cause::chain;
 use orca_wire::message::mesh::Notice;
-use orca_wire::{Connection, Path, Plane, Wanted};
+use orca_wire::Connection;
+use orca_wire::Path;
+use orca_wire::Plane;
+use orca_wire::ExpectedPeer;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
@@ -37,7 +40,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const UNANSWERED_MAX: u64 = 3;
 
 #[derive(Debug)]
-pub struct Neighbour {
+pub struct MeshPeer {
     node: NodeId,
     state: Mutex<State>,
     /// Rings when a dial has ended.
@@ -54,7 +57,7 @@ struct State {
     is_silent: bool,
     /// One dial at a time.
     is_dialing: bool,
-    failed: Option<Failed>,
+    failed: Option<FailedAttempt>,
     /// For the streams of the current connection.
     lease: Lease,
     /// When it last announced that it drains.
@@ -63,7 +66,7 @@ struct State {
 
 /// The last failed connection attempt.
 #[derive(Debug)]
-struct Failed {
+struct FailedAttempt {
     /// From when on it is tried again.
     again: Instant,
     why: String,
@@ -71,12 +74,12 @@ struct Failed {
     needs_time: bool,
 }
 
-impl Neighbour {
-    pub fn new(node: NodeId, address: SocketAddr) -> Neighbour {
+impl MeshPeer {
+    pub fn new(node: NodeId, address: SocketAddr) -> MeshPeer {
         let (connection, is_silent, is_dialing, failed, lease, draining_since) = Default::default();
         let state =
             State { address, is_serving: true, connection, is_silent, is_dialing, failed, lease, draining_since };
-        Neighbour { node, state: Mutex::new(state), dialed: Notify::new() }
+        MeshPeer { node, state: Mutex::new(state), dialed: Notify::new() }
     }
 
     /// What the tables say of it.
@@ -123,7 +126,7 @@ impl Neighbour {
 
     /// The connection in use, or a new one. An error is in words. Nobody waits for a neighbour that did not answer last time:
     /// it is tried again beside.
-    pub async fn connection(self: &Arc<Neighbour>, open: &Open) -> Result<Connection, String> {
+    pub async fn connection(self: &Arc<MeshPeer>, open: &Open) -> Result<Connection, String> {
         loop {
             // Before the look: what is dialed after it rings.
             let dialed = self.dialed.notified();
@@ -146,12 +149,12 @@ impl Neighbour {
         }
     }
 
-    async fn dial(self: Arc<Neighbour>, open: Open, address: SocketAddr) {
+    async fn dial(self: Arc<MeshPeer>, open: Open, address: SocketAddr) {
         let pause = if self.is_restarting() { RESTART_PAUSE } else { PAUSE };
         let is_slow = self.state().failed.as_ref().is_some_and(|failed| failed.needs_time);
         let dialing = timeout(
             if is_slow { SLOW_DIAL_MAX } else { DIAL_MAX },
-            open.endpoint.dial(address, Plane::Mesh, Wanted::Node(self.node)),
+            open.endpoint.dial(address, Plane::Mesh, ExpectedPeer::Node(self.node)),
         );
         let dialed = dialing.await;
         let needs_time = dialed.is_err() && !is_slow;
@@ -178,7 +181,7 @@ impl Neighbour {
             }
             Err(why) => {
                 debug!(node = %self.node, %address, why, "a peer is unreachable");
-                state.failed = Some(Failed { again: Instant::now() + pause, why, needs_time });
+                state.failed = Some(FailedAttempt { again: Instant::now() + pause, why, needs_time });
             }
         }
         drop(state);
@@ -203,7 +206,7 @@ impl Neighbour {
     fn closed(&self, connection: &Connection) {
         let mut state = self.state();
         if state.uses(connection) && state.lease.is_revoked() {
-            state.failed = Some(Failed { again: Instant::now(), why: RESTARTS.to_owned(), needs_time: false });
+            state.failed = Some(FailedAttempt { again: Instant::now(), why: RESTARTS.to_owned(), needs_time: false });
         }
     }
 
@@ -217,7 +220,7 @@ impl Neighbour {
             (false, true) => {
                 warn!(node = %self.node, "a peer is not responding; routing requests to other nodes");
                 let why = format!("{} has stopped responding", state.address);
-                state.failed = Some(Failed { again: Instant::now(), why, needs_time: false });
+                state.failed = Some(FailedAttempt { again: Instant::now(), why, needs_time: false });
             }
             (true, false) => {
                 info!(node = %self.node, "a peer is responding again");
@@ -252,7 +255,7 @@ impl State {
 }
 
 /// Looks after a connection for as long as it is the one in use.
-async fn watch(neighbour: Arc<Neighbour>, connection: Connection) {
+async fn watch(neighbour: Arc<MeshPeer>, connection: Connection) {
     let (mut heard, mut was_unanswered) = (connection.path(), false);
     loop {
         tokio::select! {

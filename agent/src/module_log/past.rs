@@ -36,14 +36,14 @@ const PART_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Collects the newest lines of a container.
 #[derive(Debug, Default)]
-pub struct Newest {
+pub struct LogTail {
     lines: VecDeque<(Timestamp, Vec<u8>)>,
     bytes: usize,
     /// The time of the last line that was dropped.
     dropped: Option<Timestamp>,
 }
 
-impl Newest {
+impl LogTail {
     pub fn add(&mut self, line: &Line) {
         let record = Record { at: line.at, source: line.source, text: line.text.as_bytes() }.encode_up_to(usize::MAX);
         self.bytes += record.len();
@@ -68,7 +68,7 @@ impl Newest {
 }
 
 /// The retained log of one replica.
-struct Kept {
+struct RetainedLog {
     service: ServiceName,
     replica: ReplicaId,
     files: Vec<PathBuf>,
@@ -79,7 +79,7 @@ struct Kept {
 
 impl Logs {
     /// Keeps these lines of a container that is about to be removed.
-    pub fn keep(&self, service: &ServiceName, replica: ReplicaId, newest: &Newest) -> io::Result<()> {
+    pub fn keep(&self, service: &ServiceName, replica: ReplicaId, newest: &LogTail) -> io::Result<()> {
         if newest.lines.is_empty() {
             return Ok(());
         }
@@ -144,8 +144,8 @@ impl Logs {
         })
     }
 
-    fn all_past(&self) -> io::Result<Vec<Kept>> {
-        let mut all: BTreeMap<ReplicaId, Kept> = BTreeMap::new();
+    fn all_past(&self) -> io::Result<Vec<RetainedLog>> {
+        let mut all: BTreeMap<ReplicaId, RetainedLog> = BTreeMap::new();
         let entries = match fs::read_dir(self.directory.join(DIRECTORY)) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -158,7 +158,7 @@ impl Logs {
             // It may be swept at this moment.
             let Ok(metadata) = entry.metadata() else { continue };
             let at = metadata.modified()?;
-            let new = || Kept { service, replica, files: Vec::new(), bytes: 0, at };
+            let new = || RetainedLog { service, replica, files: Vec::new(), bytes: 0, at };
             let kept = all.entry(replica).or_insert_with(new);
             kept.files.push(entry.path());
             kept.bytes += metadata.len();
@@ -226,8 +226,8 @@ mod tests {
         (directory, logs, "shop/web".parse().unwrap())
     }
 
-    fn newest(texts: &[&str]) -> Newest {
-        let mut newest = Newest::default();
+    fn newest(texts: &[&str]) -> LogTail {
+        let mut newest = LogTail::default();
         for (at, text) in (1..).zip(texts) {
             newest.add(&Line { at: Timestamp(at), source: Source::Stdout, text: (*text).to_owned() });
         }
@@ -261,7 +261,7 @@ mod tests {
     fn of_a_container_the_newest_lines_are_kept() {
         let (_directory, logs, service) = logs();
         let long = "x".repeat(8_000);
-        let mut all = Newest::default();
+        let mut all = LogTail::default();
         for at in 0..1_000 {
             all.add(&Line { at: Timestamp(at), source: Source::Stderr, text: format!("{at} {long}") });
         }

@@ -51,7 +51,7 @@ pub(super) fn reply(packet: &[u8], tables: &Tables, taken: &BTreeSet<Ipv4Addr>, 
         return written(&query, ResponseCode::Refused, &[]);
     }
     match meaning(question, tables, caller) {
-        Meaning::Service(upstream) if question.query_type() == RecordType::A => {
+        Resolution::Service(upstream) if question.query_type() == RecordType::A => {
             let own = upstream.endpoint.address.filter(|address| !taken.contains(address));
             let answer = |addresses: &[Ipv4Addr]| {
                 // A service of before that has no address yet, and no replica here.
@@ -73,23 +73,23 @@ pub(super) fn reply(packet: &[u8], tables: &Tables, taken: &BTreeSet<Ipv4Addr>, 
             }
         }
         // It exists and has nothing else: whoever asks for an IPv6 address besides must not take that for an error.
-        Meaning::Service(_) => written(&query, ResponseCode::NoError, &[]),
-        Meaning::Nobody => written(&query, ResponseCode::NXDomain, &[]),
-        Meaning::Outside => Reply::Outside,
+        Resolution::Service(_) => written(&query, ResponseCode::NoError, &[]),
+        Resolution::Nobody => written(&query, ResponseCode::NXDomain, &[]),
+        Resolution::Outside => Reply::Outside,
     }
 }
 
 #[derive(Debug)]
-enum Meaning<'a> {
+enum Resolution<'a> {
     Service(&'a Upstream),
     /// Nobody outside knows it either.
     Nobody,
     Outside,
 }
 
-fn meaning<'a>(question: &Query, tables: &'a Tables, caller: &Caller) -> Meaning<'a> {
+fn meaning<'a>(question: &Query, tables: &'a Tables, caller: &Caller) -> Resolution<'a> {
     if question.query_class() != DNSClass::IN {
-        return Meaning::Outside;
+        return Resolution::Outside;
     }
     let name = question.name().to_lowercase().to_ascii();
     let name = name.trim_end_matches('.');
@@ -106,13 +106,13 @@ fn meaning<'a>(question: &Query, tables: &'a Tables, caller: &Caller) -> Meaning
         tables.services.get_key_value(&name)
     });
     match service {
-        Some((name, upstream)) if caller.may_use(name, &upstream.endpoint) => Meaning::Service(upstream),
+        Some((name, upstream)) if caller.may_use(name, &upstream.endpoint) => Resolution::Service(upstream),
         Some((name, _)) => {
             tracing::debug!(%name, ?caller, "a DNS query names a service of another project that is not `internal`");
-            Meaning::Nobody
+            Resolution::Nobody
         }
-        None if is_ours => Meaning::Nobody,
-        None => Meaning::Outside,
+        None if is_ours => Resolution::Nobody,
+        None => Resolution::Outside,
     }
 }
 

@@ -20,7 +20,8 @@ use ipnet::Ipv4Net;
 use orca_cluster::id::{Label, ReplicaId, ServiceName};
 use orca_cluster::route::Tables;
 use orca_dataplane::l4::direct::{Direct as Kernel, Service};
-use orca_dataplane::{Boarded, Services};
+use orca_dataplane::InFlightGuard;
+use orca_dataplane::Services;
 use orca_wire::cause::chain;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -30,8 +31,11 @@ use tracing::{debug, info, warn};
 
 use super::near;
 use crate::callers::Caller;
-use crate::docker::{Docker, Resident, listening};
-use crate::expose::{Switch, take_out};
+use crate::docker::Docker;
+use crate::docker::NetworkMember;
+use crate::docker::listening;
+use crate::expose::EbpfSwitch;
+use crate::expose::take_out;
 use crate::routes;
 
 /// A busy engine answers in a fraction of it. Until then no new tables are applied.
@@ -48,12 +52,12 @@ const LOOK: Duration = Duration::from_millis(250);
 /// A handle that applies routing tables to the eBPF program.
 #[derive(Debug, Clone, Default)]
 pub struct Direct {
-    orders: Option<mpsc::Sender<Order>>,
-    seen: Arc<RwLock<Seen>>,
+    orders: Option<mpsc::Sender<DirectRequest>>,
+    seen: Arc<RwLock<DirectStatus>>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct DirectStatus {
     /// Who has asked, and which network namespace its programs are in, if it is led.
     callers: HashMap<Ipv4Addr, (Instant, Option<Namespace>)>,
     /// How containers reach replicas near them, in words; nothing as long as none has asked.
@@ -68,7 +72,7 @@ struct Namespace {
 }
 
 #[derive(Debug)]
-enum Order {
+enum DirectRequest {
     Apply(Arc<Tables>, oneshot::Sender<()>),
     Admit { address: Ipv4Addr, project: Label, network: Ipv4Net, done: oneshot::Sender<()> },
 }
@@ -77,14 +81,14 @@ impl Direct {
     /// `switch` says whether the kernel may do it, and where programs and tables are kept while no process has them. When
     /// another process has taken over, it writes the kernel's tables, and `left` is cancelled.
     pub fn start(
-        switch: Switch,
+        switch: EbpfSwitch,
         docker: Docker,
         services: Services,
         left: CancellationToken,
         tasks: &mut JoinSet<()>,
     ) -> Direct {
         let (orders, taken) = mpsc::channel(64);
-        let seen = Arc::<RwLock<Seen>>::default();
+        let seen = Arc::<RwLock<DirectStatus>>::default();
         let (ready, leaving, networks) = Default::default();
         let tables = Arc::default();
         let follower = Follower {
@@ -110,7 +114,7 @@ impl Direct {
 
     /// When it returns, nothing new is led by older tables.
     pub async fn apply(&self, tables: Arc<Tables>) {
-        self.order(|done| Order::Apply(tables, done)).await;
+        self.order(|done| DirectRequest::Apply(tables, done)).await;
     }
 
     /// Whether the programs of this caller are led.
@@ -123,7 +127,7 @@ impl Direct {
         }
         let admission = self.order(|done| {
             let (project, network) = (project.clone(), *network);
-            Order::Admit { address, project, network, done }
+            DirectRequest::Admit { address, project, network, done }
         });
         timeout(ADMISSION_TIME_MAX, admission).await.is_ok() && self.known(address).unwrap_or(false)
     }
@@ -142,7 +146,7 @@ impl Direct {
         }
     }
 
-    async fn order(&self, order: impl FnOnce(oneshot::Sender<()>) -> Order) {
+    async fn order(&self, order: impl FnOnce(oneshot::Sender<()>) -> DirectRequest) {
         let Some(orders) = &self.orders else { return };
         let (done, is_done) = oneshot::channel();
         if orders.send(order(done)).await.is_ok() {
@@ -162,11 +166,11 @@ impl Namespace {
 /// The task that updates the kernel.
 struct Follower {
     pins: PathBuf,
-    switch: Switch,
+    switch: EbpfSwitch,
     was_off: bool,
     docker: Docker,
     services: Services,
-    seen: Arc<RwLock<Seen>>,
+    seen: Arc<RwLock<DirectStatus>>,
     kernel: Option<Kernel>,
     /// It was asked, and cannot.
     is_unavailable: bool,
@@ -177,20 +181,20 @@ struct Follower {
     /// Replicas that containers are led to by the newest tables: whose they are, and their port.
     ready: BTreeMap<ReplicaId, (ServiceName, u16)>,
     /// Those that get nothing new, and may have connections still.
-    leaving: BTreeMap<ReplicaId, Leaving>,
+    leaving: BTreeMap<ReplicaId, DrainingReplica>,
 }
 
 #[derive(Debug)]
-struct Leaving {
+struct DrainingReplica {
     /// Its first process, by which its connections are found.
     process: u32,
     port: u16,
     /// One for each of its connections, so that it is not stopped before they have ended.
-    in_flight: Vec<Boarded>,
+    in_flight: Vec<InFlightGuard>,
 }
 
 impl Follower {
-    async fn run(mut self, mut orders: mpsc::Receiver<Order>) {
+    async fn run(mut self, mut orders: mpsc::Receiver<DirectRequest>) {
         let mut turned = interval(SWITCH_LOOK);
         loop {
             let done = tokio::select! {
@@ -210,7 +214,7 @@ impl Follower {
                     continue;
                 }
                 order = orders.recv() => match order {
-                    Some(Order::Apply(tables, done)) => {
+                    Some(DirectRequest::Apply(tables, done)) => {
                         self.tables = tables;
                         if !std::mem::replace(&mut self.has_begun, true) && Kernel::is_pinned(&self.pins) {
                             self.resume().await;
@@ -219,8 +223,8 @@ impl Follower {
                         done
                     }
                     // Who asked has not waited for it.
-                    Some(Order::Admit { done, .. }) if done.is_closed() => continue,
-                    Some(Order::Admit { address, project, network, done }) => {
+                    Some(DirectRequest::Admit { done, .. }) if done.is_closed() => continue,
+                    Some(DirectRequest::Admit { address, project, network, done }) => {
                         self.admit(address, project, network).await;
                         done
                     }
@@ -243,7 +247,7 @@ impl Follower {
         self.begin().await;
         // Whoever is not in the tables may be one that leaves.
         let Ok(Ok(found)) = timeout(ENGINE_TIME_MAX, self.docker.residents()).await else { return };
-        let before = |Resident { replica, service, port, .. }| Some((replica, (service, port?)));
+        let before = |NetworkMember { replica, service, port, .. }| Some((replica, (service, port?)));
         self.ready = found.into_iter().filter_map(before).collect();
     }
 
@@ -292,7 +296,7 @@ impl Follower {
             }
             match timeout(ENGINE_TIME_MAX, self.docker.process(replica)).await {
                 Ok(Ok(Some((process, _)))) => {
-                    self.leaving.insert(replica, Leaving { process, port, in_flight: Vec::new() });
+                    self.leaving.insert(replica, DrainingReplica { process, port, in_flight: Vec::new() });
                 }
                 // It has ended, or nobody knows.
                 Ok(_) => {}
@@ -326,7 +330,7 @@ impl Follower {
 
     /// Takes everything out of the kernel, also what an earlier process left there.
     async fn remove(&mut self) {
-        *self.seen.write().unwrap_or_else(PoisonError::into_inner) = Seen::default();
+        *self.seen.write().unwrap_or_else(PoisonError::into_inner) = DirectStatus::default();
         self.ready.clear();
         self.leaving.clear();
         take_out(self.kernel.take(), self.pins.clone(), Kernel::detach).await;

@@ -13,26 +13,28 @@ use orca_wire::cause::chain;
 use tracing::warn;
 
 use super::virtual_port::{Listeners, NotSteered};
-use super::{Fault, World, route};
+use super::DiscoveryError;
+use super::DiscoveryState;
+use super::route;
 use crate::docker::listening;
 
 /// A range that this node serves until the value is dropped.
 #[derive(Debug)]
-pub struct Open {
+pub struct ServiceRange {
     pub range: Ipv4Net,
     /// Whether eBPF was disabled when the range was opened.
     pub is_off: bool,
     pub listeners: Listeners,
 }
 
-impl Open {
+impl ServiceRange {
     /// Opens the range, or changes the listeners of `previous` after eBPF was enabled or disabled. The new listeners are ready
     /// before the previous ones close. Also returns the reason if the `sk_lookup` program was considered and is not used.
     pub async fn new(
         range: Ipv4Net,
-        previous: Option<Open>,
-        world: &Arc<World>,
-    ) -> (Result<Open, Fault>, Option<NotSteered>) {
+        previous: Option<ServiceRange>,
+        world: &Arc<DiscoveryState>,
+    ) -> (Result<ServiceRange, DiscoveryError>, Option<NotSteered>) {
         let (is_off, pins) = (world.switch.is_off(), world.switch.pins_of_containers());
         let previous = previous.filter(|previous| previous.range == range);
         let _lock = match previous.is_none().then(|| claim(range, world)).transpose() {
@@ -50,7 +52,7 @@ impl Open {
             (Ok(listeners), _) => (Ok(listeners), None),
             (Err(why), Some(previous)) if !previous.listeners.is_steered() => (Ok(previous.listeners), Some(why)),
             (Err(why), _previous) => {
-                let mut listeners = Listeners::bind(range, world).map_err(|source| Fault::of(range, source));
+                let mut listeners = Listeners::bind(range, world).map_err(|source| DiscoveryError::of(range, source));
                 if let Ok(listeners) = &mut listeners {
                     let tables = Arc::clone(&world.tables.borrow());
                     listeners.follow(range, &tables, world);
@@ -62,12 +64,12 @@ impl Open {
         if let Err(error) = Lookup::remove_abandoned(&pins, range) {
             warn!(%error, %range, "cannot remove the eBPF program that another data directory left for the range");
         }
-        (listeners.map(|listeners| Open { range, is_off, listeners }), not_steered)
+        (listeners.map(|listeners| ServiceRange { range, is_off, listeners }), not_steered)
     }
 }
 
 /// Removes the program of an earlier process, which refuses all traffic to its range.
-pub fn unpin(world: &World) {
+pub fn unpin(world: &DiscoveryState) {
     match Lookup::remove(&world.switch.pins_of_containers()) {
         // An unprivileged process cannot even see whether there is one.
         Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
@@ -78,13 +80,13 @@ pub fn unpin(world: &World) {
 }
 
 /// Makes the range local and checks that it is free. The returned socket excludes other servers until this one listens.
-fn claim(range: Ipv4Net, world: &World) -> Result<UnixDatagram, Fault> {
+fn claim(range: Ipv4Net, world: &DiscoveryState) -> Result<UnixDatagram, DiscoveryError> {
     // Loopback is local as it is.
     if !range.network().is_loopback() {
         if let Some(taken) = route::overlapping(range) {
-            return Err(Fault::Overlap { range, taken });
+            return Err(DiscoveryError::Overlap { range, taken });
         }
-        route::make_local(range).map_err(|source| Fault::of(range, source))?;
+        route::make_local(range).map_err(|source| DiscoveryError::of(range, source))?;
     }
     let resolver = network::resolver(range);
     let lock = match world.is_successor {
@@ -92,9 +94,9 @@ fn claim(range: Ipv4Net, world: &World) -> Result<UnixDatagram, Fault> {
         false => SocketAddr::from_abstract_name(format!("orca-names-{resolver}"))
             .and_then(|name| UnixDatagram::bind_addr(&name)),
     };
-    let lock = lock.map_err(|source| Fault::of(range, source))?;
+    let lock = lock.map_err(|source| DiscoveryError::of(range, source))?;
     if !world.is_successor && has_listener(resolver) {
-        return Err(Fault::Taken(resolver));
+        return Err(DiscoveryError::Taken(resolver));
     }
     Ok(lock)
 }

@@ -41,11 +41,11 @@ pub(super) enum Transport {
 }
 
 #[derive(Debug)]
-pub(super) struct Outside {
+pub(super) struct ExternalResolver {
     /// Ourselves, whom the host may have been told to ask.
     resolver: Ipv4Addr,
     /// By the whole query without its id.
-    answers: Mutex<HashMap<Vec<u8>, Kept>>,
+    answers: Mutex<HashMap<Vec<u8>, CacheEntry>>,
     servers: Mutex<Servers>,
 }
 
@@ -58,15 +58,15 @@ struct Servers {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct CacheEntry {
     answer: Vec<u8>,
     fresh_until: Instant,
     stale_until: Instant,
 }
 
-impl Outside {
-    pub fn new(resolver: Ipv4Addr) -> Outside {
-        Outside { resolver, answers: Mutex::default(), servers: Mutex::default() }
+impl ExternalResolver {
+    pub fn new(resolver: Ipv4Addr) -> ExternalResolver {
+        ExternalResolver { resolver, answers: Mutex::default(), servers: Mutex::default() }
     }
 
     /// The answer to this query; nothing if nobody gives one now.
@@ -104,7 +104,7 @@ impl Outside {
         let now = Instant::now();
         let (mut answer, left) = {
             let answers = self.answers();
-            let Kept { answer, fresh_until, stale_until } = answers.get(key)?;
+            let CacheEntry { answer, fresh_until, stale_until } = answers.get(key)?;
             let until = match age {
                 Age::Fresh => fresh_until,
                 Age::Any => stale_until,
@@ -133,7 +133,7 @@ impl Outside {
             answers.clear();
         }
         let fresh_until = Instant::now() + fresh_for;
-        let kept = Kept { answer: answer.to_vec(), fresh_until, stale_until: fresh_until + STALE_MAX };
+        let kept = CacheEntry { answer: answer.to_vec(), fresh_until, stale_until: fresh_until + STALE_MAX };
         answers.insert(key.to_vec(), kept);
     }
 
@@ -147,7 +147,7 @@ impl Outside {
         servers.addresses.clone()
     }
 
-    fn answers(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Kept>> {
+    fn answers(&self) -> MutexGuard<'_, HashMap<Vec<u8>, CacheEntry>> {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -291,8 +291,8 @@ mod tests {
         Server { address, asked, fails }
     }
 
-    fn outside(servers: &[SocketAddr]) -> Outside {
-        let outside = Outside::new([127, 0, 0, 9].into());
+    fn outside(servers: &[SocketAddr]) -> ExternalResolver {
+        let outside = ExternalResolver::new([127, 0, 0, 9].into());
         let far = Instant::now() + Duration::from_secs(24 * 60 * 60);
         *outside.servers() = Servers { addresses: servers.to_vec(), read: Some(far), away: None };
         outside

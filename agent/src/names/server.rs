@@ -10,9 +10,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::World;
+use super::DiscoveryState;
 use super::answer::{Reply, failure, reply};
-use super::outside::{Outside, Transport};
+use super::outside::ExternalResolver;
+use super::outside::Transport;
 use crate::socket::{Datagrams, Received};
 
 pub(super) const PORT: u16 = 53;
@@ -27,15 +28,15 @@ const DATAGRAM_MAX: usize = 4096;
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Answers queries on these sockets until the returned tasks are dropped.
-pub(super) fn serve(sockets: (TcpListener, Datagrams), resolver: Ipv4Addr, world: &Arc<World>) -> JoinSet<()> {
-    let ((connections, datagrams), outside) = (sockets, Arc::new(Outside::new(resolver)));
+pub(super) fn serve(sockets: (TcpListener, Datagrams), resolver: Ipv4Addr, world: &Arc<DiscoveryState>) -> JoinSet<()> {
+    let ((connections, datagrams), outside) = (sockets, Arc::new(ExternalResolver::new(resolver)));
     let mut tasks = JoinSet::new();
     tasks.spawn(serve_datagrams(datagrams, Arc::clone(world), Arc::clone(&outside)));
     tasks.spawn(serve_connections(connections, Arc::clone(world), outside));
     tasks
 }
 
-async fn serve_datagrams(socket: Datagrams, world: Arc<World>, outside: Arc<Outside>) {
+async fn serve_datagrams(socket: Datagrams, world: Arc<DiscoveryState>, outside: Arc<ExternalResolver>) {
     let (socket, places) = (Arc::new(socket), Arc::new(Semaphore::new(QUERIES_MAX)));
     loop {
         let Ok(received) = socket.receive().await else {
@@ -59,7 +60,7 @@ async fn serve_datagrams(socket: Datagrams, world: Arc<World>, outside: Arc<Outs
     }
 }
 
-async fn serve_connections(listener: TcpListener, world: Arc<World>, outside: Arc<Outside>) {
+async fn serve_connections(listener: TcpListener, world: Arc<DiscoveryState>, outside: Arc<ExternalResolver>) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let Ok((stream, from)) = listener.accept().await else {
@@ -74,8 +75,8 @@ async fn serve_connections(listener: TcpListener, world: Arc<World>, outside: Ar
 async fn serve_connection(
     mut stream: TcpStream,
     from: SocketAddr,
-    world: Arc<World>,
-    outside: Arc<Outside>,
+    world: Arc<DiscoveryState>,
+    outside: Arc<ExternalResolver>,
     _place: OwnedSemaphorePermit,
 ) {
     while let Ok(Ok(length)) = timeout(IDLE_MAX, stream.read_u16()).await {
@@ -92,8 +93,8 @@ async fn answer(
     query: &[u8],
     from: SocketAddr,
     transport: Transport,
-    world: &World,
-    outside: &Outside,
+    world: &DiscoveryState,
+    outside: &ExternalResolver,
 ) -> Option<Vec<u8>> {
     let tables = Arc::clone(&world.tables.borrow());
     let caller = world.callers.who(from.ip(), tables.service_cidr?).await;

@@ -12,7 +12,9 @@ use std::time::Duration;
 use hickory_proto::rr::RecordType;
 use orca_cluster::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_cluster::route::{Endpoint, Reach, Upstream};
-use orca_dataplane::neighbours::{Channel, Connecting, Neighbours};
+use orca_dataplane::neighbours::Channel;
+use orca_dataplane::neighbours::Connecting;
+use orca_dataplane::neighbours::MeshConnector;
 use orca_dataplane::{DataPlane, NoModules};
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -36,8 +38,8 @@ impl Directory {
         Directory(tempfile::tempdir().unwrap())
     }
 
-    fn switch(&self) -> Switch {
-        Switch::of(self.0.path().to_owned())
+    fn switch(&self) -> EbpfSwitch {
+        EbpfSwitch::of(self.0.path().to_owned())
     }
 }
 
@@ -93,7 +95,7 @@ fn beside_a_node(
         directory.switch().turn(is_steered).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let neighbours: Arc<dyn Neighbours> = Arc::new(Echo);
+            let neighbours: Arc<dyn MeshConnector> = Arc::new(Echo);
             let config = orca_dataplane::Config {
                 http: vec![([127, 0, 0, 1], 0).into()],
                 workers: 1,
@@ -106,7 +108,7 @@ fn beside_a_node(
             let docker = no_engine();
             let mut tasks = JoinSet::new();
             let callers = Callers::of_networks(networks.into());
-            let names = Names::start_for(
+            let names = Discovery::start_for(
                 callers,
                 Direct::default(),
                 directory.switch(),
@@ -118,7 +120,7 @@ fn beside_a_node(
             let tables = Arc::new(tables());
             dataplane.apply(Arc::clone(&tables)).await;
             names.apply(tables).await;
-            assert_eq!(docker.naming().await, Naming::Resolver([10, 212, 0, 1].into()), "{:?}", names.fault());
+            assert_eq!(docker.naming().await, DnsMode::Resolver([10, 212, 0, 1].into()), "{:?}", names.fault());
             attached.send(()).unwrap();
             let ended = tokio::task::spawn_blocking(move || container.join());
             if let Err(panicked) = ended.await.unwrap() {
@@ -135,7 +137,7 @@ fn beside_a_node(
 #[derive(Debug)]
 struct Echo;
 
-impl Neighbours for Echo {
+impl MeshConnector for Echo {
     fn connect(&self, node: NodeId, replica: ReplicaId, channel: Channel, _: Option<u16>) -> Connecting<'_> {
         let (ours, mut theirs) = tokio::io::duplex(1024);
         tokio::spawn(async move {

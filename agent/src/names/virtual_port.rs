@@ -22,7 +22,9 @@ use tokio::net::TcpListener;
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
-use super::{World, route, server};
+use super::DiscoveryState;
+use super::route;
+use super::server;
 use crate::socket::{self, Datagrams, Share};
 
 /// Dropped, they accept nothing new; accepted connections continue.
@@ -58,7 +60,7 @@ pub enum NotSteered {
 
 impl Listeners {
     /// Serves the resolver and all services through the `sk_lookup` program.
-    pub async fn steer(range: Ipv4Net, pins: PathBuf, world: &Arc<World>) -> Result<Listeners, NotSteered> {
+    pub async fn steer(range: Ipv4Net, pins: PathBuf, world: &Arc<DiscoveryState>) -> Result<Listeners, NotSteered> {
         // The program would refuse all connections to that address, including SSH.
         if let Some(address) = route::host_address_in(range) {
             return Err(NotSteered::HostAddress(address));
@@ -78,7 +80,7 @@ impl Listeners {
     }
 
     /// Binds the resolver's port. [`follow`](Listeners::follow) binds those of the services.
-    pub fn bind(range: Ipv4Net, world: &Arc<World>) -> io::Result<Listeners> {
+    pub fn bind(range: Ipv4Net, world: &Arc<DiscoveryState>) -> io::Result<Listeners> {
         let resolver = network::resolver(range);
         // A service may have the port on all addresses of the node. Ours comes before it.
         let is_exposed = world.tables.borrow().exposed.keys().any(|port| port.number.get() == server::PORT);
@@ -93,7 +95,7 @@ impl Listeners {
     }
 
     /// Listens for these services and no others. Returns the addresses at which that failed.
-    pub fn follow(&mut self, range: Ipv4Net, tables: &Tables, world: &World) -> BTreeSet<Ipv4Addr> {
+    pub fn follow(&mut self, range: Ipv4Net, tables: &Tables, world: &DiscoveryState) -> BTreeSet<Ipv4Addr> {
         match &mut self.mode {
             Mode::Steered(lookup) => {
                 let desired = destinations(range, tables);
@@ -130,7 +132,7 @@ fn services(tables: &Tables) -> impl Iterator<Item = (SocketAddrV4, &ServiceName
 fn bind_services(
     bound: &mut BTreeMap<SocketAddrV4, JoinSet<()>>,
     tables: &Tables,
-    world: &World,
+    world: &DiscoveryState,
 ) -> BTreeSet<Ipv4Addr> {
     let desired: BTreeMap<_, _> = services(tables).collect();
     bound.retain(|at, _| desired.contains_key(at));

@@ -11,7 +11,8 @@ use orca_wire::cause::chain;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::{Shipper, Source};
+use super::LogExporter;
+use super::Source;
 use crate::docker::{self, Docker, LogEntry, LogRequest};
 use crate::module_log::{self, Logs, Query};
 
@@ -19,7 +20,7 @@ use crate::module_log::{self, Logs, Query};
 const PAUSE: Duration = Duration::from_secs(5);
 
 pub struct Follower {
-    pub shipper: Shipper,
+    pub shipper: LogExporter,
     pub docker: Docker,
     pub logs: Logs,
     pub replica: ReplicaId,
@@ -73,7 +74,7 @@ impl Follower {
                 return End::Rests;
             }
         };
-        let (mut lines, mut place) = (pin!(lines), Place::after(self.read));
+        let (mut lines, mut place) = (pin!(lines), ResumePosition::after(self.read));
         while let Some(Ok(entry)) = lines.next().await {
             let line = match entry {
                 LogEntry::Line(line) => line,
@@ -102,7 +103,7 @@ impl Follower {
                 return End::Rests;
             }
         };
-        let (mut lines, mut place) = (pin!(lines), Place::after(self.read));
+        let (mut lines, mut place) = (pin!(lines), ResumePosition::after(self.read));
         while let Some(Ok(line)) = lines.next().await {
             self.pass(&mut place, line.at, stream(line.source), &line.text);
         }
@@ -114,7 +115,7 @@ impl Follower {
         let query = Query { since: Some(self.read.at), tail: None };
         match tokio::task::spawn_blocking(move || logs.read(replica, query)).await {
             Ok(Ok(lines)) => {
-                let mut place = Place::after(self.read);
+                let mut place = ResumePosition::after(self.read);
                 for line in lines {
                     self.pass(&mut place, line.at, stream(line.source), &line.text);
                 }
@@ -124,7 +125,7 @@ impl Follower {
         }
     }
 
-    fn pass(&mut self, place: &mut Place, at: Timestamp, stream: LogStream, text: &str) {
+    fn pass(&mut self, place: &mut ResumePosition, at: Timestamp, stream: LogStream, text: &str) {
         let mut rest = text;
         loop {
             // Collectors refuse longer records.
@@ -150,15 +151,15 @@ fn stream(source: module_log::Source) -> LogStream {
 }
 
 /// The position at which a reopened log resumes. Lines of the same millisecond are read again and must be skipped.
-struct Place {
+struct ResumePosition {
     mark: Mark,
     /// Until a line is newer than this. After that all are: two streams of one container may be a little out of order.
     read: Option<Mark>,
 }
 
-impl Place {
-    fn after(read: Mark) -> Place {
-        Place { mark: Mark { at: read.at, lines: 0 }, read: Some(read) }
+impl ResumePosition {
+    fn after(read: Mark) -> ResumePosition {
+        ResumePosition { mark: Mark { at: read.at, lines: 0 }, read: Some(read) }
     }
 
     /// The place of the next line, unless it was read before.
@@ -179,7 +180,7 @@ mod tests {
     #[test]
     fn a_log_that_is_read_again_goes_on_after_the_last_line() {
         let read = |from: Mark, times: &[u64]| {
-            let mut place = Place::after(from);
+            let mut place = ResumePosition::after(from);
             let new = times.iter().filter_map(|at| place.next(Timestamp(*at)));
             new.map(|mark| (mark.at.0, mark.lines)).collect::<Vec<_>>()
         };

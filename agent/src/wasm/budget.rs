@@ -41,7 +41,7 @@ struct Waiting {
 }
 
 /// One replica's access to its service's share of the budget.
-pub(super) struct Part {
+pub(super) struct BudgetShare {
     budget: Budget,
     id: PartId,
 }
@@ -65,8 +65,8 @@ impl Budget {
         })))
     }
 
-    pub(super) fn join(&self, service: &ServiceName) -> Part {
-        Part { budget: self.clone(), id: self.lock().memory.join(service) }
+    pub(super) fn join(&self, service: &ServiceName) -> BudgetShare {
+        BudgetShare { budget: self.clone(), id: self.lock().memory.join(service) }
     }
 
     pub(super) fn usage(&self) -> ModuleMemoryUse {
@@ -151,7 +151,7 @@ impl Account {
     }
 }
 
-impl Part {
+impl BudgetShare {
     /// So much for a new instance, if it is there and nobody waits for it.
     pub(super) fn charge(&self, bytes: u64) -> Option<Charge> {
         self.budget.lock().take_in_turn(self.id, bytes).then(|| self.charged(bytes))
@@ -196,7 +196,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for BudgetShare {
     fn drop(&mut self) {
         let mut given = Vec::new();
         {
@@ -271,7 +271,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn part(budget: &Budget, service: &str) -> Part {
+    fn part(budget: &Budget, service: &str) -> BudgetShare {
         budget.join(&format!("shop/{service}").parse().unwrap())
     }
 

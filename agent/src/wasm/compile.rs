@@ -27,7 +27,8 @@ use tokio::time::{Instant, timeout};
 
 use super::cache::CODE_BYTES_MAX;
 use super::config::config;
-use super::inspect::{self, Flaw};
+use super::inspect;
+use super::inspect::InvalidModule;
 
 /// The argument that makes the program a compiler.
 pub const ARGUMENT: &str = "compile-modules";
@@ -66,7 +67,7 @@ pub enum Compiler {
 #[derive(Debug, thiserror::Error)]
 pub enum CompileError {
     #[error(transparent)]
-    Flaw(#[from] Flaw),
+    Flaw(#[from] InvalidModule),
     #[error(
         "the module needs more than {0} of memory to compile, the most that this node can spare; give the node more \
          memory, or make the module smaller (a release build, `wasm-opt -Os`, `wasm-tools strip`)"
@@ -107,11 +108,11 @@ pub(super) struct Compilers {
     compiler: Compiler,
     engine: wasmtime::Engine,
     runtime: tokio::runtime::Handle,
-    small: Lane,
-    large: Lane,
+    small: CompilerPool,
+    large: CompilerPool,
 }
 
-struct Lane {
+struct CompilerPool {
     turn: Semaphore,
     /// Those that wait for more.
     idle: Arc<Mutex<Vec<(Instant, Process)>>>,
@@ -128,13 +129,13 @@ struct Job {
 #[derive(Serialize, Deserialize)]
 enum Outcome {
     Compiled { bytes: u64 },
-    Refused(Flaw),
+    Refused(InvalidModule),
     OutOfMemory,
 }
 
 impl Compilers {
     pub(super) fn new(compiler: Compiler, engine: &wasmtime::Engine, runtime: &tokio::runtime::Handle) -> Compilers {
-        let lane = |at_once| Lane { turn: Semaphore::new(at_once), idle: Arc::default() };
+        let lane = |at_once| CompilerPool { turn: Semaphore::new(at_once), idle: Arc::default() };
         let (engine, runtime) = (engine.clone(), runtime.clone());
         Compilers { compiler, engine, runtime, small: lane(SMALL_AT_ONCE), large: lane(1) }
     }
@@ -156,15 +157,15 @@ impl Compilers {
         Ok(self.compile_in(&self.large, &bytes).await)
     }
 
-    async fn compile_in(&self, lane: &Lane, bytes: &Bytes) -> Result<Vec<u8>, CompileError> {
+    async fn compile_in(&self, lane: &CompilerPool, bytes: &Bytes) -> Result<Vec<u8>, CompileError> {
         let (program, threads, available) = match &self.compiler {
             Compiler::Here => {
                 let (engine, bytes) = (self.engine.clone(), bytes.clone());
                 let compiling = self.runtime.spawn_blocking(move || compile(&engine, &bytes));
                 return match compiling.await.expect("compiling neither panics nor is cancelled") {
                     Ok(code) => Ok(code),
-                    Err(Failed::Flaw(flaw)) => Err(CompileError::Flaw(flaw)),
-                    Err(Failed::OutOfMemory) => Err(CompileError::Memory(Memory(0))),
+                    Err(CompileFailure::Flaw(flaw)) => Err(CompileError::Flaw(flaw)),
+                    Err(CompileFailure::OutOfMemory) => Err(CompileError::Memory(Memory(0))),
                 };
             }
             Compiler::Apart { program, threads, available_memory } => (program, *threads, available_memory()),
@@ -182,7 +183,7 @@ impl Compilers {
     }
 }
 
-impl Lane {
+impl CompilerPool {
     async fn turn(&self) -> tokio::sync::SemaphorePermit<'_> {
         self.turn.acquire().await.expect("the semaphore is never closed")
     }
@@ -342,23 +343,23 @@ fn key(engine: &wasmtime::Engine) -> [u8; 32] {
     super::cache::compiler_key(engine)
 }
 
-enum Failed {
-    Flaw(Flaw),
+enum CompileFailure {
+    Flaw(InvalidModule),
     OutOfMemory,
 }
 
-fn compile(engine: &wasmtime::Engine, bytes: &[u8]) -> Result<Vec<u8>, Failed> {
+fn compile(engine: &wasmtime::Engine, bytes: &[u8]) -> Result<Vec<u8>, CompileFailure> {
     if let Some(flaw) = inspect::foreign(bytes) {
-        return Err(Failed::Flaw(flaw));
+        return Err(CompileFailure::Flaw(flaw));
     }
     engine.precompile_component(bytes).map_err(|error| {
         let is_short = |cause: &(dyn std::error::Error + 'static)| {
             cause.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::OutOfMemory)
         };
         if error.chain().any(is_short) {
-            return Failed::OutOfMemory;
+            return CompileFailure::OutOfMemory;
         }
-        Failed::Flaw(inspect::flaw(bytes, format!("{error:#}")))
+        CompileFailure::Flaw(inspect::flaw(bytes, format!("{error:#}")))
     })
 }
 
@@ -396,8 +397,8 @@ fn work_until_told() -> io::Result<()> {
         limit_time()?;
         let (outcome, code) = match compile(&engine, &bytes) {
             Ok(code) => (Outcome::Compiled { bytes: code.len() as u64 }, code),
-            Err(Failed::Flaw(flaw)) => (Outcome::Refused(flaw), Vec::new()),
-            Err(Failed::OutOfMemory) => (Outcome::OutOfMemory, Vec::new()),
+            Err(CompileFailure::Flaw(flaw)) => (Outcome::Refused(flaw), Vec::new()),
+            Err(CompileFailure::OutOfMemory) => (Outcome::OutOfMemory, Vec::new()),
         };
         output.write_all(&frame(&outcome)?)?;
         output.write_all(&code)?;

@@ -25,7 +25,7 @@ use super::compile::{CompileError, Compiler, Compilers};
 use super::config::{MEMORIES_MAX, TICK, config};
 use super::guest::Guest;
 use super::inspect;
-use super::keyed::Keyed;
+use super::keyed::KeyedLock;
 use super::outbound::AllowedNetworks;
 
 /// Modules that are linked at once.
@@ -100,7 +100,7 @@ pub(super) struct Shared {
     /// Replicas of one revision share its code.
     loaded: Mutex<HashMap<String, Weak<Code>>>,
     /// Replicas of one module ask for it at the same moment: one has it compiled, the others find it.
-    pub(super) loading: Keyed,
+    pub(super) loading: KeyedLock,
     /// Code that is read and linked at once: it is in memory twice meanwhile.
     linking: Semaphore,
     compilers: Compilers,
@@ -168,7 +168,7 @@ impl Engine {
             allowed_networks: AllowedNetworks::default(),
             runtime,
             loaded: Mutex::default(),
-            loading: Keyed::default(),
+            loading: KeyedLock::default(),
             linking: Semaphore::new(LINKED_AT_ONCE),
             compilers,
             ticker: ticker.thread().clone(),

@@ -59,10 +59,10 @@ fn at(place: &Option<String>) -> String {
 /// The error that the epoch callback raises in a module that has passed its deadline.
 #[derive(Debug, thiserror::Error)]
 #[error("deadline exceeded")]
-pub(super) struct OutOfTime;
+pub(super) struct DeadlineExceeded;
 
 /// The context needed to classify a call's error.
-pub(super) struct Circumstances {
+pub(super) struct CallContext {
     pub(super) timeout: Duration,
     pub(super) memory: Memory,
     /// Whether it was refused memory at any time, since it would have had more than its service allows.
@@ -72,9 +72,9 @@ pub(super) struct Circumstances {
 }
 
 impl CallError {
-    pub(super) fn of(error: &wasmtime::Error, circumstances: &Circumstances) -> CallError {
+    pub(super) fn of(error: &wasmtime::Error, circumstances: &CallContext) -> CallError {
         let place = place(error);
-        if error.downcast_ref::<OutOfTime>().is_some() {
+        if error.downcast_ref::<DeadlineExceeded>().is_some() {
             return CallError::TimedOut { limit: circumstances.timeout, place };
         }
         if let Some(exit) = error.downcast_ref::<I32Exit>() {

@@ -21,7 +21,7 @@ use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
 use super::budget::Charge;
 use super::config::{CORE_INSTANCES_MAX, TABLE_ENTRIES_MAX};
-use super::failure::OutOfTime;
+use super::failure::DeadlineExceeded;
 use super::outbound::{Outbound, Policy};
 use super::pace::Pace;
 use crate::module_log::{LINE_BYTES_MAX, Source, Writer};
@@ -42,7 +42,7 @@ pub(super) struct Guest {
 }
 
 /// The parameters of a new instance.
-pub(super) struct Allotment<'a> {
+pub(super) struct InstanceConfig<'a> {
     pub(super) env: &'a [(String, zeroize::Zeroizing<String>)],
     pub(super) memory: Memory,
     pub(super) host: HostLimits,
@@ -55,8 +55,8 @@ pub(super) struct Allotment<'a> {
 }
 
 impl Guest {
-    pub(super) fn store(engine: &wasmtime::Engine, allotment: Allotment<'_>) -> Store<Guest> {
-        let Allotment { env, memory, host, charge, log, outbound, pace, deadline } = allotment;
+    pub(super) fn store(engine: &wasmtime::Engine, allotment: InstanceConfig<'_>) -> Store<Guest> {
+        let InstanceConfig { env, memory, host, charge, log, outbound, pace, deadline } = allotment;
         let bytes = |size: Memory| usize::try_from(size.0).unwrap_or(usize::MAX);
         let mut wasi = WasiCtx::builder();
         for (name, value) in env {
@@ -85,7 +85,7 @@ impl Guest {
         store.set_hostcall_fuel(bytes(host.call_size));
         Guest::begin(&mut store);
         store.epoch_deadline_callback(|store: StoreContextMut<'_, Guest>| match store.data().deadline.has_passed() {
-            true => Err(OutOfTime.into()),
+            true => Err(DeadlineExceeded.into()),
             false => Ok(UpdateDeadline::Yield(1)),
         });
         store

@@ -40,7 +40,7 @@ const FEATURES: [(WasmFeatures, &str); 18] = [
 /// The reason a file is not a usable module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum Flaw {
+pub enum InvalidModule {
     #[error("the module is {what}; {fix}")]
     NotAComponent { what: String, fix: String },
     #[error(
@@ -65,13 +65,13 @@ pub(super) fn restrict(config: &mut wasmtime::Config) {
 }
 
 /// Why a file is not a component, if it is not: what it is, and what to do.
-pub(super) fn foreign(bytes: &[u8]) -> Option<Flaw> {
+pub(super) fn foreign(bytes: &[u8]) -> Option<InvalidModule> {
     // One that ends within its first bytes may have been a component.
     let is_cut = !bytes.is_empty() && (COMPONENT.starts_with(bytes) || MODULE.starts_with(bytes));
     if is_cut && bytes.len() < COMPONENT.len() {
-        return Some(Flaw::CutShort { bytes: bytes.len() });
+        return Some(InvalidModule::CutShort { bytes: bytes.len() });
     }
-    not_a_component(bytes).map(|(what, fix)| Flaw::NotAComponent { what: what.to_owned(), fix: fix.to_owned() })
+    not_a_component(bytes).map(|(what, fix)| InvalidModule::NotAComponent { what: what.to_owned(), fix: fix.to_owned() })
 }
 
 /// What a file is that is no component, and what to do; told from its first bytes, and of a core module from what it
@@ -145,18 +145,18 @@ fn core_module(bytes: &[u8]) -> (&'static str, &'static str) {
 }
 
 /// Why a component is refused that does not compile; `problem` is what the compiler said.
-pub(super) fn flaw(bytes: &[u8], problem: String) -> Flaw {
+pub(super) fn flaw(bytes: &[u8], problem: String) -> InvalidModule {
     let is_valid = |features| Validator::new_with_features(features).validate_all(bytes);
     if is_valid(OFFERED).is_ok() {
-        return Flaw::Invalid(problem);
+        return InvalidModule::Invalid(problem);
     }
     match is_valid(WasmFeatures::all()) {
-        Err(error) if error.message().contains("unexpected end") => Flaw::CutShort { bytes: bytes.len() },
-        Err(error) => Flaw::Invalid(format!("{} at byte {}", error.message(), error.offset())),
+        Err(error) if error.message().contains("unexpected end") => InvalidModule::CutShort { bytes: bytes.len() },
+        Err(error) => InvalidModule::Invalid(format!("{} at byte {}", error.message(), error.offset())),
         Ok(_) => {
             let missing = FEATURES.iter().filter(|(feature, _)| is_valid(WasmFeatures::all() - *feature).is_err());
             let names: Vec<String> = missing.map(|(_, name)| (*name).to_owned()).collect();
-            if names.is_empty() { Flaw::Invalid(problem) } else { Flaw::Needs(names) }
+            if names.is_empty() { InvalidModule::Invalid(problem) } else { InvalidModule::Needs(names) }
         }
     }
 }
@@ -219,7 +219,7 @@ pub(super) mod tests {
     }
 
     /// As the compiler does it.
-    fn compile(bytes: &[u8]) -> Result<(), Flaw> {
+    fn compile(bytes: &[u8]) -> Result<(), InvalidModule> {
         if let Some(flaw) = foreign(bytes) {
             return Err(flaw);
         }
@@ -249,7 +249,7 @@ pub(super) mod tests {
             ("async functions of components (WASI 0.3)", component(&[(7, &[1, 0x65, 0])])),
         ] {
             let flaw = compile(&bytes).expect_err(name);
-            let Flaw::Needs(names) = &flaw else { panic!("{name}: {flaw:?}") };
+            let InvalidModule::Needs(names) = &flaw else { panic!("{name}: {flaw:?}") };
             assert!(names.iter().any(|named| named == name), "{name}: {names:?}");
             assert!(flaw.to_string().contains("which Orca does not provide; "), "{flaw}");
         }
@@ -262,7 +262,7 @@ pub(super) mod tests {
         let whole = std::fs::read(path).expect("the example");
         for length in (1..whole.len()).step_by(whole.len() / 60) {
             let flaw = foreign(&whole[..length]).unwrap_or_else(|| flaw(&whole[..length], String::new()));
-            assert_eq!(flaw, Flaw::CutShort { bytes: length });
+            assert_eq!(flaw, InvalidModule::CutShort { bytes: length });
         }
     }
 

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::OwnedMutexGuard;
 
 #[derive(Debug, Default)]
-pub struct Keyed(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
+pub struct KeyedLock(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
-impl Keyed {
+impl KeyedLock {
     pub async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -31,7 +31,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_same_name_waits_and_nothing_is_kept_of_those_that_are_over() {
-        let keyed = Keyed::default();
+        let keyed = KeyedLock::default();
         let first = keyed.lock("a").await;
         let mut second = Box::pin(keyed.lock("a"));
         assert!(futures_util::poll!(&mut second).is_pending());

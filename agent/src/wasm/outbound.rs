@@ -29,7 +29,14 @@ use orca_cluster::id::{Label, ServiceName};
 use orca_cluster::path::{self, PathProblem};
 use orca_cluster::spec::outbound::is_permitted;
 use orca_dataplane::neighbours::Duplex;
-use orca_dataplane::{Attempts, Body, BodyError, ModuleError, ModuleResponse, Passage, Services, WhenBusy};
+use orca_dataplane::Attempts;
+use orca_dataplane::Body;
+use orca_dataplane::BodyError;
+use orca_dataplane::ModuleError;
+use orca_dataplane::ModuleResponse;
+use orca_dataplane::SelectedReplica;
+use orca_dataplane::Services;
+use orca_dataplane::WhenBusy;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
@@ -100,14 +107,14 @@ impl Policy {
                 }
                 Destination::Outside(address) => {
                     let stream = connect(address).await.map_err(Error::Connect)?;
-                    Ok((Reached::Connected(target.secure(stream).await?, request.into()), None))
+                    Ok((RoutedRequest::Connected(target.secure(stream).await?, request.into()), None))
                 }
             }
         };
         let (reached, passage) = timeout(connect_time, reaching).await.map_err(|_| Error::ConnectionTimeout)??;
         let answered = match reached {
-            Reached::Connected(stream, request) => exchange(stream, *request, &options).await,
-            Reached::Called(answer) => self.answer(&target, answer, &options).await.map(|response| {
+            RoutedRequest::Connected(stream, request) => exchange(stream, *request, &options).await,
+            RoutedRequest::Called(answer) => self.answer(&target, answer, &options).await.map(|response| {
                 // As through a connection, where hyper sees to it.
                 let response = if is_head { response.map(|_| Body::empty()) } else { response };
                 (response, Box::new(async { Ok(()) }) as Drive)
@@ -121,7 +128,7 @@ impl Policy {
             passage.succeeded();
         }
         let idle = options.between_bytes_timeout;
-        let held = Held { _slot: slot, _passage: passage };
+        let held = RequestGuard { _slot: slot, _passage: passage };
         Ok((response.map(|body| ResponseBody { body, idle, clock: None, _held: held }.boxed_unsync()), drive))
     }
 
@@ -149,7 +156,7 @@ impl Policy {
         target: &Target,
         service: &ServiceName,
         mut request: Request<Body>,
-    ) -> Result<(Reached, Passage), Error> {
+    ) -> Result<(RoutedRequest, SelectedReplica), Error> {
         let began = Instant::now();
         let mut attempts = Attempts::default();
         loop {
@@ -175,7 +182,7 @@ impl Policy {
                     }
                     let error = match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                         Ok(stream) => {
-                            return Ok((Reached::Connected(target.secure(stream).await?, request.into()), passage));
+                            return Ok((RoutedRequest::Connected(target.secure(stream).await?, request.into()), passage));
                         }
                         Err(error) => error,
                     };
@@ -193,7 +200,7 @@ impl Policy {
                 true => {
                     let when_busy = attempts.when_busy();
                     match passage.call(request, when_busy) {
-                        Ok(answer) => return Ok((Reached::Called(answer), passage)),
+                        Ok(answer) => return Ok((RoutedRequest::Called(answer), passage)),
                         Err(_) if when_busy == WhenBusy::Wait => {
                             let problem = "the module is not loaded on this node";
                             return Err(self.refuse(target, problem, Error::DestinationUnavailable));
@@ -332,7 +339,7 @@ type Drive = Box<dyn Future<Output = Result<(), Error>> + Send>;
 type Sent = (Response<WasiBody>, Drive);
 
 /// A request whose receiver is found.
-enum Reached {
+enum RoutedRequest {
     Connected(Box<dyn Duplex>, Box<Request<Body>>),
     /// It is asked when this is polled.
     Called(ModuleResponse),
@@ -340,9 +347,9 @@ enum Reached {
 
 /// What a request holds until its response is read: one of its replica's connections, and its place in flight at the
 /// service that it goes to.
-struct Held {
+struct RequestGuard {
     _slot: OwnedSemaphorePermit,
-    _passage: Option<Passage>,
+    _passage: Option<SelectedReplica>,
 }
 
 /// The request as it is sent: it asks for a path, not for a whole address as one would of a proxy.
@@ -412,7 +419,7 @@ struct ResponseBody {
     body: Body,
     idle: Option<Duration>,
     clock: Option<Pin<Box<tokio::time::Sleep>>>,
-    _held: Held,
+    _held: RequestGuard,
 }
 
 impl http_body::Body for ResponseBody {

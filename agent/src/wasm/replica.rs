@@ -26,13 +26,19 @@ use wasmtime_wasi_http::p2::bindings::http::types::Scheme;
 use wasmtime_wasi_http::p2::body::HyperOutgoingBody;
 use zeroize::Zeroizing;
 
-use super::budget::{Charge, Part};
+use super::budget::Charge;
+use super::budget::BudgetShare;
 use super::engine::{Component, Engine, RUNS, Running, SERVES};
-use super::failure::{CallError, Circumstances};
-use super::guest::{Allotment, Deadline, Guest, OVERHEAD_BYTES};
+use super::failure::CallError;
+use super::failure::CallContext;
+use super::guest::InstanceConfig;
+use super::guest::Deadline;
+use super::guest::Guest;
+use super::guest::OVERHEAD_BYTES;
 use super::outbound::Policy;
 use super::pace::Pace;
-use super::spare::{Ready, Spare};
+use super::spare::SpareInstance;
+use super::spare::Spare;
 use crate::module_log::{Source, Writer};
 
 /// How long a request waits for one of its replica's instances, and for memory, before it is refused: as long as the proxy
@@ -44,7 +50,7 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(30);
 /// The configuration of a replica. It has no `Debug`, because `env` may contain secrets. These values are zeroed when
 /// the replica stops; an instance's copy exists until its request finishes.
 #[expect(missing_debug_implementations, reason = "holds secrets")]
-pub struct Start {
+pub struct ReplicaConfig {
     pub replica: ReplicaId,
     pub service: ServiceName,
     pub env: Vec<(String, Zeroizing<String>)>,
@@ -71,12 +77,12 @@ pub(super) struct Replica {
     stopping: CancellationToken,
     pub(super) pace: Arc<Pace>,
     pub(super) spare: Spare,
-    pub(super) part: Part,
+    pub(super) part: BudgetShare,
 }
 
 impl Engine {
-    pub fn start(&self, component: &Component, start: Start) -> Module {
-        let Start { replica, service, mut env, limits, log, services } = start;
+    pub fn start(&self, component: &Component, start: ReplicaConfig) -> Module {
+        let ReplicaConfig { replica, service, mut env, limits, log, services } = start;
         for (name, value) in [("ORCA_SERVICE", service.service.to_string()), ("ORCA_REPLICA", replica.to_string())] {
             if env.iter().all(|(given, _)| given != name) {
                 env.push((name.to_owned(), value.into()));
@@ -108,14 +114,14 @@ impl Engine {
 
 impl Module {
     /// A place among the requests that it may serve at a time, if there is one.
-    pub fn place(&self) -> Option<Place> {
-        Arc::clone(&self.0.instances).try_acquire_owned().ok().map(Place)
+    pub fn place(&self) -> Option<InstancePermit> {
+        Arc::clone(&self.0.instances).try_acquire_owned().ok().map(InstancePermit)
     }
 
     /// Answers a request, for which it waits for a place if none is given. The response begins when the module begins
     /// it; its body streams. Dropping the future ends the instance; dropping the body closes it under the instance,
     /// which has until its deadline to notice.
-    pub async fn call(&self, request: Request<Body>, place: Option<Place>) -> Result<Response<Body>, CallError> {
+    pub async fn call(&self, request: Request<Body>, place: Option<InstancePermit>) -> Result<Response<Body>, CallError> {
         let result = self.answer(request, place).await;
         if let Err(error) = &result {
             self.0.note(error);
@@ -123,33 +129,33 @@ impl Module {
         result
     }
 
-    async fn answer(&self, request: Request<Body>, place: Option<Place>) -> Result<Response<Body>, CallError> {
+    async fn answer(&self, request: Request<Body>, place: Option<InstancePermit>) -> Result<Response<Body>, CallError> {
         let replica = &self.0;
         if !replica.component.serves() {
             return Err(CallError::NotExported { wanted: SERVES });
         }
         let (permit, waited) = match place {
-            Some(Place(permit)) => (permit, Duration::ZERO),
+            Some(InstancePermit(permit)) => (permit, Duration::ZERO),
             None => {
                 let begun = Instant::now();
                 (replica.admit(ADMISSION_WAIT_MAX).await?, begun.elapsed())
             }
         };
         let begins = match replica.spare.take(replica.limits.timeout) {
-            Some(Ready { store, instance, deadline, charge, .. }) => {
-                Begins::Made { store, instance, deadline, charge: charge.into_charge() }
+            Some(SpareInstance { store, instance, deadline, charge, .. }) => {
+                InstanceSource::Made { store, instance, deadline, charge: charge.into_charge() }
             }
-            None => Begins::WithMemory(replica.charge(ADMISSION_WAIT_MAX.saturating_sub(waited)).await?),
+            None => InstanceSource::WithMemory(replica.charge(ADMISSION_WAIT_MAX.saturating_sub(waited)).await?),
         };
         let (begin, begun) = oneshot::channel();
         let end = Arc::new(OnceLock::new());
         let mut serving = Box::pin(Arc::clone(replica).serve(request, begin, Arc::clone(&end), permit, begins));
         let runtime = replica.engine.runtime();
-        let first = if replica.pace.is_quick() { take_turn(serving.as_mut(), runtime) } else { Turn::Unfinished };
-        let mut instance = EndsWithUs(match first {
-            Turn::Unfinished => Some(runtime.spawn(serving).abort_handle()),
-            Turn::Panicked => None,
-            Turn::Last(remains) => {
+        let first = if replica.pace.is_quick() { take_turn(serving.as_mut(), runtime) } else { FirstPoll::Unfinished };
+        let mut instance = AbortOnDrop(match first {
+            FirstPoll::Unfinished => Some(runtime.spawn(serving).abort_handle()),
+            FirstPoll::Panicked => None,
+            FirstPoll::Last(remains) => {
                 // Our caller sends the response first. This takes as long as many a request.
                 let replica = Arc::clone(replica);
                 tokio::spawn(async move {
@@ -162,7 +168,7 @@ impl Module {
         match begun.await {
             Ok(Ok(response)) => {
                 instance.0 = None;
-                Ok(response.map(|body| Body::stream(Answer { body, end })))
+                Ok(response.map(|body| Body::stream(GuestResponseBody { body, end })))
             }
             Ok(Err(code)) => Err(CallError::refused(&code)),
             // The instance is gone. Why is written down before it goes.
@@ -178,7 +184,7 @@ impl Module {
             let permit = replica.admit(wait_max).await?;
             let charge = replica.charge(wait_max.saturating_sub(begun.elapsed())).await?;
             let running = self.0.engine.runtime().spawn(Arc::clone(&replica).run(permit, charge));
-            let mut instance = EndsWithUs(Some(running.abort_handle()));
+            let mut instance = AbortOnDrop(Some(running.abort_handle()));
             let result = running.await.unwrap_or_else(|error| Err(CallError::Runtime { problem: error.to_string() }));
             instance.0 = None;
             result
@@ -204,30 +210,30 @@ impl Module {
 
 /// A permit for one instance of a module.
 #[derive(Debug)]
-pub struct Place(OwnedSemaphorePermit);
+pub struct InstancePermit(OwnedSemaphorePermit);
 
 /// How an instance's first turn went.
-enum Turn<T> {
+enum FirstPoll<T> {
     Unfinished,
     Last(T),
     Panicked,
 }
 
 /// Takes an instance's first turn on this thread, as if on the runtime.
-fn take_turn<T>(instance: Pin<&mut impl Future<Output = T>>, runtime: &tokio::runtime::Handle) -> Turn<T> {
+fn take_turn<T>(instance: Pin<&mut impl Future<Output = T>>, runtime: &tokio::runtime::Handle) -> FirstPoll<T> {
     // What it waits for belongs to the runtime, which asks for it anew as soon as the instance has moved there.
     let _entered = runtime.enter();
     let mut context = Context::from_waker(Waker::noop());
     // A panic ends the instance, as it would there, and not our caller.
     match catch_unwind(AssertUnwindSafe(|| instance.poll(&mut context))) {
-        Ok(Poll::Ready(remains)) => Turn::Last(remains),
-        Ok(Poll::Pending) => Turn::Unfinished,
-        Err(_panic) => Turn::Panicked,
+        Ok(Poll::Ready(remains)) => FirstPoll::Last(remains),
+        Ok(Poll::Pending) => FirstPoll::Unfinished,
+        Err(_panic) => FirstPoll::Panicked,
     }
 }
 
 /// What a request's instance is made from.
-enum Begins {
+enum InstanceSource {
     /// It is there.
     Made {
         store: Store<Guest>,
@@ -239,7 +245,7 @@ enum Begins {
 }
 
 /// A finished instance that awaits cleanup. It still holds its permit.
-struct Remains {
+struct FinishedInstance {
     _store: Store<Guest>,
     /// After the store, whose memory it stands for.
     _charge: Arc<Charge>,
@@ -248,9 +254,9 @@ struct Remains {
 }
 
 /// Ends an instance when nobody waits for it any more.
-struct EndsWithUs(Option<tokio::task::AbortHandle>);
+struct AbortOnDrop(Option<tokio::task::AbortHandle>);
 
-impl Drop for EndsWithUs {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         if let Some(instance) = self.0.take() {
             instance.abort();
@@ -278,13 +284,13 @@ impl Replica {
         begin: Begin,
         end: End,
         permit: OwnedSemaphorePermit,
-        begins: Begins,
-    ) -> Remains {
+        begins: InstanceSource,
+    ) -> FinishedInstance {
         let running = self.engine.running();
         // The charge first: ended in the midst of it, what is dropped last is what was made first.
         let (charge, mut store, instance, deadline) = match begins {
-            Begins::Made { store, instance, deadline, charge } => (charge, store, Some(instance), deadline),
-            Begins::WithMemory(charge) => {
+            InstanceSource::Made { store, instance, deadline, charge } => (charge, store, Some(instance), deadline),
+            InstanceSource::WithMemory(charge) => {
                 let deadline = Deadline::after(self.limits.timeout);
                 let store = self.store(deadline.clone(), &charge);
                 (charge, store, None, deadline)
@@ -303,7 +309,7 @@ impl Replica {
                 self.note(&error);
             }
         }
-        Remains { _store: store, _charge: charge, _running: running, _permit: permit }
+        FinishedInstance { _store: store, _charge: charge, _running: running, _permit: permit }
     }
 
     async fn handle(
@@ -412,7 +418,7 @@ impl Replica {
             Ending::Error(error) => {
                 let memory_denied = store.data().memory_denied();
                 let memory_short = store.data().memory_was_short().then(|| self.part.bounds());
-                CallError::of(&error, &Circumstances { timeout, memory, memory_denied, memory_short })
+                CallError::of(&error, &CallContext { timeout, memory, memory_denied, memory_short })
             }
         }
     }
@@ -431,8 +437,8 @@ impl Replica {
         let mut store = self.store(deadline.clone(), charge.charge());
         let made = take_turn(pin!(handler.instantiate_async(&mut store)), self.engine.runtime());
         match made {
-            Turn::Last(Ok(instance)) => self.spare.put(Ready { store, instance, deadline, charge, _place: place }),
-            Turn::Last(Err(_)) | Turn::Unfinished | Turn::Panicked => {}
+            FirstPoll::Last(Ok(instance)) => self.spare.put(SpareInstance { store, instance, deadline, charge, _place: place }),
+            FirstPoll::Last(Err(_)) | FirstPoll::Unfinished | FirstPoll::Panicked => {}
         }
     }
 
@@ -443,7 +449,7 @@ impl Replica {
     fn store(&self, deadline: Deadline, charge: &Arc<Charge>) -> Store<Guest> {
         let Replica { env, limits, log, outbound, pace, .. } = self;
         let (memory, host) = (limits.memory, limits.host);
-        Guest::store(self.engine.wasmtime(), Allotment { env, memory, host, charge, log, outbound, pace, deadline })
+        Guest::store(self.engine.wasmtime(), InstanceConfig { env, memory, host, charge, log, outbound, pace, deadline })
     }
 
     /// What an instance is charged before it is made.
@@ -511,12 +517,12 @@ enum Ending {
 }
 
 /// A response body. It returns an error if the instance failed, so that a truncated body does not appear complete.
-struct Answer {
+struct GuestResponseBody {
     body: HyperOutgoingBody,
     end: End,
 }
 
-impl http_body::Body for Answer {
+impl http_body::Body for GuestResponseBody {
     type Data = Bytes;
     type Error = BodyError;
 

@@ -6,7 +6,11 @@ use std::sync::{PoisonError, RwLock};
 
 use http::Request;
 use orca_cluster::id::ReplicaId;
-use orca_dataplane::{Body, ModuleError, Modules, Offered, WhenBusy};
+use orca_dataplane::Body;
+use orca_dataplane::ModuleError;
+use orca_dataplane::Modules;
+use orca_dataplane::CallResult;
+use orca_dataplane::WhenBusy;
 
 use super::Module;
 
@@ -29,7 +33,7 @@ impl Replicas {
 }
 
 impl Modules for Replicas {
-    fn call(&self, replica: ReplicaId, request: Request<Body>, when_busy: WhenBusy) -> Offered {
+    fn call(&self, replica: ReplicaId, request: Request<Body>, when_busy: WhenBusy) -> CallResult {
         let Some(module) = self.get(replica) else { return Err(Box::new(request)) };
         let place = module.place();
         if place.is_none() && when_busy == WhenBusy::GiveBack {

@@ -16,9 +16,9 @@ use super::guest::{Deadline, Guest};
 
 /// A replica's slot for a spare instance.
 #[derive(Default)]
-pub(super) struct Spare(Mutex<Option<Ready>>);
+pub(super) struct Spare(Mutex<Option<SpareInstance>>);
 
-pub(super) struct Ready {
+pub(super) struct SpareInstance {
     pub(super) store: Store<Guest>,
     pub(super) instance: Proxy,
     pub(super) deadline: Deadline,
@@ -29,12 +29,12 @@ pub(super) struct Ready {
 }
 
 impl Spare {
-    pub(super) fn put(&self, ready: Ready) {
+    pub(super) fn put(&self, ready: SpareInstance) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(ready);
     }
 
     /// What is there, for a request that may take so long from now.
-    pub(super) fn take(&self, timeout: Duration) -> Option<Ready> {
+    pub(super) fn take(&self, timeout: Duration) -> Option<SpareInstance> {
         let mut ready = self.0.lock().unwrap_or_else(PoisonError::into_inner).take()?;
         ready.deadline.begin(timeout);
         Guest::begin(&mut ready.store);

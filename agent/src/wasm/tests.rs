@@ -70,9 +70,9 @@ impl Bench {
     }
 
     /// A replica of a module, with anything but the defaults set by `with`.
-    async fn module(&self, bytes: Bytes, with: impl FnOnce(&mut Start)) -> Module {
+    async fn module(&self, bytes: Bytes, with: impl FnOnce(&mut ReplicaConfig)) -> Module {
         let component = self.load(bytes).await.expect("a component");
-        let mut start = Start {
+        let mut start = ReplicaConfig {
             replica: REPLICA,
             service: "shop/web".parse().expect("a name"),
             env: Vec::new(),
@@ -84,7 +84,7 @@ impl Bench {
         self.engine.start(&component, start)
     }
 
-    async fn probe(&self, with: impl FnOnce(&mut Start)) -> Module {
+    async fn probe(&self, with: impl FnOnce(&mut ReplicaConfig)) -> Module {
         self.module(probe(), with).await
     }
 
@@ -236,7 +236,7 @@ async fn a_flood_of_lines_is_cut_and_the_module_does_not_notice() {
 async fn others_are_served_during(
     path: &'static str,
     beside: usize,
-    with: impl Fn(&mut Start),
+    with: impl Fn(&mut ReplicaConfig),
 ) -> Vec<Result<(), CallError>> {
     let bench = Bench::new();
     let culprit = bench.probe(|start| with(start)).await;
@@ -359,7 +359,7 @@ async fn a_request_that_eats_memory_hurts_only_itself() {
 }
 
 /// Another service's replica beside the bench's own.
-fn of(service: &str) -> impl FnOnce(&mut Start) {
+fn of(service: &str) -> impl FnOnce(&mut ReplicaConfig) {
     let service = service.parse().expect("a name");
     move |start| start.service = service
 }
@@ -885,7 +885,7 @@ async fn what_is_no_component_is_called_by_its_name() {
     }
     let mut cut = probe().to_vec();
     cut.truncate(1_000);
-    assert!(matches!(bench.load(cut.into()).await, Err(LoadError::Compile(CompileError::Flaw(Flaw::CutShort { .. })))));
+    assert!(matches!(bench.load(cut.into()).await, Err(LoadError::Compile(CompileError::Flaw(InvalidModule::CutShort { .. })))));
     let other = bench.engine.load(&module_digest(b"other"), || async { Ok(probe()) }).await;
     assert!(matches!(other, Err(LoadError::Digest { .. })));
     let empty = Bytes::from_static(b"\0asm\x0d\0\x01\0");

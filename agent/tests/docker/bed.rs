@@ -7,7 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use orca_agent::docker::{Config, Docker, Events, Notice, Unopened, socket_from_environment};
+use orca_agent::docker::Config;
+use orca_agent::docker::Docker;
+use orca_agent::docker::Events;
+use orca_agent::docker::ContainerEvent;
+use orca_agent::docker::UnsealError;
+use orca_agent::docker::socket_from_environment;
 use orca_cluster::goal::{Container, Duty, ReplicaGoal, Workload};
 use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_cluster::node::{Finished, Seen};
@@ -166,17 +171,17 @@ impl Drop for Bed {
 }
 
 /// What secrets are in these tests: `ORCA-CANARY-` and the name.
-pub fn open(name: &SecretName) -> Result<Zeroizing<Vec<u8>>, Unopened> {
+pub fn open(name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
     match name.name() {
-        "ABSENT" => Err(Unopened::Absent),
-        "DAMAGED" => Err(Unopened::Damaged("it was sealed to another node".to_owned())),
+        "ABSENT" => Err(UnsealError::Absent),
+        "DAMAGED" => Err(UnsealError::Damaged("it was sealed to another node".to_owned())),
         "REGISTRY_PASSWORD" => Ok(b"p?>~~~???w".to_vec().into()),
         other => Ok(format!("ORCA-CANARY-{other}").into_bytes().into()),
     }
 }
 
 /// Waits for a notice that this gives something for.
-pub async fn wait<T>(events: &mut Events, mut find: impl FnMut(Notice) -> Option<T>) -> T {
+pub async fn wait<T>(events: &mut Events, mut find: impl FnMut(ContainerEvent) -> Option<T>) -> T {
     let search = async {
         loop {
             if let Some(found) = find(events.next().await) {
@@ -189,7 +194,7 @@ pub async fn wait<T>(events: &mut Events, mut find: impl FnMut(Notice) -> Option
 
 pub async fn wait_seen(events: &mut Events, is_it: impl Fn(&Seen) -> bool) -> Seen {
     wait(events, |notice| match notice {
-        Notice::Seen(seen) if is_it(&seen) => Some(seen),
+        ContainerEvent::Seen(seen) if is_it(&seen) => Some(seen),
         _ => None,
     })
     .await

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use orca_agent::docker::{Docker, Notice};
+use orca_agent::docker::Docker;
+use orca_agent::docker::ContainerEvent;
 use orca_cluster::id::ReplicaId;
 use orca_cluster::node::{Condition, Exited, Finished, Found, Seen};
 use orca_cluster::replica::{Cause, Engine};
@@ -41,8 +42,8 @@ async fn after_every_gap_everything_is_listed() {
     let docker = Docker::new(config.clone());
     let mut events = docker.events();
     let engine = |notice| match notice {
-        Notice::Engine(engine) => Some(engine),
-        Notice::Seen(_) => None,
+        ContainerEvent::Engine(engine) => Some(engine),
+        ContainerEvent::Seen(_) => None,
     };
     assert!(matches!(wait(&mut events, engine).await, Engine::Unreachable { .. }));
 

@@ -3,8 +3,11 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use orca_agent::docker::{Docker, Notice};
-use orca_agent::probe::{Get, Question, probe};
+use orca_agent::docker::Docker;
+use orca_agent::docker::ContainerEvent;
+use orca_agent::probe::Get;
+use orca_agent::probe::ProbeRequest;
+use orca_agent::probe::probe;
 use orca_cluster::goal::Workload;
 use orca_cluster::id::{Label, ReplicaId};
 use orca_cluster::node::{Condition, Exited, Finished, Seen};
@@ -30,7 +33,7 @@ async fn a_replica_is_created_started_stopped_and_removed_and_each_twice_is_once
     let bed = Bed::new("life");
     let goal = bed.goal();
     let mut events = bed.docker.events();
-    wait(&mut events, |notice| (matches!(notice, Notice::Engine(Engine::Ready { .. }))).then_some(())).await;
+    wait(&mut events, |notice| (matches!(notice, ContainerEvent::Engine(Engine::Ready { .. }))).then_some(())).await;
     assert_eq!(wait_seen(&mut events, |_| true).await, Seen::All(vec![]));
 
     for _ in 0..2 {
@@ -462,9 +465,9 @@ async fn what_is_in_the_way_and_not_ours_is_named_and_left_alone() {
     );
 }
 
-fn http(path: &str) -> Question {
+fn http(path: &str) -> ProbeRequest {
     let (scheme, protocol) = (Scheme::Http, Protocol::Http1);
-    Question::Http(Get { path: path.to_owned(), host: None, headers: vec![], scheme, protocol })
+    ProbeRequest::Http(Get { path: path.to_owned(), host: None, headers: vec![], scheme, protocol })
 }
 
 #[tokio::test]
@@ -491,12 +494,12 @@ async fn probes_look_at_a_real_replica() {
     let bed = Bed::new("probes");
     let goal = bed.goal();
     let address = bed.up(R1, &goal).await;
-    let look = async |question: Question, timeout: Duration| {
+    let look = async |question: ProbeRequest, timeout: Duration| {
         let exec = async |argv: Vec<String>, timeout| bed.docker.run(R1, &argv, timeout).await;
         probe(&question, Some(address), timeout, exec).await
     };
-    let exec = |argv: &[&str]| Question::Exec(argv.iter().map(|a| (*a).to_owned().into()).collect());
-    eventually(async || look(Question::Tcp, GRACE).await).await;
+    let exec = |argv: &[&str]| ProbeRequest::Exec(argv.iter().map(|a| (*a).to_owned().into()).collect());
+    eventually(async || look(ProbeRequest::Tcp, GRACE).await).await;
     assert_eq!(look(http("/healthz"), GRACE).await, Ok(()));
     assert_eq!(look(http("/nothing"), GRACE).await, Err(Saw::Status(404)));
     assert_eq!(look(http("/hang"), Duration::from_millis(100)).await, Err(Saw::TimedOut));
@@ -518,7 +521,7 @@ async fn probes_look_at_a_real_replica() {
     })
     .await;
     // HTTP/1.1 is no gRPC.
-    assert!(matches!(look(Question::Grpc, GRACE).await, Err(Saw::Error(_))));
+    assert!(matches!(look(ProbeRequest::Grpc, GRACE).await, Err(Saw::Error(_))));
     get(address, "/unready").await.unwrap();
     assert_eq!(look(http("/healthz"), GRACE).await, Err(Saw::Status(503)));
 }

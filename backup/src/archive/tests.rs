@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use orca_cluster::backup::{Copied, Snapshot, VolumeName};
-use orca_cluster::spec::backup::Keep;
+use orca_cluster::spec::backup::RetentionPolicy;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use rustic_core::repofile::SnapshotFile;
@@ -17,7 +17,10 @@ use tokio::runtime::Runtime;
 use super::{Archiver, Draft};
 use crate::chunker::Chunker;
 use crate::progress::Bars;
-use crate::repository::{Found, Opened, hole_bytes, path_of};
+use crate::repository::RepositoryHandle;
+use crate::repository::OpenRepository;
+use crate::repository::hole_bytes;
+use crate::repository::path_of;
 use crate::source::{Opening, Volume};
 use crate::{Access, Secret};
 
@@ -58,7 +61,7 @@ impl Fixture {
         self.directory.path().join(name)
     }
 
-    fn open(&self) -> Opened {
+    fn open(&self) -> OpenRepository {
         let access = Access {
             repository: self.path("repository").to_str().unwrap().parse().unwrap(),
             password: Secret::from(PASSWORD.to_owned()),
@@ -67,7 +70,7 @@ impl Fixture {
             secret_key: Secret::default(),
             expected: false,
         };
-        Found::new(access, Bars, self.runtime.handle().clone()).unwrap().open_or_make().unwrap()
+        RepositoryHandle::new(access, Bars, self.runtime.handle().clone()).unwrap().open_or_make().unwrap()
     }
 
     fn list_volume(&self) -> Listed {
@@ -99,7 +102,7 @@ impl Fixture {
         assert!(checked.status.success(), "{checked:?}");
     }
 
-    fn remove_all(opened: &Opened, kind: FileType) {
+    fn remove_all(opened: &OpenRepository, kind: FileType) {
         for id in opened.store.list(kind).unwrap() {
             opened.store.remove(kind, &id, false).unwrap();
         }
@@ -255,7 +258,7 @@ fn a_running_backup_blocks_every_prune_and_fails_if_its_lock_is_removed() {
     let draft = fixture.draft(&archiver, &fixture.list_volume());
     let pruned = fixture.restic(&["prune"]);
     assert!(String::from_utf8_lossy(&pruned.stderr).contains("already locked"), "{pruned:?}");
-    let (other, keep) = (fixture.open(), Keep { last: 1, ..Keep::default() });
+    let (other, keep) = (fixture.open(), RetentionPolicy { last: 1, ..RetentionPolicy::default() });
     let error = other.forget(keep, HOST).unwrap_err().to_string();
     assert!(error.starts_with("the repository is locked by PID"), "{error}");
 

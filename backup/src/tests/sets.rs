@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 
 use orca_cluster::backup::{Copied, Lineage, Snapshot};
-use orca_cluster::spec::backup::Keep;
+use orca_cluster::spec::backup::RetentionPolicy;
 use orca_cluster::volume::VolumeId;
 
 use super::{HOST, PAUSE, World, Writing, tree};
@@ -96,6 +96,6 @@ fn retention_keeps_the_last_backup_of_a_replaced_volume() {
         world.create_set(creation, Writing::default()).unwrap().remove(0)
     };
     let [untagged, _, lost, current] = [None, Some(7), Some(7), Some(9)].map(create);
-    world.forget(Keep { last: 1, ..Keep::default() }).unwrap();
+    world.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap();
     assert_eq!(world.list(), [untagged, lost, current]);
 }

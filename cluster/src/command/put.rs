@@ -13,7 +13,9 @@ use crate::id::{Generation, Label, NodeId, Revision, ServiceName};
 use crate::limit::Limits;
 use crate::plan::certificate;
 use crate::spec::change::{self, Effect, change};
-use crate::spec::check::{Fault, Kind as Mistake, Place};
+use crate::spec::check::ValidationError;
+use crate::spec::check::Kind as Mistake;
+use crate::spec::check::KeyPath;
 use crate::spec::edge::Tls;
 use crate::spec::image::{LocalImage, can_move, short_digest};
 use crate::spec::size::{self, TooLong};
@@ -360,38 +362,38 @@ pub fn misfits(refusal: &Refusal) -> &[Refusal] {
 }
 
 /// The same as faults of the services they are about, so that the reader of the files finds the lines.
-pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Fault)> {
+pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, ValidationError)> {
     let mut faults = Vec::new();
-    let mut note = |service: &ServiceName, kind: Mistake, at: Place, message: String, hint: String| {
+    let mut note = |service: &ServiceName, kind: Mistake, at: KeyPath, message: String, hint: String| {
         if service.project == project.name {
-            faults.push((service.service.clone(), Fault { kind, hint: Some(hint), ..Fault::new(at, message) }));
+            faults.push((service.service.clone(), ValidationError { kind, hint: Some(hint), ..ValidationError::new(at, message) }));
         }
     };
     for refusal in refusals {
         match refusal {
             Refusal::RouteTaken { service, route, owner } => {
-                let at = Place::of("routes").key(route.to_string());
+                let at = KeyPath::of("routes").key(route.to_string());
                 let message = format!("`{route}` is already routed to `{owner}`");
                 note(service, Mistake::Conflict, at, message, "give it another domain or path".to_owned());
             }
             Refusal::PortTaken { service, port, owner } => {
-                let at = Place::of("expose").key(port.to_string());
+                let at = KeyPath::of("expose").key(port.to_string());
                 let message = format!("`{port}` is already exposed by `{owner}`");
                 note(service, Mistake::Conflict, at, message, Exposure::ELSEWHERE.to_owned());
             }
             Refusal::HostOfCluster { service, host } => {
                 let message = format!("`{host}` is where this cluster's API is reached");
                 let hint = "give it another domain, or have it deployed with a token that is not limited to a project";
-                note(service, Mistake::Conflict, Place::of("domain").key(host.to_string()), message, hint.to_owned());
+                note(service, Mistake::Conflict, KeyPath::of("domain").key(host.to_string()), message, hint.to_owned());
             }
             Refusal::HostTaken { service, host, owner, held } => {
                 let (at, message) = match **host {
                     Host::Any => (
-                        Place::of("routes"),
+                        KeyPath::of("routes"),
                         format!("without a domain it would take requests from `{owner}`, a service of another project"),
                     ),
                     Host::Exact(_) | Host::Wildcard(_) => (
-                        Place::of("domain").key(host.to_string()),
+                        KeyPath::of("domain").key(host.to_string()),
                         format!("`{host}` belongs to `{owner}`, a service of another project, which has `{held}`"),
                     ),
                 };
@@ -402,14 +404,14 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Fault)> {
             Refusal::HostForbidden { service, wanted } => {
                 let Some(spec) = project.services.get(&service.service) else { continue };
                 let at = match wanted {
-                    Allowance::Privileged => Place::of("privileged"),
-                    Allowance::Network => Place::of("network"),
-                    Allowance::Capability(_) => Place::of("cap_add"),
+                    Allowance::Privileged => KeyPath::of("privileged"),
+                    Allowance::Network => KeyPath::of("network"),
+                    Allowance::Capability(_) => KeyPath::of("cap_add"),
                     Allowance::Below(path) => {
                         let is_it =
                             |volume: &Volume| matches!(&volume.source, VolumeSource::Host(host) if host == path);
                         let index = spec.volumes.iter().position(is_it).unwrap_or_default();
-                        Place::of("volume").index(index).key("host")
+                        KeyPath::of("volume").index(index).key("host")
                     }
                 };
                 let message =
@@ -417,12 +419,12 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Fault)> {
                 note(service, Mistake::Value, at, message, allow(wanted));
             }
             Refusal::NoDependency { service, needs } => {
-                let at = Place::of("depends_on").key(needs.to_string());
+                let at = KeyPath::of("depends_on").key(needs.to_string());
                 let message = format!("there is no service `{needs}` in this project");
                 note(service, Mistake::Value, at, message, "add it, or correct `depends_on`".to_owned());
             }
             Refusal::NoCertificate { service, host } => {
-                let at = Place::of("domain").key(host.to_string());
+                let at = KeyPath::of("domain").key(host.to_string());
                 let message = format!(
                     "there can be no certificate for `{host}`: a wildcard takes a DNS challenge, which is not supported \
                      yet"
@@ -556,41 +558,41 @@ pub fn untrusted(state: &State, settings: Option<&Settings>, put: Option<&PutSer
 }
 
 /// Where a service first refers to a secret.
-fn secret_place(spec: &Service, secret: &str) -> Place {
+fn secret_place(spec: &Service, secret: &str) -> KeyPath {
     let variable = spec.env.iter().find(|(_, value)| value.secrets().any(|name| name == secret));
     if let Some((variable, _)) = variable {
-        return Place::of("env").key(variable.clone());
+        return KeyPath::of("env").key(variable.clone());
     }
     let names = |argument: &String| argument_secrets(argument).any(|name| name == secret);
     if let Some(index) = spec.command.iter().position(names) {
-        return Place::of("command").index(index);
+        return KeyPath::of("command").index(index);
     }
     for (table, probe) in [("liveness", &spec.liveness), ("readiness", &spec.readiness)] {
         let Some(probe) = probe else { continue };
         if let Check::Exec(command) = &probe.check
             && let Some(index) = command.iter().position(names)
         {
-            return Place::of(table).key("exec").index(index);
+            return KeyPath::of(table).key("exec").index(index);
         }
         let header = probe.http.headers.iter().find(|(_, value)| value.secrets().any(|name| name == secret));
         if let Some((header, _)) = header {
-            return Place::of(table).key("headers").key(header.clone());
+            return KeyPath::of(table).key("headers").key(header.clone());
         }
     }
     let is_it = |template: &Template| template.secrets().any(|name| name == secret);
     if let Tls::Own { certificate, key } = &spec.edge.tls {
         for (place, template) in [("tls.cert", certificate), ("tls.key", key)] {
             if is_it(template) {
-                return Place::of(place);
+                return KeyPath::of(place);
             }
         }
     }
     if let Some(index) = spec.edge.basic_auth.iter().position(is_it) {
-        return Place::of("basic_auth").index(index);
+        return KeyPath::of("basic_auth").index(index);
     }
     let is_username =
         spec.registry.as_ref().is_some_and(|registry| registry.username.secrets().any(|name| name == secret));
-    Place::of(if is_username { "registry.username" } else { "registry.password" })
+    KeyPath::of(if is_username { "registry.username" } else { "registry.password" })
 }
 
 /// What `put` would do, for changes that must stay within these limits.

@@ -12,7 +12,7 @@ const HOUR: u32 = 60;
 const DAY: u32 = 24 * HOUR;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct When {
+pub struct ScheduleParts {
     /// As it was written.
     cron: Option<String>,
     /// Once in so many minutes; none if that is not a whole number of them.
@@ -55,33 +55,33 @@ const WEEKDAYS: &[&[&str]] = &[
 ];
 
 /// What these words begin with, and how many of them say it. "At 2" is a time where a job is meant.
-pub fn read(words: &[String], is_job: bool) -> Option<(When, usize)> {
+pub fn read(words: &[String], is_job: bool) -> Option<(ScheduleParts, usize)> {
     let word = |at: usize| words.get(at).map_or("", String::as_str);
     let first = word(0);
     if is_cron(first) {
-        return Some((When { cron: Some(first.to_owned()), ..When::default() }, 1));
+        return Some((ScheduleParts { cron: Some(first.to_owned()), ..ScheduleParts::default() }, 1));
     }
     if let Some((every, used)) = every(words) {
-        return Some((When { every: Some(every), ..When::default() }, used));
+        return Some((ScheduleParts { every: Some(every), ..ScheduleParts::default() }, used));
     }
     if let Some((_, days)) = DAYS.iter().find(|(name, _)| *name == first) {
-        return Some((When { days: *days, ..When::default() }, 1));
+        return Some((ScheduleParts { days: *days, ..ScheduleParts::default() }, 1));
     }
     let from = match first {
-        "weekday" | "weekdays" | "workday" | "workdays" => return Some((When::on(1..=5), 1)),
-        "weekend" | "weekends" => return Some((When::on([0, 6]), 1)),
+        "weekday" | "weekdays" | "workday" | "workdays" => return Some((ScheduleParts::on(1..=5), 1)),
+        "weekend" | "weekends" => return Some((ScheduleParts::on([0, 6]), 1)),
         _ => weekday(first),
     };
     if let Some(from) = from {
         // "Monday to Friday".
         let until = weekday(word(2)).filter(|_| matches!(word(1), "to" | "till" | "until" | "through" | "bis"));
-        let Some(until) = until else { return Some((When::on([from]), 1)) };
+        let Some(until) = until else { return Some((ScheduleParts::on([from]), 1)) };
         let days = (until + 7 - from) % 7;
-        return Some((When::on((0..=days).map(|more| (from + more) % 7)), 3));
+        return Some((ScheduleParts::on((0..=days).map(|more| (from + more) % 7)), 3));
     }
     let at = usize::from(matches!(first, "at" | "um"));
     let (time, used) = time(word(at), word(at + 1), at == 1 && is_job)?;
-    Some((When { time: Some(time), ..When::default() }, at + used))
+    Some((ScheduleParts { time: Some(time), ..ScheduleParts::default() }, at + used))
 }
 
 /// Whether it is a schedule as cron has it. One that is always due is written in words, or it could be anything.
@@ -156,17 +156,17 @@ fn time(word: &str, next: &str, is_time: bool) -> Option<((u32, u32), usize)> {
     (hour < 24 && minute < 60).then_some(((hour, minute), used))
 }
 
-impl When {
-    fn on(weekdays: impl IntoIterator<Item = u32>) -> When {
-        When { weekdays: weekdays.into_iter().collect(), ..When::default() }
+impl ScheduleParts {
+    fn on(weekdays: impl IntoIterator<Item = u32>) -> ScheduleParts {
+        ScheduleParts { weekdays: weekdays.into_iter().collect(), ..ScheduleParts::default() }
     }
 
     pub fn is_said(&self) -> bool {
-        *self != When::default()
+        *self != ScheduleParts::default()
     }
 
     /// Another piece; whether it goes with what was said before.
-    pub fn add(&mut self, more: When) -> bool {
+    pub fn add(&mut self, more: ScheduleParts) -> bool {
         let is_twice = more.time.is_some() && self.time.is_some()
             || more.every.is_some() && self.every.is_some()
             || more.cron.is_some() && self.is_said()
@@ -237,7 +237,7 @@ mod tests {
             ("every 90 minutes", None),
         ] {
             let words: Vec<String> = said.split(' ').map(str::to_owned).collect();
-            let (mut when, mut at) = (When::default(), 0);
+            let (mut when, mut at) = (ScheduleParts::default(), 0);
             while at < words.len() {
                 let Some((more, used)) = read(&words[at..], true) else {
                     at += 1;

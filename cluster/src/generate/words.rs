@@ -2,8 +2,11 @@
 //! first one if none precedes it. A number directly before a service is its replica count.
 
 use super::number::number;
-use super::when::{self, When};
-use super::{Edited, quoted, templates};
+use super::when;
+use super::when::ScheduleParts;
+use super::TemplateEditor;
+use super::quoted;
+use super::templates;
 use crate::spec::Host;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +46,7 @@ pub struct Part {
     memory: Option<String>,
     /// As it was written, if a size was.
     volume: Option<Option<String>>,
-    when: When,
+    when: ScheduleParts,
     strategy: Option<&'static str>,
     health: Option<String>,
 }
@@ -338,7 +341,7 @@ impl Part {
             port: None,
             memory: None,
             volume: None,
-            when: When::default(),
+            when: ScheduleParts::default(),
             strategy: None,
             health: None,
         }
@@ -348,7 +351,7 @@ impl Part {
         self.called.clone().unwrap_or_else(|| self.kind.template_name().to_owned())
     }
 
-    pub fn apply(&self, name: &str, text: &mut Edited, notes: &mut Vec<String>) {
+    pub fn apply(&self, name: &str, text: &mut TemplateEditor, notes: &mut Vec<String>) {
         match &self.image {
             Some(image) => {
                 text.set("image", &quoted(image));
@@ -598,7 +601,7 @@ impl Reader {
     }
 
     /// "A nightly job", "a job every night".
-    fn plan(&mut self, when: When, words: &[String]) {
+    fn plan(&mut self, when: ScheduleParts, words: &[String]) {
         let job = self.parts.last_mut().filter(|part| part.kind == Kind::Job);
         if !job.unwrap_or(&mut self.before).when.add(when) {
             self.unknown.push(words.join(" "));

@@ -12,7 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Forwarding, Goal, ReplicaGoal};
 use crate::certificate::KeyName;
-use crate::id::{Generation, GoalNumber, NodeId, ReplicaId, ServiceName};
+use crate::id::Generation;
+use crate::id::DesiredStateVersion;
+use crate::id::NodeId;
+use crate::id::ReplicaId;
+use crate::id::ServiceName;
 use crate::route::{Certificates, Exposed, RouteKey, Tables, Upstream};
 use crate::secret::{Sealed, SecretName};
 use crate::spec::ExposedPort;
@@ -22,11 +26,11 @@ use crate::xdp::XdpMode;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GoalChanges {
     /// The goal that it is to be applied to.
-    pub from: GoalNumber,
-    pub number: GoalNumber,
+    pub from: DesiredStateVersion,
+    pub number: DesiredStateVersion,
     pub generation: Generation,
     /// The numbers of the tables.
-    pub tables: (GoalNumber, Generation),
+    pub tables: (DesiredStateVersion, Generation),
     #[serde(default, skip_serializing_if = "Difference::is_empty")]
     pub replicas: Difference<ReplicaId, Arc<ReplicaGoal>>,
     #[serde(default, skip_serializing_if = "Difference::is_empty")]
@@ -241,12 +245,12 @@ mod tests {
         let small = || btree_map(0..5u8, 0..3u8, 0..5);
         (any::<(u64, u64, u64)>(), small(), small(), small(), small()).prop_map(
             move |((count, generation, tables), replicas, routes, services, secrets)| Goal {
-                number: GoalNumber { term: 1, count },
+                number: DesiredStateVersion { term: 1, count },
                 generation: Generation(generation),
                 volumes: VolumeGoal { rescan: [(ReplicaId(tables), Revision(1))].into(), copies: Vec::new() },
                 replicas: replicas.into_iter().map(|(id, at)| (ReplicaId(id.into()), part(at.into()))).collect(),
                 tables: Tables {
-                    number: GoalNumber { term: 1, count: tables },
+                    number: DesiredStateVersion { term: 1, count: tables },
                     generation: Generation(tables),
                     routes: (routes.into_iter())
                         .map(|(path, service)| (RouteKey::try_from(format!("a.test/{path}")).unwrap(), name(service)))
@@ -313,7 +317,7 @@ mod tests {
     fn one_replica_among_hundreds_is_told_in_a_few_hundred_bytes() {
         let replicas = (1..=500).map(|id| (ReplicaId(id), part(1))).collect();
         let before = Goal { replicas, ..Goal::default() };
-        let mut after = Goal { number: GoalNumber { term: 1, count: 1 }, ..before.clone() };
+        let mut after = Goal { number: DesiredStateVersion { term: 1, count: 1 }, ..before.clone() };
         after.replicas.insert(ReplicaId(501), part(2));
         let told = serde_json::to_string(&GoalChanges::between(&before, &after)).unwrap();
         assert!(told.len() < 2_000, "{}", told.len());

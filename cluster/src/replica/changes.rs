@@ -9,7 +9,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{Facts, Observed, ReplicaReport};
-use crate::id::{Generation, GoalNumber, ReplicaId, ServiceName};
+use crate::id::Generation;
+use crate::id::DesiredStateVersion;
+use crate::id::ReplicaId;
+use crate::id::ServiceName;
 use crate::time::Timestamp;
 use crate::traffic::Traffic;
 use crate::volume::scan::VolumeReport;
@@ -22,7 +25,7 @@ pub struct Changes {
     pub replicas: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replicas_gone: BTreeSet<ReplicaId>,
-    pub acknowledged: (GoalNumber, Generation),
+    pub acknowledged: (DesiredStateVersion, Generation),
     /// Of its services, those that are new or counted something; all the rest of it.
     pub traffic: Traffic,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -133,7 +136,7 @@ mod tests {
                         .into_iter()
                         .map(|(id, restarts)| (ReplicaId(id), Arc::new(report(restarts))))
                         .collect(),
-                    acknowledged: (GoalNumber { term: 1, count: at }, Generation(at)),
+                    acknowledged: (DesiredStateVersion { term: 1, count: at }, Generation(at)),
                     traffic: Traffic {
                         at: Timestamp(at),
                         started: Timestamp(facts),

@@ -6,7 +6,8 @@ use crate::event::Kind;
 use crate::resource::Resources;
 use crate::secret::Scope;
 use crate::spec::ai::Ai;
-use crate::spec::backup::{Keep, Repository};
+use crate::spec::backup::RetentionPolicy;
+use crate::spec::backup::Repository;
 use crate::spec::container::{File, LogLimits, Owner, PullPolicy, Ulimit};
 use crate::spec::edge::{HeaderRules, Headers, RateLimit, Redirect, RedirectFrom, Sticky, Tls};
 use crate::spec::gitops::GitOps;
@@ -96,8 +97,8 @@ fn repository(value: &Repository) -> Requirement {
     }
 }
 
-fn keep(value: &Keep) -> Requirement {
-    let Keep { last: _, daily: _, weekly: _, monthly: _, yearly: _ } = value;
+fn keep(value: &RetentionPolicy) -> Requirement {
+    let RetentionPolicy { last: _, daily: _, weekly: _, monthly: _, yearly: _ } = value;
     Requirement::NONE
 }
 

@@ -28,8 +28,8 @@ pub struct BackupSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<String>,
     /// Nothing is ever deleted if this says nothing.
-    #[serde(default, skip_serializing_if = "Keep::is_all")]
-    pub keep: Keep,
+    #[serde(default, skip_serializing_if = "RetentionPolicy::is_all")]
+    pub keep: RetentionPolicy,
     /// Patterns as in `.gitignore`, relative to each volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
@@ -67,7 +67,7 @@ pub enum RepositoryError {
 /// on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Keep {
+pub struct RetentionPolicy {
     /// The newest ones, whatever their age.
     pub last: u32,
     pub daily: u32,
@@ -124,10 +124,10 @@ impl Service {
     }
 }
 
-impl Keep {
+impl RetentionPolicy {
     /// Whether nothing is to be deleted.
     pub fn is_all(&self) -> bool {
-        *self == Keep::default()
+        *self == RetentionPolicy::default()
     }
 }
 

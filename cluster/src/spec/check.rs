@@ -1,5 +1,5 @@
 //! Validation of services, projects and cluster settings. TOML files and JSON requests are decoded into the same
-//! values, so each rule is implemented once, on those values. An error identifies its key by a [`Place`], and the
+//! values, so each rule is implemented once, on those values. An error identifies its key by a [`KeyPath`], and the
 //! [`toml`](super::toml) reader maps that to a position in the file.
 
 mod backup;
@@ -94,15 +94,15 @@ const SECRETS_PATH: &str = "/run/secrets";
 /// A validation error in a service, a project or the cluster settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{at}: {message}")]
-pub struct Fault {
-    pub at: Place,
+pub struct ValidationError {
+    pub at: KeyPath,
     pub kind: Kind,
     pub message: String,
     pub hint: Option<String>,
     /// Whether the key at `at` is to be pointed at and not its value.
     pub is_key: bool,
     /// What it was concluded from besides `at`: if one of these is wrong itself, this may be no fault at all.
-    pub given: Vec<Place>,
+    pub given: Vec<KeyPath>,
 }
 
 /// The machine-readable category of an error.
@@ -127,132 +127,132 @@ pub enum Kind {
 
 /// The path of a key as written in a file: `deploy.strategy`, `volume[0].path`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Place(Vec<Step>);
+pub struct KeyPath(Vec<KeySegment>);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
+pub enum KeySegment {
     Key(Cow<'static, str>),
     Index(usize),
 }
 
-impl Step {
+impl KeySegment {
     pub fn as_key(&self) -> Option<&str> {
         match self {
-            Step::Key(key) => Some(key),
-            Step::Index(_) => None,
+            KeySegment::Key(key) => Some(key),
+            KeySegment::Index(_) => None,
         }
     }
 }
 
-impl Place {
+impl KeyPath {
     /// From keys with dots in between.
-    pub fn of(keys: &'static str) -> Place {
-        Place(keys.split('.').filter(|key| !key.is_empty()).map(|key| Step::Key(Cow::Borrowed(key))).collect())
+    pub fn of(keys: &'static str) -> KeyPath {
+        KeyPath(keys.split('.').filter(|key| !key.is_empty()).map(|key| KeySegment::Key(Cow::Borrowed(key))).collect())
     }
 
     #[must_use]
-    pub fn key(&self, key: impl Into<Cow<'static, str>>) -> Place {
-        self.and(Step::Key(key.into()))
+    pub fn key(&self, key: impl Into<Cow<'static, str>>) -> KeyPath {
+        self.and(KeySegment::Key(key.into()))
     }
 
     #[must_use]
-    pub fn index(&self, index: usize) -> Place {
-        self.and(Step::Index(index))
+    pub fn index(&self, index: usize) -> KeyPath {
+        self.and(KeySegment::Index(index))
     }
 
     /// `inner`, seen from where `self` is seen from.
     #[must_use]
-    pub fn within(&self, inner: &Place) -> Place {
-        Place(self.0.iter().chain(&inner.0).cloned().collect())
+    pub fn within(&self, inner: &KeyPath) -> KeyPath {
+        KeyPath(self.0.iter().chain(&inner.0).cloned().collect())
     }
 
-    pub fn steps(&self) -> &[Step] {
+    pub fn steps(&self) -> &[KeySegment] {
         &self.0
     }
 
     /// Whether one of the two contains the other. Case makes no difference: names of headers are kept in lower case,
     /// whatever was written.
-    pub fn touches(&self, other: &Place) -> bool {
+    pub fn touches(&self, other: &KeyPath) -> bool {
         self.0.iter().zip(&other.0).all(|steps| match steps {
-            (Step::Key(mine), Step::Key(theirs)) => mine.eq_ignore_ascii_case(theirs),
+            (KeySegment::Key(mine), KeySegment::Key(theirs)) => mine.eq_ignore_ascii_case(theirs),
             (mine, theirs) => mine == theirs,
         })
     }
 
-    fn and(&self, step: Step) -> Place {
+    fn and(&self, step: KeySegment) -> KeyPath {
         let mut steps = self.0.clone();
         steps.push(step);
-        Place(steps)
+        KeyPath(steps)
     }
 }
 
-impl FromIterator<Step> for Place {
-    fn from_iter<I: IntoIterator<Item = Step>>(steps: I) -> Place {
-        Place(steps.into_iter().collect())
+impl FromIterator<KeySegment> for KeyPath {
+    fn from_iter<I: IntoIterator<Item = KeySegment>>(steps: I) -> KeyPath {
+        KeyPath(steps.into_iter().collect())
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for KeyPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, step) in self.0.iter().enumerate() {
             match step {
-                Step::Key(key) if at == 0 => write!(f, "{key}")?,
-                Step::Key(key) => write!(f, ".{key}")?,
-                Step::Index(index) => write!(f, "[{index}]")?,
+                KeySegment::Key(key) if at == 0 => write!(f, "{key}")?,
+                KeySegment::Key(key) => write!(f, ".{key}")?,
+                KeySegment::Index(index) => write!(f, "[{index}]")?,
             }
         }
         Ok(())
     }
 }
 
-impl Fault {
-    pub fn new(at: Place, message: impl Into<String>) -> Fault {
-        Fault { at, kind: Kind::Value, message: message.into(), hint: None, is_key: false, given: Vec::new() }
+impl ValidationError {
+    pub fn new(at: KeyPath, message: impl Into<String>) -> ValidationError {
+        ValidationError { at, kind: Kind::Value, message: message.into(), hint: None, is_key: false, given: Vec::new() }
     }
 
-    fn conflict(at: Place, message: impl Into<String>, hint: &str) -> Fault {
-        Fault { kind: Kind::Conflict, hint: Some(hint.to_owned()), ..Fault::new(at, message) }
+    fn conflict(at: KeyPath, message: impl Into<String>, hint: &str) -> ValidationError {
+        ValidationError { kind: Kind::Conflict, hint: Some(hint.to_owned()), ..ValidationError::new(at, message) }
     }
 
-    fn given(&mut self, places: &[&'static str]) -> &mut Fault {
+    fn given(&mut self, places: &[&'static str]) -> &mut ValidationError {
         if self.kind == Kind::Value {
             self.kind = Kind::Conflict;
         }
-        self.given.extend(places.iter().map(|keys| Place::of(keys)));
+        self.given.extend(places.iter().map(|keys| KeyPath::of(keys)));
         self
     }
 
-    fn of_key(&mut self) -> &mut Fault {
+    fn of_key(&mut self) -> &mut ValidationError {
         self.is_key = true;
         self
     }
 
-    fn of_kind(&mut self, kind: Kind) -> &mut Fault {
+    fn of_kind(&mut self, kind: Kind) -> &mut ValidationError {
         self.kind = kind;
         self
     }
 
-    fn advise(&mut self, hint: impl Into<String>) -> &mut Fault {
+    fn advise(&mut self, hint: impl Into<String>) -> &mut ValidationError {
         self.hint = Some(hint.into());
         self
     }
 }
 
 #[derive(Default)]
-struct Faults(Vec<Fault>);
+struct SpecValidator(Vec<ValidationError>);
 
-impl Faults {
-    fn add(&mut self, at: &'static str, message: impl Into<String>) -> &mut Fault {
-        self.add_at(Place::of(at), message)
+impl SpecValidator {
+    fn add(&mut self, at: &'static str, message: impl Into<String>) -> &mut ValidationError {
+        self.add_at(KeyPath::of(at), message)
     }
 
-    fn add_at(&mut self, at: Place, message: impl Into<String>) -> &mut Fault {
-        self.0.push(Fault::new(at, message));
+    fn add_at(&mut self, at: KeyPath, message: impl Into<String>) -> &mut ValidationError {
+        self.0.push(ValidationError::new(at, message));
         self.0.last_mut().expect("one was pushed")
     }
 
     fn push(&mut self, at: &'static str, message: String) {
-        self.0.push(Fault::new(Place::of(at), message));
+        self.0.push(ValidationError::new(KeyPath::of(at), message));
     }
 
     /// Of more than there may be, only as many are looked at: the rest may be a million.
@@ -262,7 +262,7 @@ impl Faults {
         }
     }
 
-    fn span(&mut self, at: Place, span: Duration, min: Duration, max: Duration) {
+    fn span(&mut self, at: KeyPath, span: Duration, min: Duration, max: Duration) {
         if span < min || span > max {
             let [span, min, max] = [span, min, max].map(|span| span.as_secs_f64());
             self.add_at(at, format!("{span} seconds is out of range: {min} to {max}"));
@@ -271,7 +271,7 @@ impl Faults {
 }
 
 /// All that is wrong with one service by itself.
-pub fn service(service: &Service) -> Vec<Fault> {
+pub fn service(service: &Service) -> Vec<ValidationError> {
     // Without `..`: a field that is added is checked, here or in what is called, or someone decides that it need not be.
     let Service {
         name,
@@ -306,7 +306,7 @@ pub fn service(service: &Service) -> Vec<Fault> {
         conditions: _,
         backup,
     } = service;
-    let mut faults = Faults::default();
+    let mut faults = SpecValidator::default();
     match source {
         Source::Image(image) => {
             faults.image(image);

@@ -31,7 +31,7 @@ pub enum Section {
 
 /// How Orca supports a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum KeySupport {
     /// Orca has a key with the same name and meaning.
     Same,
     /// Orca has an equivalent with a different name or syntax.
@@ -47,7 +47,7 @@ pub enum Fate {
 #[derive(Debug, Clone, Copy)]
 pub struct Key {
     pub name: &'static str,
-    pub fate: Fate,
+    pub fate: KeySupport,
     /// The equivalent key in service.toml, if there is one.
     pub ours: &'static str,
     /// The difference in behaviour, or the reason and a workaround for an unsupported key.
@@ -65,34 +65,34 @@ impl Key {
     pub fn hint(&self) -> Option<String> {
         match (self.hint, self.fate) {
             (Some(hint), _) => Some(hint.to_owned()),
-            (None, Fate::Needless | Fate::Absent) => Some(format!("remove it: {}", self.remark)),
-            (None, Fate::Same | Fate::Renamed | Fate::Differs) => None,
+            (None, KeySupport::Needless | KeySupport::Absent) => Some(format!("remove it: {}", self.remark)),
+            (None, KeySupport::Same | KeySupport::Renamed | KeySupport::Differs) => None,
         }
     }
 }
 
 const fn same(name: &'static str) -> Key {
-    Key { name, fate: Fate::Same, ours: name, remark: "", hint: None }
+    Key { name, fate: KeySupport::Same, ours: name, remark: "", hint: None }
 }
 
 const fn same_but(name: &'static str, remark: &'static str) -> Key {
-    Key { name, fate: Fate::Same, ours: name, remark, hint: None }
+    Key { name, fate: KeySupport::Same, ours: name, remark, hint: None }
 }
 
 const fn renamed(name: &'static str, ours: &'static str, remark: &'static str) -> Key {
-    Key { name, fate: Fate::Renamed, ours, remark, hint: None }
+    Key { name, fate: KeySupport::Renamed, ours, remark, hint: None }
 }
 
 const fn differs(name: &'static str, ours: &'static str, remark: &'static str) -> Key {
-    Key { name, fate: Fate::Differs, ours, remark, hint: None }
+    Key { name, fate: KeySupport::Differs, ours, remark, hint: None }
 }
 
 const fn needless(name: &'static str, remark: &'static str) -> Key {
-    Key { name, fate: Fate::Needless, ours: "", remark, hint: None }
+    Key { name, fate: KeySupport::Needless, ours: "", remark, hint: None }
 }
 
 const fn absent(name: &'static str, remark: &'static str) -> Key {
-    Key { name, fate: Fate::Absent, ours: "", remark, hint: None }
+    Key { name, fate: KeySupport::Absent, ours: "", remark, hint: None }
 }
 
 const fn build_key(name: &'static str) -> Key {

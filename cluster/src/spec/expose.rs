@@ -57,7 +57,7 @@ impl PortLimits {
 
 /// A port as people write it: `5432/tcp`, or `5433:5432/tcp` where the replicas listen on another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WrittenPort {
+pub struct PortMapping {
     pub port: ExposedPort,
     pub to: NonZero<u16>,
 }
@@ -82,10 +82,10 @@ impl Exposure {
     }
 }
 
-impl FromStr for WrittenPort {
+impl FromStr for PortMapping {
     type Err = PortError;
 
-    fn from_str(text: &str) -> Result<WrittenPort, PortError> {
+    fn from_str(text: &str) -> Result<PortMapping, PortError> {
         let malformed = || PortError::Malformed(text.to_owned());
         let (ports, transport) = text.split_once('/').unwrap_or((text, ""));
         let (outer, inner) = ports.split_once(':').unwrap_or((ports, ports));
@@ -101,7 +101,7 @@ impl FromStr for WrittenPort {
             "" if !text.contains('/') => return Err(PortError::NoTransport(text.to_owned())),
             _ => return Err(malformed()),
         };
-        Ok(WrittenPort { port: ExposedPort { number, transport }, to })
+        Ok(PortMapping { port: ExposedPort { number, transport }, to })
     }
 }
 
@@ -113,7 +113,7 @@ impl TryFrom<String> for ExposedPort {
     type Error = PortError;
 
     fn try_from(text: String) -> Result<ExposedPort, PortError> {
-        let WrittenPort { port, to } = text.parse()?;
+        let PortMapping { port, to } = text.parse()?;
         if port.number == to { Ok(port) } else { Err(PortError::Malformed(text)) }
     }
 }
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn a_port_is_read_as_it_is_written() {
-        let read = |text: &str| text.parse::<WrittenPort>().map(|WrittenPort { port, to }| format!("{port} {to}"));
+        let read = |text: &str| text.parse::<PortMapping>().map(|PortMapping { port, to }| format!("{port} {to}"));
         assert_eq!(read("5432/tcp").unwrap(), "5432/tcp 5432");
         assert_eq!(read("5433:5432/tcp").unwrap(), "5433/tcp 5432");
         assert_eq!(read("53/udp").unwrap(), "53/udp 53");

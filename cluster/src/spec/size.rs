@@ -21,14 +21,14 @@ const EACH: usize = 1 + 8;
 /// An argument or environment that exceeds the kernel's size limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TooLong {
-    pub what: What,
+    pub what: OversizedPart,
     pub bytes: usize,
     pub max: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum What {
+pub enum OversizedPart {
     Variable(String),
     /// By its position in `command`.
     Argument(usize),
@@ -44,18 +44,18 @@ impl fmt::Display for TooLong {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let TooLong { what, bytes, max } = self;
         match what {
-            What::Variable(name) => write!(
+            OversizedPart::Variable(name) => write!(
                 f,
                 "the variable `{name}` has {bytes} bytes, including its name and substituted \
                      secrets; Linux accepts at most {max} for one variable"
             ),
-            What::Argument(index) => write!(
+            OversizedPart::Argument(index) => write!(
                 f,
                 "argument {} of `command` has {bytes} bytes, including substituted secrets; Linux \
                      accepts at most {max} for one argument",
                 index + 1
             ),
-            What::All => write!(
+            OversizedPart::All => write!(
                 f,
                 "all variables and arguments together have {bytes} bytes, including substituted \
                      secrets; the limit for a process is {max}"
@@ -82,17 +82,17 @@ fn too_long_for_process(
     let is_file = |template: &Template| secrets_as == SecretsAs::Files && template.secrets().next().is_some();
     let variables = env.iter().filter(|(_, template)| !is_file(template)).map(|(name, template)| {
         let bytes = name.len() + "=".len() + template.length(&of_secret);
-        (What::Variable(name.clone()), bytes)
+        (OversizedPart::Variable(name.clone()), bytes)
     });
     let arguments = command.iter().enumerate().map(|(index, text)| {
         let bytes = Template::of_stored_argument(text).length(&of_secret);
-        (What::Argument(index), bytes)
+        (OversizedPart::Argument(index), bytes)
     });
     too_long_of(variables.chain(arguments))
 }
 
 /// The first of these that is too long, by its bytes without its NUL.
-pub fn too_long_of(strings: impl Iterator<Item = (What, usize)>) -> Option<TooLong> {
+pub fn too_long_of(strings: impl Iterator<Item = (OversizedPart, usize)>) -> Option<TooLong> {
     let mut all = 0;
     for (what, bytes) in strings {
         if bytes + 1 > STRING_BYTES_MAX {
@@ -100,7 +100,7 @@ pub fn too_long_of(strings: impl Iterator<Item = (What, usize)>) -> Option<TooLo
         }
         all += bytes + EACH;
     }
-    (all > ALL_BYTES_MAX).then_some(TooLong { what: What::All, bytes: all, max: ALL_BYTES_MAX })
+    (all > ALL_BYTES_MAX).then_some(TooLong { what: OversizedPart::All, bytes: all, max: ALL_BYTES_MAX })
 }
 
 #[cfg(test)]
@@ -114,7 +114,7 @@ mod tests {
         // With `BIG=` and the NUL: exactly 128 KiB, and one more.
         let fits = STRING_BYTES_MAX - 5;
         assert_eq!(find(&env("x".repeat(fits)), SecretsAs::Env), None);
-        let too_long = TooLong { what: What::Variable("BIG".to_owned()), bytes: 131_072, max: 131_071 };
+        let too_long = TooLong { what: OversizedPart::Variable("BIG".to_owned()), bytes: 131_072, max: 131_071 };
         assert_eq!(find(&env("x".repeat(fits + 1)), SecretsAs::Env), Some(too_long.clone()));
         let with_secret = |rest: usize| env(format!("${{secrets.A}}{}", "x".repeat(rest)));
         assert_eq!(find(&with_secret(fits - 1_000), SecretsAs::Env), None);
@@ -129,10 +129,10 @@ mod tests {
         let find = |arguments: &[String]| too_long_for_process(&BTreeMap::new(), arguments, SecretsAs::Env, |_| 70_000);
         let long = |bytes: usize| "x".repeat(bytes);
         assert_eq!(find(&[long(131_071)]), None);
-        let argument = |index, bytes| Some(TooLong { what: What::Argument(index), bytes, max: 131_071 });
+        let argument = |index, bytes| Some(TooLong { what: OversizedPart::Argument(index), bytes, max: 131_071 });
         assert_eq!(find(&["a".to_owned(), long(131_072)]), argument(1, 131_072));
         assert_eq!(find(&["${secrets.A}${secrets.A}".to_owned()]), argument(0, 140_000));
         let all = find(&vec![long(131_000); 9]).unwrap();
-        assert_eq!((all.what, all.bytes), (What::All, 9 * 131_009));
+        assert_eq!((all.what, all.bytes), (OversizedPart::All, 9 * 131_009));
     }
 }

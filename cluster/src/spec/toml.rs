@@ -32,12 +32,16 @@ pub use problem::{Kind, Problem, render};
 pub use table::PROBLEMS_MAX;
 pub use variables::{FILE as VARIABLES_FILE, used as used_variables};
 
-use super::check::{self, Fault, Place, Step};
+use super::check;
+use super::check::ValidationError;
+use super::check::KeyPath;
+use super::check::KeySegment;
 use super::env_file;
 pub use super::suggest::suggestion;
 use super::{ExposedPort, Exposure, Project, Route, Service, Settings};
 use crate::id::{Label, ServiceName};
-use service::{Draft, Name};
+use service::ServiceDraft;
+use service::Name;
 use table::{Part, Report, Table};
 
 /// Most bytes of one file; checked before anything looks at it.
@@ -55,11 +59,11 @@ pub struct SourceFile {
 
 /// Gives the text of a file by its path, which is relative to the directory of the service file that names it. An error
 /// says why there is none.
-pub type Beside<'a> = &'a dyn Fn(&SourceFile, &str) -> Result<String, NotRead>;
+pub type FileReader<'a> = &'a dyn Fn(&SourceFile, &str) -> Result<String, FileReadError>;
 
 /// The reason why a referenced file could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotRead {
+pub enum FileReadError {
     #[error("there is no such file")]
     Absent,
     /// The service file came alone.
@@ -70,8 +74,8 @@ pub enum NotRead {
 }
 
 /// For a service file that comes alone.
-fn alone(_: &SourceFile, _: &str) -> Result<String, NotRead> {
-    Err(NotRead::Alone)
+fn alone(_: &SourceFile, _: &str) -> Result<String, FileReadError> {
+    Err(FileReadError::Alone)
 }
 
 /// Reads one `service.toml` that refers to no other files. The project is called `default_name` if the file does not say.
@@ -81,7 +85,7 @@ pub fn project(file: &SourceFile, default_name: &Label) -> Result<Project, Vec<P
 }
 
 /// Reads several of them, each with its default name, and checks that they can be in one cluster together.
-pub fn projects(files: &[(SourceFile, Label)], beside: Beside<'_>) -> Result<Vec<Project>, Vec<Problem>> {
+pub fn projects(files: &[(SourceFile, Label)], beside: FileReader<'_>) -> Result<Vec<Project>, Vec<Problem>> {
     let mut projects = Vec::new();
     let mut problems = Vec::new();
     let mut names: BTreeMap<Label, &SourceFile> = BTreeMap::new();
@@ -132,7 +136,7 @@ pub fn settings(file: &SourceFile) -> Result<Settings, Vec<Problem>> {
     let (settings, problems) = parse(file, &alone, |root| {
         let settings = settings::read(root);
         for fault in check::settings(&settings) {
-            root.report.fault(&Place::default(), &fault);
+            root.report.fault(&KeyPath::default(), &fault);
         }
         settings
     });
@@ -143,11 +147,11 @@ pub fn settings(file: &SourceFile) -> Result<Settings, Vec<Problem>> {
 }
 
 /// What a cluster has against services of a file that is right by itself, in the order of the file.
-pub fn misfits(file: &SourceFile, faults: &[(Label, Fault)]) -> Vec<Problem> {
+pub fn locate_conflicts(file: &SourceFile, faults: &[(Label, ValidationError)]) -> Vec<Problem> {
     let (problems, _) = parse(file, &alone, |root| {
         let drafts = drafts(root);
         let report = root.report;
-        let problem = |(name, fault): &(Label, Fault)| {
+        let problem = |(name, fault): &(Label, ValidationError)| {
             let draft = drafts.iter().find(|draft| draft.service.name == *name)?;
             let mut fault = fault.clone();
             draft.find_written(&mut fault);
@@ -163,7 +167,7 @@ pub fn misfits(file: &SourceFile, faults: &[(Label, Fault)]) -> Vec<Problem> {
 }
 
 /// A project and where the parts of it are that other files may conflict with.
-struct Written {
+struct ParsedProject {
     project: Project,
     name_span: Range<usize>,
     claims: Vec<(Claim, Label, Range<usize>)>,
@@ -176,13 +180,13 @@ enum Claim {
     Port(ExposedPort),
 }
 
-fn read_project(file: &SourceFile, default_name: &Label, beside: Beside<'_>) -> (Written, Vec<Problem>) {
+fn read_project(file: &SourceFile, default_name: &Label, beside: FileReader<'_>) -> (ParsedProject, Vec<Problem>) {
     let (written, problems) = parse(file, beside, |root| {
         let name = root.get("project").and_then(|item| item.parse(Label::new, None));
         let is_single_table = root.get("service").is_some_and(|item| item.value.is_table());
         if is_single_table {
             let hint = "write `[[service]]`: a file can define several services";
-            root.report.add(&Place::of("service"), Part::Value, Kind::Type, "expected an array of tables", Some(hint));
+            root.report.add(&KeyPath::of("service"), Part::Value, Kind::Type, "expected an array of tables", Some(hint));
         }
         let drafts = drafts(root);
         if drafts.is_empty() {
@@ -192,23 +196,23 @@ fn read_project(file: &SourceFile, default_name: &Label, beside: Beside<'_>) -> 
         root.report.stray_secrets(service::is_filled_in);
         check_together(root.report, &drafts);
 
-        let span = |place: &Place| root.report.locate(place, Part::Value);
+        let span = |place: &KeyPath| root.report.locate(place, Part::Value);
         let claims = drafts.iter().flat_map(|draft| {
             let name = &draft.service.name;
             let routes = draft.claims.iter().map(|(route, place)| (Claim::Route(route.clone()), place));
             let ports = draft.exposed.iter().map(|(port, place)| (Claim::Port(*port), place));
             routes.chain(ports).map(move |(claim, place)| (claim, name.clone(), span(place)))
         });
-        Written {
+        ParsedProject {
             claims: claims.collect(),
-            name_span: span(&Place::of("project")),
+            name_span: span(&KeyPath::of("project")),
             project: Project {
                 name: name.unwrap_or_else(|| default_name.clone()),
-                services: drafts.into_iter().map(|Draft { service, .. }| (service.name.clone(), service)).collect(),
+                services: drafts.into_iter().map(|ServiceDraft { service, .. }| (service.name.clone(), service)).collect(),
             },
         }
     });
-    let nothing = || Written {
+    let nothing = || ParsedProject {
         project: Project { name: default_name.clone(), services: BTreeMap::new() },
         name_span: 0..0,
         claims: Vec::new(),
@@ -217,20 +221,20 @@ fn read_project(file: &SourceFile, default_name: &Label, beside: Beside<'_>) -> 
 }
 
 /// Its services, and then its jobs.
-fn drafts(root: &mut Table<'_>) -> Vec<Draft> {
+fn drafts(root: &mut Table<'_>) -> Vec<ServiceDraft> {
     let mut drafts = root.tables("service", service::read_with_timezone);
     drafts.extend(root.tables("job", job::read));
     drafts
 }
 
 /// The rules between services, for those that have a name to be spoken of.
-fn check_together(report: &Report<'_>, drafts: &[Draft]) {
-    let named: Vec<&Draft> = drafts.iter().filter(|draft| draft.name == Name::Right).collect();
+fn check_together(report: &Report<'_>, drafts: &[ServiceDraft]) {
+    let named: Vec<&ServiceDraft> = drafts.iter().filter(|draft| draft.name == Name::Right).collect();
     let services: Vec<&Service> = named.iter().map(|draft| &draft.service).collect();
     for (at, mut fault) in check::together(&services) {
         match fault.at.steps() {
             // It may be the one that lacks its name.
-            [Step::Key(key), Step::Key(_)]
+            [KeySegment::Key(key), KeySegment::Key(_)]
                 if key == "depends_on"
                     && fault.kind == Kind::Value
                     && drafts.iter().any(|draft| draft.name == Name::Absent) =>
@@ -248,7 +252,7 @@ fn check_together(report: &Report<'_>, drafts: &[Draft]) {
 /// that is wrong with it.
 fn parse<T>(
     file: &SourceFile,
-    beside: Beside<'_>,
+    beside: FileReader<'_>,
     read: impl FnOnce(&mut Table<'_>) -> T,
 ) -> (Option<T>, Vec<Problem>) {
     let nothing = DeValue::Boolean(false);
@@ -270,7 +274,7 @@ fn parse<T>(
     let mut root = DeValue::Table(tree.into_inner());
     // One that is there for something else is nobody's business here.
     let has_variables = file.text.replace("${secrets.", "").contains("${");
-    let variables = if has_variables { beside(file, variables::FILE) } else { Err(NotRead::Absent) };
+    let variables = if has_variables { beside(file, variables::FILE) } else { Err(FileReadError::Absent) };
     let known = variables.as_deref().map(env_file::assignments);
     let secrets = match &known {
         Ok(Ok(known)) => variables::fill_in(&mut root, 0..0, &known.iter().cloned().collect(), false),
@@ -279,9 +283,9 @@ fn parse<T>(
     let mut report = Report::new(file, &root);
     report.beside = beside;
     let broken = match &known {
-        Ok(Ok(_)) | Err(NotRead::Absent | NotRead::Alone) => None,
+        Ok(Ok(_)) | Err(FileReadError::Absent | FileReadError::Alone) => None,
         Ok(Err(line)) => Some(format!("line {line} of `{}` is not NAME=value", variables::FILE)),
-        Err(NotRead::Failed(error)) => Some(format!("`{}` cannot be read: {error}", variables::FILE)),
+        Err(FileReadError::Failed(error)) => Some(format!("`{}` cannot be read: {error}", variables::FILE)),
     };
     if let Some(message) = broken {
         report.add_at(0..0, Kind::Syntax, &message, None);

@@ -9,7 +9,13 @@ use expect_test::{Expect, expect};
 
 use super::{Diagnosis, failure, no_room, why};
 use crate::event::Actor;
-use crate::id::{Generation, GoalNumber, Label, NodeId, ReplicaId, Revision, ServiceName};
+use crate::id::Generation;
+use crate::id::DesiredStateVersion;
+use crate::id::Label;
+use crate::id::NodeId;
+use crate::id::ReplicaId;
+use crate::id::Revision;
+use crate::id::ServiceName;
 use crate::inventory::{Inventory, SUSPECT_AFTER};
 use crate::port_traffic::{DropReason, PortTraffic};
 use crate::replica::{Cause, Ending, Engine, Exit, Observed, Phase, Pulling, Purpose, ReplicaReport, Saw, Trouble};
@@ -37,7 +43,7 @@ pub(super) struct World {
     recent: BTreeMap<ServiceName, Window>,
     waiting: Vec<Waiting>,
     /// The goal last sent to the node.
-    sent: GoalNumber,
+    sent: DesiredStateVersion,
     /// What the clock shows at [`NOW`].
     pub(super) wall: Timestamp,
 }
@@ -53,7 +59,7 @@ impl World {
             observed: Observed::default(),
             recent: BTreeMap::new(),
             waiting: vec![],
-            sent: GoalNumber::default(),
+            sent: DesiredStateVersion::default(),
             wall: NOW,
         };
         let node = Node {
@@ -274,7 +280,7 @@ fn the_host_that_was_sent_is_named_where_it_may_be_why_a_probe_is_refused() {
 #[test]
 fn a_variable_that_is_too_long_is_named_with_its_size() {
     let too_long = crate::spec::size::TooLong {
-        what: crate::spec::size::What::Variable("BIG".to_owned()),
+        what: crate::spec::size::OversizedPart::Variable("BIG".to_owned()),
         bytes: 140_004,
         max: 131_071,
     };
@@ -1503,7 +1509,7 @@ fn a_proxy_that_does_not_take_over_new_tables_is_named() {
     world.placement().state = PlacementState::Serve;
     world.waiting = vec![Waiting::ForProxies];
     world.says(&expect!["nothing"]);
-    world.sent = GoalNumber { term: 1, count: 2 };
+    world.sent = DesiredStateVersion { term: 1, count: 2 };
     world.says(&expect![[r#"
         goal-not-taken: waiting for the proxies to apply new routes: n1 has not applied an instruction sent 9 s ago
           fix: read the log of `orca server` on n1

@@ -2358,7 +2358,7 @@ fn two_files_that_claim_one_address() {
     let api = format!("{WEB}domains = [\"a.example.com\", \"example.com\"]\n");
     let blog = format!("{WEB}\n");
     let files = [of("shop.toml", &web), of("api.toml", &api), of("blog.toml", &blog)];
-    let problems = toml::projects(&files, &|_, _| Err(toml::NotRead::Absent)).expect_err("they collide");
+    let problems = toml::projects(&files, &|_, _| Err(toml::FileReadError::Absent)).expect_err("they collide");
     let shown: Vec<String> = problems
         .iter()
         .filter_map(|problem| files.iter().find(|(file, _)| file.name == problem.file).map(|(file, _)| (problem, file)))

@@ -14,7 +14,7 @@ fn look_at(text: &str) {
     let found = [
         toml::project(&file, &label("p")).err(),
         toml::settings(&file).err(),
-        toml::projects(&[(file.clone(), label("p")), (file.clone(), label("q"))], &|_, _| Err(toml::NotRead::Absent))
+        toml::projects(&[(file.clone(), label("p")), (file.clone(), label("q"))], &|_, _| Err(toml::FileReadError::Absent))
             .err(),
     ];
     for problem in found.into_iter().flatten().flatten() {

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use expect_test::expect_file;
-use orca_compose::keys::{Fate, Section, document};
+use orca_compose::keys::KeySupport;
+use orca_compose::keys::Section;
+use orca_compose::keys::document;
 use orca_compose::{Imported, Weight};
 
 use crate::support::{Texts, notes, read};
@@ -245,10 +247,10 @@ fn the_importer_does_with_each_key_what_the_documentation_says() {
                 // The image is built outside, with all of these keys: one note for all.
                 _ if section == Section::Build => with.notes.iter().any(|note| note.key == "services.web.build"),
                 // It takes the place of another key.
-                Fate::Absent if section == Section::Config => is_named(&[Weight::ToDo]),
-                Fate::Same | Fate::Renamed | Fate::Differs => is_carried || !new.is_empty(),
-                Fate::Needless => !is_carried && is_named(&[Weight::NotNeeded]),
-                Fate::Absent => !is_carried && is_named(&[Weight::ToDo, Weight::Changed]),
+                KeySupport::Absent if section == Section::Config => is_named(&[Weight::ToDo]),
+                KeySupport::Same | KeySupport::Renamed | KeySupport::Differs => is_carried || !new.is_empty(),
+                KeySupport::Needless => !is_carried && is_named(&[Weight::NotNeeded]),
+                KeySupport::Absent => !is_carried && is_named(&[Weight::ToDo, Weight::Changed]),
             };
             if !is_right {
                 wrong.push(format!("{section:?} {}: {:?}, but {is_carried} {}", key.name, key.fate, notes(&with)));

@@ -20,7 +20,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Why there is no answer, or none that helps.
 #[derive(Debug, thiserror::Error)]
-pub enum Fault {
+pub enum AcmeError {
     #[error(transparent)]
     Unanswered(#[from] outbound::Fault),
     #[error("{host} responded with {status}{}", .problem.as_ref().map_or_else(String::new, |problem| format!(": {}", said(problem))))]
@@ -45,10 +45,10 @@ impl Client {
         Client(outbound::Client::new(root))
     }
 
-    async fn answer(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, Fault> {
+    async fn answer(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, AcmeError> {
         let uri = request.uri();
         let Some(host) = uri.host().filter(|_| uri.scheme_str() == Some("https")).map(str::to_owned) else {
-            return Err(Fault::Address(uri.clone()));
+            return Err(AcmeError::Address(uri.clone()));
         };
         let (parts, body) = request.into_parts();
         let body = match body.collect().await {
@@ -65,11 +65,11 @@ impl Client {
     }
 }
 
-fn refused(host: &str, response: &Response<Bytes>) -> Fault {
+fn refused(host: &str, response: &Response<Bytes>) -> AcmeError {
     let retry_after = response.headers().get(RETRY_AFTER).and_then(|after| after.to_str().ok());
     let retry_at = retry_after.and_then(|after| retry_at(after.trim(), SystemTime::now()));
     let problem = serde_json::from_slice(response.body()).ok();
-    Fault::Refused { host: host.to_owned(), status: response.status(), problem, retry_at }
+    AcmeError::Refused { host: host.to_owned(), status: response.status(), problem, retry_at }
 }
 
 /// The moment that a `Retry-After` means: seconds, or a date.

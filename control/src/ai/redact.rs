@@ -7,7 +7,9 @@ use orca_cluster::spec::template::url_encoded;
 use orca_cluster::state::State;
 use zeroize::Zeroizing;
 
-use crate::vault::{Place, Vault, VaultError};
+use crate::vault::SealContext;
+use crate::vault::Vault;
+use crate::vault::VaultError;
 
 /// A shorter value is replaced only where it is a word of its own: else `a` would be taken out of every text.
 const ANYWHERE_MIN: usize = 4;
@@ -30,7 +32,7 @@ impl Redactor {
         for (name, record) in &state.secrets {
             let key = state.data_keys.get(&record.value.key);
             let key = key.ok_or_else(|| VaultError::NoKey { key: record.value.key.clone(), name: name.clone() })?;
-            let opened = vault.open_value(&key.key, &Place::secret(name, record.version), &record.value)?;
+            let opened = vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value)?;
             redactor.hide(name.name(), opened.expose());
         }
         Ok(redactor)

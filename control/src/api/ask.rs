@@ -17,7 +17,11 @@ use orca_wire::message::client::{
 };
 use tokio::time::timeout;
 
-use super::{Answer, Core, doctor, invalid, logs};
+use super::ApiResult;
+use super::Core;
+use super::doctor;
+use super::invalid;
+use super::logs;
 use crate::ai::{Message, Model, ModelError};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
@@ -35,7 +39,7 @@ const TRIES_MAX: u32 = 3;
 /// For all of them together.
 const GENERATED_WITHIN: Duration = Duration::from_secs(80);
 
-pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> Answer {
+pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> ApiResult {
     core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
     let Ask { question, before, without_model } = ask;
     check_length(&question)?;
@@ -120,7 +124,7 @@ async fn write(model: &Model, answer: &Found, question: &str, turns: &[(String, 
     Ok(Prose { model: model.name().to_owned(), claims: cite::claims(&text, answer.evidence.len()) })
 }
 
-pub async fn generate(core: &Core, caller: &Caller, generate: Generate) -> Answer {
+pub async fn generate(core: &Core, caller: &Caller, generate: Generate) -> ApiResult {
     let Generate { wanted, project, without_model } = generate;
     core.authorise(caller, Verb::Plan, Object::Project(&project))?;
     check_length(&wanted)?;
@@ -139,7 +143,7 @@ pub async fn generate(core: &Core, caller: &Caller, generate: Generate) -> Answe
 }
 
 /// What templates give.
-fn generated(draft: Draft, model_failed: Option<String>) -> Answer {
+fn generated(draft: Draft, model_failed: Option<String>) -> ApiResult {
     let Draft { file, notes } = draft;
     let Some(file) = file else {
         let hint =

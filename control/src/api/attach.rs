@@ -4,9 +4,10 @@
 use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_wire::Stream;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::Errand;
+use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::{Refused, Response, Resume};
-use orca_wire::stream::{PassError, StreamError};
+use orca_wire::stream::RelayError;
+use orca_wire::stream::StreamError;
 
 use super::{Core, failed, no_service, not_found};
 use crate::auth::{Caller, Object, Verb};
@@ -21,7 +22,7 @@ pub async fn attach(
 ) -> Result<(), StreamError> {
     let opened = async {
         let (replica, node) = container(core, caller, service, attempt, resume).await?;
-        let errand = Errand::Attach { replica, resume_at: resume.map(|resume| resume.offset) };
+        let errand = AgentRpc::Attach { replica, resume_at: resume.map(|resume| resume.offset) };
         core.call_agent(node, &errand).await.map_err(|error| failed(chain(&error)))
     };
     let mut agent = match opened.await {
@@ -33,7 +34,7 @@ pub async fn attach(
     let mut has_sent = false;
     tokio::select! {
         passed = Stream::pass_on(&mut agent.receiver, &mut client.sender, &mut has_sent) => {
-            passed.map_err(|(PassError::From(error) | PassError::To(error))| error)
+            passed.map_err(|(RelayError::From(error) | RelayError::To(error))| error)
         }
         () = gone => Ok(()),
     }

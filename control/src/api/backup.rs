@@ -17,20 +17,26 @@ use orca_wire::message::volume::RestoreTarget;
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::{Answer, Core, Items, STREAM_QUEUE, conflict, invalid};
+use super::ApiResult;
+use super::Core;
+use super::Items;
+use super::STREAM_QUEUE;
+use super::conflict;
+use super::invalid;
 use crate::auth::{Caller, Object, Verb};
 pub use keeper::state::{fetch as state, unseal_key};
-use keeper::{Listed, Tell};
+use keeper::RepositoryListing;
+use keeper::ProgressSender;
 
 /// A password that somebody could guess is none.
 const KEY_LENGTH_MIN: usize = 8;
 
-pub async fn list(core: &Core, caller: &Caller) -> Answer {
+pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, Object::from(caller.project.as_ref()))?;
-    let Listed { snapshots, states, unread } = match keeper::list(core).await {
+    let RepositoryListing { snapshots, states, unread } = match keeper::list(core).await {
         Ok(listed) => listed,
         // What the state knows is worth seeing all the same.
-        Err(refused) => Listed { unread: vec![refused.message], ..Listed::default() },
+        Err(refused) => RepositoryListing { unread: vec![refused.message], ..RepositoryListing::default() },
     };
     let state = core.read().await?;
     let snapshots = snapshots.into_iter().filter(|one| caller.project.is_none() || state.is_own_backup(one)).collect();
@@ -116,14 +122,14 @@ async fn check_newest(core: &Core, service: &ServiceName) -> Result<(), Refused>
 }
 
 /// After the last step: why there is no more, if that is no good end. They may have gone.
-async fn end(tell: &Tell, done: Result<(), Refused>) {
+async fn end(tell: &ProgressSender, done: Result<(), Refused>) {
     if let Err(refused) = done {
         let _ = tell.send(Err(refused)).await;
     }
 }
 
 /// What opens the repository without this cluster.
-pub async fn key(core: &Core, caller: &Caller, set: Option<Opaque>) -> Answer {
+pub async fn key(core: &Core, caller: &Caller, set: Option<Opaque>) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     let text = |bytes: Opaque| String::from_utf8(bytes.0).map(Zeroizing::new);
     let set = set.map(text).transpose().map_err(|_| invalid("the key is not UTF-8".to_owned(), None))?;

@@ -15,16 +15,20 @@ use orca_wire::message::client::{Refused, Response};
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use super::{Answer, Core, conflict, invalid, not_found};
+use super::ApiResult;
+use super::Core;
+use super::conflict;
+use super::invalid;
+use super::not_found;
 use crate::auth::{Caller, Object, Verb};
 use crate::certificate::{Chain, ChainError};
 use crate::clock::now;
-use crate::vault::Place;
+use crate::vault::SealContext;
 
 /// Secrets that are about to be set.
-pub type New<'a> = BTreeMap<&'a SecretName, &'a str>;
+pub type PendingSecrets<'a> = BTreeMap<&'a SecretName, &'a str>;
 
-pub async fn list(core: &Core, caller: &Caller) -> Answer {
+pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let mut certificates = visible(&state, caller);
@@ -34,7 +38,7 @@ pub async fn list(core: &Core, caller: &Caller) -> Answer {
         });
         let Some(name) = name else { continue };
         let service = state.services[name].spec();
-        if let Some((Ok(chain), _)) = own(core, &state, &name.project, service, &New::new()) {
+        if let Some((Ok(chain), _)) = own(core, &state, &name.project, service, &PendingSecrets::new()) {
             (certificate.issuer, certificate.not_after) = (Some(chain.issuer), Some(chain.not_after));
         }
     }
@@ -53,7 +57,7 @@ fn visible(state: &State, caller: &Caller) -> Vec<CertificateStatus> {
 }
 
 /// Orders this host's certificate now, or those of all hosts whose last order failed.
-pub async fn retry(core: &Core, caller: &Caller, host: Option<String>) -> Answer {
+pub async fn retry(core: &Core, caller: &Caller, host: Option<String>) -> ApiResult {
     core.authorise(caller, Verb::Operate, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let visible = visible(&state, caller);
@@ -116,14 +120,14 @@ pub fn check_services(
             before.edge.tls == service.edge.tls && before.routes == service.routes
         });
         if !is_known {
-            check(core, state, &name, service, &New::new())?;
+            check(core, state, &name, service, &PendingSecrets::new())?;
         }
     }
     Ok(())
 }
 
 /// The same of services that are there, with secrets that are about to be set.
-pub fn check_secrets(core: &Core, state: &State, new: &New<'_>) -> Result<(), Refused> {
+pub fn check_secrets(core: &Core, state: &State, new: &PendingSecrets<'_>) -> Result<(), Refused> {
     let using = state.services.iter().filter(|(name, deployed)| {
         let Tls::Own { certificate, key } = &deployed.spec().edge.tls else { return false };
         let mut used = certificate.secrets().chain(key.secrets());
@@ -135,7 +139,7 @@ pub fn check_secrets(core: &Core, state: &State, new: &New<'_>) -> Result<(), Re
     Ok(())
 }
 
-fn check(core: &Core, state: &State, name: &ServiceName, service: &Service, new: &New<'_>) -> Result<(), Refused> {
+fn check(core: &Core, state: &State, name: &ServiceName, service: &Service, new: &PendingSecrets<'_>) -> Result<(), Refused> {
     let Some((chain, key)) = own(core, state, &name.project, service, new) else { return Ok(()) };
     let checked = chain.and_then(|chain| {
         chain.check_key(key.as_bytes())?;
@@ -171,7 +175,7 @@ fn own(
     state: &State,
     project: &Label,
     service: &Service,
-    new: &New<'_>,
+    new: &PendingSecrets<'_>,
 ) -> Option<(Result<Chain, ChainError>, Zeroizing<String>)> {
     let Tls::Own { certificate, key } = &service.edge.tls else { return None };
     let value = |secret: &str| value(core, state, project, secret, new);
@@ -180,7 +184,7 @@ fn own(
 }
 
 /// The secret that this name means in a project, and whether it is about to be set.
-fn meaning<'a>(state: &State, project: &Label, secret: &str, new: &New<'a>) -> (Option<SecretName>, bool) {
+fn meaning<'a>(state: &State, project: &Label, secret: &str, new: &PendingSecrets<'a>) -> (Option<SecretName>, bool) {
     let scopes = [Some(project.clone()), None];
     let names = scopes.into_iter().filter_map(|scope| SecretName::new(scope, secret).ok());
     let meant = names.into_iter().find(|name| new.contains_key(name) || state.secrets.contains_key(name));
@@ -188,14 +192,14 @@ fn meaning<'a>(state: &State, project: &Label, secret: &str, new: &New<'a>) -> (
     (meant, is_new)
 }
 
-fn value(core: &Core, state: &State, project: &Label, secret: &str, new: &New<'_>) -> Option<String> {
+fn value(core: &Core, state: &State, project: &Label, secret: &str, new: &PendingSecrets<'_>) -> Option<String> {
     let name = meaning(state, project, secret, new).0?;
     if let Some(value) = new.get(&name) {
         return Some((*value).to_owned());
     }
     let record = state.secrets.get(&name)?;
     let key = state.data_keys.get(&record.value.key)?;
-    match core.vault.open_value(&key.key, &Place::secret(&name, record.version), &record.value) {
+    match core.vault.open_value(&key.key, &SealContext::secret(&name, record.version), &record.value) {
         Ok(opened) => std::str::from_utf8(opened.expose()).ok().map(str::to_owned),
         Err(error) => {
             warn!(secret = %name, error = chain(&error), "cannot decrypt a secret");

@@ -15,11 +15,21 @@ use orca_cluster::spec::image::LocalImage;
 use orca_cluster::spec::{Host, Route, Service, Settings, Source, change, check};
 use orca_cluster::state::{Deployed, State};
 use orca_wire::cause::chain;
-use orca_wire::message::agent::{Errand, Images};
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::agent::Images;
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tracing::warn;
 
-use super::{Answer, Core, blob, certificate, failed, invalid, not_found, refused, secret, version};
+use super::ApiResult;
+use super::Core;
+use super::blob;
+use super::certificate;
+use super::failed;
+use super::invalid;
+use super::not_found;
+use super::refused;
+use super::secret;
+use super::version;
 use crate::auth::{Caller, Object, Verb};
 use crate::blob::{Upload, referenced_modules};
 use crate::clock::steady;
@@ -33,7 +43,7 @@ const IMAGES_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Times that a deploy which is bound to the state it was allowed in looks at a newer one.
 pub(super) const LOOKS_MAX: u32 = 20;
 
-pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
+pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     core.authorise(caller, Verb::Plan, Object::Project(&deploy.project.name))?;
     let is_picked = !deploy.only.is_empty();
     version::require(core, deploy.requirement()).await?;
@@ -68,7 +78,7 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
     Ok(Response::Planned { generation: state.generation, outcome: told(outcome, is_picked) })
 }
 
-pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> Answer {
+pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     core.authorise(caller, Verb::Deploy, Object::Project(&deploy.project.name))?;
     let is_picked = !deploy.only.is_empty();
     let mut put = put(deploy)?;
@@ -208,7 +218,7 @@ pub(super) async fn look_at_images(core: &Core, state: &State, put: &mut PutServ
 }
 
 async fn images_on(core: &Core, node: NodeId, names: BTreeSet<String>) -> Result<BTreeMap<String, LocalImage>, String> {
-    let mut stream = core.call_agent(node, &Errand::Images(names)).await.map_err(|error| chain(&error))?;
+    let mut stream = core.call_agent(node, &AgentRpc::Images(names)).await.map_err(|error| chain(&error))?;
     match stream.next::<Images>().await {
         Ok(Some(Images::Here(images))) => Ok(images),
         Ok(Some(Images::Failed { failed })) => Err(failed),
@@ -332,7 +342,7 @@ fn check_modules(core: &Core, services: &BTreeMap<Label, Service>) -> Result<(),
     Err(invalid(message, Some("upload them first, as `orca deploy` does")))
 }
 
-pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> Answer {
+pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> ApiResult {
     core.authorise(caller, Verb::UploadModule, Object::Cluster)?;
     if digests.len() > DIGESTS_MAX {
         return Err(invalid(
@@ -357,7 +367,7 @@ pub async fn receive_module(core: &Core, caller: &Caller, digest: &str, size: u6
 }
 
 /// Keeps a module that has been taken in, and lets go of those that nothing refers to.
-pub async fn keep_module(core: &Core, upload: Upload) -> Answer {
+pub async fn keep_module(core: &Core, upload: Upload) -> ApiResult {
     upload.finish().await.map_err(blob)?;
     let state = core.raft.state();
     let (blobs, swept) = (core.blobs.clone(), state.clone());

@@ -7,14 +7,15 @@ use orca_cluster::id::NodeId;
 use orca_cluster::resource::Memory;
 use orca_wire::message::client::Response;
 
-use super::{Answer, Core};
+use super::ApiResult;
+use super::Core;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
-use crate::raft::Leads;
+use crate::raft::LeaderLocation;
 use crate::store;
 use crate::vault::Origin;
 
-pub async fn doctor(core: &Core, caller: &Caller) -> Answer {
+pub async fn doctor(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::Diagnose, Object::Cluster)?;
     let mut findings = vec![raft(core), store(core)];
     findings.extend(disk(core));
@@ -23,7 +24,7 @@ pub async fn doctor(core: &Core, caller: &Caller) -> Answer {
     findings.extend(doctor::global_credentials(&core.raft.state()));
     findings.extend(doctor::backups(&core.raft.state()));
     // Only the leader hears from all of them.
-    if let Ok(Leads::Here) = core.leader().await {
+    if let Ok(LeaderLocation::Here) = core.leader().await {
         let overview = core.overview().await?;
         findings.extend(doctor::nodes(&overview.state, &overview.inventory, steady()));
     }

@@ -10,7 +10,10 @@ use orca_cluster::replica::Phase;
 use orca_cluster::state::PlacementState;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::{Errand, ExecErrand, ExecInput, ExecOutput};
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::agent::ExecRpc;
+use orca_wire::message::agent::ExecInput;
+use orca_wire::message::agent::ExecOutput;
 use orca_wire::message::client::{Connect, Exec, Reason, Refused, Response};
 use orca_wire::stream::StreamError;
 
@@ -32,7 +35,7 @@ pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream
     let Connect { service, replica, port } = connect;
     let opened = async {
         let (replica, node) = running(core, caller, &service, replica).await?;
-        core.call_agent(node, &Errand::Connect { replica, port }).await.map_err(|error| failed(chain(&error)))
+        core.call_agent(node, &AgentRpc::Connect { replica, port }).await.map_err(|error| failed(chain(&error)))
     };
     match opened.await {
         Ok(errand) => bridge(stream, errand).await,
@@ -51,7 +54,7 @@ async fn open(core: &Arc<Core>, caller: &Caller, exec: Exec) -> Result<Stream, R
     let text = format!("in {id}: {program}");
     let announcement = Announcement { kind: Kind::Executed, service: Some(service), replica: Some(id), text };
     core.propose(caller, Command::Announce(vec![announcement])).await?;
-    let errand = Errand::Exec(ExecErrand { replica: id, command, terminal, stdin });
+    let errand = AgentRpc::Exec(ExecRpc { replica: id, command, terminal, stdin });
     core.call_agent(node, &errand).await.map_err(|error| failed(chain(&error)))
 }
 

@@ -11,12 +11,14 @@ use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
 use orca_wire::message::peer::{Forward, Forwarded, Go, PeerRequest};
-use orca_wire::stream::{PassError, StreamError};
+use orca_wire::stream::RelayError;
+use orca_wire::stream::StreamError;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::{Core, answer_shown, plain, version};
-use crate::raft::{Leads, Member};
+use crate::raft::LeaderLocation;
+use crate::raft::Member;
 
 /// How long a request looks for a leader that takes it: an election, twice.
 const DEADLINE: Duration = Duration::from_secs(3);
@@ -34,7 +36,7 @@ const GO_MAX: Duration = Duration::from_secs(5);
 const GRACE: Duration = Duration::from_secs(1);
 
 /// How it ended to have a leader answer.
-enum Passed {
+enum ForwardOutcome {
     Answered,
     /// It did nothing of it.
     Refused(String),
@@ -58,29 +60,29 @@ pub async fn answer(
     let until = Instant::now() + DEADLINE;
     loop {
         let leader = match (request.is_local(), core.leader().await) {
-            (true, _) | (false, Ok(Leads::Here)) => {
+            (true, _) | (false, Ok(LeaderLocation::Here)) => {
                 return Box::pin(answer_shown(core, token, source, client_version, request, stream)).await;
             }
-            (false, Ok(Leads::At(leader))) => leader,
+            (false, Ok(LeaderLocation::At(leader))) => leader,
             (false, Err(refused)) => return stream.answer(&Response::Refused(refused)).await,
         };
         let forward = Forward { token: token.clone(), source, request: request.clone(), client_version };
         let refused = match pass(core, &leader, forward, &mut stream).await {
-            Passed::Answered => return Ok(()),
-            Passed::Unwanted(error) => return Err(error),
-            Passed::Refused(why) if Instant::now() < until => {
+            ForwardOutcome::Answered => return Ok(()),
+            ForwardOutcome::Unwanted(error) => return Err(error),
+            ForwardOutcome::Refused(why) if Instant::now() < until => {
                 debug!(leader = leader.name, why, "the leader did not accept a request");
                 sleep(PAUSE).await;
                 continue;
             }
-            Passed::Lost(why) if !request.may_change() && Instant::now() < until => {
+            ForwardOutcome::Lost(why) if !request.may_change() && Instant::now() < until => {
                 debug!(leader = leader.name, why, "lost the connection to the leader; retrying the request");
                 sleep(PAUSE).await;
                 continue;
             }
-            Passed::Older(refused) => refused,
-            Passed::Refused(why) => unreachable(&leader, &why),
-            Passed::Lost(why) => lost(&leader, &why),
+            ForwardOutcome::Older(refused) => refused,
+            ForwardOutcome::Refused(why) => unreachable(&leader, &why),
+            ForwardOutcome::Lost(why) => lost(&leader, &why),
         };
         return stream.answer(&Response::Refused(refused)).await;
     }
@@ -102,21 +104,21 @@ pub fn lost(leader: &Member, why: &str) -> Refused {
     plain(Reason::TimedOut, message, Some("check with `orca status` before you repeat it"))
 }
 
-async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Stream) -> Passed {
+async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Stream) -> ForwardOutcome {
     match version::older_leader(core, leader, forward.request.requirement()).await {
         Ok(None) => {}
-        Ok(Some(refused)) => return Passed::Older(refused),
-        Err(error) => return Passed::Refused(error.to_string()),
+        Ok(Some(refused)) => return ForwardOutcome::Older(refused),
+        Err(error) => return ForwardOutcome::Refused(error.to_string()),
     }
     let is_lasting = forward.request.is_lasting();
     let request = PeerRequest::Forward(Box::new(forward));
     let opened = tokio::select! {
         opened = core.peers.ask(leader, &request) => opened,
-        () = core.raft.left(leader.id) => return Passed::Refused("the leader changed".to_owned()),
+        () = core.raft.left(leader.id) => return ForwardOutcome::Refused("the leader changed".to_owned()),
     };
     let mut stream = match opened {
         Ok(stream) => stream,
-        Err(error) => return Passed::Refused(error.to_string()),
+        Err(error) => return ForwardOutcome::Refused(error.to_string()),
     };
     if is_lasting {
         // As a person does with a pager.
@@ -126,24 +128,24 @@ async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Strea
     // Until it is told to, it does nothing: whatever is lost before that can be asked of another.
     let taken = tokio::select! {
         taken = timeout(TAKEN_MAX, stream.next::<Forwarded>()) => taken.unwrap_or(Err(StreamError::Deadline(TAKEN_MAX))),
-        () = core.raft.left(leader.id) => return Passed::Refused("the leader changed".to_owned()),
+        () = core.raft.left(leader.id) => return ForwardOutcome::Refused("the leader changed".to_owned()),
     };
     match taken {
         Ok(Some(Forwarded::Taken)) => {}
-        Ok(Some(Forwarded::NotLeader)) => return Passed::Refused("it is no longer the leader".to_owned()),
-        Ok(None) => return Passed::Refused("it did not respond".to_owned()),
-        Err(error) => return Passed::Refused(chain(&error)),
+        Ok(Some(Forwarded::NotLeader)) => return ForwardOutcome::Refused("it is no longer the leader".to_owned()),
+        Ok(None) => return ForwardOutcome::Refused("it did not respond".to_owned()),
+        Err(error) => return ForwardOutcome::Refused(chain(&error)),
     }
     if let Err(error) = stream.send(&Go).await {
-        return Passed::Refused(chain(&error));
+        return ForwardOutcome::Refused(chain(&error));
     }
     let gone = client.closed();
     let mut has_answered = false;
     let down = async {
         match Stream::pass_on(&mut stream.receiver, &mut client.sender, &mut has_answered).await {
-            Ok(()) => Passed::Answered,
-            Err(PassError::From(error)) => Passed::Lost(chain(&error)),
-            Err(PassError::To(error)) => Passed::Unwanted(error),
+            Ok(()) => ForwardOutcome::Answered,
+            Err(RelayError::From(error)) => ForwardOutcome::Lost(chain(&error)),
+            Err(RelayError::To(error)) => ForwardOutcome::Unwanted(error),
         }
     };
     let up = async {
@@ -165,10 +167,10 @@ async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Strea
         let passed = tokio::select! {
             passed = &mut down => passed,
             never = up => never,
-            () = &mut gone => Passed::Unwanted(StreamError::Cancelled),
-            why = lost => Passed::Lost(why),
+            () = &mut gone => ForwardOutcome::Unwanted(StreamError::Cancelled),
+            why = lost => ForwardOutcome::Lost(why),
         };
-        if matches!(passed, Passed::Answered) {
+        if matches!(passed, ForwardOutcome::Answered) {
             // A connection that is closed before takes the answer with it.
             let _ = timeout(DEADLINE, gone).await;
         }
@@ -176,9 +178,9 @@ async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Strea
     };
     match passed {
         // Half an answer cannot be begun anew.
-        Passed::Lost(why) if has_answered => {
+        ForwardOutcome::Lost(why) if has_answered => {
             debug!(why, "a response from the leader was interrupted");
-            Passed::Unwanted(StreamError::Ended)
+            ForwardOutcome::Unwanted(StreamError::Ended)
         }
         passed => passed,
     }
@@ -187,7 +189,7 @@ async fn pass(core: &Core, leader: &Member, forward: Forward, client: &mut Strea
 /// A request that another server passes on, if this one leads.
 pub async fn forwarded(core: &Arc<Core>, forward: Forward, mut stream: Stream) -> Result<(), StreamError> {
     let Forward { token, source, request, client_version } = forward;
-    if !matches!(core.leader().await, Ok(Leads::Here)) {
+    if !matches!(core.leader().await, Ok(LeaderLocation::Here)) {
         return stream.answer(&Forwarded::NotLeader).await;
     }
     stream.send(&Forwarded::Taken).await?;

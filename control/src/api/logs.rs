@@ -11,7 +11,12 @@ use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::state::State;
 use orca_cluster::time::Timestamp;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::{Errand, LogLine, LogRead, LogStream, LogsErrand, PastLogs};
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::agent::LogLine;
+use orca_wire::message::agent::LogRead;
+use orca_wire::message::agent::LogStream;
+use orca_wire::message::agent::LogsRpc;
+use orca_wire::message::agent::PastLogs;
 use orca_wire::message::client::{LogsQuery, Refused};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -48,22 +53,22 @@ const FAILURES_UNTOLD: u32 = 1;
 
 /// Why not all lines of a replica came.
 #[derive(Debug)]
-struct Broken {
+struct LogReadError {
     replica: ReplicaId,
     node: NodeId,
     node_name: String,
     reason: String,
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for LogReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Broken { replica, node_name: node, reason, .. } = self;
+        let LogReadError { replica, node_name: node, reason, .. } = self;
         write!(f, "the log of {replica} on {node} could not be read completely: {reason}")
     }
 }
 
 /// A line of a replica; or, as the last of it for now, why there are no more.
-type Read = Result<LogLine, Broken>;
+type Read = Result<LogLine, LogReadError>;
 
 pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Result<Items<LogLine>, Refused> {
     core.authorise(caller, Verb::Logs, Object::Project(&query.service.project))?;
@@ -124,7 +129,7 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
     let (send, lines) = mpsc::channel(LINES_QUEUED);
     let core = core.clone();
     tokio::spawn(async move {
-        let job = Job { core, query, module };
+        let job = LogQueryTask { core, query, module };
         let closed = send.clone();
         tokio::select! {
             () = async {
@@ -156,7 +161,7 @@ fn sources(core: &Core, state: &State, query: &LogsQuery) -> BTreeSet<(ReplicaId
 /// none, for now: its other replicas cannot be read either, and that is told.
 async fn past(core: &Arc<Core>, query: &LogsQuery) -> BTreeSet<(ReplicaId, NodeId)> {
     let asked = core.sessions.connected().into_iter().map(|node| async move {
-        let errand = Errand::PastLogs(query.service.clone());
+        let errand = AgentRpc::PastLogs(query.service.clone());
         let answer = async { core.call_agent(node, &errand).await.ok()?.next::<PastLogs>().await.ok()? };
         match timeout(PAST_WAIT_MAX, answer).await {
             Ok(Some(PastLogs::Here(replicas))) => replicas.into_iter().map(|replica| (replica, node)).collect(),
@@ -179,7 +184,7 @@ async fn remembered(
     module: bool,
 ) -> Result<BTreeSet<(ReplicaId, NodeId)>, Refused> {
     let service = service.clone();
-    let errand = LogsErrand { replica, service, module, since: None, tail: Some(1), follow: false };
+    let errand = LogsRpc { replica, service, module, since: None, tail: Some(1), follow: false };
     let mut asked = JoinSet::new();
     for node in core.sessions.connected() {
         let (core, errand) = (core.clone(), errand.clone());
@@ -205,18 +210,18 @@ async fn remembered(
     Ok(found)
 }
 
-fn incomplete(broken: &[Broken]) -> Refused {
+fn incomplete(broken: &[LogReadError]) -> Refused {
     let told: Vec<String> = broken.iter().map(ToString::to_string).collect();
     failed(told.join("; "))
 }
 
-struct Job {
+struct LogQueryTask {
     core: Arc<Core>,
     query: LogsQuery,
     module: bool,
 }
 
-impl Job {
+impl LogQueryTask {
     /// Everything that has been written, in order; then what of it could not be read.
     async fn read(&self, sources: BTreeSet<(ReplicaId, NodeId)>, send: mpsc::Sender<Result<LogLine, Refused>>) {
         // A tail of what matches is not what matches in a tail.
@@ -350,22 +355,22 @@ impl Job {
         line.is_gap_notice() || self.query.grep.as_ref().is_none_or(|wanted| line.text.contains(wanted.as_str()))
     }
 
-    fn errand(&self, replica: ReplicaId, since: Option<Timestamp>, tail: Option<u32>, follow: bool) -> LogsErrand {
+    fn errand(&self, replica: ReplicaId, since: Option<Timestamp>, tail: Option<u32>, follow: bool) -> LogsRpc {
         let service: ServiceName = self.query.service.clone();
-        LogsErrand { replica, service, module: self.module, since, tail, follow }
+        LogsRpc { replica, service, module: self.module, since, tail, follow }
     }
 }
 
-impl Broken {
+impl LogReadError {
     /// Among the lines that are followed.
     fn line(&self) -> LogLine {
-        let Broken { replica, node, .. } = *self;
+        let LogReadError { replica, node, .. } = *self;
         LogLine { at: now(), replica, node, stream: LogStream::Stderr, text: format!("orca: {self}; trying again") }
     }
 }
 
 /// A replica's next line. That it breaks off is kept for the end.
-async fn next_line(queue: &mut mpsc::Receiver<Read>, broken: &mut Vec<Broken>) -> Option<LogLine> {
+async fn next_line(queue: &mut mpsc::Receiver<Read>, broken: &mut Vec<LogReadError>) -> Option<LogLine> {
     queue.recv().await?.map_err(|why| broken.push(why)).ok()
 }
 
@@ -373,13 +378,13 @@ async fn next_line(queue: &mut mpsc::Receiver<Read>, broken: &mut Vec<Broken>) -
 async fn pass_on(
     core: &Core,
     node: NodeId,
-    errand: LogsErrand,
+    errand: LogsRpc,
     to: &mpsc::Sender<Read>,
-) -> (Option<Timestamp>, Result<(), Broken>) {
+) -> (Option<Timestamp>, Result<(), LogReadError>) {
     let replica = errand.replica;
-    let broken = |reason| Err(Broken { replica, node, node_name: core.raft.state().node_name(node), reason });
+    let broken = |reason| Err(LogReadError { replica, node, node_name: core.raft.state().node_name(node), reason });
     let mut last = None;
-    let mut stream = match core.call_agent(node, &Errand::Logs(errand)).await {
+    let mut stream = match core.call_agent(node, &AgentRpc::Logs(errand)).await {
         Ok(stream) => stream,
         Err(error) => return (last, broken(chain(&error))),
     };
@@ -399,7 +404,7 @@ async fn pass_on(
 }
 
 /// The same again and again, as long as the replica is placed: its container may be restarted, or its node away.
-async fn keep_following(core: Arc<Core>, node: NodeId, mut errand: LogsErrand, to: mpsc::Sender<Read>) {
+async fn keep_following(core: Arc<Core>, node: NodeId, mut errand: LogsRpc, to: mpsc::Sender<Read>) {
     let mut failures = 0;
     loop {
         let replica = errand.replica;

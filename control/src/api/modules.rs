@@ -11,7 +11,8 @@ use futures_util::stream::FuturesUnordered;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::Blob;
 use orca_wire::message::client::Refused;
-use orca_wire::message::peer::{Kept, PeerRequest};
+use orca_wire::message::peer::KeepModuleResponse;
+use orca_wire::message::peer::PeerRequest;
 use orca_wire::stream::StreamError;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -56,8 +57,8 @@ async fn ask_to_keep(core: &Core, server: &Member, digests: &BTreeSet<String>) -
             let request = PeerRequest::KeepModule { digest: digest.clone() };
             let mut stream = core.peers.ask(server, &request).await.map_err(|error| error.to_string())?;
             match stream.next_within(TRANSFER_MAX).await.map_err(|error| chain(&error))? {
-                Kept::Here => Ok(()),
-                Kept::Failed { failed } => Err(failed),
+                KeepModuleResponse::Here => Ok(()),
+                KeepModuleResponse::Failed { failed } => Err(failed),
             }
         };
         asked.await.map_err(|why| format!("{}: {why}", server.name))?;
@@ -66,7 +67,7 @@ async fn ask_to_keep(core: &Core, server: &Member, digests: &BTreeSet<String>) -
 }
 
 /// Makes sure that a module is here; the server that asks has it.
-pub async fn keep(core: &Core, from: RaftId, digest: &str) -> Kept {
+pub async fn keep(core: &Core, from: RaftId, digest: &str) -> KeepModuleResponse {
     let kept = async {
         if core.blobs.has(digest).map_err(|error| chain(&error))? {
             return Ok(());
@@ -78,8 +79,8 @@ pub async fn keep(core: &Core, from: RaftId, digest: &str) -> Kept {
         }
     };
     match kept.await {
-        Ok(()) => Kept::Here,
-        Err(failed) => Kept::Failed { failed },
+        Ok(()) => KeepModuleResponse::Here,
+        Err(failed) => KeepModuleResponse::Failed { failed },
     }
 }
 

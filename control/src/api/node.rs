@@ -10,13 +10,19 @@ use orca_cluster::state::{JoinToken, NodeDuty, NodeRole, Role, State};
 use orca_cluster::time::Timestamp;
 use orca_wire::cause::chain;
 use orca_wire::identity::Token;
-use orca_wire::message::agent::{Errand, Turned};
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::agent::DataPlaneSwitched;
 use orca_wire::message::client::{Join, Joined, Reason, Refused, Response};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use tracing::info;
 
-use super::{Answer, Core, failed, invalid, not_found, plain};
+use super::ApiResult;
+use super::Core;
+use super::failed;
+use super::invalid;
+use super::not_found;
+use super::plain;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
 use crate::cluster_ca::open_authority;
@@ -33,7 +39,7 @@ const ECHOES: u32 = 10;
 const ECHO_MAX: Duration = Duration::from_millis(300);
 
 /// Makes a machine a node that shows a join token.
-pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) -> Answer {
+pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) -> ApiResult {
     core.led().await?;
     let state = core.read().await?;
     let Join { name, address, role, key, sealing_key, version, clock } = join;
@@ -134,7 +140,7 @@ async fn echoes(address: &str) -> Result<(), String> {
     Err(fault)
 }
 
-pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRole>, expires: Timestamp) -> Answer {
+pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRole>, expires: Timestamp) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     let created = now();
     if expires <= created {
@@ -146,33 +152,33 @@ pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRo
     Ok(Response::Token { id: token.id.clone(), text: token.reveal().to_string() })
 }
 
-pub async fn set_duty(core: &Core, caller: &Caller, node: &str, duty: NodeDuty) -> Answer {
+pub async fn set_duty(core: &Core, caller: &Caller, node: &str, duty: NodeDuty) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     let node = named(&*core.read().await?, node)?;
     Ok(core.propose(caller, Command::SetNodeDuty { node, duty }).await?.response())
 }
 
-pub async fn turn_dataplane(core: &Core, caller: &Caller, node: &str, on: bool) -> Answer {
+pub async fn turn_dataplane(core: &Core, caller: &Caller, node: &str, on: bool) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     let state = core.read().await?;
     let id = named(&state, node)?;
     let turned = async {
-        let mut stream = core.call_agent(id, &Errand::TurnDataPlane { on }).await.map_err(|error| chain(&error))?;
-        stream.next_within::<Turned>(TURN_MAX).await.map_err(|error| chain(&error))
+        let mut stream = core.call_agent(id, &AgentRpc::TurnDataPlane { on }).await.map_err(|error| chain(&error))?;
+        stream.next_within::<DataPlaneSwitched>(TURN_MAX).await.map_err(|error| chain(&error))
     };
     let why = match turned.await {
-        Ok(Turned::Done { how }) => {
+        Ok(DataPlaneSwitched::Done { how }) => {
             info!(node = state.node_name(id), on, by = caller.name, "eBPF forwarding setting changed");
             return Ok(Response::DataPlane { how });
         }
-        Ok(Turned::Failed { failed }) | Err(failed) => failed,
+        Ok(DataPlaneSwitched::Failed { failed }) | Err(failed) => failed,
     };
     let word = if on { "on" } else { "off" };
     let hint = format!("on the machine itself, `sudo orca dataplane {word}` works without the cluster");
     Err(plain(Reason::Failed, format!("{} could not change the setting: {why}", state.node_name(id)), Some(&hint)))
 }
 
-pub async fn remove(core: &Core, caller: &Caller, node: &str) -> Answer {
+pub async fn remove(core: &Core, caller: &Caller, node: &str) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     let node = named(&*core.read().await?, node)?;
     Ok(core.propose(caller, Command::RemoveNode { node }).await?.response())

@@ -3,12 +3,13 @@
 use orca_cluster::doctor::Finding;
 use orca_wire::message::client::Response;
 
-use super::{Answer, Core};
+use super::ApiResult;
+use super::Core;
 use crate::auth::{Caller, Object, Verb};
 use crate::notify::Notifier;
 
 /// Sends a message to everybody who gets events.
-pub async fn test(core: &Core, caller: &Caller) -> Answer {
+pub async fn test(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::ChangeSettings, Object::Cluster)?;
     core.read().await?;
     let notifier = Notifier { raft: core.raft.clone(), vault: core.vault.clone(), overview: core.overview.clone() };

@@ -17,11 +17,15 @@ use orca_cluster::time::Timestamp;
 use orca_wire::message::client::{PreviewInfo, PreviewRequest, Reason, Refused, Response};
 
 use super::deploy::{LOOKS_MAX, allowed, look_at_images, reach};
-use super::{Answer, Core, certificate, refused, version};
+use super::ApiResult;
+use super::Core;
+use super::certificate;
+use super::refused;
+use super::version;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
 
-pub async fn list(core: &Core, caller: &Caller) -> Answer {
+pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let seen = state.previews.iter().filter(|(_, preview)| caller.sees(&preview.from));
@@ -29,7 +33,7 @@ pub async fn list(core: &Core, caller: &Caller) -> Answer {
     Ok(Response::Previews { previews })
 }
 
-pub async fn put(core: &Core, caller: &Caller, request: PreviewRequest) -> Answer {
+pub async fn put(core: &Core, caller: &Caller, request: PreviewRequest) -> ApiResult {
     let PreviewRequest { wish, secrets: own, inherit } = request;
     core.authorise(caller, Verb::Deploy, Object::Project(&wish.from))?;
     version::require(core, orca_cluster::requirement::preview_secrets(!own.is_empty())).await?;
@@ -102,7 +106,7 @@ pub async fn put(core: &Core, caller: &Caller, request: PreviewRequest) -> Answe
     Ok(Response::Previewed { generation: changed.generation, preview, outcome, notes, inherited_secrets })
 }
 
-pub async fn remove(core: &Core, caller: &Caller, project: Label) -> Answer {
+pub async fn remove(core: &Core, caller: &Caller, project: Label) -> ApiResult {
     core.authorise(caller, Verb::Remove, Object::Project(&project))?;
     Ok(core.propose(caller, Command::RemovePreview { project }).await?.response())
 }

@@ -9,18 +9,23 @@ use orca_cluster::status::moves::{self, MoveStatus};
 use orca_wire::message::client::{Refused, Response};
 use tokio::task::spawn_blocking;
 
-use super::{Answer, Core, TRIES_MAX, conflict, failed, refused};
+use super::ApiResult;
+use super::Core;
+use super::TRIES_MAX;
+use super::conflict;
+use super::failed;
+use super::refused;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
 use crate::driver::Overview;
 
-pub async fn plan(core: &Core, caller: &Caller) -> Answer {
+pub async fn plan(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, Object::Cluster)?;
     Ok(Response::RebalancePlan(Box::new(planned(informed(core).await?).await?)))
 }
 
 /// Starts the confirmed moves, if they are still the plan.
-pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, NodeId>) -> Answer {
+pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, NodeId>) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     for _ in 0..TRIES_MAX {
         let overview = informed(core).await?;
@@ -41,7 +46,7 @@ pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, No
     Err(conflict(message, "run `orca rebalance` again"))
 }
 
-pub async fn progress(core: &Core, caller: &Caller) -> Answer {
+pub async fn progress(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, Object::Cluster)?;
     Ok(Response::Moves { moves: moves::moves(core.overview().await?.view(steady())) })
 }

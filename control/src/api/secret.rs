@@ -10,10 +10,23 @@ use orca_cluster::state::{SecretRecord, State};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Refused, Response, SecretInfo, SetSecret};
 
-use super::{Answer, Changed, Core, TRIES_MAX, actor_name, certificate, conflict, failed, invalid, refused, version};
+use super::ApiResult;
+use super::Changed;
+use super::Core;
+use super::TRIES_MAX;
+use super::actor_name;
+use super::certificate;
+use super::conflict;
+use super::failed;
+use super::invalid;
+use super::refused;
+use super::version;
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
-use crate::vault::{Place, Secret, Vault, VaultError};
+use crate::vault::SealContext;
+use crate::vault::Secret;
+use crate::vault::Vault;
+use crate::vault::VaultError;
 
 /// Secrets set in one request; `import` of a large file is several.
 const SECRETS_MAX: usize = 500;
@@ -21,7 +34,7 @@ const SECRETS_MAX: usize = 500;
 /// Bytes of values that a rotation seals anew in one entry of the log: other changes need not wait long behind it.
 const RESEALED_BYTES_MAX: usize = 256 << 10;
 
-pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>) -> Answer {
+pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>) -> ApiResult {
     if secrets.is_empty() || secrets.len() > SECRETS_MAX {
         return Err(invalid(format!("one request can set 1 to {SECRETS_MAX} secrets, not {}", secrets.len()), None));
     }
@@ -30,11 +43,11 @@ pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>) -> Answe
 }
 
 /// Sets one value, which need not be text.
-pub async fn set_bytes(core: &Core, caller: &Caller, name: SecretName, value: Vec<u8>) -> Answer {
+pub async fn set_bytes(core: &Core, caller: &Caller, name: SecretName, value: Vec<u8>) -> ApiResult {
     set_all(core, caller, vec![(name, Secret::new(value))]).await
 }
 
-async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)>) -> Answer {
+async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)>) -> ApiResult {
     for (name, _) in &secrets {
         authorise_change(core, caller, name)?;
     }
@@ -69,7 +82,7 @@ async fn set_one(core: &Core, caller: &Caller, name: SecretName, secret: &Secret
     for _ in 0..TRIES_MAX {
         let key = data_key(core, caller, name.scope()).await?;
         let version = core.raft.state().secrets.get(&name).map_or(0, |record| record.version) + 1;
-        let value = core.vault.seal(&key, &Place::secret(&name, version), secret).map_err(vault)?;
+        let value = core.vault.seal(&key, &SealContext::secret(&name, version), secret).map_err(vault)?;
         let command = Command::SetSecret { name: name.clone(), version, value };
         match core.apply(caller, command).await? {
             Ok(changed) => return Ok(changed),
@@ -90,7 +103,7 @@ pub(super) fn breaks_url(core: &Core, state: &State, project: &Label, name: &str
 fn open(core: &Core, state: &State, name: &SecretName) -> Option<Secret> {
     let record = state.secrets.get(name)?;
     let key = state.data_keys.get(&record.value.key)?;
-    core.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value).ok()
+    core.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value).ok()
 }
 
 /// The scope's data key for new values; a new one if there is none, or the last has served its time.
@@ -110,7 +123,7 @@ pub(super) async fn data_key(core: &Core, caller: &Caller, scope: Scope) -> Resu
     Ok(key.ok_or_else(|| failed(format!("{scope} has no data key, although one was created")))?.clone())
 }
 
-pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> Answer {
+pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiResult {
     let project = project.or_else(|| caller.project.clone());
     core.authorise(caller, Verb::ListSecrets, Object::from(project.as_ref()))?;
     let state = core.read().await?;
@@ -136,7 +149,7 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> Answe
     Ok(Response::Secrets { secrets, settings_secrets })
 }
 
-pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> Answer {
+pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> ApiResult {
     authorise_change(core, caller, &name)?;
     // Not judged by `apply`: entries of the log were accepted without it.
     let users = core.read().await?.secret_settings(&name);
@@ -151,7 +164,7 @@ pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> Answer {
 
 /// All values of a scope, sealed anew under a new data key ([`rotation`](orca_cluster::rotation)). Nothing is
 /// restarted: the values are the same. Without a project: the global scope, and for an administrator the settings scope.
-pub async fn rotate(core: &Core, caller: &Caller, project: Option<Label>) -> Answer {
+pub async fn rotate(core: &Core, caller: &Caller, project: Option<Label>) -> ApiResult {
     core.authorise(caller, Verb::ChangeSecrets, Object::from(project.as_ref()))?;
     let has_settings = core.read().await?.secrets.keys().any(SecretName::is_in_settings);
     if project.is_none() && has_settings && auth::authorise(caller, Verb::ChangeSettings, Object::Cluster).is_ok() {
@@ -160,7 +173,7 @@ pub async fn rotate(core: &Core, caller: &Caller, project: Option<Label>) -> Ans
     rotate_scope(core, caller, project.map_or(Scope::Global, Scope::Project)).await
 }
 
-async fn rotate_scope(core: &Core, caller: &Caller, scope: Scope) -> Answer {
+async fn rotate_scope(core: &Core, caller: &Caller, scope: Scope) -> ApiResult {
     let (mut last, mut tries) = (None, 0);
     while tries < TRIES_MAX {
         let command = next_of_rotation(&core.raft.state(), &core.vault, &scope).map_err(vault)?;
@@ -188,7 +201,7 @@ fn next_of_rotation(state: &State, vault: &Vault, scope: &Scope) -> Result<Comma
                 let old = &record.value.key;
                 let unknown = || VaultError::NoKey { key: old.clone(), name: name.clone() };
                 let old = &state.data_keys.get(old).ok_or_else(unknown)?.key;
-                let value = vault.reseal(old, key, &Place::secret(name, record.version), &record.value)?;
+                let value = vault.reseal(old, key, &SealContext::secret(name, record.version), &record.value)?;
                 Ok((name.clone(), value))
             };
             let values = secrets.into_iter().map(anew).collect::<Result<_, VaultError>>()?;

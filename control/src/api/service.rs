@@ -9,11 +9,16 @@ use orca_cluster::requirement;
 use orca_cluster::spec::{Settings, change, check};
 use orca_wire::message::client::Response;
 
-use super::{Answer, Core, deploy, invalid, refused, version};
+use super::ApiResult;
+use super::Core;
+use super::deploy;
+use super::invalid;
+use super::refused;
+use super::version;
 use crate::auth::{Caller, Object, Verb};
 
 /// What [`set_settings`] would do.
-pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> Answer {
+pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> ApiResult {
     core.authorise(caller, Verb::Plan, Object::Cluster)?;
     version::require(core, requirement::spec::settings(&settings)).await?;
     let state = core.read().await?;
@@ -31,7 +36,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
     Ok(Response::Planned { generation: state.generation, outcome })
 }
 
-pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings) -> Answer {
+pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings) -> ApiResult {
     core.authorise(caller, Verb::ChangeSettings, Object::Cluster)?;
     if let Some(fault) = check::settings(&settings).first() {
         return Err(invalid(fault.to_string(), fault.hint.as_deref()));
@@ -39,27 +44,27 @@ pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings) -> A
     Ok(core.propose(caller, Command::SetSettings(Box::new(settings))).await?.response())
 }
 
-pub async fn scale(core: &Core, caller: &Caller, service: ServiceName, replicas: u32) -> Answer {
+pub async fn scale(core: &Core, caller: &Caller, service: ServiceName, replicas: u32) -> ApiResult {
     core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
     // Here and not when it is applied: what an entry means must not change with the rules.
     check_scale(&*core.read().await?, &service, replicas).map_err(refused)?;
     operate(core, caller, &service, Command::Scale { service: service.clone(), replicas }).await
 }
 
-pub async fn stop(core: &Core, caller: &Caller, service: ServiceName) -> Answer {
+pub async fn stop(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     operate(core, caller, &service, Command::Stop { service: service.clone() }).await
 }
 
-pub async fn start(core: &Core, caller: &Caller, service: ServiceName) -> Answer {
+pub async fn start(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     operate(core, caller, &service, Command::Start { service: service.clone() }).await
 }
 
-pub async fn restart(core: &Core, caller: &Caller, service: ServiceName) -> Answer {
+pub async fn restart(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     operate(core, caller, &service, Command::Restart { service: service.clone(), pull: false }).await
 }
 
 /// The image's name may mean something else by now: for what reaches into the host that is like deploying it.
-pub async fn redeploy(core: &Core, caller: &Caller, service: ServiceName) -> Answer {
+pub async fn redeploy(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
     if let Some(deployed) = core.read().await?.services.get(&service) {
         deploy::reaches_host(core, caller, deployed)?;
@@ -67,7 +72,7 @@ pub async fn redeploy(core: &Core, caller: &Caller, service: ServiceName) -> Ans
     operate(core, caller, &service, Command::Restart { service: service.clone(), pull: true }).await
 }
 
-pub async fn promote(core: &Core, caller: &Caller, service: ServiceName) -> Answer {
+pub async fn promote(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     operate(core, caller, &service, Command::Promote { service: service.clone() }).await
 }
 
@@ -79,7 +84,7 @@ pub async fn run_once(
     service: ServiceName,
     command: Vec<String>,
     attach: bool,
-) -> Answer {
+) -> ApiResult {
     let verb = if command.is_empty() { Verb::Operate } else { Verb::Exec };
     core.authorise(caller, verb, Object::Project(&service.project))?;
     let state = core.read().await?;
@@ -93,17 +98,17 @@ pub async fn run_once(
     Ok(core.propose(caller, command).await?.response())
 }
 
-pub async fn stop_attempt(core: &Core, caller: &Caller, service: ServiceName, attempt: u64) -> Answer {
+pub async fn stop_attempt(core: &Core, caller: &Caller, service: ServiceName, attempt: u64) -> ApiResult {
     operate(core, caller, &service, Command::StopAttempt { service: service.clone(), attempt }).await
 }
 
-pub async fn remove(core: &Core, caller: &Caller, service: ServiceName, volumes: bool) -> Answer {
+pub async fn remove(core: &Core, caller: &Caller, service: ServiceName, volumes: bool) -> ApiResult {
     core.authorise(caller, Verb::Remove, Object::Project(&service.project))?;
     Ok(core.propose(caller, Command::Remove { service, volumes }).await?.response())
 }
 
 /// Going back may bring back a revision that reaches into the host: then it takes what deploying it would take.
-pub async fn rollback(core: &Core, caller: &Caller, service: ServiceName, mut to: Option<Revision>) -> Answer {
+pub async fn rollback(core: &Core, caller: &Caller, service: ServiceName, mut to: Option<Revision>) -> ApiResult {
     core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
     let state = core.read().await?;
     if let Some(deployed) = state.services.get(&service) {
@@ -120,7 +125,7 @@ pub async fn rollback(core: &Core, caller: &Caller, service: ServiceName, mut to
     Ok(core.propose(caller, Command::Rollback { service, to }).await?.response())
 }
 
-async fn operate(core: &Core, caller: &Caller, service: &ServiceName, command: Command) -> Answer {
+async fn operate(core: &Core, caller: &Caller, service: &ServiceName, command: Command) -> ApiResult {
     core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
     Ok(core.propose(caller, command).await?.response())
 }

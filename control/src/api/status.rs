@@ -15,7 +15,13 @@ use orca_wire::message::client::{Progress, Refused, Response, RevisionInfo};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::{Answer, Core, Items, STREAM_QUEUE, actor_name, invalid, no_service};
+use super::ApiResult;
+use super::Core;
+use super::Items;
+use super::STREAM_QUEUE;
+use super::actor_name;
+use super::invalid;
+use super::no_service;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
 use crate::driver::Overview;
@@ -31,7 +37,7 @@ const LOOK_PAUSE_ALL: Duration = Duration::from_millis(200);
 /// So often at most a watch of all services is told what was counted, where nothing else is new.
 const COUNTED_EVERY: Duration = Duration::from_secs(5);
 
-pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) -> Answer {
+pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) -> ApiResult {
     let object = match &service {
         Some(service) => Object::Project(&service.project),
         None => caller.project.as_ref().into(),
@@ -50,7 +56,7 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
     }
 }
 
-pub async fn why(core: &Core, caller: &Caller, service: ServiceName) -> Answer {
+pub async fn why(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     core.authorise(caller, Verb::See, Object::Project(&service.project))?;
     let overview = core.overview().await?;
     let found = service_status(&overview, &service).ok_or_else(|| no_service(&service))?;
@@ -64,7 +70,7 @@ pub async fn why(core: &Core, caller: &Caller, service: ServiceName) -> Answer {
     Ok(Response::Why { service: Box::new(found), diagnosis })
 }
 
-pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> Answer {
+pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     core.authorise(caller, Verb::See, Object::Project(&service.project))?;
     let state = core.read().await?;
     let deployed = state.services.get(&service).ok_or_else(|| no_service(&service))?;
@@ -91,7 +97,7 @@ pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> Answ
 }
 
 /// Only for those who might have written it: people put passwords into `env`, too.
-pub async fn spec(core: &Core, caller: &Caller, service: ServiceName) -> Answer {
+pub async fn spec(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     core.authorise(caller, Verb::Deploy, Object::Project(&service.project))?;
     let state = core.read().await?;
     let deployed = state.services.get(&service).ok_or_else(|| no_service(&service))?;
@@ -99,7 +105,7 @@ pub async fn spec(core: &Core, caller: &Caller, service: ServiceName) -> Answer 
 }
 
 /// What runs once, of this service, or of all that the caller sees and that have any.
-pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>) -> Answer {
+pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>) -> ApiResult {
     let object = match &service {
         Some(service) => Object::Project(&service.project),
         None => caller.project.as_ref().into(),
@@ -123,13 +129,13 @@ pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>
 }
 
 /// Everybody may know it: whoever runs `orca` may want a newer one.
-pub fn update_source(core: &Core, caller: &Caller) -> Answer {
+pub fn update_source(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
     Ok(Response::UpdateSource { update: core.raft.state().settings.update.clone() })
 }
 
 /// Nodes are shared by all projects, so every token sees them.
-pub async fn nodes(core: &Core, caller: &Caller) -> Answer {
+pub async fn nodes(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
     let overview = core.overview().await?;
     let mut nodes = status::status(overview.view(steady()), &overview.waiting).nodes;
@@ -147,7 +153,7 @@ fn tell_leader(core: &Core, nodes: &mut [NodeStatus]) {
 
 /// What a watch is about.
 #[derive(Debug)]
-enum Watched {
+enum WatchTarget {
     These(Vec<ServiceName>),
     /// All that the caller sees, also those that are yet to come.
     All {
@@ -155,11 +161,11 @@ enum Watched {
     },
 }
 
-impl Watched {
+impl WatchTarget {
     fn names(&self, overview: &Overview) -> Vec<ServiceName> {
         match self {
-            Watched::These(names) => names.clone(),
-            Watched::All { project } => {
+            WatchTarget::These(names) => names.clone(),
+            WatchTarget::All { project } => {
                 let names = overview.state.services.keys();
                 names.filter(|name| project.as_ref().is_none_or(|own| *own == name.project)).cloned().collect()
             }
@@ -168,8 +174,8 @@ impl Watched {
 
     fn pause(&self) -> Duration {
         match self {
-            Watched::These(names) => LOOK_PAUSE * u32::try_from(names.len()).unwrap_or(u32::MAX),
-            Watched::All { .. } => LOOK_PAUSE_ALL,
+            WatchTarget::These(names) => LOOK_PAUSE * u32::try_from(names.len()).unwrap_or(u32::MAX),
+            WatchTarget::All { .. } => LOOK_PAUSE_ALL,
         }
     }
 }
@@ -194,9 +200,9 @@ pub async fn watch(
     let watched = match services.is_empty() {
         true => {
             core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
-            Watched::All { project: caller.project.clone() }
+            WatchTarget::All { project: caller.project.clone() }
         }
-        false => Watched::These(services),
+        false => WatchTarget::These(services),
     };
     core.overview().await?;
     let (send, progress) = mpsc::channel(STREAM_QUEUE);
@@ -212,9 +218,9 @@ pub async fn watch(
     Ok(progress)
 }
 
-async fn report(core: &Core, watched: &Watched, changes: bool, send: &mpsc::Sender<Result<Progress, Refused>>) {
+async fn report(core: &Core, watched: &WatchTarget, changes: bool, send: &mpsc::Sender<Result<Progress, Refused>>) {
     let mut overviews = core.overview.clone();
-    let mut told = Told { counts: matches!(watched, Watched::All { .. }), ..Told::default() };
+    let mut told = SentProgress { counts: matches!(watched, WatchTarget::All { .. }), ..SentProgress::default() };
     let mut newest = None;
     loop {
         let overview = Overview::clone(&overviews.borrow_and_update());
@@ -242,7 +248,7 @@ async fn report(core: &Core, watched: &Watched, changes: bool, send: &mpsc::Send
 
 /// What a watch was told of each service.
 #[derive(Debug, Default)]
-struct Told {
+struct SentProgress {
     services: BTreeMap<ServiceName, ServiceStatus>,
     anything: bool,
     /// What was counted is news too, now and then.
@@ -250,7 +256,7 @@ struct Told {
     counted: BTreeMap<ServiceName, (Timestamp, Window)>,
 }
 
-impl Told {
+impl SentProgress {
     /// What there is to tell: services, those that are gone since the last look, and whether any of it is new. What was
     /// counted in the last minute differs all the time, and is told along with other news only.
     fn look(

@@ -8,12 +8,16 @@ use orca_cluster::state::Token as TokenRecord;
 use orca_wire::identity::Token;
 use orca_wire::message::client::{CreateToken, Response, TokenInfo};
 
-use super::{Answer, Core, conflict, invalid, refused};
+use super::ApiResult;
+use super::Core;
+use super::conflict;
+use super::invalid;
+use super::refused;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
 use crate::session::servers_of;
 
-pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> Answer {
+pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiResult {
     let CreateToken { name, role, project, expires } = create;
     core.authorise_name(caller, Verb::ChangeTokens, Object::from(project.as_ref()))?;
     let now = now();
@@ -43,7 +47,7 @@ fn sees(caller: &Caller, token: &TokenRecord) -> bool {
     caller.project.as_ref().is_none_or(|own| token.project.as_ref() == Some(own))
 }
 
-pub async fn list(core: &Core, caller: &Caller) -> Answer {
+pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::ListTokens, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let visible = state.tokens.iter().filter(|(_, token)| sees(caller, token));
@@ -58,7 +62,7 @@ pub async fn list(core: &Core, caller: &Caller) -> Answer {
     Ok(Response::Tokens { tokens: tokens.collect() })
 }
 
-pub async fn revoke(core: &Core, caller: &Caller, id: TokenId) -> Answer {
+pub async fn revoke(core: &Core, caller: &Caller, id: TokenId) -> ApiResult {
     let state = core.read().await?;
     let project = state.tokens.get(&id).and_then(|token| token.project.as_ref());
     core.authorise_name(caller, Verb::ChangeTokens, Object::from(project))?;
@@ -68,7 +72,7 @@ pub async fn revoke(core: &Core, caller: &Caller, id: TokenId) -> Answer {
     Ok(core.propose(caller, Command::RevokeToken { id }).await?.response())
 }
 
-pub fn whoami(core: &Arc<Core>, caller: &Caller) -> Answer {
+pub fn whoami(core: &Arc<Core>, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::Whoami, Object::Cluster)?;
     let state = core.raft.state();
     Ok(Response::Whoami {

@@ -20,11 +20,18 @@ use orca_wire::message::volume::{MoveStep, RestoreTarget};
 use tokio::sync::mpsc;
 
 pub use self::mover::recover;
-use super::{Answer, Core, Items, STREAM_QUEUE, conflict, node, not_found, version};
+use super::ApiResult;
+use super::Core;
+use super::Items;
+use super::STREAM_QUEUE;
+use super::conflict;
+use super::node;
+use super::not_found;
+use super::version;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
 
-pub async fn list(core: &Core, caller: &Caller) -> Answer {
+pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, Object::from(caller.project.as_ref()))?;
     let state = core.read().await?;
     // An empty list would claim that there is no data.
@@ -34,12 +41,12 @@ pub async fn list(core: &Core, caller: &Caller) -> Answer {
     Ok(Response::Volumes { volumes })
 }
 
-pub async fn remove(core: &Core, caller: &Caller, deletion: Deletion) -> Answer {
+pub async fn remove(core: &Core, caller: &Caller, deletion: Deletion) -> ApiResult {
     core.authorise(caller, Verb::Remove, Object::Project(&deletion.volume.project))?;
     Ok(core.propose(caller, Command::Volume(Update::Delete(deletion))).await?.response())
 }
 
-pub async fn plan_move(core: &Core, caller: &Caller, volume: &VolumeName, to: Option<&str>) -> Answer {
+pub async fn plan_move(core: &Core, caller: &Caller, volume: &VolumeName, to: Option<&str>) -> ApiResult {
     core.authorise(caller, Verb::Operate, Object::Project(&volume.project))?;
     Ok(Response::MovePlan(Box::new(plan(core, volume, to).await?)))
 }

@@ -17,18 +17,25 @@ use orca_cluster::webhook::{Ignored, POLLED, Progress, Target, Update, Webhook};
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
 use super::secret::{authorise_change, data_key, vault};
-use super::{Answer, Core, actor_name, invalid, not_found, refused};
+use super::ApiResult;
+use super::Core;
+use super::actor_name;
+use super::invalid;
+use super::not_found;
+use super::refused;
 use crate::auth::{Caller, Verb};
 use crate::clock::now;
 use crate::session::servers_of;
-use crate::vault::{Place, Secret, VaultError};
+use crate::vault::SealContext;
+use crate::vault::Secret;
+use crate::vault::VaultError;
 
 /// Characters of a secret that is made here: 160 bits.
 const SECRET_LENGTH: usize = 32;
 const ID_LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 /// A hook outlives the token that it was made with, and is a credential itself: it takes who may create tokens.
-pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> Answer {
+pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
     let NewWebhook { repo, service_name, branch, secret, infra, path, credential, role } = new;
     let state = core.read().await?;
     let (name, target, project) = match infra {
@@ -87,7 +94,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> Answer {
     }
     let id: TokenId = letters(orca_cluster::secret::TOKEN_ID_LENGTH).parse().expect("these are the letters of an ID");
     let key = data_key(core, caller, Scope::Cluster).await?;
-    let sealed = core.vault.seal(&key, &Place::key(&place(&id), 1), &Secret::new(text.into_bytes()));
+    let sealed = core.vault.seal(&key, &SealContext::key(&place(&id), 1), &Secret::new(text.into_bytes()));
     let webhook = Webhook {
         name: name.clone(),
         repo,
@@ -145,7 +152,7 @@ fn url(state: &State, id: &TokenId) -> String {
     format!("{scheme}://{server}{path}")
 }
 
-pub async fn list(core: &Core, caller: &Caller) -> Answer {
+pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::ListTokens, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let visible = state.webhooks.hooks.iter().filter(|(_, webhook)| sees(caller, webhook));
@@ -182,7 +189,7 @@ fn find(state: &State, caller: &Caller, named: &str) -> Result<(TokenId, Webhook
     found.ok_or_else(|| refused(Refusal::NoWebhook(named.to_owned())))
 }
 
-pub async fn remove(core: &Core, caller: &Caller, named: &str) -> Answer {
+pub async fn remove(core: &Core, caller: &Caller, named: &str) -> ApiResult {
     core.authorise(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
     let (id, _) = find(&*core.read().await?, caller, named)?;
     if id == follower::polled_id() {
@@ -196,7 +203,7 @@ pub async fn remove(core: &Core, caller: &Caller, named: &str) -> Answer {
 }
 
 /// What a push would do now; or does it, whether or not the branch has anything new.
-pub async fn test(core: &Core, caller: &Caller, named: &str, deploy: bool) -> Answer {
+pub async fn test(core: &Core, caller: &Caller, named: &str, deploy: bool) -> ApiResult {
     let verb = if deploy { Verb::ChangeTokens } else { Verb::ListTokens };
     core.authorise(caller, verb, caller.project.as_ref().into())?;
     let state = core.read().await?;
@@ -231,7 +238,7 @@ pub fn verify(core: &Core, id: &TokenId, signature: Signature<'_>, body: &[u8]) 
     let Some(webhook) = state.webhooks.hooks.get(id) else { return Ok(false) };
     let lost = || VaultError::Value { place: format!("the secret of webhook {}", webhook.name) };
     let key = state.data_keys.get(&webhook.secret.key).ok_or_else(lost).map_err(vault)?;
-    let secret = core.vault.open_value(&key.key, &Place::key(&place(id), webhook.secret.version), &webhook.secret);
+    let secret = core.vault.open_value(&key.key, &SealContext::key(&place(id), webhook.secret.version), &webhook.secret);
     let secret = secret.map_err(vault)?;
     Ok(match signature {
         Signature::Hmac(tag) => hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, secret.expose()), body, &tag).is_ok(),

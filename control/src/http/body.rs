@@ -10,7 +10,8 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use super::problem::{Problem, json, origin};
-use super::{Origin, Patience};
+use super::Origin;
+use super::Timeouts;
 use crate::api::invalid;
 
 pub const JSON: &str = "application/json";
@@ -24,19 +25,19 @@ const BODY_BYTES_MAX: u64 = 4 << 20;
 const BODY_BYTES_LARGE: u64 = 64 << 10;
 
 /// A body that comes in pieces.
-pub struct Pieces {
+pub struct BodyStream {
     body: Body,
     origin: Origin,
     deadline: Instant,
 }
 
-impl Pieces {
-    fn new(body: Body, origin: Origin) -> Pieces {
-        let Patience { body: grace, bytes_per_second, .. } = origin.patience;
+impl BodyStream {
+    fn new(body: Body, origin: Origin) -> BodyStream {
+        let Timeouts { body: grace, bytes_per_second, .. } = origin.patience;
         // Of one whose length is not said, what a body may have.
         let length = body.size_hint().exact().unwrap_or(BODY_BYTES_MAX);
         let deadline = Instant::now() + grace + Duration::from_secs(length / bytes_per_second.max(1));
-        Pieces { body, origin, deadline }
+        BodyStream { body, origin, deadline }
     }
 
     pub async fn next(&mut self) -> Result<Option<Bytes>, Problem> {
@@ -65,23 +66,23 @@ impl Pieces {
     }
 }
 
-impl<S: Send + Sync> FromRequest<S> for Pieces {
+impl<S: Send + Sync> FromRequest<S> for BodyStream {
     type Rejection = Problem;
 
-    async fn from_request(request: Request, _: &S) -> Result<Pieces, Problem> {
+    async fn from_request(request: Request, _: &S) -> Result<BodyStream, Problem> {
         let (parts, body) = request.into_parts();
-        Ok(Pieces::new(body, origin(&parts)?.clone()))
+        Ok(BodyStream::new(body, origin(&parts)?.clone()))
     }
 }
 
 /// The body, whole.
-pub struct Whole(pub Bytes);
+pub struct BufferedBody(pub Bytes);
 
-impl<S: Send + Sync> FromRequest<S> for Whole {
+impl<S: Send + Sync> FromRequest<S> for BufferedBody {
     type Rejection = Problem;
 
-    async fn from_request(request: Request, _: &S) -> Result<Whole, Problem> {
-        whole(request, BODY_BYTES_MAX).await.map(Whole)
+    async fn from_request(request: Request, _: &S) -> Result<BufferedBody, Problem> {
+        whole(request, BODY_BYTES_MAX).await.map(BufferedBody)
     }
 }
 
@@ -91,7 +92,7 @@ pub async fn whole(request: Request, bytes_max: u64) -> Result<Bytes, Problem> {
     if length.is_some_and(|length| length > bytes_max) {
         return Err(too_large(bytes_max));
     }
-    let mut pieces = Pieces::from_request(request, &()).await?;
+    let mut pieces = BodyStream::from_request(request, &()).await?;
     let slot = pieces.origin.slot.clone();
     let _receiving = match length {
         Some(length) if length < BODY_BYTES_LARGE => None,
@@ -113,13 +114,13 @@ fn too_large(bytes_max: u64) -> Problem {
 }
 
 /// The body, as JSON; what it says it is does not matter.
-pub struct Sent<T>(pub T);
+pub struct JsonBody<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Sent<T> {
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = Problem;
 
-    async fn from_request(request: Request, state: &S) -> Result<Sent<T>, Problem> {
-        let Whole(bytes) = Whole::from_request(request, state).await?;
-        json(&bytes).map(Sent)
+    async fn from_request(request: Request, state: &S) -> Result<JsonBody<T>, Problem> {
+        let BufferedBody(bytes) = BufferedBody::from_request(request, state).await?;
+        json(&bytes).map(JsonBody)
     }
 }

@@ -21,15 +21,20 @@ use orca_wire::cause::chain;
 use orca_wire::message::peer::PeerRequest;
 use tracing::debug;
 
-use super::body::Whole;
+use super::body::BufferedBody;
 use super::handler::is_json;
 use super::problem::{Authenticated, Problem, origin};
 use super::webhook::{Signed, signed};
-use super::{Origin, PLACES, Patience, routes, serve_one};
+use super::Origin;
+use super::PLACES;
+use super::Timeouts;
+use super::routes;
+use super::serve_one;
 use crate::api::Core;
 use crate::api::forward::{lost, unreachable};
 use crate::api::version::older_leader;
-use crate::raft::{Leads, Member};
+use crate::raft::LeaderLocation;
+use crate::raft::Member;
 use crate::slots::Slots;
 
 /// Answered by any server: they are about itself, or for everybody.
@@ -42,8 +47,8 @@ pub async fn through_leader(State(core): State<Arc<Core>>, request: Request, nex
         return next.run(request).await;
     }
     match core.leader().await {
-        Ok(Leads::Here) => next.run(request).await,
-        Ok(Leads::At(leader)) => ask(&core, &leader, request).await.unwrap_or_else(|problem| problem.into_response()),
+        Ok(LeaderLocation::Here) => next.run(request).await,
+        Ok(LeaderLocation::At(leader)) => ask(&core, &leader, request).await.unwrap_or_else(|problem| problem.into_response()),
         Err(refused) => Problem::from(refused).into_response(),
     }
 }
@@ -85,7 +90,7 @@ async fn checked_body(core: &Core, leader: &Member, parts: &Parts, body: Body) -
     if !has_keys || !is_json(&parts.headers) || core.raft.state().version >= ClusterVersion::NEWEST {
         return Ok(body);
     }
-    let Whole(bytes) = Whole::from_request(Request::from_parts(parts.clone(), body), &()).await?;
+    let BufferedBody(bytes) = BufferedBody::from_request(Request::from_parts(parts.clone(), body), &()).await?;
     let requirement = match is_settings {
         true => serde_json::from_slice(&bytes).map(|settings| spec::settings(&settings)),
         false => serde_json::from_slice::<Project>(&bytes)
@@ -115,7 +120,7 @@ impl Forwarded {
     /// One request, of a client at this address.
     pub async fn serve(self, source: SocketAddr, pipe: Pipe) {
         let slot = Arc::new(self.slots.enter(source));
-        let origin = Origin { source, slot, patience: Patience::OURS, is_local: false };
+        let origin = Origin { source, slot, patience: Timeouts::OURS, is_local: false };
         serve_one(TowerToHyperService::new(self.router), pipe, origin, std::future::pending()).await;
     }
 }

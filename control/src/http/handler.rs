@@ -27,8 +27,17 @@ use orca_wire::message::client::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::body::{JSON, LINES, Pieces, Sent, TEXT, Whole};
-use super::problem::{Asked, At, Authenticated, Problem, json};
+use super::body::JSON;
+use super::body::LINES;
+use super::body::BodyStream;
+use super::body::JsonBody;
+use super::body::TEXT;
+use super::body::BufferedBody;
+use super::problem::QueryParams;
+use super::problem::PathParams;
+use super::problem::Authenticated;
+use super::problem::Problem;
+use super::problem::json;
 use crate::api::{
     self, Core, Items, ask, certificate, deploy, doctor, events, invalid, logs, notify, preview, secret, service,
     status, token, webhook,
@@ -36,10 +45,10 @@ use crate::api::{
 use crate::auth::{Object as Subject, Verb};
 use crate::metrics;
 
-type Answer = Result<Json<Value>, Problem>;
+type JsonResult = Result<Json<Value>, Problem>;
 
 /// A message's content without its name: over HTTP the route says what it is.
-fn content(answer: api::Answer) -> Answer {
+fn content(answer: api::ApiResult) -> JsonResult {
     let message = match answer? {
         Message::Refused(refused) => return Err(refused.into()),
         message => message,
@@ -119,26 +128,26 @@ pub async fn show_metrics(
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], metrics::render(&core, &overview)).into_response())
 }
 
-pub async fn whoami(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> Answer {
+pub async fn whoami(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(token::whoami(&core, &caller))
 }
 
-pub async fn all_status(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> Answer {
+pub async fn all_status(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(status::status(&core, &caller, None).await)
 }
 
-pub async fn services(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> Answer {
+pub async fn services(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     let Json(mut status) = content(status::status(&core, &caller, None).await)?;
     Ok(Json(status["services"].take()))
 }
 
-type Name = At<(Label, Label)>;
+type Name = PathParams<(Label, Label)>;
 
-fn name(At((project, service)): Name) -> ServiceName {
+fn name(PathParams((project, service)): Name) -> ServiceName {
     ServiceName::new(project, service)
 }
 
-pub async fn one_service(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> Answer {
+pub async fn one_service(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
     let Json(mut status) = content(status::status(&core, &caller, Some(name(at))).await)?;
     Ok(Json(status["services"][0].take()))
 }
@@ -154,20 +163,20 @@ pub async fn remove(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
     at: Name,
-    Asked(Removal { volumes }): Asked<Removal>,
-) -> Answer {
+    QueryParams(Removal { volumes }): QueryParams<Removal>,
+) -> JsonResult {
     content(service::remove(&core, &caller, name(at), volumes).await)
 }
 
-pub async fn why(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> Answer {
+pub async fn why(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
     content(status::why(&core, &caller, name(at)).await)
 }
 
-pub async fn history(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> Answer {
+pub async fn history(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
     content(status::history(&core, &caller, name(at)).await)
 }
 
-pub async fn spec(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> Answer {
+pub async fn spec(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
     content(status::spec(&core, &caller, name(at)).await)
 }
 
@@ -198,7 +207,7 @@ pub async fn read_logs(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
     at: Name,
-    Asked(Logs { replica, since, tail, follow, grep }): Asked<Logs>,
+    QueryParams(Logs { replica, since, tail, follow, grep }): QueryParams<Logs>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let query = LogsQuery { service: name(at), replica, since, tail, follow, grep };
@@ -225,34 +234,34 @@ pub async fn scale(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
     at: Name,
-    Sent(Scaling { replicas }): Sent<Scaling>,
-) -> Answer {
+    JsonBody(Scaling { replicas }): JsonBody<Scaling>,
+) -> JsonResult {
     content(service::scale(&core, &caller, name(at), replicas).await)
 }
 
-pub async fn stop(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> Answer {
+pub async fn stop(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
     content(service::stop(&core, &caller, name(at)).await)
 }
 
-pub async fn start(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> Answer {
+pub async fn start(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
     content(service::start(&core, &caller, name(at)).await)
 }
 
-pub async fn restart(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> Answer {
+pub async fn restart(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
     content(service::restart(&core, &caller, name(at)).await)
 }
 
-pub async fn redeploy(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> Answer {
+pub async fn redeploy(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
     content(service::redeploy(&core, &caller, name(at)).await)
 }
 
-pub async fn promote(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> Answer {
+pub async fn promote(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
     content(service::promote(&core, &caller, name(at)).await)
 }
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields)]
-struct Back {
+struct RollbackBody {
     to: Option<Revision>,
 }
 
@@ -260,13 +269,13 @@ pub async fn rollback(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
     at: Name,
-    Whole(body): Whole,
-) -> Answer {
-    let Back { to } = if body.is_empty() { Back::default() } else { json(&body)? };
+    BufferedBody(body): BufferedBody,
+) -> JsonResult {
+    let RollbackBody { to } = if body.is_empty() { RollbackBody::default() } else { json(&body)? };
     content(service::rollback(&core, &caller, name(at), to).await)
 }
 
-pub async fn previews(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> Answer {
+pub async fn previews(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(preview::list(&core, &caller).await)
 }
 
@@ -288,9 +297,9 @@ pub struct NewPreview {
 pub async fn put_preview(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(from): At<Label>,
-    Sent(NewPreview { name, lifetime_secs, images, schedules, secrets, inherit }): Sent<NewPreview>,
-) -> Answer {
+    PathParams(from): PathParams<Label>,
+    JsonBody(NewPreview { name, lifetime_secs, images, schedules, secrets, inherit }): JsonBody<NewPreview>,
+) -> JsonResult {
     let lifetime = lifetime_secs.map_or(LIFETIME, Duration::from_secs);
     let wish = Wish { from, name, lifetime, images, schedules };
     let secrets = secrets.into_iter().map(|(name, value)| Ok(SetSecret { name: secret_name(None, &name)?, value }));
@@ -301,15 +310,15 @@ pub async fn put_preview(
 pub async fn remove_preview(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(project): At<Label>,
-) -> Answer {
+    PathParams(project): PathParams<Label>,
+) -> JsonResult {
     content(preview::remove(&core, &caller, project).await)
 }
 
 /// A word that is not understood might have been what was to keep it small: `dry_run`, `only`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Deploying {
+pub struct DeployQuery {
     only: Option<String>,
     #[serde(default)]
     prune: bool,
@@ -323,11 +332,11 @@ pub struct Deploying {
 pub async fn deploy_project(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(label): At<Label>,
-    Asked(Deploying { only, prune, replace, if_generation, dry_run }): Asked<Deploying>,
+    PathParams(label): PathParams<Label>,
+    QueryParams(DeployQuery { only, prune, replace, if_generation, dry_run }): QueryParams<DeployQuery>,
     headers: HeaderMap,
-    Whole(body): Whole,
-) -> Answer {
+    BufferedBody(body): BufferedBody,
+) -> JsonResult {
     let (project, written): (Project, Option<SourceFile>) = match is_json(&headers) {
         true => (json(&body)?, None),
         false => {
@@ -370,10 +379,10 @@ pub struct Setting {
 pub async fn set_settings(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    Asked(Setting { dry_run }): Asked<Setting>,
+    QueryParams(Setting { dry_run }): QueryParams<Setting>,
     headers: HeaderMap,
-    Whole(body): Whole,
-) -> Answer {
+    BufferedBody(body): BufferedBody,
+) -> JsonResult {
     let settings: Settings = match is_json(&headers) {
         true => json(&body)?,
         false => toml::settings(&file("cluster.toml", &body)?).map_err(Problem::of_file)?,
@@ -405,8 +414,8 @@ pub struct Digests {
 pub async fn missing_modules(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    Sent(Digests { digests }): Sent<Digests>,
-) -> Answer {
+    JsonBody(Digests { digests }): JsonBody<Digests>,
+) -> JsonResult {
     content(deploy::missing_modules(&core, &caller, digests))
 }
 
@@ -414,10 +423,10 @@ pub async fn missing_modules(
 pub async fn put_module(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(digest): At<String>,
+    PathParams(digest): PathParams<String>,
     headers: HeaderMap,
-    mut body: Pieces,
-) -> Answer {
+    mut body: BodyStream,
+) -> JsonResult {
     let size = headers.get(header::CONTENT_LENGTH).and_then(|size| size.to_str().ok()?.parse().ok());
     let size = size.ok_or_else(|| invalid("send a module with its Content-Length".to_owned(), None))?;
     let mut upload = deploy::receive_module(&core, &caller, &digest, size).await?;
@@ -427,7 +436,7 @@ pub async fn put_module(
     content(deploy::keep_module(&core, upload).await)
 }
 
-pub async fn nodes(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> Answer {
+pub async fn nodes(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(status::nodes(&core, &caller).await)
 }
 
@@ -445,7 +454,7 @@ pub struct Events {
 pub async fn read_events(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    Asked(Events { project, service, since, last, follow }): Asked<Events>,
+    QueryParams(Events { project, service, since, last, follow }): QueryParams<Events>,
 ) -> Result<Response, Problem> {
     let query = EventsQuery { service, project, since, last, follow };
     lines::<Event>(core.clone(), caller.token.clone(), events::events(&core, &caller, query).await)
@@ -460,43 +469,43 @@ pub struct InProject {
 pub async fn secrets(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    Asked(InProject { project }): Asked<InProject>,
-) -> Answer {
+    QueryParams(InProject { project }): QueryParams<InProject>,
+) -> JsonResult {
     content(secret::list(&core, &caller, project).await)
 }
 
 pub async fn set_global_secret(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(name): At<String>,
-    Whole(value): Whole,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+    BufferedBody(value): BufferedBody,
+) -> JsonResult {
     content(secret::set_bytes(&core, &caller, secret_name(None, &name)?, value.to_vec()).await)
 }
 
 pub async fn set_settings_secret(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(name): At<String>,
-    Whole(value): Whole,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+    BufferedBody(value): BufferedBody,
+) -> JsonResult {
     content(secret::set_bytes(&core, &caller, secret_name(None, &name)?.in_settings(), value.to_vec()).await)
 }
 
 pub async fn remove_settings_secret(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(name): At<String>,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+) -> JsonResult {
     content(secret::remove(&core, &caller, secret_name(None, &name)?.in_settings()).await)
 }
 
 pub async fn set_secret(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At((project, name)): At<(Label, String)>,
-    Whole(value): Whole,
-) -> Answer {
+    PathParams((project, name)): PathParams<(Label, String)>,
+    BufferedBody(value): BufferedBody,
+) -> JsonResult {
     content(secret::set_bytes(&core, &caller, secret_name(Some(project), &name)?, value.to_vec()).await)
 }
 
@@ -507,82 +516,82 @@ fn secret_name(project: Option<Label>, name: &str) -> Result<SecretName, Problem
 pub async fn remove_global_secret(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(name): At<String>,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+) -> JsonResult {
     content(secret::remove(&core, &caller, secret_name(None, &name)?).await)
 }
 
 pub async fn remove_secret(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At((project, name)): At<(Label, String)>,
-) -> Answer {
+    PathParams((project, name)): PathParams<(Label, String)>,
+) -> JsonResult {
     content(secret::remove(&core, &caller, secret_name(Some(project), &name)?).await)
 }
 
 pub async fn rotate(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    Asked(InProject { project }): Asked<InProject>,
-) -> Answer {
+    QueryParams(InProject { project }): QueryParams<InProject>,
+) -> JsonResult {
     content(secret::rotate(&core, &caller, project).await)
 }
 
-pub async fn tokens(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> Answer {
+pub async fn tokens(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(token::list(&core, &caller).await)
 }
 
 pub async fn create_token(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    Sent(create): Sent<CreateToken>,
-) -> Answer {
+    JsonBody(create): JsonBody<CreateToken>,
+) -> JsonResult {
     content(token::create(&core, &caller, create).await)
 }
 
 pub async fn revoke_token(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(id): At<TokenId>,
-) -> Answer {
+    PathParams(id): PathParams<TokenId>,
+) -> JsonResult {
     content(token::revoke(&core, &caller, id).await)
 }
 
-pub async fn certificates(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> Answer {
+pub async fn certificates(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(certificate::list(&core, &caller).await)
 }
 
 pub async fn retry_certificate(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(host): At<String>,
-) -> Answer {
+    PathParams(host): PathParams<String>,
+) -> JsonResult {
     content(certificate::retry(&core, &caller, Some(host)).await)
 }
 
-pub async fn webhooks(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> Answer {
+pub async fn webhooks(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(webhook::list(&core, &caller).await)
 }
 
 pub async fn add_webhook(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    Sent(new): Sent<NewWebhook>,
-) -> Answer {
+    JsonBody(new): JsonBody<NewWebhook>,
+) -> JsonResult {
     content(webhook::add(&core, &caller, new).await)
 }
 
 pub async fn remove_webhook(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(named): At<String>,
-) -> Answer {
+    PathParams(named): PathParams<String>,
+) -> JsonResult {
     content(webhook::remove(&core, &caller, &named).await)
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Testing {
+pub struct WebhookTestQuery {
     #[serde(default)]
     deploy: bool,
 }
@@ -590,31 +599,31 @@ pub struct Testing {
 pub async fn test_webhook(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    At(named): At<String>,
-    Asked(Testing { deploy }): Asked<Testing>,
-) -> Answer {
+    PathParams(named): PathParams<String>,
+    QueryParams(WebhookTestQuery { deploy }): QueryParams<WebhookTestQuery>,
+) -> JsonResult {
     content(webhook::test(&core, &caller, &named, deploy).await)
 }
 
-pub async fn examine(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> Answer {
+pub async fn examine(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(doctor::doctor(&core, &caller).await)
 }
 
 pub async fn ask(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    Sent(question): Sent<Ask>,
-) -> Answer {
+    JsonBody(question): JsonBody<Ask>,
+) -> JsonResult {
     content(ask::ask(&core, &caller, question).await)
 }
 
 pub async fn generate(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    Sent(wanted): Sent<Generate>,
-) -> Answer {
+    JsonBody(wanted): JsonBody<Generate>,
+) -> JsonResult {
     content(ask::generate(&core, &caller, wanted).await)
 }
-pub async fn test_notify(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> Answer {
+pub async fn test_notify(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(notify::test(&core, &caller).await)
 }

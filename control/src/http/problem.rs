@@ -23,8 +23,8 @@ use super::Origin;
 use crate::api::{Core, invalid, unauthenticated};
 use crate::auth::{self, Caller, Unauthenticated};
 use crate::clock::now;
-use crate::front::Front;
-use crate::slots::Crowded;
+use crate::front::ApiListener;
+use crate::slots::LimitExceeded;
 
 /// When there may be room again.
 const RETRY_SECS: u32 = 1;
@@ -90,12 +90,12 @@ impl Problem {
         Problem::last(StatusCode::REQUEST_TIMEOUT, Reason::TimedOut, message, "send it over a faster connection")
     }
 
-    pub fn crowded(crowded: Crowded) -> Problem {
+    pub fn crowded(crowded: LimitExceeded) -> Problem {
         let (status, hint) = match crowded {
-            Crowded::Holder(_) | Crowded::HolderBodies(_) => {
+            LimitExceeded::Holder(_) | LimitExceeded::HolderBodies(_) => {
                 (StatusCode::TOO_MANY_REQUESTS, "close some connections, or give each client its own token")
             }
-            Crowded::All(_) | Crowded::AllBodies(_) => (StatusCode::SERVICE_UNAVAILABLE, "try again"),
+            LimitExceeded::All(_) | LimitExceeded::AllBodies(_) => (StatusCode::SERVICE_UNAVAILABLE, "try again"),
         };
         let problem = Problem::last(status, Reason::Conflict, crowded.to_string(), hint);
         Problem { retry_secs: Some(RETRY_SECS), ..problem }
@@ -121,7 +121,7 @@ impl Problem {
 
     /// With the places in the file of what does not fit the cluster, if that is what is refused.
     pub fn placed(self, file: &SourceFile, project: &Project) -> Problem {
-        Problem { errors: toml::misfits(file, &faults(project, &self.refused.unfit)), ..self }
+        Problem { errors: toml::locate_conflicts(file, &faults(project, &self.refused.unfit)), ..self }
     }
 }
 
@@ -208,7 +208,7 @@ fn is_local(host: &str) -> bool {
     name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-pub async fn no_control(State(front): State<Front>) -> Problem {
+pub async fn no_control(State(front): State<ApiListener>) -> Problem {
     let why = front.said().unwrap_or_else(|| "the control plane is starting; try again".to_owned());
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, crate::api::failed(why))
 }
@@ -277,28 +277,28 @@ fn bearer(shown: Option<&header::HeaderValue>) -> Result<Token, Unauthenticated>
 }
 
 /// What the path names.
-pub struct At<T>(pub T);
+pub struct PathParams<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for At<T> {
+impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathParams<T> {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<At<T>, Problem> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<PathParams<T>, Problem> {
         let path = Path::from_request_parts(parts, state).await;
-        path.map(|Path(value)| At(value)).map_err(|rejection: PathRejection| {
+        path.map(|Path(value)| PathParams(value)).map_err(|rejection: PathRejection| {
             invalid(format!("the path is invalid: {}", rejection.body_text()), None).into()
         })
     }
 }
 
 /// What the query asks for.
-pub struct Asked<T>(pub T);
+pub struct QueryParams<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Asked<T> {
+impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for QueryParams<T> {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Asked<T>, Problem> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<QueryParams<T>, Problem> {
         let query = Query::from_request_parts(parts, state).await;
-        query.map(|Query(value)| Asked(value)).map_err(|rejection: QueryRejection| {
+        query.map(|Query(value)| QueryParams(value)).map_err(|rejection: QueryRejection| {
             invalid(format!("the query is invalid: {}", rejection.body_text()), None).into()
         })
     }

@@ -24,7 +24,7 @@ const PORT_TLS: u16 = 465;
 
 /// What is written to everybody.
 #[derive(Debug)]
-pub struct Letter {
+pub struct MailMessage {
     /// The same whenever it is sent, so that whoever gets it twice is shown it once.
     pub id: String,
     pub subject: String,
@@ -35,7 +35,7 @@ pub struct Letter {
 pub async fn send(
     email: &Email,
     credentials: Option<(String, String)>,
-    letter: Letter,
+    letter: MailMessage,
 ) -> Result<(), (Answer, String)> {
     const LATER: Answer = Answer::Later { after: None };
     let message = message(email, letter).map_err(|error| (Answer::Refused, chain(&*error)))?;
@@ -112,7 +112,7 @@ fn transport(
     Ok(transport.build())
 }
 
-fn message(email: &Email, letter: Letter) -> Result<Message, Box<dyn std::error::Error + Send + Sync + 'static>> {
+fn message(email: &Email, letter: MailMessage) -> Result<Message, Box<dyn std::error::Error + Send + Sync + 'static>> {
     let from: Mailbox = email.from.parse()?;
     let id = format!("<{}@{}>", letter.id, from.email.domain());
     let mut message = Message::builder().from(from).subject(letter.subject.replace(['\r', '\n'], " "));
@@ -137,7 +137,7 @@ mod tests {
             password: None,
         };
         assert!(transport(&email, None).is_ok());
-        let letter = Letter { id: "orca.1".to_owned(), subject: "a\nb".to_owned(), body: "größer".to_owned() };
+        let letter = MailMessage { id: "orca.1".to_owned(), subject: "a\nb".to_owned(), body: "größer".to_owned() };
         let text = String::from_utf8(message(&email, letter).unwrap().formatted()).unwrap();
         for header in [
             "Message-ID: <orca.1@example.com>",

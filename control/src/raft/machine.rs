@@ -16,7 +16,8 @@ use tokio::sync::watch;
 use super::codec::{self, Snapshot};
 use super::log::damaged;
 use super::{RaftLogId, RaftPayload, RaftSnapshot, RaftSnapshotMeta, RaftStoredMembership, Types};
-use crate::store::{Kept, Store};
+use crate::store::StoredSnapshot;
+use crate::store::Store;
 
 #[derive(Debug)]
 pub struct Machine {
@@ -129,5 +130,5 @@ impl RaftSnapshotBuilder<Types> for Builder {
 async fn keep(store: &Store, meta: &RaftSnapshotMeta, state: &State) -> io::Result<()> {
     let frame = codec::encode(&Snapshot::new(meta, state));
     let upto = meta.last_log_id.map(|last| last.index);
-    Ok(store.keep(Kept { upto, frame }).await?)
+    Ok(store.keep(StoredSnapshot { upto, frame }).await?)
 }

@@ -16,7 +16,8 @@ use super::codec::{self, LogId, Snapshot};
 use super::log::Log;
 use super::machine::Machine;
 use super::{RaftEntry, RaftLogId, RaftSnapshotMeta, RaftStoredMembership, RaftVote, Types};
-use crate::store::{Kept, Store};
+use crate::store::StoredSnapshot;
+use crate::store::Store;
 
 struct Files;
 
@@ -47,7 +48,7 @@ impl RaftLogStorage<Types> for Covered {
     async fn purge(&mut self, upto: RaftLogId) -> io::Result<()> {
         let meta = RaftSnapshotMeta { last_log_id: Some(upto), last_membership: RaftStoredMembership::default() };
         let frame = codec::encode(&Snapshot::new(&meta, State::default()));
-        self.store.keep(Kept { upto: Some(upto.index), frame }).await?;
+        self.store.keep(StoredSnapshot { upto: Some(upto.index), frame }).await?;
         self.log.purge(upto).await
     }
 

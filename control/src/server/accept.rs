@@ -10,11 +10,12 @@ use tracing::{debug, error, warn};
 
 use crate::api::{self, Core};
 use crate::session::AgentPlane;
-use crate::slots::{Places, Slots};
+use crate::slots::ConnectionLimits;
+use crate::slots::Slots;
 use crate::{http, peer_plane};
 
 /// Connections of people and programs that are served at the same time. All have shown who they are at the handshake.
-const CLIENTS: Places = Places { strangers: 0, holders: 800, each: 200, bodies: 0, bodies_each: 0 };
+const CLIENTS: ConnectionLimits = ConnectionLimits { strangers: 0, holders: 800, each: 200, bodies: 0, bodies_each: 0 };
 
 /// And of nodes, so that no client can keep an agent or a peer out; 20 of them need a tenth of it.
 const NODES_MAX: usize = 200;

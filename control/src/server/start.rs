@@ -14,16 +14,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::info;
 
-use super::unseal::{Opened, unsealed};
+use super::unseal::Unsealed;
+use super::unseal::unsealed;
 use super::{Control, Handle};
-use crate::acme::Certifier;
+use crate::acme::AcmeIssuer;
 use crate::api::Core;
 use crate::auth::Refusals;
 use crate::clock::{self, now};
 use crate::config::{Config, Layout};
 use crate::driver::Driver;
 use crate::error::StartError;
-use crate::front::{Front, HttpPorts};
+use crate::front::ApiListener;
+use crate::front::HttpPorts;
 use crate::inbox::Inbox;
 use crate::notify::Notifier;
 use crate::peer::Peers;
@@ -51,14 +53,14 @@ impl Control {
                 Some(found::found(&config, &layout, now()).await?)
             }
         };
-        let front = Front::with(&config, http)?;
+        let front = ApiListener::with(&config, http)?;
         let (mut control, handle) = Control::open(&config, &front).await?;
         control.founded = founded;
         Ok((control, handle))
     }
 
     /// Opens the control plane of a cluster that was founded, behind ports that are open.
-    pub async fn open(config: &Config, front: &Front) -> Result<(Control, Handle), StartError> {
+    pub async fn open(config: &Config, front: &ApiListener) -> Result<(Control, Handle), StartError> {
         let layout = Layout::new(&config.data_dir);
         if layout.node().join(CLONE_MARKER).exists() {
             return Err(StartError::Cloned);
@@ -93,7 +95,7 @@ impl Control {
             joined(&layout)?;
             unsealed(config, &layout, &raft, &record, identity, front.endpoint())
         };
-        let Opened { vault, unseal, authority, identity, blobs } = match opened.await {
+        let Unsealed { vault, unseal, authority, identity, blobs } = match opened.await {
             Ok(opened) => opened,
             Err(error) => {
                 let why = chain(&error);
@@ -143,7 +145,7 @@ impl Control {
         };
         let overview = published.subscribe();
         let certifier =
-            Certifier { raft: raft.clone(), vault: vault.clone(), overview, root: config.acme_root.clone() };
+            AcmeIssuer { raft: raft.clone(), vault: vault.clone(), overview, root: config.acme_root.clone() };
         let notifier = Notifier { raft: raft.clone(), vault: vault.clone(), overview: published.subscribe() };
         let driver = Driver { raft, vault, cluster, inbox, sessions, published };
         let stop = CancellationToken::new();

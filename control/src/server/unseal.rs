@@ -17,7 +17,7 @@ use crate::raft::Raft;
 use crate::vault::{Origin, UnsealKey, Vault, VaultError};
 
 /// The resources that need both the cluster state and the unseal key.
-pub(super) struct Opened {
+pub(super) struct Unsealed {
     pub vault: Vault,
     pub unseal: Origin,
     pub authority: Authority,
@@ -32,7 +32,7 @@ pub(super) fn unsealed(
     record: &Cluster,
     identity: Identity,
     endpoint: &Endpoint,
-) -> Result<Opened, StartError> {
+) -> Result<Unsealed, StartError> {
     let (vault, unseal) = open_vault(config, layout, &raft.state(), record, &identity)?;
     let authority = open_authority(&raft.state(), &vault)?;
     let identity = match now() >= identity.renew_at() {
@@ -44,7 +44,7 @@ pub(super) fn unsealed(
     }
     let blobs = Blobs::open(layout.modules())?;
     blobs.sweep(&referenced_modules(&raft.state()))?;
-    Ok(Opened { vault, unseal, authority, identity, blobs })
+    Ok(Unsealed { vault, unseal, authority, identity, blobs })
 }
 
 /// With the unseal key where there is one, else with what this server was given when it joined.

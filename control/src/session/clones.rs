@@ -11,7 +11,10 @@ use orca_cluster::event::{Actor, Kind};
 use orca_cluster::id::NodeId;
 use orca_cluster::version::ClusterVersion;
 use orca_wire::Connection;
-use orca_wire::message::agent::{Attach, CLONED, Errand, Images};
+use orca_wire::message::agent::Attach;
+use orca_wire::message::agent::CLONED;
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::agent::Images;
 use tracing::{debug, warn};
 
 use super::{AgentPlane, REFUSAL_PAUSE};
@@ -31,7 +34,7 @@ impl AgentPlane {
         });
         let Some(other) = other else { return false };
         // An agent answers this request without asking its engine.
-        let probed: Result<Images, _> = other.request(&Errand::Images(BTreeSet::new()), PROBE_MAX).await;
+        let probed: Result<Images, _> = other.request(&AgentRpc::Images(BTreeSet::new()), PROBE_MAX).await;
         probed.is_ok()
     }
 

@@ -11,14 +11,24 @@ use std::thread;
 use redb::{Database, Durability, ReadableTable, WriteTransaction};
 use tokio::sync::{mpsc, watch};
 
-use super::{Kept, LOG, Pending, QUEUE_MAX, RECORDS, SNAPSHOT, Slot, StoreError, fail, lock, snapshot_key};
+use super::StoredSnapshot;
+use super::LOG;
+use super::Pending;
+use super::QUEUE_MAX;
+use super::RECORDS;
+use super::SNAPSHOT;
+use super::Slot;
+use super::StoreError;
+use super::fail;
+use super::lock;
+use super::snapshot_key;
 
 pub(super) enum Write {
     Append(Vec<(u64, Arc<[u8]>)>),
     Truncate { from: u64 },
     Purge { upto: u64, record: Vec<u8> },
     Record { slot: Slot, record: Vec<u8> },
-    Snapshot(Kept),
+    Snapshot(StoredSnapshot),
 }
 
 pub(super) struct Job {
@@ -149,7 +159,7 @@ fn save(txn: &WriteTransaction, slot: Slot, record: &[u8]) -> Result<(), redb::E
 
 /// A snapshot being built here may finish after a newer one has come from the leader; it must not replace that.
 /// Two of the same index are the same.
-fn keep(txn: &WriteTransaction, snapshot: &Kept) -> Result<(), redb::Error> {
+fn keep(txn: &WriteTransaction, snapshot: &StoredSnapshot) -> Result<(), redb::Error> {
     let mut snapshots = txn.open_table(SNAPSHOT)?;
     let key = snapshot_key(snapshot.upto);
     if snapshots.last()?.is_some_and(|(newest, _)| newest.value() >= key) {

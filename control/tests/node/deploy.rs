@@ -210,7 +210,7 @@ async fn a_module_is_deployed_when_its_bytes_are_here_and_given_to_the_node() {
     );
     let endpoint = orca_wire::Endpoint::client(orca_wire::Access::Certificate(identity.unwrap())).unwrap();
     let connection =
-        endpoint.dial(node.handle.quic_address(), orca_wire::Plane::Agent, orca_wire::Wanted::Anyone).await.unwrap();
+        endpoint.dial(node.handle.quic_address(), orca_wire::Plane::Agent, orca_wire::ExpectedPeer::Anyone).await.unwrap();
     let mut stream = connection.open(&AgentRequest::Module { digest }).await.unwrap();
     assert!(matches!(stream.next_within::<Blob>(PATIENCE).await.unwrap(), Blob::Here { size: here } if here == size));
     let mut got = Vec::new();

@@ -3,14 +3,22 @@
 use std::sync::Arc;
 
 use orca_cluster::state::{Role, State};
-use orca_control::found::FoundError;
+use orca_control::found::BootstrapError;
 use orca_control::vault::VaultError;
-use orca_control::{Config, Control, Front, Layout, StartError, UnsealSource};
+use orca_control::Config;
+use orca_control::Control;
+use orca_control::ApiListener;
+use orca_control::Layout;
+use orca_control::StartError;
+use orca_control::UnsealSource;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, SealingKey};
 use orca_wire::message::client::{Request, Response, SetSecret};
 use orca_wire::stream::StreamError;
-use orca_wire::{Access, Endpoint, Plane, Wanted};
+use orca_wire::Access;
+use orca_wire::Endpoint;
+use orca_wire::Plane;
+use orca_wire::ExpectedPeer;
 
 use crate::support::{Asker, Node, PATIENCE, config, now, web};
 
@@ -69,7 +77,7 @@ async fn a_key_without_its_data_is_of_another_cluster_unless_a_founding_was_inte
     let (data, key) = (root.path().join("data"), root.path().join("unseal.key"));
     orca_control::vault::UnsealKey::create(&key, &data).unwrap();
     let refused = Control::start(config(root.path())).await.err().unwrap();
-    let StartError::Found(FoundError::OlderKey { data: named, key: of }) = &refused else { panic!("{refused}") };
+    let StartError::Found(BootstrapError::OlderKey { data: named, key: of }) = &refused else { panic!("{refused}") };
     assert_eq!((named, of), (&data, &key));
     assert!(!data.exists(), "refused before anything was made");
 
@@ -86,14 +94,14 @@ async fn what_cannot_be_opened_is_told_behind_ports_that_stay() {
     let (key, kept) = (root.path().join("unseal.key"), root.path().join("kept.key"));
     std::fs::rename(&key, &kept).unwrap();
     let config = config(root.path());
-    let front = Front::open(&config).await.unwrap();
+    let front = ApiListener::open(&config).await.unwrap();
     let refused = Control::open(&config, &front).await.err().unwrap();
     assert!(!refused.is_wrong_key(), "{refused}");
     front.say(refused.to_string());
     let dial = async || {
         let identity = Identity::load(&Layout::new(&config.data_dir).admin(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
-        endpoint.dial(front.quic_address(), Plane::Client, Wanted::Control).await
+        endpoint.dial(front.quic_address(), Plane::Client, ExpectedPeer::Control).await
     };
     let told = dial().await.unwrap_err();
     assert!(matches!(&told, DialError::Unavailable { reason, .. } if *reason == refused.to_string()), "{told}");

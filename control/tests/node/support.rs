@@ -16,14 +16,35 @@ use orca_cluster::replica::{Facts, Observed, Phase, ReplicaReport, Usage};
 use orca_cluster::spec::toml::{SourceFile, project};
 use orca_cluster::state::{Role, State};
 use orca_cluster::time::Timestamp;
-use orca_control::{Config, Control, Founded, Handle, Layout, RunError, StartError, UnsealSource};
+use orca_control::Config;
+use orca_control::Control;
+use orca_control::BootstrapInfo;
+use orca_control::Handle;
+use orca_control::Layout;
+use orca_control::RunError;
+use orca_control::StartError;
+use orca_control::UnsealSource;
 use orca_wire::identity::{Identity, Token};
-use orca_wire::message::agent::{
-    AgentRequest, Attach, Errand, ExecOutput, FromAgent, Images, LogLine, LogRead, LogStream, PastLogs, ToAgent, Turned,
-};
+use orca_wire::message::agent::AgentRequest;
+use orca_wire::message::agent::Attach;
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::agent::ExecOutput;
+use orca_wire::message::agent::FromAgent;
+use orca_wire::message::agent::Images;
+use orca_wire::message::agent::LogLine;
+use orca_wire::message::agent::LogRead;
+use orca_wire::message::agent::LogStream;
+use orca_wire::message::agent::PastLogs;
+use orca_wire::message::agent::ToAgent;
+use orca_wire::message::agent::DataPlaneSwitched;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{CreateToken, Deploy, Request, Response};
-use orca_wire::{Access, Connection, Endpoint, Plane, Stream, Wanted};
+use orca_wire::Access;
+use orca_wire::Connection;
+use orca_wire::Endpoint;
+use orca_wire::Plane;
+use orca_wire::Stream;
+use orca_wire::ExpectedPeer;
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -58,7 +79,7 @@ pub fn config(root: &Path) -> Config {
 pub struct Node {
     pub handle: Handle,
     pub root: Arc<TempDir>,
-    pub founded: Option<Founded>,
+    pub founded: Option<BootstrapInfo>,
     running: JoinHandle<Result<(), RunError>>,
 }
 
@@ -154,7 +175,7 @@ pub struct Asker {
 impl Asker {
     pub async fn dial(node: &Node, access: Access) -> Result<Asker, String> {
         let endpoint = Endpoint::client(access).unwrap();
-        let dialed = endpoint.dial(node.handle.quic_address(), Plane::Client, Wanted::Anyone).await;
+        let dialed = endpoint.dial(node.handle.quic_address(), Plane::Client, ExpectedPeer::Anyone).await;
         Ok(Asker { connection: dialed.map_err(|error| error.to_string())?, _endpoint: endpoint })
     }
 
@@ -198,7 +219,7 @@ impl Agent {
     async fn attach(node: &Node) -> Agent {
         let identity = Identity::load(&Layout::new(&node.data()).node(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
-        let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, Wanted::Anyone).await.unwrap();
+        let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
         let attach =
             AgentRequest::Attach(Attach { version: "test".to_owned(), address: None, instance: None, is_clone: false });
         let stream = connection.open(&attach).await.unwrap();
@@ -303,15 +324,15 @@ pub const LEAKED: &str = "ORCA-CANARY-9c2e";
 
 /// Lines are alternately of one replica and of the other, the first of which has no end for `shop/cut` and cannot be
 /// read further for `shop/torn`; `shop/leaky` prints a secret; a command prints what is typed.
-async fn run(errand: Errand, mut stream: Stream) {
+async fn run(errand: AgentRpc, mut stream: Stream) {
     match errand {
-        Errand::Logs(errand) if errand.service.service.as_str() == "leaky" => {
+        AgentRpc::Logs(errand) if errand.service.service.as_str() == "leaky" => {
             let text = format!("FATAL: password authentication failed for user \"app\" with {LEAKED}");
             let (replica, node) = (errand.replica, orca_cluster::id::NodeId(2));
             stream.send(&LogLine { at: now(), replica, node, stream: LogStream::Stderr, text }).await.unwrap();
             stream.finish().await.unwrap();
         }
-        Errand::Logs(errand) => {
+        AgentRpc::Logs(errand) => {
             for at in 0..3 {
                 let line = LogLine {
                     at: Timestamp(1_000 + at * 10 + errand.replica.0 % 10),
@@ -334,24 +355,24 @@ async fn run(errand: Errand, mut stream: Stream) {
             }
             stream.finish().await.unwrap();
         }
-        Errand::PastLogs(_) => stream.answer(&PastLogs::Here(Default::default())).await.unwrap(),
-        Errand::TurnDataPlane { on } => {
+        AgentRpc::PastLogs(_) => stream.answer(&PastLogs::Here(Default::default())).await.unwrap(),
+        AgentRpc::TurnDataPlane { on } => {
             let how = Some(if on { "by the kernel" } else { "switched off" }.to_owned());
-            stream.answer(&Turned::Done { how }).await.unwrap();
+            stream.answer(&DataPlaneSwitched::Done { how }).await.unwrap();
         }
-        Errand::Backup(_) => {
+        AgentRpc::Backup(_) => {
             let failed = BackupStep::Failed { volume: None, why: "this node keeps no volumes".to_owned() };
             stream.answer(&failed).await.unwrap();
         }
-        Errand::Transfer(_) | Errand::Attach { .. } => stream.finish().await.unwrap(),
-        Errand::Images(_) => stream.answer(&Images::Here(Default::default())).await.unwrap(),
-        Errand::Exec(errand) => {
+        AgentRpc::Transfer(_) | AgentRpc::Attach { .. } => stream.finish().await.unwrap(),
+        AgentRpc::Images(_) => stream.answer(&Images::Here(Default::default())).await.unwrap(),
+        AgentRpc::Exec(errand) => {
             let text = errand.command.join(" ").into_bytes();
             stream.send(&ExecOutput::Stdout(orca_cluster::secret::Opaque(text))).await.unwrap();
             stream.send(&ExecOutput::Exit { code: 3 }).await.unwrap();
             stream.finish().await.unwrap();
         }
-        Errand::Connect { port, .. } => {
+        AgentRpc::Connect { port, .. } => {
             let text = format!("port {port}").into_bytes();
             stream.send(&ExecOutput::Stdout(orca_cluster::secret::Opaque(text))).await.unwrap();
             stream.send(&ExecOutput::Exit { code: 0 }).await.unwrap();

@@ -12,7 +12,13 @@ use std::time::{Duration, Instant};
 
 use orca_control::raft::{Fatal, ProposeError, Raft, RaftConfig, RaftId, ReadError};
 use orca_control::store::frame::{self, Kind};
-use orca_control::store::{FILE_NAME, Fresh, Kept, OpenError, Slot, Store, StoreError};
+use orca_control::store::FILE_NAME;
+use orca_control::store::Fresh;
+use orca_control::store::StoredSnapshot;
+use orca_control::store::OpenError;
+use orca_control::store::Slot;
+use orca_control::store::Store;
+use orca_control::store::StoreError;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -152,7 +158,7 @@ struct Contents {
     log: BTreeMap<u64, Vec<u8>>,
     /// Without what is committed, which is a hint and not in order with the rest.
     records: BTreeMap<u8, Vec<u8>>,
-    snapshot: Option<Kept>,
+    snapshot: Option<StoredSnapshot>,
 }
 
 impl Contents {
@@ -201,7 +207,7 @@ enum Operation {
     Purge(u64, Vec<u8>),
     Vote(Vec<u8>),
     Committed(Vec<u8>),
-    Snapshot(Kept),
+    Snapshot(StoredSnapshot),
 }
 
 impl Operation {
@@ -229,7 +235,7 @@ impl Operation {
                 let size = random.random_range(0..40_000);
                 let payload = format!("{serial}{}", "s".repeat(size));
                 let upto = Some(held.next() - 1);
-                Operation::Snapshot(Kept { upto, frame: frame::seal(Kind::Snapshot, payload.as_bytes()) })
+                Operation::Snapshot(StoredSnapshot { upto, frame: frame::seal(Kind::Snapshot, payload.as_bytes()) })
             }
             (_, Some(first)) => match held.snapshot.as_ref().and_then(|kept| kept.upto) {
                 Some(upto) if upto >= first => Operation::Purge(random.random_range(first..=upto), seal(Kind::Purged)),
@@ -585,7 +591,7 @@ fn a_file_that_is_mostly_empty_is_compacted_when_opened() {
         let entries = (0..90).map(|index| (index, frame::seal(Kind::Entry, &vec![b'e'; 1 << 20]))).collect();
         store.append(entries, |result| result.unwrap()).await.unwrap();
         // The last entry stays, at the end of the file.
-        let kept = Kept { upto: Some(88), frame: frame::seal(Kind::Snapshot, b"s") };
+        let kept = StoredSnapshot { upto: Some(88), frame: frame::seal(Kind::Snapshot, b"s") };
         store.keep(kept).await.unwrap();
         store.purge(88, frame::seal(Kind::Purged, b"p")).await.unwrap();
     });

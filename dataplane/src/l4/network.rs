@@ -24,7 +24,7 @@ const DISCARD: u16 = 9;
 #[derive(Debug, Clone, Default)]
 pub struct Network {
     pub devices: BTreeMap<u32, Device>,
-    pub addresses: Vec<Assigned>,
+    pub addresses: Vec<DeviceAddress>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct Device {
 
 /// An address of a device, and the network that is reached through it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Assigned {
+pub struct DeviceAddress {
     pub device: u32,
     pub network: IpNet,
     /// Whether packets of the host get this one, if they go out through the device.
@@ -46,7 +46,7 @@ pub struct Assigned {
 
 /// Why no veth device was found for an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Absence {
+pub struct VethError {
     pub why: String,
     /// Whether it is worth waiting.
     may_answer: bool,
@@ -54,13 +54,13 @@ pub struct Absence {
 
 /// A recently reachable host behind a device, used to check that the device still passes packets.
 #[derive(Debug)]
-pub struct Witness {
-    neighbour: Neighbour,
+pub struct ProbeHost {
+    neighbour: NeighbourEntry,
 }
 
 /// A neighbour table entry (IP address to MAC address) or a bridge forwarding entry (MAC address to port).
 #[derive(Debug, Default)]
-struct Neighbour {
+struct NeighbourEntry {
     device: u32,
     /// `NUD_REACHABLE` and so on.
     state: u16,
@@ -93,7 +93,7 @@ impl Network {
             let Some(address) = of(IFA_LOCAL).or(of(IFA_ADDRESS)) else { return };
             let Ok(network_of) = IpNet::new(address, header[1]) else { return };
             let is_main = header[2] & IFA_F_SECONDARY == 0 && header[3] == SCOPE_GLOBAL;
-            network.addresses.push(Assigned { device: number(&header[4..]), network: network_of, is_main });
+            network.addresses.push(DeviceAddress { device: number(&header[4..]), network: network_of, is_main });
         })?;
         Ok(network)
     }
@@ -111,13 +111,13 @@ impl Network {
 
     /// The host's ends of the cables that lead to these addresses, or why there is none. An address of which the host knows
     /// nothing yet gets a packet, so that it answers.
-    pub fn cables(&self, addresses: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Result<u32, Absence>>> {
+    pub fn cables(&self, addresses: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Result<u32, VethError>>> {
         let begun = Instant::now();
         loop {
             let (hosts, ports) = (neighbours(Kind::Neighbour)?, neighbours(Kind::BridgePort)?);
             let cables: BTreeMap<_, _> =
                 addresses.iter().map(|address| (*address, self.cable(*address, &hosts, &ports))).collect();
-            let may_answer = |cable: &Result<u32, Absence>| cable.as_ref().is_err_and(|absence| absence.may_answer);
+            let may_answer = |cable: &Result<u32, VethError>| cable.as_ref().is_err_and(|absence| absence.may_answer);
             let silent: Vec<_> =
                 cables.iter().filter(|(_, cable)| may_answer(cable)).map(|(address, _)| *address).collect();
             if silent.is_empty() || begun.elapsed() > ANSWER_TIME_MAX {
@@ -128,8 +128,8 @@ impl Network {
         }
     }
 
-    fn cable(&self, address: IpAddr, hosts: &[Neighbour], ports: &[Neighbour]) -> Result<u32, Absence> {
-        let absence = |may_answer, why| Err(Absence { may_answer, why });
+    fn cable(&self, address: IpAddr, hosts: &[NeighbourEntry], ports: &[NeighbourEntry]) -> Result<u32, VethError> {
+        let absence = |may_answer, why| Err(VethError { may_answer, why });
         if self.addresses.iter().any(|assigned| assigned.network.addr() == address) {
             return absence(false, format!("{address} is the host's own address"));
         }
@@ -137,7 +137,7 @@ impl Network {
         let Some(host) = host else {
             return absence(true, format!("{address} does not respond on any network of this host"));
         };
-        let is_on = |port: &&Neighbour| port.bridge == Some(host.device) && port.hardware == host.hardware;
+        let is_on = |port: &&NeighbourEntry| port.bridge == Some(host.device) && port.hardware == host.hardware;
         let device = ports.iter().find(is_on).map_or(host.device, |port| port.device);
         match self.devices.get(&device) {
             Some(found) if found.kind.as_deref() == Some("veth") => Ok(device),
@@ -153,16 +153,16 @@ impl Network {
     }
 }
 
-impl Witness {
+impl ProbeHost {
     /// Nothing if nobody there is known, or nobody answers.
-    pub fn find(device: u32) -> io::Result<Option<Witness>> {
+    pub fn find(device: u32) -> io::Result<Option<ProbeHost>> {
         let mut known = neighbours(Kind::Neighbour)?;
         known.retain(|one| one.device == device && one.state & NUD_SEEN != 0 && !one.hardware.is_empty());
         // Those that answered last first.
         known.sort_by_key(|one| one.state != NUD_REACHABLE);
         known.truncate(WITNESSES_MAX);
         for neighbour in known {
-            let witness = Witness { neighbour };
+            let witness = ProbeHost { neighbour };
             if witness.answers(ANSWER_TIME_MAX)? {
                 return Ok(Some(witness));
             }
@@ -172,7 +172,7 @@ impl Witness {
 
     /// Asks it for its hardware address, by which the kernel sees that it is there.
     pub fn answers(&self, within: Duration) -> io::Result<bool> {
-        let Neighbour { device, address: Some(address), hardware, .. } = &self.neighbour else { return Ok(false) };
+        let NeighbourEntry { device, address: Some(address), hardware, .. } = &self.neighbour else { return Ok(false) };
         let begun = Instant::now();
         let mut asked = None;
         while begun.elapsed() < within {
@@ -244,11 +244,11 @@ fn provoke(address: IpAddr) {
     let _ = UdpSocket::bind((any, 0)).and_then(|socket| socket.send_to(&[], SocketAddr::new(address, DISCARD)));
 }
 
-fn neighbours(kind: Kind) -> io::Result<Vec<Neighbour>> {
+fn neighbours(kind: Kind) -> io::Result<Vec<NeighbourEntry>> {
     let mut neighbours = Vec::new();
     dump(kind, |header, attributes| {
         let state = u16::from_ne_bytes([header[8], header[9]]);
-        let mut neighbour = Neighbour { device: number(&header[4..]), state, ..Neighbour::default() };
+        let mut neighbour = NeighbourEntry { device: number(&header[4..]), state, ..NeighbourEntry::default() };
         for (kind, value) in Attributes(attributes) {
             match kind {
                 NDA_DST => neighbour.address = address(value),

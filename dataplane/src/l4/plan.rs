@@ -17,8 +17,8 @@ use super::{ApplyError, Backend, Exposed, Node};
 
 /// The contents of the eBPF maps, excluding entries that the programs write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Held {
-    pub services: BTreeMap<Port, Balanced>,
+pub struct MapContents {
+    pub services: BTreeMap<Port, BalancedPort>,
     pub backends: BTreeMap<Index, orca_ebpf::Backend>,
     /// What most clients see in place of a container.
     pub usual: BTreeMap<Endpoint, Front>,
@@ -28,7 +28,7 @@ pub struct Held {
 
 /// An exposed port with its ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Balanced {
+pub struct BalancedPort {
     pub service: Service,
     pub slots: Arc<[Slot; SLOTS]>,
     /// Who gets new flows. The kernel does not keep it, so after a restart nobody knows.
@@ -50,7 +50,7 @@ pub struct Prefix<T> {
     pub of: T,
 }
 
-impl Balanced {
+impl BalancedPort {
     /// Whether anybody may get connections from the kernel.
     pub fn has_ring(&self) -> bool {
         self.slots.iter().any(|slot| *slot != Slot::default())
@@ -64,27 +64,27 @@ const NODE: u32 = 3;
 
 /// The state of the host's network.
 #[derive(Debug, Default)]
-pub struct Surroundings {
+pub struct HostNetwork {
     pub places: BTreeMap<Prefix<Address>, u32>,
     /// Where clients come from, if they come the usual way; by whether it is IPv6. The port is not set.
     pub fronts: BTreeMap<bool, Front>,
     /// The host's ends of the containers' cables.
     pub cables: BTreeMap<IpAddr, u32>,
     /// Other nodes that the kernel can send clients to.
-    pub ways: BTreeMap<IpAddr, Way>,
+    pub ways: BTreeMap<IpAddr, NextHop>,
 }
 
 /// The next hop to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Way {
+pub struct NextHop {
     pub device: u32,
     /// This node's address, as the other one sees it.
     pub from: IpAddr,
 }
 
-impl Surroundings {
+impl HostNetwork {
     /// `external` are the devices that clients come by, the usual one first.
-    pub fn new(network: &Network, external: &[u32], cables: BTreeMap<IpAddr, u32>) -> Surroundings {
+    pub fn new(network: &Network, external: &[u32], cables: BTreeMap<IpAddr, u32>) -> HostNetwork {
         let (mut places, mut fronts) = (BTreeMap::new(), BTreeMap::new());
         for assigned in &network.addresses {
             let address = assigned.network.addr();
@@ -108,21 +108,21 @@ impl Surroundings {
                 });
             }
         }
-        Surroundings { places, fronts, cables, ways: BTreeMap::new() }
+        HostNetwork { places, fronts, cables, ways: BTreeMap::new() }
     }
 
     /// `nodes` are the others of the cluster, `ways` lead to some of them.
-    pub fn with_nodes(mut self, nodes: &BTreeSet<IpAddr>, ways: BTreeMap<IpAddr, Way>) -> Surroundings {
+    pub fn with_nodes(mut self, nodes: &BTreeSet<IpAddr>, ways: BTreeMap<IpAddr, NextHop>) -> HostNetwork {
         for node in nodes {
             self.places.entry(prefix(&IpNet::from(*node))).or_insert(NODE);
         }
-        Surroundings { ways, ..self }
+        HostNetwork { ways, ..self }
     }
 }
 
 /// The part of the kernel's connection tracking state that planning needs.
 #[derive(Debug, Default)]
-pub struct Remembered {
+pub struct TrackedConnections {
     /// Who has connections in which slot of which port.
     pub slots: BTreeSet<(Port, usize, Index)>,
     /// Ports of whose clients other nodes have some.
@@ -131,17 +131,17 @@ pub struct Remembered {
 
 /// What the tables should hold.
 pub fn plan(
-    old: &Held,
+    old: &MapContents,
     exposed: &[Exposed],
-    around: &Surroundings,
-    remembered: &Remembered,
-) -> Result<Held, ApplyError> {
+    around: &HostNetwork,
+    remembered: &TrackedConnections,
+) -> Result<MapContents, ApplyError> {
     let exposed = by_port(exposed)?;
     let local = exposed.iter().filter(|(port, exposed)| backends(exposed, **port).next().is_some()).count();
     // Containers of this node are not to suffer from what the host could do too.
     let mut room_for_nodes = (LOCAL_MAX as usize).saturating_sub(local);
     let fronts = usual_fronts(old, &exposed, around);
-    let mut new = Held { places: around.places.clone(), ..Held::default() };
+    let mut new = MapContents { places: around.places.clone(), ..MapContents::default() };
     let mut indices = free(0..SERVICES_MAX, old.services.values().map(|balanced| balanced.service.index));
     let mut places = free(1..BACKENDS_MAX, old.backends.keys().map(|index| u32::from(*index)));
     let known: BTreeMap<_, _> =
@@ -207,7 +207,7 @@ pub fn plan(
                 .get(&(port.version == Family::V6.version()))
                 .map_or(Address::default(), |front| front.address),
         };
-        new.services.insert(port, Balanced { service, slots, members: Some(members) });
+        new.services.insert(port, BalancedPort { service, slots, members: Some(members) });
         // `::/0` would have every IPv4 address in it, as these tables write them.
         let is_of_family = |network: &&IpNet| network.addr().is_ipv4() == (port.version == Family::V4.version());
         new.allowed.extend(exposed.from.iter().filter(is_of_family).map(|network| {
@@ -227,7 +227,7 @@ pub fn plan(
 /// The slots of a port that follow on those before. `is_elsewhere` says whether a remembered connection of a slot is with
 /// another living backend than the given one.
 fn ring(
-    before: Option<&Balanced>,
+    before: Option<&BalancedPort>,
     members: &[Share],
     living: &BTreeSet<Index>,
     is_elsewhere: impl Fn(usize, Index) -> bool,
@@ -276,7 +276,7 @@ fn nodes(exposed: &Exposed, port: Port) -> impl Iterator<Item = &Node> {
 
 /// Which front is the usual one for each container. One that is behind several ports keeps the port it had, because answers
 /// to clients of the usual port are not remembered.
-fn usual_fronts(old: &Held, exposed: &BTreeMap<Port, &Exposed>, around: &Surroundings) -> BTreeMap<Endpoint, Front> {
+fn usual_fronts(old: &MapContents, exposed: &BTreeMap<Port, &Exposed>, around: &HostNetwork) -> BTreeMap<Endpoint, Front> {
     let mut fronts = BTreeMap::new();
     for (port, exposed) in exposed {
         for backend in backends(exposed, *port) {
@@ -331,7 +331,11 @@ mod tests {
 
     use orca_ebpf::{Front, Protocol, Service};
 
-    use super::{Held, Remembered, Surroundings, Way, plan};
+    use super::MapContents;
+    use super::TrackedConnections;
+    use super::HostNetwork;
+    use super::NextHop;
+    use super::plan;
     use crate::l4::{Backend, Exposed, Node};
 
     const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
@@ -354,14 +358,14 @@ mod tests {
     }
 
     /// How many slots give new connections to how many backends, and how many are moving.
-    fn next(held: &mut Held, backends: &[(u64, bool)]) -> (Vec<usize>, usize) {
+    fn next(held: &mut MapContents, backends: &[(u64, bool)]) -> (Vec<usize>, usize) {
         let exposed = [exposed(backends)];
-        let around = Surroundings {
+        let around = HostNetwork {
             fronts: BTreeMap::from([(false, Front { device: 2, ..Front::default() })]),
             cables: exposed[0].backends.iter().map(|backend| (backend.address.ip(), 7)).collect(),
-            ..Surroundings::default()
+            ..HostNetwork::default()
         };
-        *held = plan(held, &exposed, &around, &Remembered::default()).unwrap();
+        *held = plan(held, &exposed, &around, &TrackedConnections::default()).unwrap();
         let balanced = held.services.values().find(|balanced| balanced.service.flags & Service::LOCAL != 0);
         let slots = balanced.map(|balanced| &balanced.slots[..]).unwrap_or_default();
         let mut shares: BTreeMap<_, usize> = BTreeMap::new();
@@ -371,7 +375,7 @@ mod tests {
 
     #[test]
     fn slots_move_while_a_backend_drains_and_settle_when_it_is_gone() {
-        let mut held = Held::default();
+        let mut held = MapContents::default();
         assert_eq!(next(&mut held, &[(1, false), (2, false)]), (vec![2048, 2048], 0));
         assert_eq!(next(&mut held, &[(1, true), (2, false)]), (vec![4096], 2048));
         assert_eq!(next(&mut held, &[(2, false)]), (vec![4096], 0));
@@ -380,7 +384,7 @@ mod tests {
 
     #[test]
     fn after_a_restart_a_draining_backend_gets_nothing_new() {
-        let mut held = Held::default();
+        let mut held = MapContents::default();
         next(&mut held, &[(1, false)]);
         held.services.values_mut().for_each(|balanced| balanced.members = None);
         next(&mut held, &[(1, true)]);
@@ -389,16 +393,16 @@ mod tests {
 
     #[test]
     fn other_nodes_get_new_connections_only_while_there_is_no_container_here() {
-        let around = Surroundings {
+        let around = HostNetwork {
             fronts: BTreeMap::from([(false, Front { device: 2, ..Front::default() })]),
             cables: BTreeMap::from([(Ipv4Addr::new(10, 9, 0, 1).into(), 7)]),
-            ways: BTreeMap::from([(NODE.into(), Way { device: 2, from: Ipv4Addr::new(192, 0, 2, 1).into() })]),
-            ..Surroundings::default()
+            ways: BTreeMap::from([(NODE.into(), NextHop { device: 2, from: Ipv4Addr::new(192, 0, 2, 1).into() })]),
+            ..HostNetwork::default()
         };
-        let mut held = Held::default();
+        let mut held = MapContents::default();
         let mut next = |backends: &[(u64, bool)], relayed: bool| {
             let relayed = held.services.keys().filter(|_| relayed).copied().collect();
-            let remembered = Remembered { relayed, ..Remembered::default() };
+            let remembered = TrackedConnections { relayed, ..TrackedConnections::default() };
             held = plan(&held, &[exposed(backends)], &around, &remembered).unwrap();
             let balanced = held.services.values().next().unwrap();
             let nodes = balanced.slots.iter().filter(|slot| held.backends[&slot.current()].is_node()).count();

@@ -20,7 +20,9 @@ use orca_ebpf::{
 };
 use rustix::thread::{MembarrierCommand, membarrier};
 
-use super::plan::{Balanced, Held, Prefix};
+use super::plan::BalancedPort;
+use super::plan::MapContents;
+use super::plan::Prefix;
 
 /// Longer than any program takes for a packet, for kernels that cannot say when all are done.
 const PACKET_TIME_MAX: Duration = Duration::from_secs(1);
@@ -110,12 +112,12 @@ impl Tables {
         })
     }
 
-    pub fn read(&self) -> Result<Held, MapError> {
-        let mut held = Held::default();
+    pub fn read(&self) -> Result<MapContents, MapError> {
+        let mut held = MapContents::default();
         for entry in self.services.iter() {
             let (Raw(port), Raw(service)) = entry?;
             let Raw(slots) = self.rings.get(&service.ring, 0)?;
-            held.services.insert(port, Balanced { service, slots: Arc::new(slots), members: None });
+            held.services.insert(port, BalancedPort { service, slots: Arc::new(slots), members: None });
         }
         for index in 1..BACKENDS_MAX {
             let Raw(backend) = self.backends.get(&index, 0)?;
@@ -157,7 +159,7 @@ impl Tables {
     }
 
     /// When it returns, packets of new flows meet the new state alone.
-    pub fn write(&mut self, old: &Held, new: &mut Held) -> Result<(), MapError> {
+    pub fn write(&mut self, old: &MapContents, new: &mut MapContents) -> Result<(), MapError> {
         if old == new {
             return Ok(());
         }
@@ -192,7 +194,7 @@ impl Tables {
     }
 
     /// Each ring is written where no packet looks, then the service names it.
-    fn write_services(&mut self, old: &Held, new: &mut Held) -> Result<(), MapError> {
+    fn write_services(&mut self, old: &MapContents, new: &mut MapContents) -> Result<(), MapError> {
         let used: BTreeSet<u32> = old.services.values().map(|balanced| balanced.service.ring).collect();
         let mut free: VecDeque<u32> = (1..RINGS_MAX).filter(|ring| !used.contains(ring)).collect();
         let mut left = Vec::new();
@@ -224,7 +226,7 @@ impl Tables {
     }
 
     /// Removes what no packet can ask for any more.
-    fn clear(&mut self, old: &Held, new: &Held) -> Result<(), MapError> {
+    fn clear(&mut self, old: &MapContents, new: &MapContents) -> Result<(), MapError> {
         let gone: BTreeSet<Index> =
             old.backends.keys().filter(|index| !new.backends.contains_key(index)).copied().collect();
         if !gone.is_empty() {
@@ -257,7 +259,7 @@ impl Tables {
 }
 
 /// The words of exposed ports that are not 0.
-fn bits(held: &Held) -> BTreeMap<u32, u64> {
+fn bits(held: &MapContents) -> BTreeMap<u32, u64> {
     let mut words = BTreeMap::new();
     for port in held.services.keys() {
         let (word, bit) = port.bit();

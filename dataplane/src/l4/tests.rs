@@ -11,8 +11,14 @@ use expect_test::expect;
 use ipnet::IpNet;
 use orca_ebpf::{Counts, Service};
 
-use super::network::{Assigned, Device, Network};
-use super::plan::{Held, Remembered, Surroundings, Way, plan};
+use super::network::DeviceAddress;
+use super::network::Device;
+use super::network::Network;
+use super::plan::MapContents;
+use super::plan::TrackedConnections;
+use super::plan::HostNetwork;
+use super::plan::NextHop;
+use super::plan::plan;
 use super::tables::Tables;
 use super::{Backend, Exposed, Node, OBJECT, Protocol, classifier, guard};
 
@@ -87,7 +93,7 @@ fn bench_with(device: u32, exposed: &[Exposed]) -> Option<Bench> {
     guard(&mut programs).load().unwrap();
     let mut tables = Tables::take(&mut programs).unwrap();
 
-    let assigned = |device, network: &str| Assigned { device, network: network.parse().unwrap(), is_main: true };
+    let assigned = |device, network: &str| DeviceAddress { device, network: network.parse().unwrap(), is_main: true };
     let named = |name: &str| Device { name: name.to_owned(), kind: None, mtu: 1500 };
     let network = Network {
         devices: BTreeMap::from([(device, named("eth0")), (2, named("br0"))]),
@@ -103,12 +109,12 @@ fn bench_with(device: u32, exposed: &[Exposed]) -> Option<Bench> {
     let nodes = NODES.map(|node| node.parse().unwrap());
     let way = |node: IpAddr| {
         let from = if node.is_ipv4() { "192.0.2.1" } else { "2001:db8::1" };
-        (node, Way { device, from: from.parse().unwrap() })
+        (node, NextHop { device, from: from.parse().unwrap() })
     };
     let ways = nodes.into_iter().map(way).collect();
-    let around = Surroundings::new(&network, &[device], cables).with_nodes(&BTreeSet::from(nodes), ways);
-    let mut held = plan(&Held::default(), exposed, &around, &Remembered::default()).unwrap();
-    tables.write(&Held::default(), &mut held).unwrap();
+    let around = HostNetwork::new(&network, &[device], cables).with_nodes(&BTreeSet::from(nodes), ways);
+    let mut held = plan(&MapContents::default(), exposed, &around, &TrackedConnections::default()).unwrap();
+    tables.write(&MapContents::default(), &mut held).unwrap();
     Some(Bench { device, programs, tables, ports: held.services.len() as u32 })
 }
 

@@ -18,10 +18,13 @@ use tokio::time::{sleep, timeout};
 
 use super::certificate::Certificates;
 use super::connection::Connection;
-use super::count::Chooser;
+use super::count::RequestSource;
 use super::rules::Rules;
 use super::serve::{self, Scheme};
-use super::worker::{CLOSE_IDLE_AFTER, Parts, Phase, Worker};
+use super::worker::CLOSE_IDLE_AFTER;
+use super::worker::WorkerConfig;
+use super::worker::Phase;
+use super::worker::Worker;
 
 /// How often deadlines are looked at. They are seconds long, so a tenth is exact enough, and nobody has to pay for
 /// a timer of their own.
@@ -31,7 +34,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// A command sent to a worker.
 #[derive(Debug)]
-pub enum Order {
+pub enum WorkerCommand {
     Apply {
         tables: Arc<Tables>,
         certificates: Option<Arc<Certificates>>,
@@ -48,16 +51,16 @@ pub enum Order {
 
 /// The listening sockets of a worker.
 #[derive(Debug)]
-pub struct Entrance {
+pub struct WorkerListeners {
     pub listeners: Vec<(std::net::TcpListener, Scheme)>,
     /// For as long as it accepts.
-    pub chooser: Chooser,
+    pub chooser: RequestSource,
 }
 
 /// The life of a worker: what its thread runs.
-pub async fn run(parts: Parts, entrance: Entrance, mut orders: mpsc::UnboundedReceiver<Order>) {
+pub async fn run(parts: WorkerConfig, entrance: WorkerListeners, mut orders: mpsc::UnboundedReceiver<WorkerCommand>) {
     let worker = Rc::new(Worker::new(parts));
-    let Entrance { mut listeners, chooser } = entrance;
+    let WorkerListeners { mut listeners, chooser } = entrance;
     let mut accepting = Vec::with_capacity(listeners.len());
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -65,7 +68,7 @@ pub async fn run(parts: Parts, entrance: Entrance, mut orders: mpsc::UnboundedRe
         tokio::select! {
             biased;
             order = orders.recv() => match order {
-                Some(Order::Apply { tables, certificates, rules, done }) => {
+                Some(WorkerCommand::Apply { tables, certificates, rules, done }) => {
                     worker.apply(&tables, certificates, &rules);
                     // Only now: until there are tables, connections are better off waiting than with a 404.
                     let accept = |(listener, scheme)| spawn_local(accept(Rc::clone(&worker), listener, scheme));
@@ -73,17 +76,17 @@ pub async fn run(parts: Parts, entrance: Entrance, mut orders: mpsc::UnboundedRe
                     // The caller may have given up waiting.
                     let _ = done.send(());
                 }
-                Some(Order::Adopt { stream, callee, adopted }) => {
+                Some(WorkerCommand::Adopt { stream, callee, adopted }) => {
                     if adopt(&worker, stream, callee).is_some() {
                         // The caller may have given up waiting.
                         let _ = adopted.send(());
                     }
                 }
-                Some(Order::EndKeepAlive { done }) => {
+                Some(WorkerCommand::EndKeepAlive { done }) => {
                     worker.enter(Phase::LastRequests);
                     spawn_local(wait_for_idle(Rc::clone(&worker), done));
                 }
-                Some(Order::Shutdown { grace, done }) => break (grace, vec![done]),
+                Some(WorkerCommand::Shutdown { grace, done }) => break (grace, vec![done]),
                 // Every handle is gone: nobody is left to be graceful for.
                 None => break (Duration::ZERO, Vec::new()),
             },
@@ -104,9 +107,9 @@ pub async fn run(parts: Parts, entrance: Entrance, mut orders: mpsc::UnboundedRe
             () = &mut deadline, if !worker.is_cut() => worker.enter(Phase::Cut),
             () = worker.closed_one() => {}
             Some(order) = orders.recv() => match order {
-                Order::Apply { tables, certificates, rules, .. } => worker.apply(&tables, certificates, &rules),
-                Order::Adopt { .. } | Order::EndKeepAlive { .. } => {}
-                Order::Shutdown { grace, done } => {
+                WorkerCommand::Apply { tables, certificates, rules, .. } => worker.apply(&tables, certificates, &rules),
+                WorkerCommand::Adopt { .. } | WorkerCommand::EndKeepAlive { .. } => {}
+                WorkerCommand::Shutdown { grace, done } => {
                     let sooner = deadline.deadline().min(sleep(grace).deadline());
                     deadline.as_mut().reset(sooner);
                     waiting.push(done);

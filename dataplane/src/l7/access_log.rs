@@ -20,7 +20,7 @@ use orca_cluster::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_cluster::time::Timestamp;
 use serde::Serialize;
 
-use super::tls::Secured;
+use super::tls::TlsInfo;
 
 /// Lines between the workers and the writer: a second of a fast service, a few MiB.
 const LINES_WAITING_MAX: usize = 8192;
@@ -31,7 +31,7 @@ const FLUSH_AFTER: Duration = Duration::from_millis(500);
 
 /// The log entry of one request.
 #[derive(Debug, Serialize)]
-pub struct Line {
+pub struct LogEntry {
     /// Milliseconds since 1970 at which it began.
     pub at: u64,
     pub id: String,
@@ -41,7 +41,7 @@ pub struct Line {
     pub protocol: &'static str,
     /// Absent if the client's connection is not encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub tls: Option<Secured>,
+    pub tls: Option<TlsInfo>,
     pub method: String,
     pub host: Option<String>,
     pub path: String,
@@ -64,10 +64,10 @@ pub struct Line {
     pub reason: Option<&'static str>,
 }
 
-impl Line {
+impl LogEntry {
     /// One of which nothing more is known yet.
-    pub fn begun(at: Timestamp, client: IpAddr, protocol: Version, method: String, path: String) -> Line {
-        Line {
+    pub fn begun(at: Timestamp, client: IpAddr, protocol: Version, method: String, path: String) -> LogEntry {
+        LogEntry {
             at: at.0,
             id: String::new(),
             client,
@@ -94,21 +94,21 @@ impl Line {
         }
     }
 
-    pub fn refused(self, status: http::StatusCode, reason: &'static str) -> Line {
-        Line { status: Some(status.as_u16()), end: "done", reason: Some(reason), ..self }
+    pub fn refused(self, status: http::StatusCode, reason: &'static str) -> LogEntry {
+        LogEntry { status: Some(status.as_u16()), end: "done", reason: Some(reason), ..self }
     }
 }
 
 /// The handle through which workers submit entries.
 #[derive(Debug, Clone)]
 pub struct Log {
-    lines: SyncSender<Box<Line>>,
+    lines: SyncSender<Box<LogEntry>>,
     dropped: Arc<AtomicU64>,
-    fault: Fault,
+    fault: WriteStatus,
 }
 
 /// The current write error of the log, if any.
-pub type Fault = Arc<Mutex<Option<String>>>;
+pub type WriteStatus = Arc<Mutex<Option<String>>>;
 
 impl Log {
     /// Starts the writer; it ends when the last [`Log`] is dropped and everything is written. A file that cannot be opened
@@ -116,7 +116,7 @@ impl Log {
     pub fn start(path: PathBuf) -> io::Result<Log> {
         let (lines, waiting) = sync_channel(LINES_WAITING_MAX);
         let dropped = Arc::new(AtomicU64::new(0));
-        let fault = Fault::default();
+        let fault = WriteStatus::default();
         let mut writer = Writer {
             path,
             file: None,
@@ -134,11 +134,11 @@ impl Log {
         Ok(Log { lines, dropped, fault })
     }
 
-    pub fn fault(&self) -> Fault {
+    pub fn fault(&self) -> WriteStatus {
         Arc::clone(&self.fault)
     }
 
-    pub fn write(&self, line: Box<Line>) {
+    pub fn write(&self, line: Box<LogEntry>) {
         match self.lines.try_send(line) {
             Ok(()) => {}
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
@@ -170,11 +170,11 @@ struct Writer {
     told: u64,
     /// How many there are.
     dropped: Arc<AtomicU64>,
-    fault: Fault,
+    fault: WriteStatus,
 }
 
 impl Writer {
-    fn run(mut self, lines: &Receiver<Box<Line>>) {
+    fn run(mut self, lines: &Receiver<Box<LogEntry>>) {
         loop {
             let waited = self.since.map_or(Duration::ZERO, |since| since.elapsed());
             match lines.recv_timeout(FLUSH_AFTER.saturating_sub(waited)) {
@@ -185,7 +185,7 @@ impl Writer {
         }
     }
 
-    fn take(&mut self, line: &Line) {
+    fn take(&mut self, line: &LogEntry) {
         let mut record = Vec::new();
         let dropped = self.dropped.load(Ordering::Relaxed);
         if dropped > self.told {
@@ -277,8 +277,8 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(20);
 
-    fn line(number: u64) -> Box<Line> {
-        Box::new(Line {
+    fn line(number: u64) -> Box<LogEntry> {
+        Box::new(LogEntry {
             at: number,
             id: "x".repeat(100),
             client: std::net::Ipv4Addr::LOCALHOST.into(),

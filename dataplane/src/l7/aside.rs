@@ -17,7 +17,7 @@ use http::{HeaderMap, StatusCode};
 pub const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
 #[derive(Debug, Default)]
-pub struct Aside {
+pub struct SideChannel {
     /// To be written as soon as the library has nothing left to write.
     interim: Mutex<Vec<u8>>,
     /// That is being written. Nothing else may be before all of it is.
@@ -40,16 +40,16 @@ pub struct Aside {
     /// The request behind which nothing is read until it has ended, if there is one.
     paused: AtomicU64,
     /// The end of its response. Nothing is read before that is past, either: what comes next may end the connection.
-    resumes: Mutex<Option<Mark>>,
+    resumes: Mutex<Option<OutputMark>>,
 }
 
 /// A position in the output to the client.
 #[derive(Debug, Clone, Copy)]
-pub struct Mark(u64);
+pub struct OutputMark(u64);
 
-impl Aside {
-    /// Puts a response that precedes the response on its way. Not before it is [past](Aside::is_past) may anything follow.
-    pub fn say(&self, status: StatusCode, headers: &HeaderMap) -> Mark {
+impl SideChannel {
+    /// Puts a response that precedes the response on its way. Not before it is [past](SideChannel::is_past) may anything follow.
+    pub fn say(&self, status: StatusCode, headers: &HeaderMap) -> OutputMark {
         let mut interim = lock(&self.interim);
         interim.extend_from_slice(b"HTTP/1.1 ");
         interim.extend_from_slice(status.as_str().as_bytes());
@@ -68,12 +68,12 @@ impl Aside {
     }
 
     /// The end of all that the library has been given so far. The task is woken when it is past.
-    pub fn mark(&self) -> Mark {
+    pub fn mark(&self) -> OutputMark {
         self.is_wanted.store(true, Ordering::Relaxed);
-        Mark(self.flushes.load(Ordering::Relaxed))
+        OutputMark(self.flushes.load(Ordering::Relaxed))
     }
 
-    pub fn is_past(&self, Mark(mark): Mark) -> bool {
+    pub fn is_past(&self, OutputMark(mark): OutputMark) -> bool {
         self.flushes.load(Ordering::Relaxed) > mark
     }
 
@@ -140,7 +140,7 @@ impl Aside {
         }
     }
 
-    /// Whether what comes behind the request that [paused](Aside::pause) it can be read. The task is woken when it can.
+    /// Whether what comes behind the request that [paused](SideChannel::pause) it can be read. The task is woken when it can.
     pub fn resumes(&self) -> bool {
         let mut resumes = lock(&self.resumes);
         resumes.take_if(|mark| self.is_past(*mark)).is_some()
@@ -188,7 +188,7 @@ impl Aside {
 
 /// The output progress of an HTTP/2 connection. Each stream has its own task, and a separate task writes for all.
 #[derive(Debug, Default)]
-pub struct Outflow {
+pub struct OutputProgress {
     /// Of the task that writes.
     writer: RefCell<Option<Waker>>,
     /// Of those who wait for it to have written all.
@@ -198,21 +198,21 @@ pub struct Outflow {
     pub is_blocked: Cell<bool>,
 }
 
-impl Outflow {
+impl OutputProgress {
     pub fn written_by(&self, writer: Waker) {
         self.writer.replace(Some(writer));
     }
 
     /// The end of all that was given to be written so far.
-    pub fn mark(&self, waker: Waker) -> Mark {
+    pub fn mark(&self, waker: Waker) -> OutputMark {
         self.waiting.borrow_mut().push(waker);
         if let Some(writer) = &*self.writer.borrow() {
             writer.wake_by_ref();
         }
-        Mark(self.flushes.get())
+        OutputMark(self.flushes.get())
     }
 
-    pub fn is_past(&self, Mark(mark): Mark) -> bool {
+    pub fn is_past(&self, OutputMark(mark): OutputMark) -> bool {
         self.flushes.get() > mark
     }
 
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_target_belongs_to_its_request() {
-        let aside = Aside::default();
+        let aside = SideChannel::default();
         aside.put_target(2, b"/\"".to_vec());
         aside.put_target(4, b"/<".to_vec());
         let found: Vec<Option<Vec<u8>>> = (1..=5).map(|request| aside.target(request)).collect();
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn what_precedes_a_response_is_left_out_unless_it_has_begun() {
-        let aside = Aside::default();
+        let aside = SideChannel::default();
         for has_begun in [false, true] {
             aside.say(StatusCode::EARLY_HINTS, &HeaderMap::new());
             aside.begun(has_begun);
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_body_has_come_once_some_of_it_or_anything_behind_it_has() {
-        let aside = Aside::default();
+        let aside = SideChannel::default();
         aside.arrived(1, 0);
         assert!(!aside.has_body_of(1));
         aside.arrived(1, 1);

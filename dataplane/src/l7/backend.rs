@@ -11,7 +11,8 @@ use orca_cluster::route::{self, Upstream};
 use orca_cluster::spec::Protocol;
 
 use super::balance::{Candidate, is_our_shortage};
-use super::count::{Flight, Usage};
+use super::count::ReplicaTraffic;
+use super::count::TrafficKind;
 use super::target::Target;
 use crate::neighbours::RESTARTING;
 
@@ -34,7 +35,7 @@ pub trait ReplicaHandle {
 
     fn is_ejected(&self, now: u64) -> bool;
 
-    fn flight(&self) -> &Flight;
+    fn flight(&self) -> &ReplicaTraffic;
 }
 
 impl<R: ReplicaHandle, D> BackendEntry<R, D> {
@@ -50,10 +51,10 @@ impl<R: ReplicaHandle, D> BackendEntry<R, D> {
     }
 
     /// The input to load balancing for this kind of traffic.
-    pub fn candidate(&self, usage: Usage, available: bool) -> Candidate {
+    pub fn candidate(&self, usage: TrafficKind, available: bool) -> Candidate {
         let load = match usage {
-            Usage::Request | Usage::Upgraded => self.replica.flight().load(),
-            Usage::Connection | Usage::Flow => self.replica.flight().l4_load(),
+            TrafficKind::Request | TrafficKind::Upgraded => self.replica.flight().load(),
+            TrafficKind::Connection | TrafficKind::Flow => self.replica.flight().l4_load(),
         };
         let is_far = self.target.node().is_some();
         Candidate { weight: self.weight, load, available, revision: self.revision, is_far }

@@ -14,7 +14,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::Incoming;
 
 use crate::header::strip_trailers;
-use crate::l7::pulse::Pulse;
+use crate::l7::pulse::ActivityTracker;
 
 /// Why a body is incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ enum Form {
     Ruled(Box<Ruled>),
     Stream(UnsyncBoxBody<Bytes, BodyError>),
     /// A client's that notes when it waits for the client.
-    Followed(Box<Body>, Arc<Pulse>),
+    Followed(Box<Body>, Arc<ActivityTracker>),
 }
 
 #[derive(Debug)]
@@ -96,7 +96,7 @@ impl Body {
         Body(Form::Ruled(Box::new(Ruled { body, is_trusted, rules, left })))
     }
 
-    pub(crate) fn followed(self, pulse: Arc<Pulse>) -> Body {
+    pub(crate) fn followed(self, pulse: Arc<ActivityTracker>) -> Body {
         Body(Form::Followed(Box::new(self), pulse))
     }
 

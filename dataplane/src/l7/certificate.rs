@@ -24,7 +24,7 @@ use rustls::sign::CertifiedKey;
 use zeroize::Zeroizing;
 
 use super::ticket::Tickets;
-use crate::config::Opened;
+use crate::config::DecryptedSecrets;
 
 /// Hosts whose certificates of the edge's own authority are kept. More names cost more signatures, but no more
 /// memory.
@@ -44,12 +44,12 @@ type Fingerprint = [u8; 32];
 #[derive(Debug)]
 pub struct Certificates {
     /// By name. One that stands for all below another begins with a dot.
-    shown: HashMap<Box<str>, Shown>,
+    shown: HashMap<Box<str>, ServedCertificate>,
     /// Whether clients trust any of them.
     has_trusted: bool,
     /// What proves to an ACME authority that a host is ours (RFC 8737).
     challenges: HashMap<Box<str>, Arc<CertifiedKey>>,
-    authority: Arc<Authority>,
+    authority: Arc<InternalCa>,
     pub tickets: Arc<Tickets>,
     tickets_of: Option<Fingerprint>,
     /// What cannot be used, and that has been said.
@@ -57,7 +57,7 @@ pub struct Certificates {
 }
 
 #[derive(Debug, Clone)]
-struct Shown {
+struct ServedCertificate {
     key: Arc<CertifiedKey>,
     /// Clients trust it, as far as can be known here.
     is_trusted: bool,
@@ -66,7 +66,7 @@ struct Shown {
 
 /// Why a certificate cannot be used.
 #[derive(Debug, Clone, thiserror::Error)]
-enum Damage {
+enum CertificateError {
     #[error("the private key is not available on this node")]
     NoKey,
     #[error("the secret `{0}` is not available on this node")]
@@ -81,7 +81,7 @@ enum Damage {
 
 impl Certificates {
     /// Those of these tables. What has not changed since the last is taken over.
-    pub fn new(tables: &Tables, opened: &Opened, before: Option<&Certificates>, provider: &CryptoProvider) -> Self {
+    pub fn new(tables: &Tables, opened: &DecryptedSecrets, before: Option<&Certificates>, provider: &CryptoProvider) -> Self {
         let said = &tables.certificates;
         let (tickets, tickets_of) = match opened.keys.get(&KeyName::Edge) {
             Some(secret) => {
@@ -98,7 +98,7 @@ impl Certificates {
             shown: HashMap::new(),
             has_trusted: false,
             challenges: HashMap::new(),
-            authority: Authority::of(said.authority.as_deref(), opened, before, provider),
+            authority: InternalCa::of(said.authority.as_deref(), opened, before, provider),
             tickets,
             tickets_of,
             damaged: HashSet::new(),
@@ -116,7 +116,7 @@ impl Certificates {
         }
         for (host, chain) in &said.chains {
             let key = opened.keys.get(&KeyName::Host(host.clone()));
-            let pair = key.map(|key| (chain.as_bytes(), key.as_slice())).ok_or(&Damage::NoKey);
+            let pair = key.map(|key| (chain.as_bytes(), key.as_slice())).ok_or(&CertificateError::NoKey);
             all.add(host, pair, |own| !is_for_tests(own), before, provider);
         }
         for (host, challenge) in &said.challenges {
@@ -132,7 +132,7 @@ impl Certificates {
     fn add(
         &mut self,
         host: &str,
-        pair: Result<(&[u8], &[u8]), &Damage>,
+        pair: Result<(&[u8], &[u8]), &CertificateError>,
         is_trusted: impl Fn(&CertificateDer<'_>) -> bool,
         before: Option<&Certificates>,
         provider: &CryptoProvider,
@@ -151,10 +151,10 @@ impl Certificates {
             return;
         }
         let is_said = before.is_some_and(|before| before.damaged.contains(&fingerprint));
-        match pair.map_err(Damage::clone).and_then(|(chain, key)| read(chain, key, provider)) {
+        match pair.map_err(CertificateError::clone).and_then(|(chain, key)| read(chain, key, provider)) {
             Ok(key) => {
                 let is_trusted = key.cert.first().is_some_and(is_trusted);
-                self.shown.insert(name.into(), Shown { key: Arc::new(key), is_trusted, fingerprint });
+                self.shown.insert(name.into(), ServedCertificate { key: Arc::new(key), is_trusted, fingerprint });
             }
             Err(damage) => {
                 if !is_said {
@@ -184,7 +184,7 @@ impl Certificates {
         self.has_trusted && self.find(host).is_some_and(|shown| shown.is_trusted)
     }
 
-    fn find(&self, name: &str) -> Option<&Shown> {
+    fn find(&self, name: &str) -> Option<&ServedCertificate> {
         let wildcard = || self.shown.get(&name[name.find('.')?..]);
         self.shown.get(name).or_else(wildcard)
     }
@@ -200,26 +200,26 @@ fn written(host: &Host) -> Option<String> {
 }
 
 /// The chain and the key that a service brings along.
-fn own(upstream: &Upstream, opened: &Opened) -> Result<(String, Zeroizing<String>), Damage> {
-    let Tls::Own { certificate, key } = &upstream.edge.tls else { return Err(Damage::NoKey) };
+fn own(upstream: &Upstream, opened: &DecryptedSecrets) -> Result<(String, Zeroizing<String>), CertificateError> {
+    let Tls::Own { certificate, key } = &upstream.edge.tls else { return Err(CertificateError::NoKey) };
     let value = |name: &str| Some(opened.secrets.get(upstream.secrets.get(name)?)?.to_string());
-    let chain = certificate.resolve(value).map_err(|name| Damage::NoSecret(name.to_owned()))?;
-    let key = key.resolve(value).map_err(|name| Damage::NoSecret(name.to_owned()))?;
+    let chain = certificate.resolve(value).map_err(|name| CertificateError::NoSecret(name.to_owned()))?;
+    let key = key.resolve(value).map_err(|name| CertificateError::NoSecret(name.to_owned()))?;
     Ok((chain, Zeroizing::new(key)))
 }
 
-fn read(chain: &[u8], key: &[u8], provider: &CryptoProvider) -> Result<CertifiedKey, Damage> {
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>().map_err(|_| Damage::Chain)?;
+fn read(chain: &[u8], key: &[u8], provider: &CryptoProvider) -> Result<CertifiedKey, CertificateError> {
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>().map_err(|_| CertificateError::Chain)?;
     if chain.is_empty() {
-        return Err(Damage::Chain);
+        return Err(CertificateError::Chain);
     }
-    CertifiedKey::from_der(chain, private_key(key)?, provider).map_err(Damage::Unfit)
+    CertifiedKey::from_der(chain, private_key(key)?, provider).map_err(CertificateError::Unfit)
 }
 
 /// Written as PEM by people, and as PKCS#8 by ourselves.
-fn private_key(key: &[u8]) -> Result<PrivateKeyDer<'static>, Damage> {
+fn private_key(key: &[u8]) -> Result<PrivateKeyDer<'static>, CertificateError> {
     if key.trim_ascii_start().starts_with(b"-----BEGIN") {
-        return PrivateKeyDer::from_pem_slice(key).map_err(|_| Damage::Key);
+        return PrivateKeyDer::from_pem_slice(key).map_err(|_| CertificateError::Key);
     }
     Ok(PrivatePkcs8KeyDer::from(key.to_vec()).into())
 }
@@ -252,7 +252,7 @@ fn challenged(host: &str, authorization: &str, provider: &CryptoProvider) -> Opt
 type Leaf = (Arc<CertifiedKey>, SystemTime);
 
 /// The internal CA. It issues certificates on demand for hosts that have none.
-struct Authority {
+struct InternalCa {
     issuer: Issuer<'static, KeyPair>,
     /// Of all its certificates: they stand for this process and nothing else.
     key: KeyPair,
@@ -262,14 +262,14 @@ struct Authority {
     leaves: Mutex<HashMap<Box<str>, Leaf>>,
 }
 
-impl Authority {
+impl InternalCa {
     /// The one of these tables, else that of before, else a new one.
     fn of(
         certificate: Option<&str>,
-        opened: &Opened,
+        opened: &DecryptedSecrets,
         before: Option<&Certificates>,
         provider: &CryptoProvider,
-    ) -> Arc<Authority> {
+    ) -> Arc<InternalCa> {
         let known = before.map(|before| &before.authority);
         let given = certificate.zip(opened.keys.get(&KeyName::Authority));
         if let Some((certificate, key)) = given {
@@ -279,18 +279,18 @@ impl Authority {
             }
             let key = private_key(key).ok().and_then(|key| KeyPair::try_from(&key).ok());
             match key.and_then(|key| Issuer::from_ca_cert_pem(certificate, key).ok()) {
-                Some(issuer) => return Arc::new(Authority::with(issuer, of, provider)),
+                Some(issuer) => return Arc::new(InternalCa::with(issuer, of, provider)),
                 None => tracing::warn!("failed to load the internal CA; using a temporary CA for this process"),
             }
         }
-        known.map_or_else(|| Arc::new(Authority::with(authority_of_this_process(), None, provider)), Arc::clone)
+        known.map_or_else(|| Arc::new(InternalCa::with(authority_of_this_process(), None, provider)), Arc::clone)
     }
 
-    fn with(issuer: Issuer<'static, KeyPair>, of: Option<Fingerprint>, provider: &CryptoProvider) -> Authority {
+    fn with(issuer: Issuer<'static, KeyPair>, of: Option<Fingerprint>, provider: &CryptoProvider) -> InternalCa {
         let key = KeyPair::generate().expect("the operating system gives random bytes");
         let der = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
         let signing_key = provider.key_provider.load_private_key(der).expect("a key of this form can be loaded");
-        Authority { issuer, key, signing_key, fingerprint: of, leaves: Mutex::default() }
+        InternalCa { issuer, key, signing_key, fingerprint: of, leaves: Mutex::default() }
     }
 
     /// A certificate for a name or an address, if it can have one.
@@ -333,9 +333,9 @@ fn authority_of_this_process() -> Issuer<'static, KeyPair> {
     Issuer::new(params, key)
 }
 
-impl fmt::Debug for Authority {
+impl fmt::Debug for InternalCa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Authority").finish_non_exhaustive()
+        f.debug_struct("InternalCa").finish_non_exhaustive()
     }
 }
 

@@ -8,14 +8,14 @@ use std::rc::Rc;
 use http::HeaderValue;
 use orca_cluster::id::ServiceName;
 
-use super::tls::Secured;
+use super::tls::TlsInfo;
 use super::worker::{Permit, Worker};
 
 /// Whether a client connection uses TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Security {
     None,
-    Tls(Secured),
+    Tls(TlsInfo),
     /// Without TLS, to where it is spoken: every request is told so, and served nothing.
     Missing,
 }
@@ -61,7 +61,7 @@ impl Connection {
         }
     }
 
-    pub fn secured(&self) -> Option<&Secured> {
+    pub fn secured(&self) -> Option<&TlsInfo> {
         match &self.security {
             Security::Tls(secured) => Some(secured),
             Security::None | Security::Missing => None,

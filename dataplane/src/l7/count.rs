@@ -53,7 +53,7 @@ impl Default for Tally {
 
 /// One request that has ended.
 #[derive(Debug, Clone, Copy)]
-pub struct Ended {
+pub struct FinishedRequest {
     /// Nothing if the client left before there was one.
     pub status: Option<http::StatusCode>,
     pub cut: bool,
@@ -63,7 +63,7 @@ pub struct Ended {
 }
 
 impl Cell {
-    pub fn count(&self, ended: Ended) {
+    pub fn count(&self, ended: FinishedRequest) {
         let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         tally.requests += 1;
         tally.cut += u64::from(ended.cut);
@@ -103,7 +103,7 @@ impl Cell {
 
 /// The traffic in flight from one worker to one replica.
 #[derive(Debug, Default)]
-pub struct Flight {
+pub struct ReplicaTraffic {
     requests: AtomicU32,
     upgraded: AtomicU32,
     connections: AtomicU32,
@@ -113,9 +113,9 @@ pub struct Flight {
     faults: Mutex<Faults>,
 }
 
-/// The kinds of traffic that a [`Flight`] counts.
+/// The kinds of traffic that a [`ReplicaTraffic`] counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Usage {
+pub enum TrafficKind {
     Request,
     Upgraded,
     /// A TCP connection to an exposed port or a service name.
@@ -124,31 +124,31 @@ pub enum Usage {
     Flow,
 }
 
-/// Counts as in flight in a [`Flight`] until it is dropped.
+/// Counts as in flight in a [`ReplicaTraffic`] until it is dropped.
 #[derive(Debug)]
-pub struct Boarded {
-    flight: Arc<Flight>,
-    usage: Usage,
+pub struct InFlightGuard {
+    flight: Arc<ReplicaTraffic>,
+    usage: TrafficKind,
 }
 
-impl Usage {
+impl TrafficKind {
     /// A TCP connection may be idle for days, and most of those to local replicas bypass this process: they are no measure
     /// of the load that a request meets.
     fn is_load(self) -> bool {
         match self {
-            Usage::Request | Usage::Upgraded => true,
-            Usage::Connection | Usage::Flow => false,
+            TrafficKind::Request | TrafficKind::Upgraded => true,
+            TrafficKind::Connection | TrafficKind::Flow => false,
         }
     }
 }
 
-impl Flight {
-    pub fn board(self: &Arc<Flight>, usage: Usage) -> Boarded {
+impl ReplicaTraffic {
+    pub fn board(self: &Arc<ReplicaTraffic>, usage: TrafficKind) -> InFlightGuard {
         self.counter(usage).fetch_add(1, Ordering::Relaxed);
         if usage.is_load() {
             self.load.fetch_add(1, Ordering::Relaxed);
         }
-        Boarded { flight: Arc::clone(self), usage }
+        InFlightGuard { flight: Arc::clone(self), usage }
     }
 
     /// HTTP requests and upgraded connections from the whole node.
@@ -161,17 +161,17 @@ impl Flight {
         self.connections.load(Ordering::Relaxed).saturating_add(self.flows.load(Ordering::Relaxed))
     }
 
-    fn counter(&self, usage: Usage) -> &AtomicU32 {
+    fn counter(&self, usage: TrafficKind) -> &AtomicU32 {
         match usage {
-            Usage::Request => &self.requests,
-            Usage::Upgraded => &self.upgraded,
-            Usage::Connection => &self.connections,
-            Usage::Flow => &self.flows,
+            TrafficKind::Request => &self.requests,
+            TrafficKind::Upgraded => &self.upgraded,
+            TrafficKind::Connection => &self.connections,
+            TrafficKind::Flow => &self.flows,
         }
     }
 }
 
-impl Boarded {
+impl InFlightGuard {
     /// The replica's response is not passed on, or not whole.
     pub fn fault(&self, fault: Fault, now: Timestamp) {
         self.flight.faults.lock().unwrap_or_else(PoisonError::into_inner).note(fault, now);
@@ -179,15 +179,15 @@ impl Boarded {
 
     /// The request has become an upgraded connection. Never counted as neither, so a drain cannot miss it.
     pub fn upgrade(&mut self) {
-        if self.usage == Usage::Request {
-            self.usage = Usage::Upgraded;
+        if self.usage == TrafficKind::Request {
+            self.usage = TrafficKind::Upgraded;
             self.flight.upgraded.fetch_add(1, Ordering::Relaxed);
             self.flight.requests.fetch_sub(1, Ordering::Release);
         }
     }
 }
 
-impl Drop for Boarded {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.flight.counter(self.usage).fetch_sub(1, Ordering::Relaxed);
         if self.usage.is_load() {
@@ -200,9 +200,9 @@ impl Drop for Boarded {
 /// counters must be monotonic, but those of old revisions and services are merged: each set takes about 2 KiB here and
 /// up to as much in each report.
 #[derive(Debug, Default)]
-pub struct Book {
+pub struct MetricsRegistry {
     pub activity: Arc<Activity>,
-    pages: Mutex<Pages>,
+    pages: Mutex<RegistryState>,
     held: AtomicUsize,
     held_bytes: AtomicUsize,
     /// Requests refused before it was known which service they are for, or by its rules, by why. All reasons are words of ours.
@@ -214,12 +214,12 @@ pub struct Book {
 
 /// A slot for a request that waits for a replica.
 #[derive(Debug)]
-pub struct Held {
-    book: Arc<Book>,
+pub struct HoldSlot {
+    book: Arc<MetricsRegistry>,
     bytes: usize,
 }
 
-impl Drop for Held {
+impl Drop for HoldSlot {
     fn drop(&mut self) {
         self.book.held.fetch_sub(1, Ordering::Relaxed);
         self.book.held_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -228,9 +228,9 @@ impl Drop for Held {
 
 /// Marks a possible source of further requests: an open listener or a connection.
 #[derive(Debug)]
-pub struct Chooser(Arc<Book>);
+pub struct RequestSource(Arc<MetricsRegistry>);
 
-impl Drop for Chooser {
+impl Drop for RequestSource {
     fn drop(&mut self) {
         // Whoever sees it gone sees all that it has put in flight.
         self.0.choosers.fetch_sub(1, Ordering::Release);
@@ -238,9 +238,9 @@ impl Drop for Chooser {
 }
 
 #[derive(Debug, Default)]
-struct Pages {
+struct RegistryState {
     services: BTreeMap<ServiceName, Cells>,
-    flights: BTreeMap<ReplicaId, Arc<Flight>>,
+    flights: BTreeMap<ReplicaId, Arc<ReplicaTraffic>>,
     /// How often they were pruned.
     prunes: u64,
 }
@@ -276,22 +276,22 @@ fn is_idle(cell: &Arc<Cell>) -> bool {
     Arc::strong_count(cell) == 1
 }
 
-impl Book {
+impl MetricsRegistry {
     /// An empty book for another worker of the same node.
-    pub fn sibling(&self) -> Book {
-        Book { loads: Arc::clone(&self.loads), ..Book::default() }
+    pub fn sibling(&self) -> MetricsRegistry {
+        MetricsRegistry { loads: Arc::clone(&self.loads), ..MetricsRegistry::default() }
     }
 
     /// A place to wait, for a request of so many bytes, unless so many or so much waits already. One worker gives out the
     /// places of its book.
-    pub fn hold(self: &Arc<Book>, bytes: usize, held_max: usize, held_bytes_max: usize) -> Option<Held> {
+    pub fn hold(self: &Arc<MetricsRegistry>, bytes: usize, held_max: usize, held_bytes_max: usize) -> Option<HoldSlot> {
         let held_bytes = self.held_bytes.load(Ordering::Relaxed);
         if self.held() >= held_max || held_bytes.saturating_add(bytes) > held_bytes_max {
             return None;
         }
         self.held.fetch_add(1, Ordering::Relaxed);
         self.held_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Some(Held { book: Arc::clone(self), bytes })
+        Some(HoldSlot { book: Arc::clone(self), bytes })
     }
 
     pub fn held(&self) -> usize {
@@ -302,9 +302,9 @@ impl Book {
         *self.refused.lock().unwrap_or_else(PoisonError::into_inner).entry(reason).or_default() += 1;
     }
 
-    pub fn chooser(self: &Arc<Book>) -> Chooser {
+    pub fn chooser(self: &Arc<MetricsRegistry>) -> RequestSource {
         self.choosers.fetch_add(1, Ordering::Relaxed);
-        Chooser(Arc::clone(self))
+        RequestSource(Arc::clone(self))
     }
 
     /// Whether the worker may still give a request to a replica.
@@ -323,11 +323,11 @@ impl Book {
         Arc::clone(&pages.services.entry(service.clone()).or_default().unserved)
     }
 
-    pub fn flight(&self, replica: ReplicaId) -> Arc<Flight> {
+    pub fn flight(&self, replica: ReplicaId) -> Arc<ReplicaTraffic> {
         let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
         let new = || {
             let mut loads = self.loads.lock().unwrap_or_else(PoisonError::into_inner);
-            Arc::new(Flight { load: Arc::clone(loads.entry(replica).or_default()), ..Flight::default() })
+            Arc::new(ReplicaTraffic { load: Arc::clone(loads.entry(replica).or_default()), ..ReplicaTraffic::default() })
         };
         Arc::clone(pages.flights.entry(replica).or_insert_with(new))
     }
@@ -336,7 +336,7 @@ impl Book {
     /// and services that are gone.
     pub fn prune(&self) {
         let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        let Pages { services, flights, prunes } = &mut *pages;
+        let RegistryState { services, flights, prunes } = &mut *pages;
         flights.retain(|_, flight| Arc::strong_count(flight) > 1);
         self.loads.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, load| Arc::strong_count(load) > 1);
         *prunes += 1;
@@ -393,15 +393,15 @@ mod tests {
     fn the_times_of_all_requests_are_added_up() {
         let cell = Cell::default();
         for millis in [1, 20, 300] {
-            cell.count(Ended { status: None, cut: false, moved: false, latency: Duration::from_millis(millis) });
+            cell.count(FinishedRequest { status: None, cut: false, moved: false, latency: Duration::from_millis(millis) });
         }
         let counted = cell.read();
         assert_eq!((counted.latency_total_us, counted.latency.total()), (321_000, 3));
     }
 
-    const OK: Ended = Ended { status: Some(http::StatusCode::OK), cut: false, moved: false, latency: Duration::ZERO };
+    const OK: FinishedRequest = FinishedRequest { status: Some(http::StatusCode::OK), cut: false, moved: false, latency: Duration::ZERO };
 
-    fn told(book: &Book) -> BTreeMap<ServiceName, Arc<ServiceTraffic>> {
+    fn told(book: &MetricsRegistry) -> BTreeMap<ServiceName, Arc<ServiceTraffic>> {
         let mut traffic = Traffic::default();
         book.add_to(&mut traffic);
         traffic.services
@@ -409,7 +409,7 @@ mod tests {
 
     #[test]
     fn revisions_that_are_gone_are_added_up_and_nothing_is_lost() {
-        let book = Book::default();
+        let book = MetricsRegistry::default();
         let name: ServiceName = "shop/web".parse().unwrap();
         let unserved = book.unserved(&name);
         let first = book.revision(&name, Revision(1));
@@ -432,7 +432,7 @@ mod tests {
 
     #[test]
     fn of_services_that_are_gone_the_latest_are_told() {
-        let book = Book::default();
+        let book = MetricsRegistry::default();
         let name = |number: usize| -> ServiceName { format!("shop/web-{number}").parse().unwrap() };
         let kept = book.unserved(&name(0));
         for number in (1..=GONE_SERVICES_MAX + 50).rev() {

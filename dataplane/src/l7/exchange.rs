@@ -17,15 +17,20 @@ use orca_cluster::id::ReplicaId;
 use orca_cluster::traffic::Fault;
 use tokio::time::Sleep;
 
-use super::access_log::Line;
-use super::aside::Mark;
+use super::access_log::LogEntry;
+use super::aside::OutputMark;
 use super::compress::Encoder;
 use super::connection::Connection;
-use super::count::{self, Boarded, Ended, Usage};
+use super::count;
+use super::count::InFlightGuard;
+use super::count::FinishedRequest;
+use super::count::TrafficKind;
 use super::grpc::{self, Code};
 use super::table::{Backend, Replica, Service};
-use super::turn::Turn;
-use super::upstream::{Incoming, Rest, h2};
+use super::turn::RequestContext;
+use super::upstream::Incoming;
+use super::upstream::PendingUpload;
+use super::upstream::h2;
 use crate::drain::{Active, Stage};
 use crate::header::X_FORWARDED_FOR;
 use crate::l7::body::{Body, BodyError};
@@ -33,7 +38,7 @@ use crate::now;
 
 #[derive(Debug)]
 pub struct Exchange {
-    pub turn: Turn,
+    pub turn: RequestContext,
     active: Active,
     began: Instant,
     status: Option<StatusCode>,
@@ -41,7 +46,7 @@ pub struct Exchange {
     counts_as: Option<StatusCode>,
     /// Where it counts: at the revision of its last attempt, or as unserved. Nothing without a route.
     cell: Option<Arc<count::Cell>>,
-    boarded: Option<Boarded>,
+    boarded: Option<InFlightGuard>,
     /// The replica of the last attempt.
     replica: Option<ReplicaId>,
     end: End,
@@ -50,7 +55,7 @@ pub struct Exchange {
     /// Why we answer it ourselves.
     refused: Option<&'static str>,
     target: Option<Vec<u8>>,
-    line: Option<Box<Line>>,
+    line: Option<Box<LogEntry>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +69,7 @@ enum End {
 }
 
 impl Exchange {
-    pub fn begin(turn: Turn, request: &Request<hyper::body::Incoming>) -> Exchange {
+    pub fn begin(turn: RequestContext, request: &Request<hyper::body::Incoming>) -> Exchange {
         let target = turn.target();
         let client = turn.connection();
         let line = client.worker.log.is_some().then(|| {
@@ -77,8 +82,8 @@ impl Exchange {
                 None => request.uri().path().to_owned(),
             };
             let line =
-                Line::begun(now(), told.unwrap_or(client.peer), request.version(), request.method().to_string(), path);
-            Box::new(Line { via: told.map(|_| client.peer), tls: client.secured().cloned(), ..line })
+                LogEntry::begun(now(), told.unwrap_or(client.peer), request.version(), request.method().to_string(), path);
+            Box::new(LogEntry { via: told.map(|_| client.peer), tls: client.secured().cloned(), ..line })
         });
         Exchange {
             active: client.worker.book.activity.begin(Stage::Request),
@@ -130,7 +135,7 @@ impl Exchange {
     /// the choice and its being counted.
     pub fn attempted(&mut self, backend: &Backend) {
         self.cell = Some(Arc::clone(&backend.data.cell));
-        self.boarded = Some(backend.replica.flight.board(Usage::Request));
+        self.boarded = Some(backend.replica.flight.board(TrafficKind::Request));
         self.replica = Some(backend.replica.id);
         if let Some(line) = &mut self.line {
             line.revision = Some(backend.revision);
@@ -246,7 +251,7 @@ impl Drop for Exchange {
         if let Some(cell) = &self.cell {
             let (cut, moved) = (self.end == End::Cut, self.end == End::Moved);
             let status = self.status.and(self.counts_as).or(self.status);
-            cell.count(Ended { status, cut, moved, latency });
+            cell.count(FinishedRequest { status, cut, moved, latency });
         }
         if self.status.is_none() {
             self.turn.answered();
@@ -290,12 +295,12 @@ pub fn spoken_for(client: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
 /// A response body that is being sent to the client. Its end finishes the exchange and returns the replica's connection
 /// to the pool.
 #[derive(Debug)]
-pub struct Counted {
+pub struct CountedBody {
     content: Content,
     exchange: Option<Exchange>,
     /// It has ended before its end, which the client learns once it has all that came: the library drops what it has not
     /// written when a body fails.
-    broken: Option<(BodyError, Mark)>,
+    broken: Option<(BodyError, OutputMark)>,
     /// Of a gRPC call, which is told in another way that it failed.
     call: Option<Box<Call>>,
 }
@@ -338,7 +343,7 @@ impl Content {
     }
 
     /// What is still to be sent of the request.
-    fn rest(&self) -> Option<Rest> {
+    fn rest(&self) -> Option<PendingUpload> {
         match self {
             Content::Ours(_) | Content::Shared(_) => None,
             Content::Relayed(body, _) => body.rest(),
@@ -369,20 +374,20 @@ impl Content {
     }
 }
 
-impl Counted {
-    pub fn new(content: Content, exchange: Exchange) -> Counted {
+impl CountedBody {
+    pub fn new(content: Content, exchange: Exchange) -> CountedBody {
         exchange.turn.goes_on(content.rest());
-        Counted { content, exchange: Some(exchange), broken: None, call: None }
+        CountedBody { content, exchange: Some(exchange), broken: None, call: None }
     }
 
     /// For a response whose exchange goes on elsewhere.
-    pub fn uncounted() -> Counted {
-        Counted { content: Content::Ours(Body::empty()), exchange: None, broken: None, call: None }
+    pub fn uncounted() -> CountedBody {
+        CountedBody { content: Content::Ours(Body::empty()), exchange: None, broken: None, call: None }
     }
 
     /// The same for a gRPC call.
-    pub fn of_call(content: Content, exchange: Exchange, deadline: Option<Pin<Box<Sleep>>>) -> Counted {
-        let mut counted = Counted::new(content, exchange);
+    pub fn of_call(content: Content, exchange: Exchange, deadline: Option<Pin<Box<Sleep>>>) -> CountedBody {
+        let mut counted = CountedBody::new(content, exchange);
         counted.call = Some(Box::new(Call { deadline }));
         counted
     }
@@ -417,7 +422,7 @@ impl Counted {
     }
 }
 
-impl http_body::Body for Counted {
+impl http_body::Body for CountedBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -490,7 +495,7 @@ impl http_body::Body for Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for CountedBody {
     fn drop(&mut self) {
         if let Some(exchange) = &self.exchange {
             exchange.turn.let_go();

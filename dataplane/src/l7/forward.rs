@@ -23,18 +23,22 @@ use tokio::time::Instant;
 
 use self::hold::Hold;
 use super::body::Body;
-use super::exchange::{Content, Counted, Exchange};
+use super::exchange::Content;
+use super::exchange::CountedBody;
+use super::exchange::Exchange;
 use super::grpc::{self, Call};
-use super::page::{Asked, Refusal, page};
+use super::page::PageFormat;
+use super::page::Refusal;
+use super::page::page;
 use super::socket::End;
 use super::table::{Replica, Service};
-use super::turn::Turn;
+use super::turn::RequestContext;
 use super::upgrade;
 use super::upstream::stream::Stream;
 
 /// A request that is being forwarded.
-struct Way<'a> {
-    turn: &'a Turn,
+struct ProxyRequest<'a> {
+    turn: &'a RequestContext,
     exchange: &'a mut Exchange,
     service: Option<Rc<Service>>,
     id: &'a HeaderValue,
@@ -46,7 +50,7 @@ struct Way<'a> {
 }
 
 /// The successful result of forwarding a request.
-enum Passed {
+enum ProxyResponse {
     Response(Response<Content>),
     /// The replica agreed to change protocols.
     Upgrade {
@@ -57,18 +61,18 @@ enum Passed {
     },
 }
 
-impl Passed {
-    fn ours(response: Response<Body>) -> Passed {
-        Passed::Response(response.map(Content::Ours))
+impl ProxyResponse {
+    fn ours(response: Response<Body>) -> ProxyResponse {
+        ProxyResponse::Response(response.map(Content::Ours))
     }
 }
 
 /// Answers one request of a client.
-pub async fn serve(turn: Turn, request: Request<Incoming>) -> Response<Counted> {
+pub async fn serve(turn: RequestContext, request: Request<Incoming>) -> Response<CountedBody> {
     let mut exchange = Exchange::begin(turn.clone(), &request);
     let headers = request.headers();
     let (accept, method) = (headers.get(header::ACCEPT).cloned(), request.method().clone());
-    let asked = Asked { accept, method, call: Call::of(headers) };
+    let asked = PageFormat { accept, method, call: Call::of(headers) };
     let mut deadline = asked.call.as_ref().and_then(|call| call.timeout).map(|timeout| {
         // In a box: it is large, and other requests have none.
         Box::pin(tokio::time::sleep_until(Instant::from(exchange.arrived()) + timeout))
@@ -77,7 +81,7 @@ pub async fn serve(turn: Turn, request: Request<Incoming>) -> Response<Counted> 
     let id = request_id(turn.worker().random());
     let hold = Hold::new(&turn, exchange.arrived().into());
     let mut way =
-        Way { turn: &turn, exchange: &mut exchange, service: None, id: &id, is_unasked: false, hold, hsts: None };
+        ProxyRequest { turn: &turn, exchange: &mut exchange, service: None, id: &id, is_unasked: false, hold, hsts: None };
     let passed = {
         let mut going = pin!(way.go(request));
         // Whatever it waits for is given up with it.
@@ -88,21 +92,21 @@ pub async fn serve(turn: Turn, request: Request<Incoming>) -> Response<Counted> 
         .await
     };
     match passed {
-        Ok(Passed::Response(mut response)) => {
+        Ok(ProxyResponse::Response(mut response)) => {
             if let Some(hsts) = way.hsts.take() {
                 response.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, hsts);
             }
             exchange.answered(response.status());
             if asked.call.is_none() {
-                return response.map(|content| Counted::new(content, exchange));
+                return response.map(|content| CountedBody::new(content, exchange));
             }
             if let Some(status) = grpc::failure(response.headers()) {
                 exchange.counts_as(status);
             }
-            response.map(|content| Counted::of_call(content, exchange, deadline))
+            response.map(|content| CountedBody::of_call(content, exchange, deadline))
         }
-        Ok(Passed::Upgrade { headers, replica, end, ours }) => {
-            let mut response = Response::new(Counted::uncounted());
+        Ok(ProxyResponse::Upgrade { headers, replica, end, ours }) => {
+            let mut response = Response::new(CountedBody::uncounted());
             *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
             *response.headers_mut() = headers;
             exchange.answered(response.status());
@@ -134,7 +138,7 @@ pub async fn serve(turn: Turn, request: Request<Incoming>) -> Response<Counted> 
             if !matches!(refusal, Refusal::Deadline) {
                 exchange.counts_as(refusal.status());
             }
-            page.map(|body| Counted::new(Content::Ours(body), exchange))
+            page.map(|body| CountedBody::new(Content::Ours(body), exchange))
         }
     }
 }

@@ -16,8 +16,8 @@ const TOLD_BYTES_MAX: usize = 256;
 /// Validates the bytes that a client sends on one connection.
 #[derive(Debug)]
 pub struct Framing {
-    bounds: Bounds,
-    place: Place,
+    bounds: HeadLimits,
+    place: FramingState,
     /// The beginning of a line whose end has not come yet.
     partial: Vec<u8>,
     head: Head,
@@ -27,7 +27,7 @@ pub struct Framing {
     body_of: u64,
     /// The beginning of the last request line.
     line: Vec<u8>,
-    odd: Odd,
+    odd: RawTarget,
     /// Nothing is read until it is known whether what comes next is HTTP.
     is_paused: bool,
 }
@@ -35,7 +35,7 @@ pub struct Framing {
 /// Unescaped bytes in a request target, which hyper rejects but most servers accept. They are forwarded unchanged, and
 /// hyper sees placeholders.
 #[derive(Debug, Default)]
-pub struct Odd {
+pub struct RawTarget {
     /// Pieces of request lines in what was fed last, which have such bytes.
     pub places: Vec<Range<usize>>,
     /// Whole targets, with the number of their request.
@@ -58,7 +58,7 @@ pub fn put_stand_ins(line: &mut [u8]) {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
+pub struct HeadLimits {
     pub head_bytes_max: usize,
     pub fields_max: usize,
 }
@@ -137,7 +137,7 @@ impl Violation {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum FramingState {
     /// Between two requests, or inside a head.
     Head,
     /// So many bytes of a body are still to come.
@@ -161,16 +161,16 @@ struct Head {
 }
 
 impl Framing {
-    pub fn new(bounds: Bounds) -> Framing {
+    pub fn new(bounds: HeadLimits) -> Framing {
         Framing {
             bounds,
-            place: Place::Head,
+            place: FramingState::Head,
             partial: Vec::new(),
             head: Head::default(),
             heads: 0,
             body_of: 0,
             line: Vec::new(),
-            odd: Odd::default(),
+            odd: RawTarget::default(),
             is_paused: false,
         }
     }
@@ -181,7 +181,7 @@ impl Framing {
     }
 
     /// What was fed last and is not to be shown to the library as it is.
-    pub fn odd(&mut self) -> &mut Odd {
+    pub fn odd(&mut self) -> &mut RawTarget {
         &mut self.odd
     }
 
@@ -194,16 +194,16 @@ impl Framing {
     pub fn rest(&mut self) {
         self.partial = Vec::new();
         self.line = Vec::new();
-        self.odd = Odd::default();
+        self.odd = RawTarget::default();
     }
 
     /// Whether a head has begun and not ended.
     pub fn is_in_head(&self) -> bool {
-        self.place == Place::Head && self.head.bytes > 0
+        self.place == FramingState::Head && self.head.bytes > 0
     }
 
     pub fn is_in_body(&self) -> bool {
-        self.place != Place::Head
+        self.place != FramingState::Head
     }
 
     /// Whether a request has asked for another protocol. What comes behind it is HTTP only if it does not get that.
@@ -222,19 +222,19 @@ impl Framing {
         let fed = bytes.len();
         self.odd.fed = fed;
         while !bytes.is_empty() && !self.is_paused {
-            if self.place != Place::Head {
+            if self.place != FramingState::Head {
                 self.body_of = self.heads;
             }
             match self.place {
-                Place::Sized(left) => {
+                FramingState::Sized(left) => {
                     let left = skip(&mut bytes, left);
-                    self.place = if left == 0 { Place::Head } else { Place::Sized(left) };
+                    self.place = if left == 0 { FramingState::Head } else { FramingState::Sized(left) };
                 }
-                Place::ChunkData(left) => {
+                FramingState::ChunkData(left) => {
                     let left = skip(&mut bytes, left);
-                    self.place = if left == 0 { Place::ChunkEnd } else { Place::ChunkData(left) };
+                    self.place = if left == 0 { FramingState::ChunkEnd } else { FramingState::ChunkData(left) };
                 }
-                Place::Head | Place::ChunkSize | Place::ChunkEnd | Place::Trailers => self.line(&mut bytes)?,
+                FramingState::Head | FramingState::ChunkSize | FramingState::ChunkEnd | FramingState::Trailers => self.line(&mut bytes)?,
             }
         }
         Ok(fed - bytes.len())
@@ -282,7 +282,7 @@ impl Framing {
 
     /// Remembers a piece of a request line that has odd bytes; so much was left to feed before it.
     fn note_odd(&mut self, piece: &[u8], left: usize) {
-        if self.place == Place::Head && self.head.lines == 0 && piece.iter().any(|byte| is_odd(*byte)) {
+        if self.place == FramingState::Head && self.head.lines == 0 && piece.iter().any(|byte| is_odd(*byte)) {
             let start = self.odd.fed - left;
             self.odd.places.push(start..start + piece.len());
         }
@@ -292,8 +292,8 @@ impl Framing {
     fn count(&mut self, bytes: usize) -> Result<(), Violation> {
         self.head.bytes += bytes;
         match self.place {
-            Place::ChunkSize | Place::ChunkEnd if self.head.bytes > CHUNK_LINE_BYTES_MAX => Err(Violation::Chunk),
-            Place::Head | Place::Trailers if self.head.bytes > self.bounds.head_bytes_max => {
+            FramingState::ChunkSize | FramingState::ChunkEnd if self.head.bytes > CHUNK_LINE_BYTES_MAX => Err(Violation::Chunk),
+            FramingState::Head | FramingState::Trailers if self.head.bytes > self.bounds.head_bytes_max => {
                 Err(Violation::HeadTooLarge)
             }
             _ => Ok(()),
@@ -309,56 +309,56 @@ impl Framing {
             None => (self.partial.as_slice(), false),
         };
         match self.place {
-            Place::Head if line.is_empty() => Ok(()),
-            Place::Head if self.head.lines == 0 => request_line_begun(line, has_ended).inspect_err(|_| {
+            FramingState::Head if line.is_empty() => Ok(()),
+            FramingState::Head if self.head.lines == 0 => request_line_begun(line, has_ended).inspect_err(|_| {
                 self.line.clear();
                 self.line.extend_from_slice(&line[..line.len().min(TOLD_BYTES_MAX)]);
             }),
-            Place::Head => field_begun(line, has_ended),
-            Place::Sized(_) | Place::ChunkData(_) | Place::ChunkSize | Place::ChunkEnd | Place::Trailers => Ok(()),
+            FramingState::Head => field_begun(line, has_ended),
+            FramingState::Sized(_) | FramingState::ChunkData(_) | FramingState::ChunkSize | FramingState::ChunkEnd | FramingState::Trailers => Ok(()),
         }
     }
 
     /// A whole line, without its CR LF.
     fn ended(&mut self, line: &[u8]) -> Result<(), Violation> {
         match self.place {
-            Place::Head if line.is_empty() && self.head.lines == 0 => {
+            FramingState::Head if line.is_empty() && self.head.lines == 0 => {
                 // An empty line before a request is allowed and means nothing.
                 self.head.bytes = 0;
             }
-            Place::Head if line.is_empty() => {
+            FramingState::Head if line.is_empty() => {
                 let head = std::mem::take(&mut self.head);
                 self.heads += 1;
                 self.place = match (head.chunked, head.length) {
                     (true, Some(_)) => return Err(Violation::LengthAndEncoding),
                     (true, None) if head.is_http_10 => return Err(Violation::EncodingTooEarly),
-                    (true, None) => Place::ChunkSize,
-                    (false, Some(0) | None) => Place::Head,
-                    (false, Some(length)) => Place::Sized(length),
+                    (true, None) => FramingState::ChunkSize,
+                    (false, Some(0) | None) => FramingState::Head,
+                    (false, Some(length)) => FramingState::Sized(length),
                 };
-                self.is_paused = head.upgrades && !head.is_http_10 && self.place == Place::Head;
+                self.is_paused = head.upgrades && !head.is_http_10 && self.place == FramingState::Head;
             }
-            Place::Head => self.head_line(line)?,
-            Place::ChunkSize => {
+            FramingState::Head => self.head_line(line)?,
+            FramingState::ChunkSize => {
                 self.head = Head::default();
                 self.place = match chunk_size(line)? {
-                    0 => Place::Trailers,
-                    size => Place::ChunkData(size),
+                    0 => FramingState::Trailers,
+                    size => FramingState::ChunkData(size),
                 };
             }
-            Place::ChunkEnd => {
+            FramingState::ChunkEnd => {
                 if !line.is_empty() {
                     return Err(Violation::Chunk);
                 }
                 self.head = Head::default();
-                self.place = Place::ChunkSize;
+                self.place = FramingState::ChunkSize;
             }
-            Place::Trailers if line.is_empty() => {
+            FramingState::Trailers if line.is_empty() => {
                 self.head = Head::default();
-                self.place = Place::Head;
+                self.place = FramingState::Head;
             }
-            Place::Trailers => self.field(line)?,
-            Place::Sized(_) | Place::ChunkData(_) => unreachable!("a body has no lines"),
+            FramingState::Trailers => self.field(line)?,
+            FramingState::Sized(_) | FramingState::ChunkData(_) => unreachable!("a body has no lines"),
         }
         Ok(())
     }
@@ -548,7 +548,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const BOUNDS: Bounds = Bounds { head_bytes_max: 256, fields_max: 4 };
+    const BOUNDS: HeadLimits = HeadLimits { head_bytes_max: 256, fields_max: 4 };
 
     fn feed(text: &str) -> Result<Framing, Violation> {
         let mut framing = Framing::new(BOUNDS);

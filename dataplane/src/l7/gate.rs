@@ -13,9 +13,10 @@ use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::aside::{Aside, CONTINUE};
+use super::aside::SideChannel;
+use super::aside::CONTINUE;
 use super::framing::{Framing, Violation, put_stand_ins};
-use super::pulse::Pulse;
+use super::pulse::ActivityTracker;
 use super::socket::{End, Socket};
 use super::splice::{self, Bypass};
 
@@ -24,13 +25,13 @@ const READ_AHEAD_BYTES: usize = 8 << 10;
 
 /// The client's socket. Every byte that is read goes through [`Framing`] first.
 #[derive(Debug)]
-pub struct Gate {
+pub struct H1Io {
     pub stream: Socket,
     pub framing: Framing,
-    pulse: Arc<Pulse>,
+    pulse: Arc<ActivityTracker>,
     /// For large bodies, unless they have to be encrypted.
     bypass: Option<Arc<Bypass>>,
-    aside: Arc<Aside>,
+    aside: Arc<SideChannel>,
     pub violation: Option<Violation>,
     /// What has come and been looked at, and the library has not asked for yet.
     ahead: Bytes,
@@ -39,16 +40,16 @@ pub struct Gate {
     behind: Bytes,
 }
 
-impl Gate {
+impl H1Io {
     pub fn new(
         stream: Socket,
         framing: Framing,
-        pulse: Arc<Pulse>,
+        pulse: Arc<ActivityTracker>,
         bypass: Option<Arc<Bypass>>,
-        aside: Arc<Aside>,
-    ) -> Gate {
+        aside: Arc<SideChannel>,
+    ) -> H1Io {
         let (ahead, behind) = Default::default();
-        Gate { stream, framing, pulse, bypass, aside, violation: None, ahead, behind }
+        H1Io { stream, framing, pulse, bypass, aside, violation: None, ahead, behind }
     }
 
     /// The socket of a connection that is no longer HTTP, and what was read from it since.
@@ -252,7 +253,7 @@ impl Gate {
     }
 }
 
-impl AsyncRead for Gate {
+impl AsyncRead for H1Io {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -272,7 +273,7 @@ impl AsyncRead for Gate {
     }
 }
 
-impl AsyncWrite for Gate {
+impl AsyncWrite for H1Io {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.aside.mutes(bytes) {
             return Poll::Ready(Ok(CONTINUE.len()));
@@ -337,13 +338,13 @@ impl AsyncWrite for Gate {
 
 /// Where a client's bytes come from that are no longer HTTP. Nothing that came behind its request was shown to the library.
 pub fn end_of(upgraded: Upgraded) -> End<Socket> {
-    match upgraded.downcast::<TokioIo<Gate>>() {
+    match upgraded.downcast::<TokioIo<H1Io>>() {
         Ok(parts) => parts.io.into_inner().into_end(),
         Err(upgraded) => End { stream: Socket::Stream(TokioIo::new(upgraded)), early: Bytes::new() },
     }
 }
 
 /// What the library had of a connection, when it gives that away.
-pub fn socket_of(upgraded: Upgraded) -> Option<Gate> {
-    Some(upgraded.downcast::<TokioIo<Gate>>().ok()?.io.into_inner())
+pub fn socket_of(upgraded: Upgraded) -> Option<H1Io> {
+    Some(upgraded.downcast::<TokioIo<H1Io>>().ok()?.io.into_inner())
 }

@@ -14,13 +14,13 @@ pub const PORT: u16 = 443;
 
 /// The HTTPS policy of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rule {
-    pub tls: Need,
+pub struct HttpsPolicy {
+    pub tls: TlsRequirement,
     pub hsts: Option<HeaderValue>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need {
+pub enum TlsRequirement {
     /// `tls = "off"`: it is not served by TLS.
     Never,
     /// By TLS as soon as clients trust its certificate.
@@ -42,7 +42,7 @@ pub struct Arrival {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum HttpsDecision {
     Pass,
     /// And the client is told to come back by HTTPS only.
     PassAndTell,
@@ -51,25 +51,25 @@ pub enum Verdict {
     Misdirected,
 }
 
-impl Rule {
-    pub fn of(edge: &Edge) -> Rule {
+impl HttpsPolicy {
+    pub fn of(edge: &Edge) -> HttpsPolicy {
         let tls = match edge.tls {
-            Tls::Off => Need::Never,
-            Tls::Auto | Tls::Own { .. } => Need::Wanted,
+            Tls::Off => TlsRequirement::Never,
+            Tls::Auto | Tls::Own { .. } => TlsRequirement::Wanted,
         };
-        Rule { tls, hsts: edge.hsts.map(strict) }
+        HttpsPolicy { tls, hsts: edge.hsts.map(strict) }
     }
 
-    pub fn judge(&self, arrival: Arrival) -> Verdict {
+    pub fn judge(&self, arrival: Arrival) -> HttpsDecision {
         let Arrival { is_secure, is_secure_elsewhere, is_certified, has_port } = arrival;
         match self.tls {
-            Need::Never if is_secure => Verdict::Misdirected,
-            Need::Never => Verdict::Pass,
-            Need::Wanted | Need::Always if is_secure && is_certified && self.hsts.is_some() => Verdict::PassAndTell,
-            Need::Wanted | Need::Always if is_secure || is_secure_elsewhere => Verdict::Pass,
-            Need::Wanted | Need::Always if is_certified && has_port => Verdict::Redirect,
-            Need::Wanted => Verdict::Pass,
-            Need::Always => Verdict::Misdirected,
+            TlsRequirement::Never if is_secure => HttpsDecision::Misdirected,
+            TlsRequirement::Never => HttpsDecision::Pass,
+            TlsRequirement::Wanted | TlsRequirement::Always if is_secure && is_certified && self.hsts.is_some() => HttpsDecision::PassAndTell,
+            TlsRequirement::Wanted | TlsRequirement::Always if is_secure || is_secure_elsewhere => HttpsDecision::Pass,
+            TlsRequirement::Wanted | TlsRequirement::Always if is_certified && has_port => HttpsDecision::Redirect,
+            TlsRequirement::Wanted => HttpsDecision::Pass,
+            TlsRequirement::Always => HttpsDecision::Misdirected,
         }
     }
 }
@@ -102,38 +102,38 @@ mod tests {
 
     const OPEN: Arrival = Arrival { is_secure: false, is_secure_elsewhere: false, is_certified: true, has_port: true };
 
-    fn judge(edge: &Edge, arrival: Arrival) -> Verdict {
-        Rule::of(edge).judge(arrival)
+    fn judge(edge: &Edge, arrival: Arrival) -> HttpsDecision {
+        HttpsPolicy::of(edge).judge(arrival)
     }
 
     #[test]
     fn only_hosts_that_clients_trust_are_moved_to_https() {
         let auto = Edge::default();
-        assert_eq!(judge(&auto, OPEN), Verdict::Redirect);
-        assert_eq!(judge(&auto, Arrival { is_certified: false, ..OPEN }), Verdict::Pass);
-        assert_eq!(judge(&auto, Arrival { has_port: false, ..OPEN }), Verdict::Pass);
-        assert_eq!(judge(&auto, Arrival { is_secure_elsewhere: true, ..OPEN }), Verdict::Pass);
+        assert_eq!(judge(&auto, OPEN), HttpsDecision::Redirect);
+        assert_eq!(judge(&auto, Arrival { is_certified: false, ..OPEN }), HttpsDecision::Pass);
+        assert_eq!(judge(&auto, Arrival { has_port: false, ..OPEN }), HttpsDecision::Pass);
+        assert_eq!(judge(&auto, Arrival { is_secure_elsewhere: true, ..OPEN }), HttpsDecision::Pass);
         let off = Edge { tls: Tls::Off, ..Edge::default() };
-        assert_eq!(judge(&off, OPEN), Verdict::Pass);
-        assert_eq!(judge(&off, Arrival { is_secure: true, ..OPEN }), Verdict::Misdirected);
+        assert_eq!(judge(&off, OPEN), HttpsDecision::Pass);
+        assert_eq!(judge(&off, Arrival { is_secure: true, ..OPEN }), HttpsDecision::Misdirected);
     }
 
     #[test]
     fn browsers_are_told_only_by_tls_and_under_a_certificate_that_they_trust() {
         let edge = Edge { hsts: Some(Duration::from_secs(60)), ..Edge::default() };
         let secure = Arrival { is_secure: true, ..OPEN };
-        assert_eq!(judge(&edge, secure), Verdict::PassAndTell);
-        assert_eq!(judge(&edge, Arrival { is_certified: false, ..secure }), Verdict::Pass);
-        assert_eq!(judge(&edge, Arrival { is_secure_elsewhere: true, ..OPEN }), Verdict::Pass);
-        assert_eq!(Rule::of(&edge).hsts.unwrap(), "max-age=60");
+        assert_eq!(judge(&edge, secure), HttpsDecision::PassAndTell);
+        assert_eq!(judge(&edge, Arrival { is_certified: false, ..secure }), HttpsDecision::Pass);
+        assert_eq!(judge(&edge, Arrival { is_secure_elsewhere: true, ..OPEN }), HttpsDecision::Pass);
+        assert_eq!(HttpsPolicy::of(&edge).hsts.unwrap(), "max-age=60");
     }
 
     #[test]
     fn what_may_not_be_read_on_the_way_is_not_taken_in_the_open() {
-        let api = Rule { tls: Need::Always, hsts: None };
-        assert_eq!(api.judge(OPEN), Verdict::Redirect);
-        assert_eq!(api.judge(Arrival { is_certified: false, ..OPEN }), Verdict::Misdirected);
-        assert_eq!(api.judge(Arrival { is_certified: false, is_secure: true, ..OPEN }), Verdict::Pass);
+        let api = HttpsPolicy { tls: TlsRequirement::Always, hsts: None };
+        assert_eq!(api.judge(OPEN), HttpsDecision::Redirect);
+        assert_eq!(api.judge(Arrival { is_certified: false, ..OPEN }), HttpsDecision::Misdirected);
+        assert_eq!(api.judge(Arrival { is_certified: false, is_secure: true, ..OPEN }), HttpsDecision::Pass);
     }
 
     #[test]

@@ -45,7 +45,7 @@ pub struct Logins {
 
 /// Why authentication failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Denied {
+pub enum AuthError {
     /// No name and password, or not the right ones.
     Unknown,
     /// It has tried too many, and may try again after this time.
@@ -83,25 +83,25 @@ impl Logins {
         users: &Users,
         authorization: Option<&HeaderValue>,
         client: IpAddr,
-    ) -> Result<(), Denied> {
-        let (name, password) = authorization.and_then(credentials).ok_or(Denied::Unknown)?;
+    ) -> Result<(), AuthError> {
+        let (name, password) = authorization.and_then(credentials).ok_or(AuthError::Unknown)?;
         let user = users.0.get(name.as_str());
         // Whether there is somebody of that name does not show in how long it takes.
-        let hash = Arc::clone(user.or_else(|| users.0.values().next()).ok_or(Denied::Unknown)?);
+        let hash = Arc::clone(user.or_else(|| users.0.values().next()).ok_or(AuthError::Unknown)?);
         let login = self.login(&hash, &password);
         if user.is_some() && self.knows(&login) {
             return Ok(());
         }
         let waits = self.limiter.key("login queue", client);
-        self.limiter.admit(Quota::new(&WAITS), waits, Instant::now()).map_err(Denied::Guessing)?;
-        let _place = self.places.try_acquire().map_err(|_| Denied::Busy)?;
-        let turn = Arc::clone(&self.turn).acquire_owned().await.map_err(|_| Denied::Busy)?;
+        self.limiter.admit(Quota::new(&WAITS), waits, Instant::now()).map_err(AuthError::Guessing)?;
+        let _place = self.places.try_acquire().map_err(|_| AuthError::Busy)?;
+        let turn = Arc::clone(&self.turn).acquire_owned().await.map_err(|_| AuthError::Busy)?;
         // Who was before it may have sent the same.
         if user.is_some() && self.knows(&login) {
             return Ok(());
         }
         let key = self.limiter.key("login", client);
-        self.limiter.admit(Quota::new(&CHECKS), key, Instant::now()).map_err(Denied::Guessing)?;
+        self.limiter.admit(Quota::new(&CHECKS), key, Instant::now()).map_err(AuthError::Guessing)?;
         let (is_user, logins) = (user.is_some(), Arc::clone(self));
         let checked = tokio::task::spawn_blocking(move || {
             let is_right = is_right(&password, &hash) && is_user;
@@ -114,7 +114,7 @@ impl Logins {
         });
         match checked.await {
             Ok(true) => Ok(()),
-            Ok(false) | Err(_) => Err(Denied::Unknown),
+            Ok(false) | Err(_) => Err(AuthError::Unknown),
         }
     }
 
@@ -201,13 +201,13 @@ mod tests {
         // Twice: the second time it is remembered.
         for _ in 0..2 {
             assert_eq!(check("ann", "one:two").await, Ok(()));
-            assert_eq!(check("ann", "three").await, Err(Denied::Unknown));
-            assert_eq!(check("bob", "one:two").await, Err(Denied::Unknown));
-            assert_eq!(check("eve", "one:two").await, Err(Denied::Unknown));
+            assert_eq!(check("ann", "three").await, Err(AuthError::Unknown));
+            assert_eq!(check("bob", "one:two").await, Err(AuthError::Unknown));
+            assert_eq!(check("eve", "one:two").await, Err(AuthError::Unknown));
         }
-        assert_eq!(logins.check(&users, None, CLIENT).await, Err(Denied::Unknown));
+        assert_eq!(logins.check(&users, None, CLIENT).await, Err(AuthError::Unknown));
         let bearer = HeaderValue::from_static("Bearer YW5uOm9uZTp0d28=");
-        assert_eq!(logins.check(&users, Some(&bearer), CLIENT).await, Err(Denied::Unknown));
+        assert_eq!(logins.check(&users, Some(&bearer), CLIENT).await, Err(AuthError::Unknown));
     }
 
     #[tokio::test]
@@ -247,7 +247,7 @@ mod tests {
         for guess in 0..40 {
             denied.extend(logins.check(&users, Some(&field("ann", &guess.to_string())), CLIENT).await.err());
         }
-        assert!(matches!(denied.last(), Some(Denied::Guessing(_))), "{denied:?}");
+        assert!(matches!(denied.last(), Some(AuthError::Guessing(_))), "{denied:?}");
         let other = "10.0.0.1".parse().unwrap();
         assert_eq!(logins.check(&users, Some(&field("ann", "secret")), other).await, Ok(()));
         assert_eq!(logins.check(&users, Some(&field("ann", "secret")), CLIENT).await, Ok(()), "it is known by now");

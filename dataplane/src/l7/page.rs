@@ -231,7 +231,7 @@ fn seconds(time: Duration) -> u64 {
 
 /// The properties of a request that select the format of an error page.
 #[derive(Debug)]
-pub struct Asked {
+pub struct PageFormat {
     pub accept: Option<HeaderValue>,
     pub method: Method,
     /// It is a gRPC call, to which no page is an answer.
@@ -239,7 +239,7 @@ pub struct Asked {
 }
 
 /// The page for a refusal.
-pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, asked: &Asked) -> Response<Body> {
+pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, asked: &PageFormat) -> Response<Body> {
     let status = refusal.status();
     let title = status.canonical_reason().unwrap_or("error");
     let message = refusal.message(service);
@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     fn kind(accept: Option<&'static str>) -> String {
-        let asked = Asked { accept: accept.map(HeaderValue::from_static), method: Method::GET, call: None };
+        let asked = PageFormat { accept: accept.map(HeaderValue::from_static), method: Method::GET, call: None };
         let page = page(&Refusal::Broken, None, &HeaderValue::from_static("7"), &asked);
         page.headers()[header::CONTENT_TYPE].to_str().expect("text").to_owned()
     }

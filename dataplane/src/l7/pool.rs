@@ -6,7 +6,7 @@
 //! request that cannot be retried gets only a very recently used connection.
 
 use super::target::Target;
-use super::upstream::Link;
+use super::upstream::H1Connection;
 
 /// Idle connections kept for one replica by one worker. The replica has taken as many at once before; what is not
 /// needed again goes by its age.
@@ -15,14 +15,14 @@ const IDLE_MAX: usize = 512;
 #[derive(Debug, Default)]
 pub struct Pool {
     /// Those with the longest idle time first.
-    idle: Vec<(Link, u64)>,
+    idle: Vec<(H1Connection, u64)>,
 }
 
 impl Pool {
     /// One that leads there and is ready to be used, if there is one. A container that was given another address has no
     /// more use for those to its last one, where another container may be. Connections that became idle before
     /// `idle_since_min` stay in the pool.
-    pub fn take(&mut self, target: Target, idle_since_min: u64) -> Option<Link> {
+    pub fn take(&mut self, target: Target, idle_since_min: u64) -> Option<H1Connection> {
         while let Some((mut link, _)) = self.idle.pop_if(|(_, since)| *since >= idle_since_min) {
             if link.target == target && link.is_quiet() {
                 return Some(link);
@@ -31,7 +31,7 @@ impl Pool {
         None
     }
 
-    pub fn put(&mut self, link: Link, now: u64) {
+    pub fn put(&mut self, link: H1Connection, now: u64) {
         if self.idle.len() < IDLE_MAX {
             self.idle.push((link, now));
         }

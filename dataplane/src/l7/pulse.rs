@@ -12,7 +12,7 @@ const NEW_HEAD: u64 = u64::MAX;
 /// The activity timestamps of a connection, in milliseconds of the worker's clock. Only one thread uses them; they are
 /// atomic because hyper requires its I/O object to be [`Send`].
 #[derive(Debug)]
-pub struct Pulse {
+pub struct ActivityTracker {
     clock: Arc<AtomicU64>,
     /// Bytes last went in or out.
     pub moved: AtomicU64,
@@ -43,7 +43,7 @@ pub struct Pulse {
 
 /// Why the proxy closes a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Overdue {
+pub enum TimeoutKind {
     /// It has a head begun for too long.
     Head,
     /// It has nothing to say.
@@ -54,7 +54,7 @@ pub enum Overdue {
 
 /// The connection timeouts from [`Limits`](crate::Limits), in milliseconds.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct Timeouts {
     pub head: u64,
     pub idle: u64,
     pub body: u64,
@@ -62,10 +62,10 @@ pub struct Patience {
     pub buffers: u64,
 }
 
-impl Pulse {
-    pub fn new(clock: Arc<AtomicU64>) -> Pulse {
+impl ActivityTracker {
+    pub fn new(clock: Arc<AtomicU64>) -> ActivityTracker {
         let now = clock.load(Ordering::Relaxed).max(1);
-        Pulse {
+        ActivityTracker {
             clock,
             moved: AtomicU64::new(now),
             // The first head is due from the start: a connection that says nothing is not worth the idle time.
@@ -85,8 +85,8 @@ impl Pulse {
     }
 
     /// Of a stream of HTTP/2: its head is here.
-    pub fn of_stream(clock: Arc<AtomicU64>) -> Pulse {
-        Pulse { head: AtomicU64::new(NO_HEAD), busy: AtomicBool::new(true), ..Pulse::new(clock) }
+    pub fn of_stream(clock: Arc<AtomicU64>) -> ActivityTracker {
+        ActivityTracker { head: AtomicU64::new(NO_HEAD), busy: AtomicBool::new(true), ..ActivityTracker::new(clock) }
     }
 
     pub fn now(&self) -> u64 {
@@ -179,7 +179,7 @@ impl Pulse {
         }
     }
 
-    pub fn overdue(&self, patience: Patience) -> Option<Overdue> {
+    pub fn overdue(&self, patience: Timeouts) -> Option<TimeoutKind> {
         let now = self.now();
         let quiet = now.saturating_sub(self.moved.load(Ordering::Relaxed));
         if self.busy.load(Ordering::Relaxed) {
@@ -187,11 +187,11 @@ impl Pulse {
             let is_left = self.is_half_closed() && self.waiting_max.load(Ordering::Relaxed) == 0;
             let is_silent = self.is_uploading() && !self.conversing.load(Ordering::Relaxed);
             let stuck = is_silent || self.is_blocked() || is_left;
-            return (stuck && quiet >= patience.body).then_some(Overdue::Body);
+            return (stuck && quiet >= patience.body).then_some(TimeoutKind::Body);
         }
         match self.head.load(Ordering::Relaxed) {
-            NO_HEAD => (quiet >= patience.idle).then_some(Overdue::Idle),
-            since => (now.saturating_sub(since) >= patience.head).then_some(Overdue::Head),
+            NO_HEAD => (quiet >= patience.idle).then_some(TimeoutKind::Idle),
+            since => (now.saturating_sub(since) >= patience.head).then_some(TimeoutKind::Head),
         }
     }
 
@@ -205,14 +205,14 @@ impl Pulse {
     }
 
     /// Whether it has been idle for so long that the library's buffers are better let go.
-    pub fn is_hoarding(&self, patience: Patience) -> bool {
+    pub fn is_hoarding(&self, patience: Timeouts) -> bool {
         self.served.load(Ordering::Relaxed)
             && self.is_idle()
             && self.now().saturating_sub(self.moved.load(Ordering::Relaxed)) >= patience.buffers
     }
 
     /// Whether the connection's task has something to do about the time.
-    pub fn is_due(&self, patience: Patience) -> bool {
+    pub fn is_due(&self, patience: Timeouts) -> bool {
         self.is_late() || self.is_half_closed() || self.is_hoarding(patience) || self.overdue(patience).is_some()
     }
 }

@@ -29,7 +29,7 @@ enum To {
 
 /// A redirect response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Elsewhere {
+pub struct RedirectResponse {
     pub status: StatusCode,
     pub location: HeaderValue,
 }
@@ -48,7 +48,7 @@ impl Redirects {
     }
 
     /// `path` is a [resolved](orca_cluster::path::resolve) one, and `query` has its `?`.
-    pub fn find(&self, host: Option<&str>, path: &[u8], query: &[u8]) -> Option<Elsewhere> {
+    pub fn find(&self, host: Option<&str>, path: &[u8], query: &[u8]) -> Option<RedirectResponse> {
         self.0.iter().find_map(|Redirect { from, to, status }| {
             let rest = match from {
                 RedirectFrom::Host(name) => (host == Some(name)).then_some(path)?,
@@ -59,7 +59,7 @@ impl Redirects {
             };
             // No bytes are left that a field may not have.
             let location = HeaderValue::from_maybe_shared(to.location(path, rest, query)).ok()?;
-            Some(Elsewhere { status: *status, location })
+            Some(RedirectResponse { status: *status, location })
         })
     }
 }

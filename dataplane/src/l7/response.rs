@@ -25,14 +25,14 @@ pub struct Head {
     /// What stands behind it, if it is not what usually does.
     pub reason: Option<Bytes>,
     pub headers: HeaderMap,
-    pub extent: Extent,
+    pub extent: BodyLength,
     /// The connection can carry another request behind this response.
     pub keeps_alive: bool,
 }
 
 /// Where a body ends (RFC 9112, section 6.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Extent {
+pub enum BodyLength {
     Sized(u64),
     Chunked,
     /// With the connection.
@@ -123,7 +123,7 @@ fn made(read: &mut BytesMut, line: Line, places: &[[u32; 4]], is_answer_to_head:
     let head = read.split_to(length).freeze();
     // Room for what is put in on the way to the client.
     let mut headers = HeaderMap::with_capacity(count + 4);
-    let mut said = Said::default();
+    let mut said = FramingHeaders::default();
     for place in &places[..count] {
         let [name, name_end, value, value_end] = place.map(|offset| offset as usize);
         let name = HeaderName::from_bytes(&head[name..name_end]).map_err(|_| Fault::Syntax)?;
@@ -135,23 +135,23 @@ fn made(read: &mut BytesMut, line: Line, places: &[[u32; 4]], is_answer_to_head:
     // Chunks are not HTTP/1.0 (RFC 9112, section 6.1): who sends them there may mean something else by the rest.
     let keeps_alive = !said.close && (version == Version::HTTP_11 || (said.keep_alive && !said.chunked));
     let extent = if is_answer_to_head || status.is_informational() || matches!(status.as_u16(), 204 | 304) {
-        Extent::Sized(0)
+        BodyLength::Sized(0)
     } else {
         said.extent()?
     };
-    Ok(Head { status, reason, headers, extent, keeps_alive: keeps_alive && extent != Extent::Open })
+    Ok(Head { status, reason, headers, extent, keeps_alive: keeps_alive && extent != BodyLength::Open })
 }
 
 /// What the fields say about the body's end and the connection's.
 #[derive(Debug, Default)]
-struct Said {
+struct FramingHeaders {
     length: Option<u64>,
     chunked: bool,
     close: bool,
     keep_alive: bool,
 }
 
-impl Said {
+impl FramingHeaders {
     /// Takes note of a field, and says whether it says anything: the same length once more means that length.
     fn is_new(&mut self, name: &HeaderName, value: &HeaderValue) -> Result<bool, Fault> {
         if name == header::CONTENT_LENGTH {
@@ -176,22 +176,22 @@ impl Said {
         Ok(true)
     }
 
-    fn extent(&self) -> Result<Extent, Fault> {
+    fn extent(&self) -> Result<BodyLength, Fault> {
         match (self.chunked, self.length) {
             (true, Some(_)) => Err(Fault::LengthAndEncoding),
-            (true, None) => Ok(Extent::Chunked),
-            (false, Some(length)) => Ok(Extent::Sized(length)),
-            (false, None) => Ok(Extent::Open),
+            (true, None) => Ok(BodyLength::Chunked),
+            (false, Some(length)) => Ok(BodyLength::Sized(length)),
+            (false, None) => Ok(BodyLength::Open),
         }
     }
 }
 
 /// A decoder for the chunked transfer coding (RFC 9112, section 7.1).
 #[derive(Debug, Default)]
-pub struct Chunks(Place);
+pub struct Chunks(ChunkState);
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ChunkState {
     #[default]
     Size,
     Data(u64),
@@ -211,7 +211,7 @@ pub enum Piece {
 
 impl Chunks {
     pub fn is_at_end(&self) -> bool {
-        self.0 == Place::End
+        self.0 == ChunkState::End
     }
 
     /// Takes the next piece off the front of what was read; nothing if more has to be read first.
@@ -219,33 +219,33 @@ impl Chunks {
         loop {
             match self.0 {
                 // The library takes a line without a size for the last chunk's.
-                Place::Size if read.first().is_some_and(|byte| !byte.is_ascii_hexdigit()) => {
+                ChunkState::Size if read.first().is_some_and(|byte| !byte.is_ascii_hexdigit()) => {
                     return Err(Fault::Chunk);
                 }
-                Place::Size => match httparse::parse_chunk_size(read) {
+                ChunkState::Size => match httparse::parse_chunk_size(read) {
                     Ok(httparse::Status::Complete((line, size))) => {
                         read.advance(line);
-                        self.0 = if size == 0 { Place::Trailers } else { Place::Data(size) };
+                        self.0 = if size == 0 { ChunkState::Trailers } else { ChunkState::Data(size) };
                     }
                     Ok(httparse::Status::Partial) if read.len() < CHUNK_LINE_BYTES_MAX => return Ok(None),
                     Ok(httparse::Status::Partial) | Err(_) => return Err(Fault::Chunk),
                 },
-                Place::Data(_) if read.is_empty() => return Ok(None),
-                Place::Data(left) => {
+                ChunkState::Data(_) if read.is_empty() => return Ok(None),
+                ChunkState::Data(left) => {
                     let here = read.len().min(usize::try_from(left).unwrap_or(usize::MAX));
                     let left = left - here as u64;
-                    self.0 = if left == 0 { Place::DataEnd } else { Place::Data(left) };
+                    self.0 = if left == 0 { ChunkState::DataEnd } else { ChunkState::Data(left) };
                     return Ok(Some(Piece::Data(read.split_to(here).freeze())));
                 }
-                Place::DataEnd => match read.get(..2) {
+                ChunkState::DataEnd => match read.get(..2) {
                     Some(b"\r\n") => {
                         read.advance(2);
-                        self.0 = Place::Size;
+                        self.0 = ChunkState::Size;
                     }
                     Some(_) => return Err(Fault::Chunk),
                     None => return Ok(None),
                 },
-                Place::Trailers => {
+                ChunkState::Trailers => {
                     let mut fields = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
                     let (length, trailers) = match httparse::parse_headers(read, &mut fields) {
                         Ok(httparse::Status::Complete((length, fields))) => (length, trailers(fields)?),
@@ -253,10 +253,10 @@ impl Chunks {
                         Ok(httparse::Status::Partial) | Err(_) => return Err(Fault::Chunk),
                     };
                     read.advance(length);
-                    self.0 = Place::End;
+                    self.0 = ChunkState::End;
                     return Ok(Some(if trailers.is_empty() { Piece::End } else { Piece::Trailers(trailers) }));
                 }
-                Place::End => return Ok(Some(Piece::End)),
+                ChunkState::End => return Ok(Some(Piece::End)),
             }
         }
     }
@@ -283,17 +283,17 @@ mod tests {
         take_head(&mut BytesMut::from(text), HEAD_BYTES_MAX, false)
     }
 
-    fn extent(fields: &str) -> Result<Extent, Fault> {
+    fn extent(fields: &str) -> Result<BodyLength, Fault> {
         head(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n")).map(|head| head.expect("it is whole").extent)
     }
 
     #[test]
     fn where_a_body_ends_has_one_reading() {
-        assert_eq!(extent(""), Ok(Extent::Open));
-        assert_eq!(extent("Content-Length: 0\r\n"), Ok(Extent::Sized(0)));
-        assert_eq!(extent("content-length:12 \r\n"), Ok(Extent::Sized(12)));
-        assert_eq!(extent("Content-Length: 12\r\nContent-Length: 12\r\n"), Ok(Extent::Sized(12)));
-        assert_eq!(extent("Transfer-Encoding: Chunked\r\n"), Ok(Extent::Chunked));
+        assert_eq!(extent(""), Ok(BodyLength::Open));
+        assert_eq!(extent("Content-Length: 0\r\n"), Ok(BodyLength::Sized(0)));
+        assert_eq!(extent("content-length:12 \r\n"), Ok(BodyLength::Sized(12)));
+        assert_eq!(extent("Content-Length: 12\r\nContent-Length: 12\r\n"), Ok(BodyLength::Sized(12)));
+        assert_eq!(extent("Transfer-Encoding: Chunked\r\n"), Ok(BodyLength::Chunked));
         for (fields, expected) in [
             ("Content-Length: 1\r\nContent-Length: 2\r\n", Fault::Length),
             ("Content-Length: 1, 1\r\n", Fault::Length),
@@ -318,11 +318,11 @@ mod tests {
     fn some_responses_have_no_body_whatever_they_say() {
         for status in [100, 101, 204, 304] {
             let head = head(&format!("HTTP/1.1 {status} X\r\nContent-Length: 5\r\n\r\n"));
-            assert_eq!(head.expect("valid").expect("whole").extent, Extent::Sized(0), "{status}");
+            assert_eq!(head.expect("valid").expect("whole").extent, BodyLength::Sized(0), "{status}");
         }
         let mut read = BytesMut::from("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nrest");
         let head = take_head(&mut read, HEAD_BYTES_MAX, true).expect("valid").expect("whole");
-        assert_eq!((head.extent, &read[..]), (Extent::Sized(0), &b"rest"[..]));
+        assert_eq!((head.extent, &read[..]), (BodyLength::Sized(0), &b"rest"[..]));
         assert_eq!(head.headers["content-length"], "5");
     }
 
@@ -344,7 +344,7 @@ mod tests {
             let text = format!("HTTP/1.1 200 OK\r\n{fields}Content-Length: 4\r\n\r\n");
             let mut read = BytesMut::from(&text[..]);
             let head = take_head(&mut read, 1 << 20, false).expect("valid").expect("whole");
-            assert_eq!((head.headers.len(), head.extent, read.len()), (count + 1, Extent::Sized(4), 0));
+            assert_eq!((head.headers.len(), head.extent, read.len()), (count + 1, BodyLength::Sized(4), 0));
             assert_eq!(head.headers[format!("a{}", count - 1)].len(), size);
         }
     }

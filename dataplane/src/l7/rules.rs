@@ -19,17 +19,22 @@ use orca_cluster::spec::edge::{self, Edge, RateLimit};
 use super::compress::{self, Coding, Encoder, Encoders};
 use super::fields::FieldRules;
 use super::limit::{Limiter, Quota};
-use super::login::{Denied, Logins, Users};
+use super::login::AuthError;
+use super::login::Logins;
+use super::login::Users;
 use super::page::Refusal;
-use super::redirect::{Elsewhere, Redirects};
+use super::redirect::RedirectResponse;
+use super::redirect::Redirects;
 use super::rewrite::Rewrite;
-use super::sticky::{Sessions, Wish, is_for_everybody};
-use crate::config::Opened;
+use super::sticky::Sessions;
+use super::sticky::Affinity;
+use super::sticky::is_for_everybody;
+use crate::config::DecryptedSecrets;
 use crate::l7::body::{Body, BodyRules};
 
 /// The state that the rules of all services share for the lifetime of the proxy.
 #[derive(Debug)]
-pub struct Rulebook {
+pub struct RuleCompiler {
     limiter: Arc<Limiter>,
     logins: Arc<Logins>,
     encoders: Encoders,
@@ -74,7 +79,7 @@ struct Networks(Vec<IpNet>);
 
 /// The properties of a request that the response rules need.
 #[derive(Debug)]
-pub struct Asker {
+pub struct ClientInfo {
     pub client: IpAddr,
     pub is_head: bool,
     pub is_secure: bool,
@@ -83,19 +88,19 @@ pub struct Asker {
     cookies: HeaderMap,
 }
 
-impl Rulebook {
-    pub fn new() -> Rulebook {
+impl RuleCompiler {
+    pub fn new() -> RuleCompiler {
         let limiter = Arc::new(Limiter::new());
-        Rulebook { logins: Arc::new(Logins::new(Arc::clone(&limiter))), limiter, encoders: Encoders::new() }
+        RuleCompiler { logins: Arc::new(Logins::new(Arc::clone(&limiter))), limiter, encoders: Encoders::new() }
     }
 
     /// The rules of all services that have any.
-    pub fn read(&self, tables: &Tables, opened: &Opened) -> HashMap<ServiceName, Arc<Rules>> {
+    pub fn read(&self, tables: &Tables, opened: &DecryptedSecrets) -> HashMap<ServiceName, Arc<Rules>> {
         let with_rules = tables.services.iter().filter(|(_, upstream)| has_rules(upstream));
         with_rules.map(|(name, upstream)| (name.clone(), Arc::new(self.rules(name, upstream, opened)))).collect()
     }
 
-    fn rules(&self, name: &ServiceName, upstream: &Upstream, opened: &Opened) -> Rules {
+    fn rules(&self, name: &ServiceName, upstream: &Upstream, opened: &DecryptedSecrets) -> Rules {
         let Edge {
             redirects,
             strip_prefix,
@@ -153,7 +158,7 @@ fn has_rules(upstream: &Upstream) -> bool {
 }
 
 /// Those who may log in. What cannot be read lets nobody in.
-fn users(name: &ServiceName, upstream: &Upstream, opened: &Opened) -> Users {
+fn users(name: &ServiceName, upstream: &Upstream, opened: &DecryptedSecrets) -> Users {
     let secret = |secret: &str| opened.secrets.get(upstream.secrets.get(secret)?).map(|value| (**value).clone());
     let lines = upstream.edge.basic_auth.iter().map(|line| line.resolve(secret).unwrap_or_default());
     let (users, wrong) = Users::new(lines);
@@ -175,7 +180,7 @@ fn policy(limit: &RateLimit) -> HeaderValue {
 impl Rules {
     /// The answer for a request that is sent elsewhere, which is found out before anything else is asked.
     pub fn redirect(&self, host: Option<&str>, path: &[u8], query: &[u8]) -> Option<Response<Body>> {
-        let Elsewhere { status, location } = self.redirects.find(host, path, query)?;
+        let RedirectResponse { status, location } = self.redirects.find(host, path, query)?;
         let mut response = Response::new(Body::empty());
         *response.status_mut() = status;
         response.headers_mut().insert(header::LOCATION, location);
@@ -201,9 +206,9 @@ impl Rules {
         let Some((users, logins)) = &self.login else { return Ok(()) };
         let authorization = headers.remove(header::AUTHORIZATION);
         logins.check(users, authorization.as_ref(), client).await.map_err(|denied| match denied {
-            Denied::Unknown => Refusal::Login,
-            Denied::Guessing(after) => Refusal::Limited { after, policy: None },
-            Denied::Busy => Refusal::LoginBusy,
+            AuthError::Unknown => Refusal::Login,
+            AuthError::Guessing(after) => Refusal::Limited { after, policy: None },
+            AuthError::Busy => Refusal::LoginBusy,
         })
     }
 
@@ -221,7 +226,7 @@ impl Rules {
     }
 
     /// Takes from a request what its response will depend on.
-    pub fn asker(&self, client: IpAddr, is_head: bool, is_secure: bool, headers: &HeaderMap) -> Asker {
+    pub fn asker(&self, client: IpAddr, is_head: bool, is_secure: bool, headers: &HeaderMap) -> ClientInfo {
         let mut cookies = HeaderMap::new();
         if let Some(Sticky::Cookie(_)) = &self.sticky {
             for cookie in headers.get_all(header::COOKIE) {
@@ -229,15 +234,15 @@ impl Rules {
             }
         }
         let coding = self.encoders.as_ref().and_then(|_| Coding::accepted(headers));
-        Asker { client, is_head, is_secure, coding, cookies }
+        ClientInfo { client, is_head, is_secure, coding, cookies }
     }
 
     /// The replica that a request had better go to.
-    pub fn wish(&self, asker: &Asker) -> Wish {
+    pub fn wish(&self, asker: &ClientInfo) -> Affinity {
         match &self.sticky {
-            None => Wish::Any,
+            None => Affinity::Any,
             Some(Sticky::Cookie(sessions)) => sessions.wish(&asker.cookies),
-            Some(Sticky::Address) => Wish::of_address(asker.client),
+            Some(Sticky::Address) => Affinity::of_address(asker.client),
         }
     }
 
@@ -251,9 +256,9 @@ impl Rules {
     }
 
     /// Tells a client where its session is, if it does not know it.
-    pub fn keep_session(&self, asker: &Asker, replica: ReplicaId, headers: &mut HeaderMap) {
+    pub fn keep_session(&self, asker: &ClientInfo, replica: ReplicaId, headers: &mut HeaderMap) {
         let Some(Sticky::Cookie(sessions)) = &self.sticky else { return };
-        if sessions.wish(&asker.cookies) == Wish::Replica(replica) || is_for_everybody(headers) {
+        if sessions.wish(&asker.cookies) == Affinity::Replica(replica) || is_for_everybody(headers) {
             return;
         }
         if let Some(cookie) = sessions.cookie(replica, &asker.cookies, asker.is_secure) {
@@ -264,7 +269,7 @@ impl Rules {
     /// The encoder for a response, whose header then says so; nothing if it goes out as it is.
     pub fn encoder(
         &self,
-        asker: &Asker,
+        asker: &ClientInfo,
         status: http::StatusCode,
         headers: &mut HeaderMap,
         length: Option<u64>,

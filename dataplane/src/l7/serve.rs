@@ -10,9 +10,10 @@ use bytes::Bytes;
 use tokio::net::TcpStream;
 
 use super::connection::{Connection, Security};
-use super::count::Chooser;
+use super::count::RequestSource;
 use super::socket::{End, Socket};
-use super::tls::{Shaken, shake_hands};
+use super::tls::HandshakeResult;
+use super::tls::shake_hands;
 
 /// The protocol of a listening port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +23,7 @@ pub enum Scheme {
 }
 
 /// Serves one connection to its end.
-pub async fn serve(mut connection: Connection, stream: TcpStream, scheme: Scheme, chooser: Chooser) {
+pub async fn serve(mut connection: Connection, stream: TcpStream, scheme: Scheme, chooser: RequestSource) {
     let stream = match scheme {
         Scheme::Http => Socket::Plain(stream),
         // In a box of its own: it takes more room than all that follows.
@@ -34,7 +35,7 @@ pub async fn serve(mut connection: Connection, stream: TcpStream, scheme: Scheme
     if connection.secured().is_some_and(|secured| secured.is_http2) {
         let end = End { stream, early: Bytes::new() };
         Box::pin(h2::serve(Rc::new(connection), end, chooser)).await;
-    } else if let Some(h1::Other { connection, end, chooser }) = h1::serve(connection, stream, chooser).await {
+    } else if let Some(h1::H2Handoff { connection, end, chooser }) = h1::serve(connection, stream, chooser).await {
         Box::pin(h2::serve(connection, end, chooser)).await;
     }
 }
@@ -49,15 +50,15 @@ async fn secure(connection: &mut Connection, stream: TcpStream) -> Option<Socket
         shaken = shake_hands(stream, config) => shaken,
     };
     match shaken {
-        Ok(Shaken::Secured(stream, secured)) => {
+        Ok(HandshakeResult::Secured(stream, secured)) => {
             connection.security = Security::Tls(secured);
             Some(Socket::Tls(stream))
         }
-        Ok(Shaken::Plain(stream)) => {
+        Ok(HandshakeResult::Plain(stream)) => {
             connection.security = Security::Missing;
             Some(Socket::Plain(stream))
         }
-        Ok(Shaken::Proven) => None,
+        Ok(HandshakeResult::Proven) => None,
         Err(failure) => {
             worker.book.refused(failure.reason());
             tracing::debug!(client = %connection.peer, why = failure.reason(), "a TLS handshake failed");

@@ -35,7 +35,7 @@ pub struct Sessions {
 
 /// The replica that a request prefers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Wish {
+pub enum Affinity {
     #[default]
     Any,
     /// The client has no session yet, and stays with the replica that it gets.
@@ -48,9 +48,9 @@ pub enum Wish {
     Client(u64),
 }
 
-impl Wish {
-    pub fn of_address(client: IpAddr) -> Wish {
-        Wish::Client(network(client))
+impl Affinity {
+    pub fn of_address(client: IpAddr) -> Affinity {
+        Affinity::Client(network(client))
     }
 }
 
@@ -69,13 +69,13 @@ impl Sessions {
     }
 
     /// Where a request's session is.
-    pub fn wish(&self, request: &HeaderMap) -> Wish {
-        let mut wish = Wish::NewSession;
+    pub fn wish(&self, request: &HeaderMap) -> Affinity {
+        let mut wish = Affinity::NewSession;
         for part in parts(request) {
             let Some(replica) = part.strip_prefix(self.service.as_bytes()) else { continue };
             match self.replicas.iter().find(|(_, code)| code.as_bytes() == replica) {
-                Some((id, _)) => return Wish::Replica(*id),
-                None => wish = Wish::Newest,
+                Some((id, _)) => return Affinity::Replica(*id),
+                None => wish = Affinity::Newest,
             }
         }
         wish
@@ -157,10 +157,10 @@ mod tests {
         let old = sessions("shop/web", &[1, 2, 3]);
         let cookie = old.cookie(ReplicaId(2), &request(&["a=b"]), false).unwrap();
         let request = request(&["a=b; x", &format!("theme=dark;  {} ; b=c", returned(&cookie))]);
-        assert_eq!(old.wish(&request), Wish::Replica(ReplicaId(2)));
-        assert_eq!(sessions("shop/web", &[3, 2, 4]).wish(&request), Wish::Replica(ReplicaId(2)));
-        assert_eq!(sessions("shop/web", &[3, 4]).wish(&request), Wish::Newest);
-        assert_eq!(sessions("shop/api", &[1, 2, 3]).wish(&request), Wish::NewSession);
+        assert_eq!(old.wish(&request), Affinity::Replica(ReplicaId(2)));
+        assert_eq!(sessions("shop/web", &[3, 2, 4]).wish(&request), Affinity::Replica(ReplicaId(2)));
+        assert_eq!(sessions("shop/web", &[3, 4]).wish(&request), Affinity::Newest);
+        assert_eq!(sessions("shop/api", &[1, 2, 3]).wish(&request), Affinity::NewSession);
     }
 
     #[test]
@@ -183,8 +183,8 @@ mod tests {
         for (index, service) in all.iter().enumerate() {
             cookie = returned(&service.cookie(ReplicaId(index as u64 % 2 + 1), &request(&[&cookie]), false).unwrap());
         }
-        let wishes: Vec<Wish> = all.iter().map(|service| service.wish(&request(&[&cookie]))).collect();
-        let expected = |index: u64| if index < 2 { Wish::NewSession } else { Wish::Replica(ReplicaId(index % 2 + 1)) };
+        let wishes: Vec<Affinity> = all.iter().map(|service| service.wish(&request(&[&cookie]))).collect();
+        let expected = |index: u64| if index < 2 { Affinity::NewSession } else { Affinity::Replica(ReplicaId(index % 2 + 1)) };
         assert_eq!(wishes, (0..all.len() as u64).map(expected).collect::<Vec<_>>());
     }
 
@@ -221,7 +221,7 @@ mod tests {
             let sessions = sessions("shop/web", &[1]);
             let Ok(value) = HeaderValue::from_str(&format!("orca_route={text}")) else { return Ok(()) };
             let request = HeaderMap::from_iter([(header::COOKIE, value)]);
-            prop_assert!(!matches!(sessions.wish(&request), Wish::Replica(_)));
+            prop_assert!(!matches!(sessions.wish(&request), Affinity::Replica(_)));
             let cookie = sessions.cookie(ReplicaId(1), &request, false).unwrap();
             let cookie = cookie.to_str().unwrap();
             let (value, _) = cookie.strip_prefix("orca_route=").unwrap().split_once("; Path=/; HttpOnly").unwrap();

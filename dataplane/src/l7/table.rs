@@ -21,15 +21,20 @@ use tokio::time::Instant;
 use super::backend::{BackendEntry, ReplicaHandle};
 use super::balance::{Health, Locality, choose};
 use super::certificate::Certificates;
-use super::count::{self, Book, Flight, Usage};
-use super::https::{Need, Rule};
+use super::count;
+use super::count::MetricsRegistry;
+use super::count::ReplicaTraffic;
+use super::count::TrafficKind;
+use super::https::TlsRequirement;
+use super::https::HttpsPolicy;
 use super::pool::Pool;
 use super::rewrite::Rewrite;
 use super::route::Routes;
 use super::rules::Rules;
-use super::sticky::{Wish, lot};
+use super::sticky::Affinity;
+use super::sticky::lot;
 use super::target::Target;
-use super::upstream::h2::SharedLinks;
+use super::upstream::h2::H2Pool;
 
 /// How long a client may take to answer the end of a WebSocket that it is asked for.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -71,7 +76,7 @@ pub struct Service {
     pub unserved: Arc<count::Cell>,
     /// What its file says about its requests besides.
     pub rules: Option<Arc<Rules>>,
-    pub https: Rule,
+    pub https: HttpsPolicy,
     /// What its replicas are told to be called, unless that is what the client said.
     pub host: Option<HeaderValue>,
 }
@@ -95,9 +100,9 @@ pub struct Replica {
     pub target: Cell<Option<Target>>,
     pub pool: RefCell<Pool>,
     /// The same for a service whose replicas speak HTTP/2.
-    pub shared: SharedLinks,
+    pub shared: H2Pool,
     pub health: Cell<Health>,
-    pub flight: Arc<Flight>,
+    pub flight: Arc<ReplicaTraffic>,
     leaving: Cell<Option<Leaving>>,
     /// Rings when that is known, or shorter.
     left: Notify,
@@ -131,7 +136,7 @@ impl Table {
         certificates: Option<Arc<Certificates>>,
         api: Option<&Rc<Replica>>,
         replicas: &mut Replicas,
-        book: &Book,
+        book: &MetricsRegistry,
     ) -> Table {
         let mut services = HashMap::with_capacity(tables.services.len());
         replicas.0.values().for_each(|replica| replica.target.set(None));
@@ -154,7 +159,7 @@ impl Table {
                 response_head_max: usize::try_from(head_max(upstream).0).unwrap_or(usize::MAX),
                 unserved: book.unserved(name),
                 rules: rules.cloned(),
-                https: Rule::of(&upstream.edge),
+                https: HttpsPolicy::of(&upstream.edge),
                 host: None,
             };
             services.insert(name.clone(), Rc::new(service));
@@ -212,7 +217,7 @@ fn api_service(replica: &Rc<Replica>) -> Service {
         unserved: Arc::default(),
         rules: None,
         // Tokens are sent to it.
-        https: Rule { tls: Need::Always, hsts: None },
+        https: HttpsPolicy { tls: TlsRequirement::Always, hsts: None },
         // It answers to nothing but this machine.
         host: Some(HeaderValue::from_static("localhost")),
     }
@@ -220,20 +225,20 @@ fn api_service(replica: &Rc<Replica>) -> Service {
 
 impl Service {
     /// The replica that should get the next request; one to be avoided only if there is no other, even if it is wished for.
-    pub fn choose(&self, now: u64, random: [u32; 2], avoid: &[ReplicaId], wish: Wish) -> Option<&Backend> {
+    pub fn choose(&self, now: u64, random: [u32; 2], avoid: &[ReplicaId], wish: Affinity) -> Option<&Backend> {
         let available = || self.backends.iter().filter(|backend| backend.is_available(now, avoid));
         let mut newest = None;
         match wish {
-            Wish::Any | Wish::NewSession => {}
-            Wish::Replica(id) => {
+            Affinity::Any | Affinity::NewSession => {}
+            Affinity::Replica(id) => {
                 if let Some(backend) = available().find(|backend| backend.replica.id == id) {
                     return Some(backend);
                 }
             }
             // While a revision is on trial, it gets no more than its share.
-            Wish::Newest if self.backends.iter().any(|backend| backend.weight > 1) => {}
-            Wish::Newest => newest = available().map(|backend| backend.revision).max(),
-            Wish::Client(client) => {
+            Affinity::Newest if self.backends.iter().any(|backend| backend.weight > 1) => {}
+            Affinity::Newest => newest = available().map(|backend| backend.revision).max(),
+            Affinity::Client(client) => {
                 let lot = |backend: &&Backend| lot(client, backend.replica.id, backend.weight);
                 if let Some(backend) = available().max_by(|a, b| lot(a).total_cmp(&lot(b))) {
                     return Some(backend);
@@ -243,15 +248,15 @@ impl Service {
         let candidate = |index: usize| {
             let backend: &Backend = &self.backends[index];
             let is_wished = newest.is_none_or(|newest| backend.revision == newest);
-            backend.candidate(Usage::Request, backend.is_available(now, avoid) && is_wished)
+            backend.candidate(TrafficKind::Request, backend.is_available(now, avoid) && is_wished)
         };
-        let locality = if wish == Wish::Any { Locality::BreaksTie } else { Locality::Ignored };
+        let locality = if wish == Affinity::Any { Locality::BreaksTie } else { Locality::Ignored };
         choose(self.backends.len(), candidate, locality, random).map(|index| &self.backends[index])
     }
 }
 
 impl Replica {
-    fn new(id: ReplicaId, flight: Arc<Flight>) -> Replica {
+    fn new(id: ReplicaId, flight: Arc<ReplicaTraffic>) -> Replica {
         let (target, pool, shared, health, leaving, left) = Default::default();
         Replica { id, target, pool, shared, health, flight, leaving, left }
     }
@@ -330,13 +335,13 @@ impl ReplicaHandle for Rc<Replica> {
         !self.health.get().is_available(now)
     }
 
-    fn flight(&self) -> &Flight {
+    fn flight(&self) -> &ReplicaTraffic {
         &self.flight
     }
 }
 
 impl Replicas {
-    fn replica(&mut self, id: ReplicaId, book: &Book) -> Rc<Replica> {
+    fn replica(&mut self, id: ReplicaId, book: &MetricsRegistry) -> Rc<Replica> {
         let new = || Rc::new(Replica::new(id, book.flight(id)));
         Rc::clone(self.0.entry(id).or_insert_with(new))
     }

@@ -35,7 +35,7 @@ pub static PROVIDER: LazyLock<Arc<CryptoProvider>> =
 
 /// The TLS parameters of a connection, for its requests and the access log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Secured {
+pub struct TlsInfo {
     pub version: &'static str,
     /// What the client asked for, unless it came by address.
     pub name: Option<Box<str>>,
@@ -46,8 +46,8 @@ pub struct Secured {
 
 /// The result of a handshake.
 #[derive(Debug)]
-pub enum Shaken {
-    Secured(Box<TlsStream<TcpStream>>, Secured),
+pub enum HandshakeResult {
+    Secured(Box<TlsStream<TcpStream>>, TlsInfo),
     /// The client does not speak TLS. Nothing was taken from it.
     Plain(TcpStream),
     /// It was an ACME authority, which has seen what it came for.
@@ -56,7 +56,7 @@ pub enum Shaken {
 
 /// Why a handshake failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Failure {
+pub enum HandshakeError {
     Late,
     Left,
     /// It offers no version or cipher that is safe.
@@ -70,28 +70,28 @@ pub enum Failure {
     Malformed,
 }
 
-impl Failure {
+impl HandshakeError {
     /// A word for programs.
     pub fn reason(self) -> &'static str {
         match self {
-            Failure::Late => "tls_slow",
-            Failure::Left => "tls_left",
-            Failure::OldClient => "tls_old_client",
-            Failure::Protocol => "tls_no_protocol",
-            Failure::Distrusted => "tls_distrusted",
-            Failure::UnknownName => "tls_unknown_name",
-            Failure::Malformed => "tls_malformed",
+            HandshakeError::Late => "tls_slow",
+            HandshakeError::Left => "tls_left",
+            HandshakeError::OldClient => "tls_old_client",
+            HandshakeError::Protocol => "tls_no_protocol",
+            HandshakeError::Distrusted => "tls_distrusted",
+            HandshakeError::UnknownName => "tls_unknown_name",
+            HandshakeError::Malformed => "tls_malformed",
         }
     }
 
-    fn of(error: &io::Error) -> Failure {
+    fn of(error: &io::Error) -> HandshakeError {
         use rustls::{AlertDescription as Alert, Error};
         let Some(error) = error.get_ref().and_then(|error| error.downcast_ref::<Error>()) else {
-            return Failure::Left;
+            return HandshakeError::Left;
         };
         match error {
-            Error::PeerIncompatible(_) => Failure::OldClient,
-            Error::NoApplicationProtocol => Failure::Protocol,
+            Error::PeerIncompatible(_) => HandshakeError::OldClient,
+            Error::NoApplicationProtocol => HandshakeError::Protocol,
             Error::AlertReceived(
                 Alert::UnknownCA
                 | Alert::BadCertificate
@@ -100,12 +100,12 @@ impl Failure {
                 | Alert::UnsupportedCertificate
                 // Signed by somebody with the name of one that it knows.
                 | Alert::DecryptError,
-            ) => Failure::Distrusted,
-            Error::AlertReceived(Alert::ProtocolVersion | Alert::HandshakeFailure) => Failure::OldClient,
-            Error::AlertReceived(_) => Failure::Left,
+            ) => HandshakeError::Distrusted,
+            Error::AlertReceived(Alert::ProtocolVersion | Alert::HandshakeFailure) => HandshakeError::OldClient,
+            Error::AlertReceived(_) => HandshakeError::Left,
             // What is said when the resolver has nothing to show.
-            Error::General(_) => Failure::UnknownName,
-            _ => Failure::Malformed,
+            Error::General(_) => HandshakeError::UnknownName,
+            _ => HandshakeError::Malformed,
         }
     }
 }
@@ -169,27 +169,27 @@ impl ResolvesServerCert for Resolver {
     }
 }
 
-pub async fn shake_hands(stream: TcpStream, config: Arc<ServerConfig>) -> Result<Shaken, Failure> {
-    timeout(HANDSHAKE_TIME_MAX, try_to(stream, config)).await.unwrap_or(Err(Failure::Late))
+pub async fn shake_hands(stream: TcpStream, config: Arc<ServerConfig>) -> Result<HandshakeResult, HandshakeError> {
+    timeout(HANDSHAKE_TIME_MAX, try_to(stream, config)).await.unwrap_or(Err(HandshakeError::Late))
 }
 
-async fn try_to(stream: TcpStream, config: Arc<ServerConfig>) -> Result<Shaken, Failure> {
+async fn try_to(stream: TcpStream, config: Arc<ServerConfig>) -> Result<HandshakeResult, HandshakeError> {
     let mut first = [0];
     match stream.peek(&mut first).await {
-        Ok(0) | Err(_) => return Err(Failure::Left),
-        Ok(_) if first[0] != HANDSHAKE_RECORD => return Ok(Shaken::Plain(stream)),
+        Ok(0) | Err(_) => return Err(HandshakeError::Left),
+        Ok(_) if first[0] != HANDSHAKE_RECORD => return Ok(HandshakeResult::Plain(stream)),
         Ok(_) => {}
     }
-    let stream = TlsAcceptor::from(config).accept(stream).await.map_err(|error| Failure::of(&error))?;
+    let stream = TlsAcceptor::from(config).accept(stream).await.map_err(|error| HandshakeError::of(&error))?;
     let (_, session) = stream.get_ref();
     if session.alpn_protocol() == Some(ACME) {
-        return Ok(Shaken::Proven);
+        return Ok(HandshakeResult::Proven);
     }
     let version = match session.protocol_version() {
         Some(ProtocolVersion::TLSv1_2) => "TLSv1.2",
         _ => "TLSv1.3",
     };
     let is_http2 = session.alpn_protocol() == Some(H2);
-    let secured = Secured { version, name: session.server_name().map(Into::into), is_http2 };
-    Ok(Shaken::Secured(Box::new(stream), secured))
+    let secured = TlsInfo { version, name: session.server_name().map(Into::into), is_http2 };
+    Ok(HandshakeResult::Secured(Box::new(stream), secured))
 }

@@ -1,5 +1,5 @@
 //! The client-side context of one request. It hides whether the connection carries requests sequentially (HTTP/1.1) or
-//! concurrently (HTTP/2). Forwarding code uses the [`Turn`] and never the connection's socket.
+//! concurrently (HTTP/2). Forwarding code uses the [`RequestContext`] and never the connection's socket.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -15,34 +15,36 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 
-use super::aside::{Aside, Mark, Outflow};
+use super::aside::SideChannel;
+use super::aside::OutputMark;
+use super::aside::OutputProgress;
 use super::connection::Connection;
-use super::pulse::Pulse;
+use super::pulse::ActivityTracker;
 use super::splice::Bypass;
-use super::upstream::Rest;
+use super::upstream::PendingUpload;
 use super::worker::Worker;
 use crate::l7::body::Body;
 
-/// The protocol-specific state of a [`Carrier`].
+/// The protocol-specific state of a [`RequestChannel`].
 #[derive(Debug)]
-pub enum Wire {
+pub enum ChannelKind {
     /// A connection that speaks HTTP/1.1.
-    Http1(Arc<Aside>),
+    Http1(Arc<SideChannel>),
     /// A stream of one that speaks HTTP/2, and the task that serves it.
-    Http2(Rc<Outflow>, Waker),
+    Http2(Rc<OutputProgress>, Waker),
 }
 
 /// An HTTP/1.1 connection or an HTTP/2 stream, which carries requests sequentially. Only the task that serves it uses
 /// it.
 #[derive(Debug)]
-pub struct Carrier {
+pub struct RequestChannel {
     pub connection: Rc<Connection>,
-    pub pulse: Arc<Pulse>,
+    pub pulse: Arc<ActivityTracker>,
     /// For large bodies, where the client's socket takes them.
     pub bypass: Option<Arc<Bypass>>,
-    wire: Wire,
+    wire: ChannelKind,
     /// What is still to be sent of the request whose response is on its way.
-    rest: RefCell<Option<Rest>>,
+    rest: RefCell<Option<PendingUpload>>,
     /// Where the library puts the socket at its end, once a request has asked for another protocol; also if it got none.
     upgrade: RefCell<Option<OnUpgrade>>,
     /// We are ending it: what is in progress is cut by us and not given up by the client.
@@ -51,16 +53,16 @@ pub struct Carrier {
     is_answered: Cell<bool>,
 }
 
-impl Carrier {
-    pub fn new(connection: Rc<Connection>, pulse: Arc<Pulse>, bypass: Option<Arc<Bypass>>, wire: Wire) -> Carrier {
+impl RequestChannel {
+    pub fn new(connection: Rc<Connection>, pulse: Arc<ActivityTracker>, bypass: Option<Arc<Bypass>>, wire: ChannelKind) -> RequestChannel {
         let (rest, upgrade, is_ended_by_us, is_answered) = Default::default();
-        Carrier { connection, pulse, bypass, wire, rest, upgrade, is_ended_by_us, is_answered }
+        RequestChannel { connection, pulse, bypass, wire, rest, upgrade, is_ended_by_us, is_answered }
     }
 
-    fn aside(&self) -> Option<&Arc<Aside>> {
+    fn aside(&self) -> Option<&Arc<SideChannel>> {
         match &self.wire {
-            Wire::Http1(aside) => Some(aside),
-            Wire::Http2(..) => None,
+            ChannelKind::Http1(aside) => Some(aside),
+            ChannelKind::Http2(..) => None,
         }
     }
 
@@ -88,19 +90,19 @@ impl Carrier {
 
 /// One request, from its head to the end of its response. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Turn {
-    carrier: Rc<Carrier>,
+pub struct RequestContext {
+    carrier: Rc<RequestChannel>,
     /// Which of its carrier's requests it is.
     number: u64,
 }
 
-impl Turn {
-    /// Takes a request up. Each is to be [answered](Turn::answered) and to [end](Turn::end) once.
-    pub fn begin(carrier: Rc<Carrier>) -> Turn {
+impl RequestContext {
+    /// Takes a request up. Each is to be [answered](RequestContext::answered) and to [end](RequestContext::end) once.
+    pub fn begin(carrier: Rc<RequestChannel>) -> RequestContext {
         let number = carrier.aside().map_or(1, |aside| aside.begin());
         carrier.connection.begin();
         carrier.pulse.busy.store(true, Ordering::Relaxed);
-        Turn { carrier, number }
+        RequestContext { carrier, number }
     }
 
     pub fn connection(&self) -> &Connection {
@@ -118,7 +120,7 @@ impl Turn {
 
     /// Where its client can be told something before the response, and which request that is about. Nothing where there is
     /// no way to say it.
-    pub fn aside(&self) -> Option<(&Aside, u64)> {
+    pub fn aside(&self) -> Option<(&SideChannel, u64)> {
         Some((self.carrier.aside()?, self.number))
     }
 
@@ -168,7 +170,7 @@ impl Turn {
     }
 
     /// The response begins, while this much of the request is still to be sent.
-    pub fn goes_on(&self, rest: Option<Rest>) {
+    pub fn goes_on(&self, rest: Option<PendingUpload>) {
         self.carrier.rest.replace(rest);
     }
 
@@ -195,26 +197,26 @@ impl Turn {
         self.carrier.pulse.upgraded();
     }
 
-    /// The end of all that its client has been given so far. The task is woken when it is [past](Turn::is_past).
-    pub fn mark(&self) -> Mark {
+    /// The end of all that its client has been given so far. The task is woken when it is [past](RequestContext::is_past).
+    pub fn mark(&self) -> OutputMark {
         match &self.carrier.wire {
-            Wire::Http1(aside) => aside.mark(),
-            Wire::Http2(outflow, waker) => outflow.mark(waker.clone()),
+            ChannelKind::Http1(aside) => aside.mark(),
+            ChannelKind::Http2(outflow, waker) => outflow.mark(waker.clone()),
         }
     }
 
-    pub fn is_past(&self, mark: Mark) -> bool {
+    pub fn is_past(&self, mark: OutputMark) -> bool {
         match &self.carrier.wire {
-            Wire::Http1(aside) => aside.is_past(mark),
-            Wire::Http2(outflow, _) => outflow.is_past(mark),
+            ChannelKind::Http1(aside) => aside.is_past(mark),
+            ChannelKind::Http2(outflow, _) => outflow.is_past(mark),
         }
     }
 
     /// The body of the request, followed on its way where nobody else knows whose turn it is.
     pub fn follow(&self, body: Body) -> Body {
         match &self.carrier.wire {
-            Wire::Http2(..) if !body.is_end_stream() => body.followed(Arc::clone(&self.carrier.pulse)),
-            Wire::Http1(_) | Wire::Http2(..) => body,
+            ChannelKind::Http2(..) if !body.is_end_stream() => body.followed(Arc::clone(&self.carrier.pulse)),
+            ChannelKind::Http1(_) | ChannelKind::Http2(..) => body,
         }
     }
 
@@ -225,7 +227,7 @@ impl Turn {
 
     /// It is over. What comes behind it is more of HTTP, or is not.
     pub fn end(&self, is_upgraded: bool) {
-        let Carrier { connection, pulse, .. } = &*self.carrier;
+        let RequestChannel { connection, pulse, .. } = &*self.carrier;
         if let (Some(aside), false) = (self.carrier.aside(), is_upgraded) {
             aside.ended(self.number);
         }

@@ -50,9 +50,9 @@ pub async fn run(client: OnUpgrade, replica: End<Stream>, websocket_of: Option<R
     };
     let is_cut = match ended {
         None => true,
-        Some(Ended::Moved) => return exchange.moved_on(),
-        Some(Ended::Late) => true,
-        Some(Ended::Over { asked, first, clean }) => match (asked.unwrap_or(first), asked) {
+        Some(CloseReason::Moved) => return exchange.moved_on(),
+        Some(CloseReason::Late) => true,
+        Some(CloseReason::Over { asked, first, clean }) => match (asked.unwrap_or(first), asked) {
             (Side::Client, _) => false,
             // It may end a connection in good order like anyone; one that is being stopped does so before its time.
             (Side::Replica, Some(_)) => exchange.is_draining(),
@@ -62,7 +62,7 @@ pub async fn run(client: OnUpgrade, replica: End<Stream>, websocket_of: Option<R
     if is_cut { exchange.cut() } else { exchange.done() }
 }
 
-enum Ended {
+enum CloseReason {
     Over {
         /// Whose bytes ended first.
         first: Side,
@@ -78,7 +78,7 @@ enum Ended {
 
 /// What both directions know of the connection.
 #[derive(Default)]
-struct Talk {
+struct RelayState {
     /// Who sent the first Close frame, if one of the two did.
     asked: Cell<Option<Side>>,
     /// We are to end it, as soon as no frame is under way.
@@ -91,8 +91,8 @@ struct Talk {
     is_between: Cell<bool>,
 }
 
-async fn copy(worker: &Worker, mut client: End<Socket>, replica: End<Stream>, websocket_of: Option<&Replica>) -> Ended {
-    let talk = Talk::default();
+async fn copy(worker: &Worker, mut client: End<Socket>, replica: End<Stream>, websocket_of: Option<&Replica>) -> CloseReason {
+    let talk = RelayState::default();
     let (from_replica, mut to_replica) = replica.stream.into_split();
     let mut replica = Halves { read: from_replica, write: &mut to_replica, early: &replica.early };
     let early = &client.early;
@@ -116,7 +116,7 @@ async fn copy(worker: &Worker, mut client: End<Socket>, replica: End<Stream>, we
         let _ = to_replica.try_write(&close_to_replica([a, b, c, d]));
     }
     let _ = tokio::join!(client.stream.shutdown(), to_replica.shutdown());
-    Ended::Moved
+    CloseReason::Moved
 }
 
 /// One side's connection, and what was read from it before.
@@ -131,10 +131,10 @@ async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     client: Halves<'_, R, W>,
     replica: &mut Halves<'_, ReadHalf, &mut WriteHalf>,
     websocket_of: Option<&Replica>,
-    talk: &Talk,
-) -> Ended {
+    talk: &RelayState,
+) -> CloseReason {
     let Halves { read: from_replica, write: to_replica, early } = replica;
-    let lane = |side| Lane { side, talk, frames: websocket_of.map(|_| Frames::default()) };
+    let lane = |side| Direction { side, talk, frames: websocket_of.map(|_| Frames::default()) };
     let up = pump(worker, client.read, &mut **to_replica, client.early, lane(Side::Client));
     let down = pump(worker, from_replica, client.write, early, lane(Side::Replica));
     let left = async {
@@ -156,16 +156,16 @@ async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
                     Side::Client => down.await,
                     Side::Replica => up.await,
                 };
-                return Ended::Over { first, clean: true, asked: talk.asked.get() };
+                return CloseReason::Over { first, clean: true, asked: talk.asked.get() };
             }
             Err(broken) => broken,
         };
         let (at, error) = match (first, broken) {
-            (Side::Client, Broken::Reading(error)) | (Side::Replica, Broken::Writing(error)) => (Side::Client, error),
-            (Side::Replica, Broken::Reading(error)) | (Side::Client, Broken::Writing(error)) => (Side::Replica, error),
+            (Side::Client, RelayError::Reading(error)) | (Side::Replica, RelayError::Writing(error)) => (Side::Client, error),
+            (Side::Replica, RelayError::Reading(error)) | (Side::Client, RelayError::Writing(error)) => (Side::Replica, error),
         };
         tracing::debug!(?at, %error, "an upgraded connection failed");
-        Ended::Over { first: at, clean: false, asked: talk.asked.get() }
+        CloseReason::Over { first: at, clean: false, asked: talk.asked.get() }
     };
     tokio::pin!(both);
     let until = tokio::select! {
@@ -173,22 +173,22 @@ async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         until = left => until,
     };
     talk.closes.set(true);
-    timeout_at(until, both).await.unwrap_or(Ended::Late)
+    timeout_at(until, both).await.unwrap_or(CloseReason::Late)
 }
 
 /// One direction of a connection.
-struct Lane<'a> {
+struct Direction<'a> {
     /// Where its bytes come from.
     side: Side,
-    talk: &'a Talk,
+    talk: &'a RelayState,
     /// Of a WebSocket.
     frames: Option<Frames>,
 }
 
-impl Lane<'_> {
+impl Direction<'_> {
     /// Follows what has come, and says how much of it is to be passed on.
     fn see(&mut self, bytes: &[u8]) -> usize {
-        let Talk { asked, closes, cuts, .. } = self.talk;
+        let RelayState { asked, closes, cuts, .. } = self.talk;
         let Some(frames) = &mut self.frames else { return bytes.len() };
         let passed_on = match self.side {
             Side::Replica if cuts.get() => return 0,
@@ -217,7 +217,7 @@ impl Lane<'_> {
 
     /// Whether this is the moment to ask the client for the end.
     fn tells(&self) -> bool {
-        let Talk { asked, closes, cuts, told, .. } = self.talk;
+        let RelayState { asked, closes, cuts, told, .. } = self.talk;
         let is_due = || {
             let is_between = self.frames.as_ref().is_some_and(Frames::is_between);
             closes.get() && asked.get().is_none() && is_between
@@ -232,7 +232,7 @@ impl Lane<'_> {
 }
 
 /// Where a direction broke.
-enum Broken {
+enum RelayError {
     Reading(io::Error),
     Writing(io::Error),
 }
@@ -253,11 +253,11 @@ async fn pump<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     mut from: R,
     mut to: W,
     early: &[u8],
-    mut lane: Lane<'_>,
-) -> Result<(), Broken> {
+    mut lane: Direction<'_>,
+) -> Result<(), RelayError> {
     let passed_on = lane.see(early);
-    to.write_all(&early[..passed_on]).await.map_err(Broken::Writing)?;
-    to.flush().await.map_err(Broken::Writing)?;
+    to.write_all(&early[..passed_on]).await.map_err(RelayError::Writing)?;
+    to.flush().await.map_err(RelayError::Writing)?;
     lane.passed();
     loop {
         let step = poll_fn(|context| {
@@ -268,14 +268,14 @@ async fn pump<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
             let mut buffer = ReadBuf::new(&mut scratch);
             // Not `try_read`: this knows that a socket which gave less than there was room for is empty, and spares the
             // read that would say so.
-            ready!(Pin::new(&mut from).poll_read(context, &mut buffer)).map_err(Broken::Reading)?;
+            ready!(Pin::new(&mut from).poll_read(context, &mut buffer)).map_err(RelayError::Reading)?;
             let read = buffer.filled();
             if read.is_empty() {
                 return Poll::Ready(Ok(Step::End));
             }
             let passed_on = lane.see(read);
             let written = match Pin::new(&mut to).poll_write(context, &read[..passed_on]) {
-                Poll::Ready(written) => written.map_err(Broken::Writing)?,
+                Poll::Ready(written) => written.map_err(RelayError::Writing)?,
                 Poll::Pending => 0,
             };
             // Rarely: the other side is slower. Then nothing more is read until it has taken this.
@@ -284,8 +284,8 @@ async fn pump<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         let left = match step.await? {
             Step::Tell => {
                 lane.talk.cuts.set(true);
-                to.write_all(&close_to_client()).await.map_err(Broken::Writing)?;
-                to.flush().await.map_err(Broken::Writing)?;
+                to.write_all(&close_to_client()).await.map_err(RelayError::Writing)?;
+                to.flush().await.map_err(RelayError::Writing)?;
                 lane.talk.told.set(true);
                 continue;
             }
@@ -294,10 +294,10 @@ async fn pump<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         };
         if !left.is_empty() {
             lane.talk.is_between.set(lane.side == Side::Replica && lane.talk.is_between.get());
-            to.write_all(&left).await.map_err(Broken::Writing)?;
+            to.write_all(&left).await.map_err(RelayError::Writing)?;
         }
         // With TLS it may not be on its way yet.
-        to.flush().await.map_err(Broken::Writing)?;
+        to.flush().await.map_err(RelayError::Writing)?;
         lane.passed();
         if lane.is_answered() {
             return Ok(());
@@ -306,7 +306,7 @@ async fn pump<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     if lane.talk.told.get() {
         return Ok(());
     }
-    to.shutdown().await.map_err(Broken::Writing)
+    to.shutdown().await.map_err(RelayError::Writing)
 }
 
 #[cfg(test)]
@@ -318,9 +318,9 @@ mod tests {
 
     #[test]
     fn nothing_is_passed_on_behind_what_was_left_out() {
-        let talk = Talk::default();
-        let mut down = Lane { side: Side::Replica, talk: &talk, frames: Some(Frames::default()) };
-        let mut up = Lane { side: Side::Client, talk: &talk, frames: Some(Frames::default()) };
+        let talk = RelayState::default();
+        let mut down = Direction { side: Side::Replica, talk: &talk, frames: Some(Frames::default()) };
+        let mut up = Direction { side: Side::Client, talk: &talk, frames: Some(Frames::default()) };
         assert_eq!(down.see(&FRAME[..3]), 3);
         talk.closes.set(true);
         // The end of a frame, and the beginning of one that the client is not to get.
@@ -336,8 +336,8 @@ mod tests {
     fn a_close_frame_of_the_replica_is_passed_on_and_no_other_behind_it() {
         let close = [0x88, 2, 3, 0xe8];
         for cut in 1..close.len() {
-            let talk = Talk::default();
-            let mut down = Lane { side: Side::Replica, talk: &talk, frames: Some(Frames::default()) };
+            let talk = RelayState::default();
+            let mut down = Direction { side: Side::Replica, talk: &talk, frames: Some(Frames::default()) };
             assert_eq!(down.see(&close[..cut]), cut);
             talk.closes.set(true);
             assert!(!down.tells());

@@ -36,13 +36,13 @@ pub struct Upload {
     is_body_touched: bool,
     /// The client waits for the replica to say that it wants the body.
     is_held: bool,
-    place: Place,
+    place: UploadState,
     /// Some of the request is on its way.
     pub has_begun: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum UploadState {
     /// In a body whose length the head said.
     Sized,
     Chunked,
@@ -54,7 +54,7 @@ enum Place {
 }
 
 #[derive(Debug)]
-pub enum Broken {
+pub enum UploadError {
     /// The replica takes no more.
     Writing(io::Error),
     /// The client gives no more.
@@ -73,20 +73,20 @@ impl Upload {
         is_held: bool,
     ) -> Upload {
         let place = if body.is_end_stream() {
-            Place::Ended
+            UploadState::Ended
         } else if headers.contains_key(header::CONTENT_LENGTH) {
-            Place::Sized
+            UploadState::Sized
         } else {
-            Place::Chunked
+            UploadState::Chunked
         };
         let mut head = encode(method, target, headers, more);
         let fields_end = head.len();
-        if place == Place::Chunked {
+        if place == UploadState::Chunked {
             head.extend_from_slice(b"transfer-encoding: chunked\r\n");
         }
         head.extend_from_slice(b"\r\n");
         let is_body_touched = false;
-        let is_held = is_held && place != Place::Ended;
+        let is_held = is_held && place != UploadState::Ended;
         Upload {
             head,
             fields_end,
@@ -133,7 +133,7 @@ impl Upload {
 
     /// All of it is on its way.
     pub fn is_done(&self) -> bool {
-        self.place == Place::Ended && self.is_written()
+        self.place == UploadState::Ended && self.is_written()
     }
 
     /// The body, if nothing of it has been taken.
@@ -142,24 +142,24 @@ impl Upload {
     }
 
     /// Sends what there is, and is ready when that was all. After an error there is nothing more to come of it.
-    pub fn poll(&mut self, to: &mut WriteHalf, context: &mut Context<'_>) -> Poll<Result<(), Broken>> {
-        if self.place == Place::Broken {
+    pub fn poll(&mut self, to: &mut WriteHalf, context: &mut Context<'_>) -> Poll<Result<(), UploadError>> {
+        if self.place == UploadState::Broken {
             return Poll::Pending;
         }
         let polled = self.poll_on(to, context);
         // A body says once that it broke off, and after that it looks as if it had ended.
         let has_failed = match &polled {
-            Poll::Ready(Err(Broken::Writing(_))) => self.has_begun,
-            Poll::Ready(Err(Broken::Reading(_))) => true,
+            Poll::Ready(Err(UploadError::Writing(_))) => self.has_begun,
+            Poll::Ready(Err(UploadError::Reading(_))) => true,
             Poll::Ready(Ok(())) | Poll::Pending => false,
         };
         if has_failed {
-            self.place = Place::Broken;
+            self.place = UploadState::Broken;
         }
         polled
     }
 
-    fn poll_on(&mut self, to: &mut WriteHalf, context: &mut Context<'_>) -> Poll<Result<(), Broken>> {
+    fn poll_on(&mut self, to: &mut WriteHalf, context: &mut Context<'_>) -> Poll<Result<(), UploadError>> {
         loop {
             // Before anything is written: a small body goes out with its head. After that each piece when the one before
             // has been taken.
@@ -167,20 +167,20 @@ impl Upload {
                 && self.tail.is_empty()
                 && (self.written == self.head.len() || !self.is_body_touched);
             let is_waiting = match self.place {
-                Place::Sized | Place::Chunked if self.is_held => true,
-                Place::Sized | Place::Chunked if is_due => {
-                    self.poll_body(context).map_err(Broken::Reading)?.is_pending()
+                UploadState::Sized | UploadState::Chunked if self.is_held => true,
+                UploadState::Sized | UploadState::Chunked if is_due => {
+                    self.poll_body(context).map_err(UploadError::Reading)?.is_pending()
                 }
                 _ => false,
             };
             if self.is_written() {
                 match self.place {
-                    Place::Ended => return Poll::Ready(Ok(())),
+                    UploadState::Ended => return Poll::Ready(Ok(())),
                     _ if is_waiting => return Poll::Pending,
                     _ => continue,
                 }
             }
-            ready!(self.poll_write(to, context)).map_err(Broken::Writing)?;
+            ready!(self.poll_write(to, context)).map_err(UploadError::Writing)?;
         }
     }
 
@@ -217,7 +217,7 @@ impl Upload {
             self.head.clear();
             self.written = 0;
         }
-        let is_chunked = self.place == Place::Chunked;
+        let is_chunked = self.place == UploadState::Chunked;
         match frame.map(http_body::Frame::into_data) {
             Some(Ok(data)) => {
                 if data.is_empty() {
@@ -227,7 +227,7 @@ impl Upload {
                     self.head.extend_from_slice(format!("{:x}\r\n", data.len()).as_bytes());
                     self.tail = b"\r\n";
                 } else if self.body.is_end_stream() {
-                    self.place = Place::Ended;
+                    self.place = UploadState::Ended;
                 }
                 if data.len() <= COPIED_MAX {
                     self.head.extend_from_slice(&data);
@@ -242,7 +242,7 @@ impl Upload {
                 }
             }
             None if is_chunked => self.end_chunks(&HeaderMap::new()),
-            None => self.place = Place::Ended,
+            None => self.place = UploadState::Ended,
         }
         Poll::Ready(Ok(()))
     }
@@ -253,7 +253,7 @@ impl Upload {
             write_field(&mut self.head, name.as_str(), value.as_bytes());
         }
         self.head.extend_from_slice(b"\r\n");
-        self.place = Place::Ended;
+        self.place = UploadState::Ended;
     }
 }
 

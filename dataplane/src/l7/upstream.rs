@@ -1,7 +1,7 @@
 //! The HTTP/1.1 client for replicas. It runs in the task of the client connection, so a request needs no wake-ups
 //! between tasks, and response bytes move directly from one socket to the other.
 //!
-//! The rest of the request body ([`Rest`]) is still sent while the response arrives, whether or not the client reads
+//! The rest of the request body ([`PendingUpload`]) is still sent while the response arrives, whether or not the client reads
 //! the response. When the response is complete, any unsent part of the request is discarded.
 
 pub mod h2;
@@ -23,8 +23,12 @@ use orca_cluster::traffic::Fault;
 use tokio_util::io::poll_read_buf;
 
 use self::stream::{Destination, ReadHalf, Stream, WriteHalf, reunite};
-use super::aside::Aside;
-use super::response::{Chunks, Extent, Head, Piece, take_head};
+use super::aside::SideChannel;
+use super::response::Chunks;
+use super::response::BodyLength;
+use super::response::Head;
+use super::response::Piece;
+use super::response::take_head;
 use super::splice::{self, Bypass, Filled};
 use super::target::Target;
 use super::upload::{self, Upload};
@@ -40,7 +44,7 @@ const READ_BYTES_MAX: usize = 64 << 10;
 
 /// A connection that carries one request at a time.
 #[derive(Debug)]
-pub struct Link {
+pub struct H1Connection {
     /// What it leads to.
     pub target: Target,
     lease: Option<Lease>,
@@ -56,7 +60,7 @@ pub struct Link {
 
 /// A replica's response.
 #[derive(Debug)]
-pub enum Answer {
+pub enum UpstreamResponse {
     Response(StatusCode, Option<Bytes>, HeaderMap, Box<Incoming>),
     /// It agreed to change protocols: from here on the bytes are the users' own.
     Switched(HeaderMap, Stream, Bytes),
@@ -64,7 +68,7 @@ pub enum Answer {
 
 /// The properties of a request that affect how its response is read.
 #[derive(Debug, Clone, Copy)]
-pub struct Ask<'a> {
+pub struct ResponseOptions<'a> {
     /// It was `HEAD`.
     pub is_head: bool,
     /// Most bytes in the head of its response.
@@ -72,12 +76,12 @@ pub struct Ask<'a> {
     /// For a large body, where the client's socket takes it.
     pub bypass: Option<&'a Arc<Bypass>>,
     /// Where its client can be sent responses that precede the response, and which of its requests this is.
-    pub aside: Option<(&'a Aside, u64)>,
+    pub aside: Option<(&'a SideChannel, u64)>,
 }
 
 /// Why there was no response.
 #[derive(Debug)]
-pub enum Failed {
+pub enum H1Error {
     /// Nothing of the request was sent.
     Unsent(io::Error),
     /// It was sent, and the connection broke without a byte of a response.
@@ -87,15 +91,15 @@ pub enum Failed {
     Client(BodyError),
 }
 
-impl Link {
-    pub async fn connect(to: &Destination, time_max: Duration) -> io::Result<Link> {
+impl H1Connection {
+    pub async fn connect(to: &Destination, time_max: Duration) -> io::Result<H1Connection> {
         let (target, lease) = (to.target, to.lease());
         let stream = match tokio::time::timeout(time_max, to.connect()).await {
             Ok(stream) => stream?,
             Err(_) => return Err(io::ErrorKind::TimedOut.into()),
         };
         let (from, to) = stream.into_split();
-        Ok(Link { target, lease, from, to, read: BytesMut::new(), first_read: READ_BYTES_MIN, reused: false })
+        Ok(H1Connection { target, lease, from, to, read: BytesMut::new(), first_read: READ_BYTES_MIN, reused: false })
     }
 
     /// Whether it is as it was left. A server that has closed it, or said something nobody asked for, is not to be
@@ -105,7 +109,7 @@ impl Link {
     }
 
     /// Sends a request and waits for the head of its response. The request is taken only when there is one.
-    pub async fn exchange(self, upload: &mut Option<Upload>, ask: Ask<'_>) -> Result<Answer, Failed> {
+    pub async fn exchange(self, upload: &mut Option<Upload>, ask: ResponseOptions<'_>) -> Result<UpstreamResponse, H1Error> {
         let mut link = Some(self);
         let mut sending = Ok(());
         // What the replica said before its response, on its way to the client.
@@ -125,14 +129,14 @@ impl Link {
                 }
                 if sending.is_ok() {
                     match request.poll(&mut this.to, context) {
-                        Poll::Ready(Err(upload::Broken::Reading(error))) => {
-                            return Poll::Ready(Err(Failed::Client(error)));
+                        Poll::Ready(Err(upload::UploadError::Reading(error))) => {
+                            return Poll::Ready(Err(H1Error::Client(error)));
                         }
-                        Poll::Ready(Err(upload::Broken::Writing(error))) if !request.has_begun => {
-                            return Poll::Ready(Err(Failed::Unsent(error)));
+                        Poll::Ready(Err(upload::UploadError::Writing(error))) if !request.has_begun => {
+                            return Poll::Ready(Err(H1Error::Unsent(error)));
                         }
                         // It may have said why before it closed.
-                        Poll::Ready(Err(upload::Broken::Writing(error))) => sending = Err(error),
+                        Poll::Ready(Err(upload::UploadError::Writing(error))) => sending = Err(error),
                         Poll::Ready(Ok(())) | Poll::Pending => {}
                     }
                 }
@@ -164,10 +168,10 @@ impl Link {
         .await
     }
 
-    fn read_head(&mut self, ask: &Ask<'_>, context: &mut Context<'_>) -> Poll<Result<Head, Failed>> {
+    fn read_head(&mut self, ask: &ResponseOptions<'_>, context: &mut Context<'_>) -> Poll<Result<Head, H1Error>> {
         loop {
             if !self.read.is_empty()
-                && let Some(head) = take_head(&mut self.read, ask.head_bytes_max, ask.is_head).map_err(Failed::Fault)?
+                && let Some(head) = take_head(&mut self.read, ask.head_bytes_max, ask.is_head).map_err(H1Error::Fault)?
             {
                 return Poll::Ready(Ok(head));
             }
@@ -177,21 +181,21 @@ impl Link {
                 Err(error) => error,
             };
             let is_silent = self.read.is_empty();
-            return Poll::Ready(Err(if is_silent { Failed::Broken(error) } else { Failed::Fault(Fault::HeadCut) }));
+            return Poll::Ready(Err(if is_silent { H1Error::Broken(error) } else { H1Error::Fault(Fault::HeadCut) }));
         }
     }
 
-    fn answer(self, head: Head, upload: Upload, bypass: Option<&Arc<Bypass>>) -> Result<Answer, Failed> {
+    fn answer(self, head: Head, upload: Upload, bypass: Option<&Arc<Bypass>>) -> Result<UpstreamResponse, H1Error> {
         let Head { status, reason, headers, extent, keeps_alive } = head;
-        let Link { target, lease, from, to, read, .. } = self;
+        let H1Connection { target, lease, from, to, read, .. } = self;
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            let stream = reunite(from, to).map_err(Failed::Broken)?;
-            return Ok(Answer::Switched(headers, stream, read.freeze()));
+            let stream = reunite(from, to).map_err(H1Error::Broken)?;
+            return Ok(UpstreamResponse::Switched(headers, stream, read.freeze()));
         }
         let left = match extent {
-            Extent::Sized(size) => Left::Sized(size),
-            Extent::Chunked => Left::Chunked(Chunks::default()),
-            Extent::Open => Left::Open,
+            BodyLength::Sized(size) => Left::Sized(size),
+            BodyLength::Chunked => Left::Chunked(Chunks::default()),
+            BodyLength::Open => Left::Open,
         };
         let is_worth_it = from.socket().is_some() && matches!(left, Left::Sized(size) if size >= splice::WORTH_IT);
         let bypass = bypass.filter(|_| is_worth_it).cloned();
@@ -199,9 +203,9 @@ impl Link {
         let is_unasked = upload.is_held();
         let keeps_alive = keeps_alive && !is_unasked;
         let is_over = upload.is_done() || is_unasked;
-        let request = if is_over { Request::Sent(to) } else { Request::Going(Rest::new(upload, to)) };
+        let request = if is_over { Request::Sent(to) } else { Request::Going(PendingUpload::new(upload, to)) };
         let incoming = Incoming { target, lease, from, read, request, left, keeps_alive, bypass, is_unasked };
-        Ok(Answer::Response(status, reason, headers, Box::new(incoming)))
+        Ok(UpstreamResponse::Response(status, reason, headers, Box::new(incoming)))
     }
 }
 
@@ -223,11 +227,11 @@ fn poll_read(
 /// The unsent part of a request whose response has started. It is sent even while the client is not reading, because
 /// both sides would otherwise deadlock. Only the client's task uses it.
 #[derive(Debug, Clone)]
-pub struct Rest(Rc<RefCell<(Upload, Option<WriteHalf>)>>);
+pub struct PendingUpload(Rc<RefCell<(Upload, Option<WriteHalf>)>>);
 
-impl Rest {
-    fn new(upload: Upload, to: WriteHalf) -> Rest {
-        Rest(Rc::new(RefCell::new((upload, Some(to)))))
+impl PendingUpload {
+    fn new(upload: Upload, to: WriteHalf) -> PendingUpload {
+        PendingUpload(Rc::new(RefCell::new((upload, Some(to)))))
     }
 
     /// Sends what there is.
@@ -236,9 +240,9 @@ impl Rest {
         let Some(open) = to.as_mut().filter(|_| !upload.is_done()) else { return };
         match upload.poll(open, context) {
             // The replica is told, or it would wait for the rest, and the client for the replica.
-            Poll::Ready(Err(upload::Broken::Reading(_))) => *to = None,
+            Poll::Ready(Err(upload::UploadError::Reading(_))) => *to = None,
             // The response is what counts now, and says itself if it breaks off.
-            Poll::Ready(Ok(()) | Err(upload::Broken::Writing(_))) | Poll::Pending => {}
+            Poll::Ready(Ok(()) | Err(upload::UploadError::Writing(_))) | Poll::Pending => {}
         }
     }
 
@@ -269,7 +273,7 @@ pub struct Incoming {
 #[derive(Debug)]
 enum Request {
     Sent(WriteHalf),
-    Going(Rest),
+    Going(PendingUpload),
 }
 
 #[derive(Debug)]
@@ -283,7 +287,7 @@ enum Left {
 
 impl Incoming {
     /// What is still to be sent of the request, for whoever sees to it that it goes on.
-    pub fn rest(&self) -> Option<Rest> {
+    pub fn rest(&self) -> Option<PendingUpload> {
         match &self.request {
             Request::Sent(_) => None,
             Request::Going(rest) => Some(rest.clone()),
@@ -296,7 +300,7 @@ impl Incoming {
     }
 
     /// The connection, if another request can be sent on it. The rest of the request must be nobody else's any more.
-    pub fn into_link(self) -> Option<Link> {
+    pub fn into_link(self) -> Option<H1Connection> {
         let is_revoked = self.lease.as_ref().is_some_and(Lease::is_revoked);
         if is_revoked || !self.keeps_alive || !self.is_at_end() || !self.read.is_empty() {
             return None;
@@ -312,7 +316,7 @@ impl Incoming {
             None if self.read.capacity() <= READ_BYTES_MIN => (self.read, READ_BYTES_MIN),
             None => (BytesMut::new(), READ_BYTES_MIN),
         };
-        Some(Link { target: self.target, lease: self.lease, from: self.from, to, read, first_read, reused: true })
+        Some(H1Connection { target: self.target, lease: self.lease, from: self.from, to, read, first_read, reused: true })
     }
 
     fn is_at_end(&self) -> bool {

@@ -9,7 +9,7 @@ use super::body::Body;
 
 /// Wasm replicas, which are called in this process.
 pub trait Modules: Send + Sync + 'static {
-    fn call(&self, replica: ReplicaId, request: http::Request<Body>, when_busy: WhenBusy) -> Offered;
+    fn call(&self, replica: ReplicaId, request: http::Request<Body>, when_busy: WhenBusy) -> CallResult;
 }
 
 /// How to handle a request for a module that is at its concurrency limit.
@@ -22,7 +22,7 @@ pub enum WhenBusy {
 
 /// The result of offering a request to a module. The request is returned unchanged if the module is not loaded, or is
 /// busy and the caller does not wait. It is boxed because it is large and this case is rare.
-pub type Offered = Result<ModuleResponse, Box<http::Request<Body>>>;
+pub type CallResult = Result<ModuleResponse, Box<http::Request<Body>>>;
 
 pub type ModuleResponse = Pin<Box<dyn Future<Output = Result<http::Response<Body>, ModuleError>> + Send>>;
 
@@ -49,7 +49,7 @@ pub enum ModuleError {
 pub struct NoModules;
 
 impl Modules for NoModules {
-    fn call(&self, _: ReplicaId, request: http::Request<Body>, _: WhenBusy) -> Offered {
+    fn call(&self, _: ReplicaId, request: http::Request<Body>, _: WhenBusy) -> CallResult {
         Err(Box::new(request))
     }
 }

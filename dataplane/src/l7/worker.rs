@@ -21,17 +21,18 @@ use tokio::sync::Notify;
 
 use super::access_log::Log;
 use super::certificate::Certificates;
-use super::count::Book;
-use super::framing::Bounds;
+use super::count::MetricsRegistry;
+use super::framing::HeadLimits;
 use super::pacing::Pacing;
-use super::pulse::{Patience, Pulse};
+use super::pulse::Timeouts;
+use super::pulse::ActivityTracker;
 use super::rules::Rules;
 use super::splice::{Bypass, Pipes};
 use super::table::{Replica, Replicas, Table};
 use super::tls::Tls;
 use crate::config::Limits;
 use crate::l7::wasm::Modules;
-use crate::neighbours::Neighbours;
+use crate::neighbours::MeshConnector;
 
 /// How often connections that are kept for replicas are looked at.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
@@ -55,13 +56,13 @@ const SERVED_MANY: usize = 256;
 const REFUSALS_SAID_MS: u64 = 60_000;
 
 /// The inputs for creating a worker.
-pub struct Parts {
+pub struct WorkerConfig {
     pub limits: Limits,
     pub trusted_proxies: Vec<IpNet>,
     pub modules: Arc<dyn Modules>,
-    pub neighbours: Arc<dyn Neighbours>,
-    pub book: Arc<Book>,
-    pub sources: Arc<Sources>,
+    pub neighbours: Arc<dyn MeshConnector>,
+    pub book: Arc<MetricsRegistry>,
+    pub sources: Arc<ConnectionCounts>,
     pub log: Option<Log>,
     /// Where clients are sent that come without TLS.
     pub https_port: Option<u16>,
@@ -73,10 +74,10 @@ pub struct Worker {
     pub limits: Limits,
     trusted_proxies: Vec<IpNet>,
     pub modules: Arc<dyn Modules>,
-    pub neighbours: Arc<dyn Neighbours>,
+    pub neighbours: Arc<dyn MeshConnector>,
     pub log: Option<Log>,
-    pub book: Arc<Book>,
-    sources: Arc<Sources>,
+    pub book: Arc<MetricsRegistry>,
+    sources: Arc<ConnectionCounts>,
     pub https_port: Option<u16>,
     tls: RefCell<Option<Tls>>,
     api: Option<Rc<Replica>>,
@@ -123,7 +124,7 @@ pub enum Phase {
 }
 
 struct Watched {
-    pulse: Arc<Pulse>,
+    pulse: Arc<ActivityTracker>,
     waker: Waker,
 }
 
@@ -146,7 +147,7 @@ impl std::fmt::Debug for Worker {
 }
 
 impl Worker {
-    pub fn new(parts: Parts) -> Worker {
+    pub fn new(parts: WorkerConfig) -> Worker {
         Worker {
             pacing: Pacing::new(parts.limits.paced_max, parts.limits.paced_time_max),
             limits: parts.limits,
@@ -209,12 +210,12 @@ impl Worker {
         Arc::clone(&self.clock)
     }
 
-    pub fn bounds(&self) -> Bounds {
-        Bounds { head_bytes_max: self.limits.head_bytes_max, fields_max: self.limits.fields_max }
+    pub fn bounds(&self) -> HeadLimits {
+        HeadLimits { head_bytes_max: self.limits.head_bytes_max, fields_max: self.limits.fields_max }
     }
 
-    pub fn patience(&self) -> Patience {
-        Patience {
+    pub fn patience(&self) -> Timeouts {
+        Timeouts {
             head: millis(self.limits.head_time_max),
             idle: millis(self.limits.idle_time_max),
             body: millis(self.limits.body_idle_time_max),
@@ -222,7 +223,7 @@ impl Worker {
         }
     }
 
-    pub fn watch(self: &Rc<Worker>, pulse: Arc<Pulse>, waker: Waker) -> Watch {
+    pub fn watch(self: &Rc<Worker>, pulse: Arc<ActivityTracker>, waker: Waker) -> Watch {
         let key = self.watched_count.get();
         self.watched_count.set(key + 1);
         self.watched.borrow_mut().insert(key, Watched { pulse, waker });
@@ -282,16 +283,16 @@ impl Worker {
     }
 
     pub fn window(&self) -> Window {
-        Sources::window(&self.sources)
+        ConnectionCounts::window(&self.sources)
     }
 
     pub fn bypass(&self) -> Bypass {
         Bypass::new(Arc::clone(&self.pipes))
     }
 
-    pub fn served(self: &Rc<Worker>) -> Served {
+    pub fn served(self: &Rc<Worker>) -> ServedGuard {
         self.served.set(self.served.get() + 1);
-        Served(Rc::clone(self))
+        ServedGuard(Rc::clone(self))
     }
 
     pub fn has_open(&self) -> bool {
@@ -303,9 +304,9 @@ impl Worker {
         self.closed_one.notified().await;
     }
 
-    pub fn open(self: &Rc<Worker>) -> Open {
+    pub fn open(self: &Rc<Worker>) -> ShutdownGuard {
         self.open.set(self.open.get() + 1);
-        Open(Rc::clone(self))
+        ShutdownGuard(Rc::clone(self))
     }
 
     pub fn apply(
@@ -381,7 +382,7 @@ impl Worker {
 
     /// A place for a client's connection, unless there are too many.
     pub fn admit(&self, peer: SocketAddr) -> Option<Permit> {
-        let permit = Sources::admit(&self.sources, peer.ip().to_canonical(), &self.limits, 1);
+        let permit = ConnectionCounts::admit(&self.sources, peer.ip().to_canonical(), &self.limits, 1);
         if permit.is_none() {
             self.say_refused(peer);
         }
@@ -391,7 +392,7 @@ impl Worker {
     /// Places for so many more requests at once, on a connection from there. Each takes what a connection takes that carries
     /// one request after the other, and counts as one.
     pub fn admit_more(&self, source: IpAddr, count: u32) -> Option<Permit> {
-        Sources::admit(&self.sources, source, &self.limits, count)
+        ConnectionCounts::admit(&self.sources, source, &self.limits, count)
     }
 
     /// Once a minute at most: an attack must not fill the log too.
@@ -411,9 +412,9 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Delays a shutdown until it is dropped.
-pub struct Open(Rc<Worker>);
+pub struct ShutdownGuard(Rc<Worker>);
 
-impl Drop for Open {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         self.0.open.set(self.0.open.get() - 1);
         self.0.closed_one.notify_waiters();
@@ -421,15 +422,15 @@ impl Drop for Open {
 }
 
 /// A connection that currently has a hyper instance.
-pub struct Served(Rc<Worker>);
+pub struct ServedGuard(Rc<Worker>);
 
-impl Served {
+impl ServedGuard {
     pub fn are_many(&self) -> bool {
         self.0.served.get() > SERVED_MANY
     }
 }
 
-impl Drop for Served {
+impl Drop for ServedGuard {
     fn drop(&mut self) {
         self.0.served.set(self.0.served.get() - 1);
     }
@@ -438,17 +439,17 @@ impl Drop for Served {
 /// Connection counts of all workers, in total and by source address. They are checked once for each connection, so a
 /// lock is sufficient.
 #[derive(Debug, Default)]
-pub struct Sources {
+pub struct ConnectionCounts {
     total: AtomicUsize,
     by_address: Mutex<HashMap<IpAddr, u32>>,
     /// Bytes that clients may send by HTTP/2 before somebody has taken them.
     windows: AtomicUsize,
 }
 
-/// Slots in [`Sources`] for a connection or for its additional concurrent requests.
+/// Slots in [`ConnectionCounts`] for a connection or for its additional concurrent requests.
 #[derive(Debug)]
 pub struct Permit {
-    sources: Arc<Sources>,
+    sources: Arc<ConnectionCounts>,
     source: IpAddr,
     count: u32,
 }
@@ -456,7 +457,7 @@ pub struct Permit {
 /// A reservation of HTTP/2 receive window.
 #[derive(Debug)]
 pub struct Window {
-    sources: Arc<Sources>,
+    sources: Arc<ConnectionCounts>,
     pub bytes: u32,
 }
 
@@ -466,9 +467,9 @@ impl Drop for Window {
     }
 }
 
-impl Sources {
+impl ConnectionCounts {
     /// For one connection: much, or little once there is no more room for much.
-    fn window(sources: &Arc<Sources>) -> Window {
+    fn window(sources: &Arc<ConnectionCounts>) -> Window {
         let before = sources.windows.fetch_add(WINDOW_BYTES_MAX as usize, Ordering::Relaxed);
         let mut window = Window { sources: Arc::clone(sources), bytes: WINDOW_BYTES_MAX };
         if before + WINDOW_BYTES_MAX as usize > WINDOWS_BYTES_MAX {
@@ -478,7 +479,7 @@ impl Sources {
         window
     }
 
-    fn admit(sources: &Arc<Sources>, source: IpAddr, limits: &Limits, more: u32) -> Option<Permit> {
+    fn admit(sources: &Arc<ConnectionCounts>, source: IpAddr, limits: &Limits, more: u32) -> Option<Permit> {
         let places = more as usize;
         if sources.total.fetch_add(places, Ordering::Relaxed) + places > limits.connections_max {
             sources.total.fetch_sub(places, Ordering::Relaxed);

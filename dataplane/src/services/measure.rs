@@ -12,7 +12,7 @@ use tokio::sync::mpsc::WeakUnboundedSender;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::l7::accept::Order;
+use crate::l7::accept::WorkerCommand;
 
 /// How long a caller has for its first line. Protocols in which the server speaks first, such as MySQL's, are delayed by it.
 const FIRST_LINE_TIME_MAX: Duration = Duration::from_millis(200);
@@ -62,10 +62,10 @@ fn opening(bytes: &[u8]) -> Opening {
 }
 
 /// Gives a worker a duplicate of the socket. `None` if it declines, as it does when it stops or has too many connections.
-pub async fn hand_over(worker: &WeakUnboundedSender<Order>, caller: &TcpStream, callee: &ServiceName) -> Option<()> {
+pub async fn hand_over(worker: &WeakUnboundedSender<WorkerCommand>, caller: &TcpStream, callee: &ServiceName) -> Option<()> {
     let stream = SockRef::from(caller).try_clone().ok()?.into();
     let (adopted, is_adopted) = oneshot::channel();
-    worker.upgrade()?.send(Order::Adopt { stream, callee: Box::new(callee.clone()), adopted }).ok()?;
+    worker.upgrade()?.send(WorkerCommand::Adopt { stream, callee: Box::new(callee.clone()), adopted }).ok()?;
     is_adopted.await.ok()
 }
 

@@ -14,7 +14,9 @@ use super::Services;
 use crate::header::X_REQUEST_ID;
 use crate::l7::body::Body;
 use crate::l7::grpc::Call;
-use crate::l7::page::{Asked, Refusal, page};
+use crate::l7::page::PageFormat;
+use crate::l7::page::Refusal;
+use crate::l7::page::page;
 use crate::l7::wasm::{ModuleError, WhenBusy};
 use crate::neighbours::Duplex;
 
@@ -28,7 +30,7 @@ pub async fn serve(services: Services, replica: ReplicaId, stream: impl Duplex +
 }
 
 async fn answer(services: &Services, replica: ReplicaId, request: Request<Incoming>) -> Response<Body> {
-    let asked = Asked {
+    let asked = PageFormat {
         accept: request.headers().get(header::ACCEPT).cloned(),
         method: request.method().clone(),
         call: Call::of(request.headers()),

@@ -8,7 +8,13 @@ use std::time::Duration;
 use http_body_util::BodyExt;
 use orca_cluster::id::{ReplicaId, Revision};
 use orca_cluster::route::{Backend, Reach, Upstream};
-use orca_dataplane::{Body, Config, DataPlane, ModuleError, Modules, Offered, WhenBusy};
+use orca_dataplane::Body;
+use orca_dataplane::Config;
+use orca_dataplane::DataPlane;
+use orca_dataplane::ModuleError;
+use orca_dataplane::Modules;
+use orca_dataplane::CallResult;
+use orca_dataplane::WhenBusy;
 
 use crate::world::*;
 
@@ -16,7 +22,7 @@ use crate::world::*;
 struct Echo;
 
 impl Modules for Echo {
-    fn call(&self, replica: ReplicaId, request: http::Request<Body>, _: WhenBusy) -> Offered {
+    fn call(&self, replica: ReplicaId, request: http::Request<Body>, _: WhenBusy) -> CallResult {
         Ok(Box::pin(async move {
             match request.uri().path() {
                 "/trap" => Err(ModuleError::Trapped),
@@ -49,7 +55,7 @@ impl Modules for Echo {
 struct Loading(AtomicBool);
 
 impl Modules for Loading {
-    fn call(&self, replica: ReplicaId, request: http::Request<Body>, when_busy: WhenBusy) -> Offered {
+    fn call(&self, replica: ReplicaId, request: http::Request<Body>, when_busy: WhenBusy) -> CallResult {
         if self.0.load(Ordering::SeqCst) { Echo.call(replica, request, when_busy) } else { Err(Box::new(request)) }
     }
 }
@@ -59,7 +65,7 @@ impl Modules for Loading {
 struct Crowded(Mutex<BTreeSet<u64>>);
 
 impl Modules for Crowded {
-    fn call(&self, replica: ReplicaId, request: http::Request<Body>, when_busy: WhenBusy) -> Offered {
+    fn call(&self, replica: ReplicaId, request: http::Request<Body>, when_busy: WhenBusy) -> CallResult {
         match (self.0.lock().unwrap().contains(&replica.0), when_busy) {
             (false, _) => Echo.call(replica, request, when_busy),
             (true, WhenBusy::GiveBack) => Err(Box::new(request)),

@@ -14,16 +14,19 @@ use orca_cluster::resource::Memory;
 use orca_cluster::route::{Rewrite, Tables, Upstream};
 use orca_cluster::secret::SecretName;
 use orca_cluster::spec::edge::{Edge, HeaderRules, Headers, RateLimit, Redirect, RedirectFrom, Sticky};
-use orca_dataplane::{Config, DataPlane, NoModules, Opened};
+use orca_dataplane::Config;
+use orca_dataplane::DataPlane;
+use orca_dataplane::NoModules;
+use orca_dataplane::DecryptedSecrets;
 use tokio::io::AsyncWriteExt;
 
 use crate::world::*;
 
 const KEY: &[u8] = b"the same on every node";
 
-fn opened() -> Arc<Opened> {
+fn opened() -> Arc<DecryptedSecrets> {
     let hash = bcrypt::hash_with_salt("secret", 4, [3; 16]).unwrap().to_string();
-    Arc::new(Opened {
+    Arc::new(DecryptedSecrets {
         keys: BTreeMap::from([(KeyName::Edge, KEY.to_vec().into())]),
         secrets: BTreeMap::from([(SecretName::new(None, "ANN_HASH").unwrap(), hash.into())]),
     })

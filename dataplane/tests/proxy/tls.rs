@@ -12,7 +12,12 @@ use orca_cluster::certificate::{Challenge, KeyName};
 use orca_cluster::id::ReplicaId;
 use orca_cluster::route::{RouteKey, Tables};
 use orca_cluster::spec::edge::{Edge, Tls};
-use orca_dataplane::{AccessLog, Config, DataPlane, Limits, NoModules, Opened};
+use orca_dataplane::AccessLog;
+use orca_dataplane::Config;
+use orca_dataplane::DataPlane;
+use orca_dataplane::Limits;
+use orca_dataplane::NoModules;
+use orca_dataplane::DecryptedSecrets;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, IpAddr, ServerName};
@@ -51,12 +56,12 @@ impl Authority {
 /// What the tables say of certificates, and what is opened for them.
 pub struct Shown {
     pub tables: Tables,
-    pub opened: Opened,
+    pub opened: DecryptedSecrets,
 }
 
 impl Shown {
     pub fn new(tables: Tables, authority: &Authority) -> Shown {
-        let mut shown = Shown { tables, opened: Opened::default() };
+        let mut shown = Shown { tables, opened: DecryptedSecrets::default() };
         shown.tables.certificates.authority = Some(authority.pem.clone());
         shown.put(KeyName::Authority, authority.issuer.key());
         shown.opened.keys.insert(KeyName::Edge, Zeroizing::new(vec![7; 32]));

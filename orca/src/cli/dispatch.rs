@@ -12,11 +12,11 @@ use crate::cmd::{
     update, version, volume, webhooks,
 };
 use crate::exit::Failure;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::output::Output;
 
 /// Runs a command that starts a server. These commands create their own runtime.
-pub fn serve(command: ServerCommand, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub fn serve(command: ServerCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         ServerCommand::Server(args) => server::run(&args, output),
         ServerCommand::Join(args) => join::run(&args, output),
@@ -25,7 +25,7 @@ pub fn serve(command: ServerCommand, global: &Global, output: &Output) -> Result
 }
 
 /// Runs a client command on the runtime of the caller.
-pub async fn run(command: ClientCommand, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: ClientCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         ClientCommand::Init(args) => init::run(&args, output),
         ClientCommand::Import { command: Imports::Compose(args) } => import::compose(args, output),

@@ -11,13 +11,13 @@ const GLOBAL_WITH_VALUE: [&str; 2] = ["--context", "--timeout"];
 const PROJECT_FLAGS: [&str; 2] = ["-p", "--project"];
 
 /// Command names of other tools, and the equivalent Orca commands. `NAME` is replaced with the user's argument.
-struct Word {
+struct CommandAlias {
     theirs: &'static [&'static str],
     here: &'static [&'static str],
 }
 
-const fn word(theirs: &'static [&'static str], here: &'static [&'static str]) -> Word {
-    Word { theirs, here }
+const fn word(theirs: &'static [&'static str], here: &'static [&'static str]) -> CommandAlias {
+    CommandAlias { theirs, here }
 }
 
 const DEPLOY: &[&str] = &["deploy the services in service.toml: orca deploy", "create a service.toml: orca init"];
@@ -30,7 +30,7 @@ const NOT_NEEDED: &[&str] =
     &["not needed: each project has its own network, and its services reach each other by name"];
 const NODES: &[&str] = &["list the nodes: orca nodes"];
 
-const COMMANDS: &[Word] = &[
+const COMMANDS: &[CommandAlias] = &[
     word(&["apply", "create", "stack", "launch", "setup", "reload", "upgrade"], DEPLOY),
     word(&["list", "get", "services", "service", "svc", "details", "containers", "container", "pods"], LOOK),
     word(&["delete", "remove", "destroy", "undeploy", "teardown"], REMOVE),
@@ -100,7 +100,7 @@ const COMMANDS: &[Word] = &[
 /// Words that only say which tool is meant; what follows them is the command.
 const TOOLS: [&str; 8] = ["compose", "docker", "docker-compose", "podman", "kubectl", "k8s", "kamal", "app"];
 
-const SECRETS: &[Word] = &[
+const SECRETS: &[CommandAlias] = &[
     word(&["ls"], &["orca secrets list"]),
     word(
         &["get", "show", "cat", "read", "view", "export"],
@@ -113,20 +113,20 @@ const SECRETS: &[Word] = &[
     word(&["delete", "remove", "unset"], &["orca secrets rm NAME"]),
 ];
 
-const TOKENS: &[Word] = &[
+const TOKENS: &[CommandAlias] = &[
     word(&["ls"], &["orca token list"]),
     word(&["add", "new"], &["orca token create NAME --role deployer"]),
     word(&["rm", "delete", "remove"], &["orca token revoke ID"]),
 ];
 
-const NODE: &[Word] = &[
+const NODE: &[CommandAlias] = &[
     word(&["ls", "list", "ps", "status"], NODES),
     word(&["add", "create", "join"], &["create a join token for a new machine: orca token create --join"]),
     word(&["remove", "delete"], &["orca node rm NAME"]),
     word(&["drain"], &["orca drain NAME"]),
 ];
 
-const CONTEXTS: &[Word] = &[
+const CONTEXTS: &[CommandAlias] = &[
     word(&["ls"], &["orca context list"]),
     word(&["set", "switch", "select", "use-context"], &["orca context use NAME"]),
     word(&["create", "new"], &["orca context add NAME --address HOST:PORT"]),
@@ -137,15 +137,15 @@ const CONTEXTS: &[Word] = &[
 ];
 
 /// A command line, split into the command path and the remaining words.
-struct Typed<'a> {
+struct CommandLine<'a> {
     /// The commands down to the one whose arguments are wrong.
     path: Vec<&'a str>,
     /// What comes after them.
     rest: Vec<&'a str>,
 }
 
-impl<'a> Typed<'a> {
-    fn of(arguments: &'a [String], tree: &clap::Command) -> Typed<'a> {
+impl<'a> CommandLine<'a> {
+    fn of(arguments: &'a [String], tree: &clap::Command) -> CommandLine<'a> {
         let mut path = Vec::new();
         let mut rest = Vec::new();
         let mut below = Some(tree);
@@ -161,7 +161,7 @@ impl<'a> Typed<'a> {
                 rest.push(word);
             }
         }
-        Typed { path, rest }
+        CommandLine { path, rest }
     }
 
     /// What is neither a flag nor a flag's value.
@@ -181,7 +181,7 @@ pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) 
         Some(ContextValue::String(text)) => Some(text.as_str()),
         _ => None,
     };
-    let typed = Typed::of(arguments, tree);
+    let typed = CommandLine::of(arguments, tree);
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let word = context(ContextKind::InvalidSubcommand)?;
@@ -256,7 +256,7 @@ fn lacks(error: &clap::Error, argument: &str) -> bool {
 }
 
 /// A command of another tool.
-fn foreign(words: &[Word], word: &str, after: Vec<&str>) -> Option<Failure> {
+fn foreign(words: &[CommandAlias], word: &str, after: Vec<&str>) -> Option<Failure> {
     let of = |word: &str| words.iter().find(|known| known.theirs.contains(&word));
     let (meant, names) = match after.as_slice() {
         // `orca compose up -d`
@@ -294,7 +294,7 @@ fn project_of(name: &str) -> &str {
 }
 
 /// `exec` without `--` before the command, or with flags of Docker's.
-fn without_dashes(typed: &Typed<'_>) -> Option<Failure> {
+fn without_dashes(typed: &CommandLine<'_>) -> Option<Failure> {
     const THEIRS: [&str; 7] = ["-i", "-t", "-it", "-ti", "--interactive", "--tty", "--stdin"];
     let before: Vec<&str> = typed.rest.iter().copied().take_while(|word| *word != "--").collect();
     let behind: Vec<&str> = typed.rest.iter().copied().skip(before.len() + 1).collect();
@@ -340,7 +340,7 @@ fn quoted(word: &str) -> String {
 }
 
 /// `scale` with something else than a service and a number.
-fn no_number(typed: &Typed<'_>) -> Option<Failure> {
+fn no_number(typed: &CommandLine<'_>) -> Option<Failure> {
     let numbers = |word: &str| word.parse::<u32>().is_ok();
     let names: Vec<&str> = typed.names().collect();
     let pairs: Vec<(&str, &str)> = names.iter().filter_map(|word| word.split_once('=')).collect();

@@ -13,8 +13,9 @@ use serde::Serialize;
 
 use super::{done, init, opened};
 use crate::exit::{Exit, Failure};
-use crate::options::Global;
-use crate::output::text::{Ink, Text};
+use crate::options::GlobalOptions;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Output, ask as screen};
 use crate::session::unexpected;
 
@@ -49,7 +50,7 @@ pub struct GenerateArgs {
     pub no_model: bool,
 }
 
-pub async fn ask(args: AskArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn ask(args: AskArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = opened(global, global.timeout.or(Some(ANSWER))).await?;
     let mut question = args.question.join(" ");
     let mut before: Option<Conversation> = None;
@@ -93,7 +94,7 @@ async fn read_line() -> Option<String> {
     read.await.ok()?
 }
 
-pub async fn generate(args: GenerateArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let wanted = args.wanted.join(" ");
     let path = args.file.as_deref();
     let project = match &args.project {
@@ -134,7 +135,7 @@ pub async fn generate(args: GenerateArgs, global: &Global, output: &Output) -> R
         output.warn(&format!("this file is made of templates, because the model did not write one: {why}"));
     }
     for note in &generated.notes {
-        output.notice(&Text::of(Ink::Dim, "  note  ").and(Ink::Plain, note));
+        output.notice(&Text::of(TextStyle::Dim, "  note  ").and(TextStyle::Plain, note));
     }
     done()
 }

@@ -14,13 +14,17 @@ use orca_wire::message::volume::RestoreTarget;
 use serde::Serialize;
 
 use super::snapshot::from_backup;
-use super::wait::{Limit, STARTS_MAX, reconnect};
+use super::wait::WaitLimit;
+use super::wait::STARTS_MAX;
+use super::wait::reconnect;
 use super::{done, opened, terminal};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::{Global, ServiceArg};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
 use crate::output::backup as screen;
-use crate::output::text::{Ink, Text};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Output, megabytes};
 use crate::session::{Session, unexpected};
 
@@ -96,7 +100,7 @@ pub struct BackupKeyArgs {
     pub set: bool,
 }
 
-pub async fn run(command: Backups, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: Backups, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = opened(global, global.timeout.or(Some(ANSWER_MAX))).await?;
     match command {
         Backups::Create(args) => {
@@ -108,7 +112,7 @@ pub async fn run(command: Backups, global: &Global, output: &Output) -> Result<E
             // With the state, the server says which keys it takes to restore it.
             } else if made.is_good && !made.has_state && !output.json {
                 output.notice(&Text::of(
-                    Ink::Dim,
+                    TextStyle::Dim,
                     "The repository key is stored encrypted in this cluster, and backups cannot be read without it. \
                      An administrator can display it with `orca backup key`; keep a copy outside the cluster.",
                 ));
@@ -134,26 +138,26 @@ async fn resolved(session: &Session, service: Option<&ServiceArg>) -> Result<Opt
 }
 
 /// The overall result of a backup, drill or restore.
-struct Followed {
+struct BackupSummary {
     /// Steps that end something for a volume.
     volumes: usize,
     has_state: bool,
     is_good: bool,
 }
 
-impl Followed {
+impl BackupSummary {
     fn end(self) -> Result<ExitCode, Failure> {
         if self.is_good { done() } else { Ok(Exit::General.into()) }
     }
 }
 
-async fn limited<T>(global: &Global, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let ended = Limit::start(global.timeout).run(work).await;
+async fn limited<T>(global: &GlobalOptions, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let ended = WaitLimit::start(global.timeout).run(work).await;
     ended.map_err(|gave_up| gave_up.failure(CONTINUES).fix("`orca backup list` and `orca events` show the result"))?
 }
 
 /// Follows a backup or a drill. Both end with their leader and are safe to repeat, so the next leader starts again.
-async fn repeat(session: &Session, output: &Output, request: &Request) -> Result<Followed, Failure> {
+async fn repeat(session: &Session, output: &Output, request: &Request) -> Result<BackupSummary, Failure> {
     let unknown = |failure: Failure| match failure.is_transient() {
         true => failure.why("the operation continues only if the leader has not changed").more("orca backup list"),
         false => failure,
@@ -168,9 +172,9 @@ async fn repeat(session: &Session, output: &Output, request: &Request) -> Result
     follow(session, output, request).await.map_err(unknown)
 }
 
-async fn follow(session: &Session, output: &Output, request: &Request) -> Result<Followed, Failure> {
+async fn follow(session: &Session, output: &Output, request: &Request) -> Result<BackupSummary, Failure> {
     let mut following = session.follow(request).await?;
-    let mut followed = Followed { volumes: 0, has_state: false, is_good: true };
+    let mut followed = BackupSummary { volumes: 0, has_state: false, is_good: true };
     let mut told = Instant::now();
     while let Some(step) = following.next::<BackupStep>().await.map_err(|broken| broken.into_wait_failure(session))? {
         match &step {
@@ -200,36 +204,36 @@ fn show(output: &Output, step: &BackupStep) {
     let screen = output.screen(moment::now());
     let at = |snapshot: &Snapshot| moment::date(snapshot.at, &screen.zone);
     let line = match step {
-        BackupStep::Note(text) => return output.notice(&Text::of(Ink::Dim, text.clone())),
+        BackupStep::Note(text) => return output.notice(&Text::of(TextStyle::Dim, text.clone())),
         BackupStep::Progress { volume, done, of } => {
             let of = if *of > 0 { format!(" of {}", megabytes(*of)) } else { String::new() };
-            return output.notice(&Text::of(Ink::Dim, format!("{volume}: {}{of}", megabytes(*done))));
+            return output.notice(&Text::of(TextStyle::Dim, format!("{volume}: {}{of}", megabytes(*done))));
         }
         BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Spare { .. } | BackupStep::Working => return,
-        BackupStep::StateMade(made) => Text::of(Ink::Green, "✔ ")
-            .and(Ink::Bold, screen::STATE)
-            .and(Ink::Plain, format!("  {}", made.short_id()))
-            .and(Ink::Dim, format!("  {}, {} new", megabytes(made.bytes), megabytes(made.added))),
+        BackupStep::StateMade(made) => Text::of(TextStyle::Green, "✔ ")
+            .and(TextStyle::Bold, screen::STATE)
+            .and(TextStyle::Plain, format!("  {}", made.short_id()))
+            .and(TextStyle::Dim, format!("  {}, {} new", megabytes(made.bytes), megabytes(made.added))),
         BackupStep::StateFailed { why } => {
-            Text::of(Ink::Red, "✘ ").and(Ink::Bold, format!("{}  ", screen::STATE)).and(Ink::Plain, why.clone())
+            Text::of(TextStyle::Red, "✘ ").and(TextStyle::Bold, format!("{}  ", screen::STATE)).and(TextStyle::Plain, why.clone())
         }
         BackupStep::StateDrilled(drill) => {
-            Text::new().and(Ink::Bold, screen::STATE).and(Ink::Plain, "  ").then(screen::drill(&screen, drill))
+            Text::new().and(TextStyle::Bold, screen::STATE).and(TextStyle::Plain, "  ").then(screen::drill(&screen, drill))
         }
         BackupStep::Made(snapshot) => {
             let Snapshot { volume, bytes, added, .. } = snapshot;
             let size = format!("  {}, {} new", megabytes(*bytes), megabytes(*added));
-            let line = Text::of(Ink::Green, "✔ ")
-                .and(Ink::Bold, volume.to_string())
-                .and(Ink::Plain, format!("  {}", snapshot.short_id()))
-                .and(Ink::Dim, size);
+            let line = Text::of(TextStyle::Green, "✔ ")
+                .and(TextStyle::Bold, volume.to_string())
+                .and(TextStyle::Plain, format!("  {}", snapshot.short_id()))
+                .and(TextStyle::Dim, size);
             output.lines(&[line]);
             if let Some(warning) = snapshot.warning() {
                 let advice = format!(
                     "  warning: {warning}. A database may be inconsistent after a restore. Raise `pause_secs` in \
                      `[service.backup]`, or write a dump with `before`"
                 );
-                output.lines(&[Text::of(Ink::Yellow, advice)]);
+                output.lines(&[Text::of(TextStyle::Yellow, advice)]);
             }
             return;
         }
@@ -239,7 +243,7 @@ fn show(output: &Output, step: &BackupStep) {
                     "{}: these files changed size during the backup and are restored as they were read: {:?}",
                     snapshot.volume, snapshot.resized
                 );
-                output.lines(&[Text::of(Ink::Yellow, warning)]);
+                output.lines(&[Text::of(TextStyle::Yellow, warning)]);
             }
             let text = format!(
                 "{}: downloaded and verified backup {} from {}",
@@ -247,17 +251,17 @@ fn show(output: &Output, step: &BackupStep) {
                 snapshot.short_id(),
                 at(snapshot)
             );
-            return output.notice(&Text::of(Ink::Dim, text));
+            return output.notice(&Text::of(TextStyle::Dim, text));
         }
-        BackupStep::Restored(snapshot) => Text::of(Ink::Green, "✔ ")
-            .and(Ink::Bold, snapshot.volume.to_string())
-            .and(Ink::Plain, format!("  restored to the backup from {}", at(snapshot))),
+        BackupStep::Restored(snapshot) => Text::of(TextStyle::Green, "✔ ")
+            .and(TextStyle::Bold, snapshot.volume.to_string())
+            .and(TextStyle::Plain, format!("  restored to the backup from {}", at(snapshot))),
         BackupStep::Drilled { volume, drill } => {
-            Text::new().and(Ink::Bold, volume.to_string()).and(Ink::Plain, "  ").then(screen::drill(&screen, drill))
+            Text::new().and(TextStyle::Bold, volume.to_string()).and(TextStyle::Plain, "  ").then(screen::drill(&screen, drill))
         }
         BackupStep::Failed { volume, why } => {
             let volume = volume.as_ref().map(|volume| format!("{volume}  ")).unwrap_or_default();
-            Text::of(Ink::Red, "✘ ").and(Ink::Bold, volume).and(Ink::Plain, why.clone())
+            Text::of(TextStyle::Red, "✘ ").and(TextStyle::Bold, volume).and(TextStyle::Plain, why.clone())
         }
     };
     output.lines(&[line]);
@@ -287,14 +291,14 @@ async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Resu
 async fn restore(
     session: &Session,
     args: BackupRestoreArgs,
-    global: &Global,
+    global: &GlobalOptions,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
     let BackupRestoreArgs { service, state, snapshot, node, force } = args;
     let service = match (service, state) {
         (_, Some(file)) => {
             let written =
-                Limit::start(global.timeout).run(Box::pin(from_backup(&file, snapshot, session, output))).await;
+                WaitLimit::start(global.timeout).run(Box::pin(from_backup(&file, snapshot, session, output))).await;
             return written.map_err(|gave_up| gave_up.failure("the download is cancelled"))?;
         }
         (Some(service), None) => session.resolve(&service).await?.0,
@@ -319,7 +323,7 @@ async fn restore(
 
 async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Key<'a> {
+    struct KeyOutput<'a> {
         repository: Option<&'a str>,
         /// That the cluster has.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -334,7 +338,7 @@ async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result
     };
     let (repository, known) = ask(None).await?;
     let show = |key: Option<&str>, former_key: Option<&str>| {
-        output.object("backup_key", &Key { repository: repository.as_deref(), key, former_key });
+        output.object("backup_key", &KeyOutput { repository: repository.as_deref(), key, former_key });
     };
     if args.set {
         let key = terminal::secret("Repository key")?;
@@ -366,7 +370,7 @@ async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result
     output.print(&format!("{key}\n"));
     if let Some(repository) = repository {
         let text = format!("This key is the password for `restic -r {repository}`. Keep a copy outside the cluster.");
-        output.notice(&Text::of(Ink::Dim, text));
+        output.notice(&Text::of(TextStyle::Dim, text));
     }
     done()
 }

@@ -15,8 +15,11 @@ use serde::Serialize;
 use super::{changed, done, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::Global;
-use crate::output::text::{Ink, Side, Text, table};
+use crate::options::GlobalOptions;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 
@@ -50,7 +53,7 @@ pub struct CertsTrustArgs {
     pub api: bool,
 }
 
-pub async fn run(command: Option<Certs>, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: Option<Certs>, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     match command {
         None => list(&session, output).await,
@@ -65,7 +68,7 @@ pub async fn run(command: Option<Certs>, global: &Global, output: &Output) -> Re
 
 async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Listed {
+    struct CertificateList {
         certificates: Vec<CertificateStatus>,
     }
     let certificates = match session.ask(&Request::Certificates).await? {
@@ -73,7 +76,7 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
         other => return Err(unexpected(&other)),
     };
     if output.json {
-        output.object("certificates", &Listed { certificates });
+        output.object("certificates", &CertificateList { certificates });
     } else if certificates.is_empty() {
         output.notice(&Text::plain("No service has a domain"));
     } else {
@@ -85,8 +88,8 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
 pub fn issuer(certificate: &CertificateStatus) -> Text {
     match (&certificate.issuer, certificate.origin) {
         (Some(issuer), _) => Text::plain(issuer.clone()),
-        (None, Origin::Own) => Text::of(Ink::Red, "custom certificate (unreadable)"),
-        (None, _) => Text::of(Ink::Dim, "cluster CA"),
+        (None, Origin::Own) => Text::of(TextStyle::Red, "custom certificate (unreadable)"),
+        (None, _) => Text::of(TextStyle::Dim, "cluster CA"),
     }
 }
 
@@ -94,7 +97,7 @@ pub fn issuer(certificate: &CertificateStatus) -> Text {
 pub fn trouble(screen: &Screen, certificate: &CertificateStatus) -> Option<Text> {
     let failure = certificate.failure.as_ref()?;
     let ago = screen.ago(failure.at);
-    Some(Text::of(Ink::Red, failure.problem.to_string()).and(Ink::Dim, format!(", {ago} ago: {}", failure.detail)))
+    Some(Text::of(TextStyle::Red, failure.problem.to_string()).and(TextStyle::Dim, format!(", {ago} ago: {}", failure.detail)))
 }
 
 fn rows(screen: &Screen, certificates: &[CertificateStatus]) -> Vec<Text> {
@@ -102,7 +105,7 @@ fn rows(screen: &Screen, certificates: &[CertificateStatus]) -> Vec<Text> {
         let issuer = issuer(certificate);
         vec![Text::plain(certificate.host.clone()), issuer, left(screen, certificate), next(screen, certificate)]
     });
-    let rows = table(0, &[Side::Left; 4], rows.collect());
+    let rows = table(0, &[Align::Left; 4], rows.collect());
     let troubles =
         certificates.iter().map(|certificate| trouble(screen, certificate).map(|text| Text::plain("  ").then(text)));
     rows.into_iter().zip(troubles).flat_map(|(row, trouble)| std::iter::once(row).chain(trouble)).collect()
@@ -111,10 +114,10 @@ fn rows(screen: &Screen, certificates: &[CertificateStatus]) -> Vec<Text> {
 fn left(screen: &Screen, certificate: &CertificateStatus) -> Text {
     match certificate.not_after {
         None => Text::new(),
-        Some(at) if at <= screen.now => Text::of(Ink::Red, format!("expired {} ago", screen.ago(at))),
+        Some(at) if at <= screen.now => Text::of(TextStyle::Red, format!("expired {} ago", screen.ago(at))),
         Some(at) => {
             let days = at.since(screen.now).as_secs() / 86_400;
-            let ink = if days < DAYS_LOW { Ink::Yellow } else { Ink::Plain };
+            let ink = if days < DAYS_LOW { TextStyle::Yellow } else { TextStyle::Plain };
             Text::of(ink, format!("{} left", age(at.since(screen.now))))
         }
     }
@@ -132,28 +135,28 @@ pub fn next(screen: &Screen, certificate: &CertificateStatus) -> Text {
         false => format!("in {}", age(at.since(screen.now))),
     };
     match (certificate.origin, certificate.order_at) {
-        (Origin::Acme, _) if certificate.ordering => Text::of(Ink::Yellow, "order in progress"),
+        (Origin::Acme, _) if certificate.ordering => Text::of(TextStyle::Yellow, "order in progress"),
         (Origin::Acme, Some(at)) if certificate.failure.is_some() => {
-            Text::of(Ink::Yellow, format!("next attempt {}", within(at)))
+            Text::of(TextStyle::Yellow, format!("next attempt {}", within(at)))
         }
         (Origin::Acme, Some(at)) if certificate.issuer.is_some() => {
-            Text::of(Ink::Dim, format!("renews {}", within(at)))
+            Text::of(TextStyle::Dim, format!("renews {}", within(at)))
         }
-        (Origin::Acme, _) => Text::of(Ink::Yellow, "order queued"),
-        (Origin::Own, _) => Text::of(Ink::Dim, "from the service's secrets"),
+        (Origin::Acme, _) => Text::of(TextStyle::Yellow, "order queued"),
+        (Origin::Own, _) => Text::of(TextStyle::Dim, "from the service's secrets"),
         (Origin::Edge, _) => match certificate.untrusted {
             None | Some(Untrusted::NotPublic) if is_local(&certificate.host) => {
-                Text::of(Ink::Dim, "local name; run `orca certs trust` to trust it on this machine")
+                Text::of(TextStyle::Dim, "local name; run `orca certs trust` to trust it on this machine")
             }
             None | Some(Untrusted::NotPublic) => Text::of(
-                Ink::Dim,
+                TextStyle::Dim,
                 "no public CA issues certificates for this name; use NAME.localhost, or provide a certificate with `tls`",
             ),
             Some(Untrusted::NoEmail) => {
-                Text::of(Ink::Yellow, "set `acme_email` in cluster.toml to get a publicly trusted certificate")
+                Text::of(TextStyle::Yellow, "set `acme_email` in cluster.toml to get a publicly trusted certificate")
             }
             Some(Untrusted::Wildcard) => {
-                Text::of(Ink::Yellow, "wildcard domains require a custom certificate: `tls = { cert, key }`")
+                Text::of(TextStyle::Yellow, "wildcard domains require a custom certificate: `tls = { cert, key }`")
             }
         },
     }
@@ -161,7 +164,7 @@ pub fn next(screen: &Screen, certificate: &CertificateStatus) -> Text {
 
 async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Trusted<'a> {
+    struct TrustOutput<'a> {
         certificate: &'a str,
         /// The file that this machine trusts it by from now on.
         installed: Option<&'a Path>,
@@ -187,7 +190,7 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
     let can_install = !only_prints && rustix::process::geteuid().is_root() && Path::new(AUTHORITIES).is_dir();
     let installed = if can_install { Some(install(file.clone(), &authority)?) } else { None };
     if output.json {
-        output.object("authority", &Trusted { certificate: &authority, installed: installed.as_deref() });
+        output.object("authority", &TrustOutput { certificate: &authority, installed: installed.as_deref() });
         return done();
     }
     match installed {
@@ -204,7 +207,7 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
         }
     }
     output.notice(&Text::of(
-        Ink::Dim,
+        TextStyle::Dim,
         "Firefox and Chromium on Linux use their own trust store; import the file in their certificate settings",
     ));
     done()

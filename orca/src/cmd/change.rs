@@ -12,10 +12,14 @@ use serde::Serialize;
 use super::settle;
 use super::{done, patient_session};
 use crate::exit::{Exit, Failure};
-use crate::options::{Global, ServiceArg, Wait};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
+use crate::options::Wait;
 use crate::output::Output;
 use crate::output::text::Text;
-use crate::session::{Aim, Session, unexpected};
+use crate::session::CommandTarget;
+use crate::session::Session;
+use crate::session::unexpected;
 
 #[derive(Debug, Clone, Args)]
 pub struct ChangeArgs {
@@ -59,12 +63,12 @@ pub struct RmArgs {
     /// Service, as `service` or `project/service`, or `project/` for all services of a project
     pub service: ServiceArg,
     #[command(flatten)]
-    pub removal: Removal,
+    pub removal: RemovalOptions,
 }
 
 /// The options that `rm` and `down` share.
 #[derive(Debug, Clone, Args)]
-pub struct Removal {
+pub struct RemovalOptions {
     /// Also delete the volumes and all their data
     #[arg(long)]
     pub volumes: bool,
@@ -76,7 +80,7 @@ pub struct Removal {
 }
 
 #[derive(Debug, Serialize)]
-struct Changed<'a> {
+struct ChangeOutput<'a> {
     service: &'a ServiceName,
     index: Generation,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -87,7 +91,7 @@ struct Changed<'a> {
 struct Change<'a> {
     session: &'a Session,
     output: &'a Output,
-    global: &'a Global,
+    global: &'a GlobalOptions,
     wait: Wait,
     names: Vec<ServiceName>,
 }
@@ -121,7 +125,7 @@ impl Change<'_> {
             };
             reached = reached.max(index);
             if output.json {
-                output.object("change", &Changed { service: &name, index, revision });
+                output.object("change", &ChangeOutput { service: &name, index, revision });
             }
             let of_revision = |revision| match &request {
                 Request::Scale { replicas, .. } => Awaited::Scaled(revision, *replicas),
@@ -163,14 +167,14 @@ fn about(name: &ServiceName, mut failure: Failure) -> Failure {
 async fn change(
     service: &ServiceArg,
     wait: Wait,
-    global: &Global,
+    global: &GlobalOptions,
     output: &Output,
     awaited: Awaited,
     request: impl Fn(ServiceName) -> Request,
 ) -> Result<ExitCode, Failure> {
     let session = patient_session(global).await?;
     let aim = session.aim(service).await?;
-    if let Aim::Project(project, names) = &aim {
+    if let CommandTarget::Project(project, names) = &aim {
         let names: Vec<&str> = names.iter().map(|name| name.service.as_str()).collect();
         output.notice(&Text::plain(format!(
             "{} of {project}: {}",
@@ -185,7 +189,7 @@ async fn change(
 async fn change_one(
     service: &ServiceArg,
     wait: Wait,
-    global: &Global,
+    global: &GlobalOptions,
     output: &Output,
     request: impl Fn(ServiceName) -> Request,
 ) -> Result<ExitCode, Failure> {
@@ -194,11 +198,11 @@ async fn change_one(
     Change { session: &session, output, global, wait, names: vec![name] }.carry_out(Awaited::Settled, request).await
 }
 
-pub async fn redeploy(args: ChangeArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn redeploy(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     change(&args.service, args.wait, global, output, Awaited::Settled, |service| Request::Redeploy { service }).await
 }
 
-pub async fn restart(args: ChangeArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn restart(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     change(&args.service, args.wait, global, output, Awaited::Settled, |service| Request::Restart { service }).await
 }
 
@@ -206,22 +210,22 @@ pub async fn restart(args: ChangeArgs, global: &Global, output: &Output) -> Resu
 pub async fn restart_all(
     session: &Session,
     names: Vec<ServiceName>,
-    global: &Global,
+    global: &GlobalOptions,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
     let change = Change { session, output, global, wait: Wait::default(), names };
     change.carry_out(Awaited::Settled, |service| Request::Restart { service }).await
 }
 
-pub async fn start(args: ChangeArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn start(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     change(&args.service, args.wait, global, output, Awaited::Started, |service| Request::Start { service }).await
 }
 
-pub async fn stop(args: ChangeArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn stop(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     change(&args.service, args.wait, global, output, Awaited::Stopped, |service| Request::Stop { service }).await
 }
 
-pub async fn promote(args: PromoteArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn promote(args: PromoteArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = patient_session(global).await?;
     let (name, _) = session.resolve(&args.service).await?;
     // The revision that is being promoted is known before; afterwards its receipt says how it went.
@@ -232,34 +236,34 @@ pub async fn promote(args: PromoteArgs, global: &Global, output: &Output) -> Res
     change.carry_out(awaited, |service| Request::Promote { service }).await
 }
 
-pub async fn scale(args: ScaleArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn scale(args: ScaleArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let ScaleArgs { service, replicas, wait } = args;
     change_one(&service, wait, global, output, |service| Request::Scale { service, replicas }).await
 }
 
-pub async fn rollback(args: RollbackArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn rollback(args: RollbackArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let RollbackArgs { service, to, wait } = args;
     change_one(&service, wait, global, output, |service| Request::Rollback { service, to }).await
 }
 
-pub async fn remove(args: RmArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
-    let RmArgs { service, removal: Removal { volumes, wait, dry_run } } = args;
+pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let RmArgs { service, removal: RemovalOptions { volumes, wait, dry_run } } = args;
     let session = patient_session(global).await?;
     let aim = session.aim(&service).await?;
     let names = aim.services();
     let status = match &aim {
-        Aim::Service(name, _) => session.status(Some(name.clone())).await?,
-        Aim::Project(..) => session.status(None).await?,
+        CommandTarget::Service(name, _) => session.status(Some(name.clone())).await?,
+        CommandTarget::Project(..) => session.status(None).await?,
     };
     let there = status.services.iter().filter(|service| names.contains(&service.name));
     let replicas: usize = there.map(|service| service.replicas.len()).sum();
     let told = count(replicas as u64, "replica");
     let what = match &aim {
-        Aim::Service(name, _) => {
+        CommandTarget::Service(name, _) => {
             let also = if volumes { ", and its volumes with all their data" } else { " (its volumes are kept)" };
             format!("{name} and its {told}{also}")
         }
-        Aim::Project(project, _) => {
+        CommandTarget::Project(project, _) => {
             let also = if volumes { ", and their volumes with all their data" } else { " (their volumes are kept)" };
             let all: Vec<String> = names.iter().map(ToString::to_string).collect();
             let services = count(names.len() as u64, "service");
@@ -270,8 +274,8 @@ pub async fn remove(args: RmArgs, global: &Global, output: &Output) -> Result<Ex
         output.notice(&Text::plain(format!("Would remove {what}")));
         if output.json {
             match &aim {
-                Aim::Service(name, _) => output.object("plan", &ServiceRemoval { service: name, replicas, volumes }),
-                Aim::Project(project, services) => {
+                CommandTarget::Service(name, _) => output.object("plan", &ServiceRemoval { service: name, replicas, volumes }),
+                CommandTarget::Project(project, services) => {
                     output.object("plan", &ProjectRemoval { project, services, replicas, volumes });
                 }
             }

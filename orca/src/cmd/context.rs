@@ -10,11 +10,19 @@ use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
 use super::{done, terminal};
-use crate::context::{Chosen, Credential, Origin, Surroundings, parse_token, with_port};
+use crate::context::ClusterTarget;
+use crate::context::Credential;
+use crate::context::Origin;
+use crate::context::ClientEnvironment;
+use crate::context::parse_token;
+use crate::context::with_port;
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::output::Output;
-use crate::output::text::{Ink, Side, Text, table};
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
 use crate::session::Session;
 
 #[derive(Debug, Subcommand)]
@@ -55,7 +63,7 @@ pub async fn run(command: Contexts, output: &Output) -> Result<ExitCode, Failure
     match command {
         Contexts::Add(args) => add(args, output).await,
         Contexts::Use(ContextUseArgs { name }) => {
-            Surroundings::read().file()?.make_current(&name)?;
+            ClientEnvironment::read().file()?.make_current(&name)?;
             said(output, &name, "this is now the current context")
         }
         Contexts::List => list(output),
@@ -65,7 +73,7 @@ pub async fn run(command: Contexts, output: &Output) -> Result<ExitCode, Failure
 async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure> {
     let ContextAddArgs { name, addresses, identity, keep_current, replace } = args;
     let addresses: Vec<String> = addresses.iter().map(|address| with_port(address)).collect();
-    let around = Surroundings::read();
+    let around = ClientEnvironment::read();
     let file = around.file()?;
     if !replace && file.load()?.contexts.contains_key(&name) {
         return Err(Failure::new(Exit::Conflict, format!("the context `{name}` already exists"))
@@ -86,7 +94,7 @@ async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure>
         }
     };
     let origin = Origin::Context(name.clone());
-    let chosen = Chosen { origin, addresses: addresses.clone(), access: access.clone() };
+    let chosen = ClusterTarget { origin, addresses: addresses.clone(), access: access.clone() };
     let answer = async { Session::open(chosen, None).await?.ask(&Request::Whoami).await }.await;
     let answer = match answer {
         // The server may be down, and up tomorrow. That it is another one, or lets nobody in with this, will not pass.
@@ -116,11 +124,11 @@ async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure>
 
 fn said(output: &Output, name: &str, text: &str) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Changed<'a> {
+    struct ContextOutput<'a> {
         context: &'a str,
     }
     if output.json {
-        output.object("context", &Changed { context: name });
+        output.object("context", &ContextOutput { context: name });
     } else {
         output.print(&format!("{name}: {text}.\n"));
     }
@@ -129,37 +137,37 @@ fn said(output: &Output, name: &str, text: &str) -> Result<ExitCode, Failure> {
 
 fn list(output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Listed {
-        contexts: Vec<Row>,
+    struct ContextList {
+        contexts: Vec<ContextRow>,
     }
     #[derive(Serialize)]
-    struct Row {
+    struct ContextRow {
         name: String,
         current: bool,
         addresses: Vec<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         authority: Option<String>,
     }
-    let file = Surroundings::read().file()?;
+    let file = ClientEnvironment::read().file()?;
     let contexts = file.load()?;
-    let rows = contexts.contexts.into_iter().map(|(name, entry)| Row {
+    let rows = contexts.contexts.into_iter().map(|(name, entry)| ContextRow {
         current: contexts.current.as_ref() == Some(&name),
         name,
         addresses: entry.addresses,
         authority: entry.authority,
     });
-    let rows: Vec<Row> = rows.collect();
+    let rows: Vec<ContextRow> = rows.collect();
     if output.json {
-        output.object("contexts", &Listed { contexts: rows });
+        output.object("contexts", &ContextList { contexts: rows });
         return done();
     }
     if rows.is_empty() {
         output.notice(&Text::plain(format!("There are no contexts in {}", file.path().display())));
     }
     let rows = rows.into_iter().map(|row| {
-        let mark = if row.current { Text::of(Ink::Green, "●") } else { Text::plain(" ") };
-        vec![mark.and(Ink::Plain, format!(" {}", row.name)), Text::of(Ink::Dim, row.addresses.join(", "))]
+        let mark = if row.current { Text::of(TextStyle::Green, "●") } else { Text::plain(" ") };
+        vec![mark.and(TextStyle::Plain, format!(" {}", row.name)), Text::of(TextStyle::Dim, row.addresses.join(", "))]
     });
-    output.lines(&table(0, &[Side::Left, Side::Left], rows.collect()));
+    output.lines(&table(0, &[Align::Left, Align::Left], rows.collect()));
     done()
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use orca_agent::Switch;
+use orca_agent::EbpfSwitch;
 use orca_cluster::xdp::DeviceHook;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
@@ -14,9 +14,12 @@ use serde::Serialize;
 use super::server::place;
 use super::{done, session};
 use crate::exit::{Exit, Failure};
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::output::Output;
-use crate::output::text::{Ink, Side, Text, table};
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
 use crate::session::unexpected;
 
 #[derive(Debug, Subcommand)]
@@ -40,7 +43,7 @@ pub struct DataPlaneArgs {
     pub data_dir: Option<PathBuf>,
 }
 
-pub async fn run(command: Option<DataPlanes>, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: Option<DataPlanes>, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         None | Some(DataPlanes::Status) => status(global, output).await,
         Some(DataPlanes::Off(args)) => turn(args, false, global, output).await,
@@ -50,7 +53,7 @@ pub async fn run(command: Option<DataPlanes>, global: &Global, output: &Output) 
 
 /// How a node serves exposed ports.
 #[derive(Debug, Serialize)]
-struct Served<'a> {
+struct NodeForwarding<'a> {
     node: &'a str,
     /// In words; absent if it exposes none, or has not said it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,16 +62,16 @@ struct Served<'a> {
     hooks: &'a [DeviceHook],
 }
 
-async fn status(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn status(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct Nodes<'a> {
-        nodes: Vec<Served<'a>>,
+        nodes: Vec<NodeForwarding<'a>>,
     }
     let nodes = match session(global).await?.ask(&Request::Nodes).await? {
         Response::Nodes { nodes } => nodes,
         other => return Err(unexpected(&other)),
     };
-    let served = nodes.iter().map(|node| Served {
+    let served = nodes.iter().map(|node| NodeForwarding {
         node: node.name.as_str(),
         exposed_ports: node.facts.as_ref().and_then(|facts| facts.exposes.as_deref()),
         hooks: node.facts.as_ref().map(|facts| facts.hooks.as_slice()).unwrap_or_default(),
@@ -77,16 +80,16 @@ async fn status(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
         output.object("dataplane", &Nodes { nodes: served.collect() });
         return done();
     }
-    let rows = served.map(|Served { node, exposed_ports, .. }| {
+    let rows = served.map(|NodeForwarding { node, exposed_ports, .. }| {
         let how = exposed_ports.map(str::to_owned);
-        let how = how.map_or_else(|| Text::of(Ink::Dim, "has no exposed ports"), Text::plain);
+        let how = how.map_or_else(|| Text::of(TextStyle::Dim, "has no exposed ports"), Text::plain);
         vec![Text::plain(node.to_owned()), how]
     });
-    output.lines(&table(2, &[Side::Left, Side::Left], rows.collect()));
+    output.lines(&table(2, &[Align::Left, Align::Left], rows.collect()));
     done()
 }
 
-async fn turn(args: DataPlaneArgs, on: bool, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn turn(args: DataPlaneArgs, on: bool, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let DataPlaneArgs { node, data_dir } = args;
     let (node, how) = match node {
         Some(node) => {
@@ -98,7 +101,7 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &Global, output: &Output) -
         }
         None => {
             let data = data_dir.map_or_else(place::default_data_dir, Ok)?;
-            let switch = Switch::of(data.join("agent"));
+            let switch = EbpfSwitch::of(data.join("agent"));
             if !switch.has_node() {
                 let failure = Failure::new(Exit::NotFound, format!("this machine has no node in {}", data.display()));
                 return Err(failure.fix("specify the node, or its data directory with --data-dir"));
@@ -108,7 +111,7 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &Global, output: &Output) -
         }
     };
     if output.json {
-        output.object("dataplane", &Served { node: &node, exposed_ports: how.as_deref(), hooks: &[] });
+        output.object("dataplane", &NodeForwarding { node: &node, exposed_ports: how.as_deref(), hooks: &[] });
         return done();
     }
     output.print(&match on {
@@ -119,7 +122,7 @@ async fn turn(args: DataPlaneArgs, on: bool, global: &Global, output: &Output) -
         true => format!("Enabled eBPF forwarding on {node}. Existing connections are not affected.\n"),
     });
     if let Some(how) = how.filter(|_| on) {
-        output.notice(&Text::of(Ink::Dim, format!("{node} {how}")));
+        output.notice(&Text::of(TextStyle::Dim, format!("{node} {how}")));
     }
     done()
 }

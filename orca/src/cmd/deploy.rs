@@ -17,14 +17,20 @@ use orca_wire::message::client::{Deploy, Request, Response};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::settle::{self, Ended, Patience};
+use super::settle;
+use super::settle::RolloutResult;
+use super::settle::WaitPolicy;
 use super::{done, patient_session, session};
 use crate::exit::{Exit, Failure};
-use crate::files::{self, Written};
-use crate::options::{Global, ServiceArg, Wait};
-use crate::output::progress::Needs;
+use crate::files;
+use crate::files::ProjectFiles;
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
+use crate::options::Wait;
+use crate::output::progress::ServiceDependencies;
 use crate::output::schedule::{self, NextRuns};
-use crate::output::text::{Ink, Text};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Output, plan as screen};
 use crate::session::{Session, pick, unexpected};
 
@@ -37,7 +43,7 @@ pub struct DeployArgs {
     #[arg(value_name = "SERVICE")]
     pub services: Vec<ServiceArg>,
     #[command(flatten)]
-    pub files: Files,
+    pub files: FileOptions,
     #[command(flatten)]
     pub wait: Wait,
     /// Show the plan without applying it
@@ -51,7 +57,7 @@ pub struct PlanArgs {
     #[arg(value_name = "SERVICE")]
     pub services: Vec<ServiceArg>,
     #[command(flatten)]
-    pub files: Files,
+    pub files: FileOptions,
     /// Exit with code 3 if the plan contains changes
     #[arg(long)]
     pub exit_code: bool,
@@ -59,7 +65,7 @@ pub struct PlanArgs {
 
 /// The options that `deploy` and `plan` share.
 #[derive(Debug, Clone, Default, Args)]
-pub struct Files {
+pub struct FileOptions {
     /// A service.toml or a directory [default: ./service.toml and ./services/*/service.toml]
     #[arg(short, long = "file", value_name = "PATH")]
     pub files: Vec<PathBuf>,
@@ -76,26 +82,26 @@ pub struct Files {
 
 /// The options of a deploy, independent of the command that started it.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
+pub struct DeployOptions {
     pub services: Vec<ServiceArg>,
     pub prune: bool,
     pub replace: bool,
     pub if_index: Option<Generation>,
     pub detach: bool,
-    pub patience: Patience,
+    pub patience: WaitPolicy,
 }
 
-impl Options {
-    fn of(services: Vec<ServiceArg>, files: &Files) -> Options {
-        let Files { files: _, prune, if_index, replace } = *files;
-        Options { services, prune, replace, if_index, ..Options::default() }
+impl DeployOptions {
+    fn of(services: Vec<ServiceArg>, files: &FileOptions) -> DeployOptions {
+        let FileOptions { files: _, prune, if_index, replace } = *files;
+        DeployOptions { services, prune, replace, if_index, ..DeployOptions::default() }
     }
 }
 
 type Services = BTreeMap<ServiceName, ServiceOutcome>;
 
 #[derive(Debug, Serialize)]
-struct Planned<'a> {
+struct PlanOutput<'a> {
     index: Generation,
     changes: bool,
     services: &'a Services,
@@ -118,10 +124,10 @@ struct Planned<'a> {
     warnings: &'a [String],
 }
 
-pub async fn run(args: DeployArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let DeployArgs { services, files, wait, dry_run } = args;
     let options =
-        Options { detach: wait.detach, patience: Patience::at_most(global.timeout), ..Options::of(services, &files) };
+        DeployOptions { detach: wait.detach, patience: WaitPolicy::at_most(global.timeout), ..DeployOptions::of(services, &files) };
     let written = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
     let session = patient_session(global).await?;
     if dry_run {
@@ -131,9 +137,9 @@ pub async fn run(args: DeployArgs, global: &Global, output: &Output) -> Result<E
     deploy(&session, output, written, &options).await?.tell(output)
 }
 
-pub async fn plan(args: PlanArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn plan(args: PlanArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let PlanArgs { services, files, exit_code } = args;
-    let options = Options::of(services, &files);
+    let options = DeployOptions::of(services, &files);
     let written = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
     let session = session(global).await?;
     let outcome = look(&session, output, &written, &options).await?;
@@ -141,31 +147,31 @@ pub async fn plan(args: PlanArgs, global: &Global, output: &Output) -> Result<Ex
 }
 
 /// Shows what a deploy would do.
-async fn look(session: &Session, output: &Output, written: &Written, options: &Options) -> Result<PutOutcome, Failure> {
-    let asked = Asked::of(written, options)?;
+async fn look(session: &Session, output: &Output, written: &ProjectFiles, options: &DeployOptions) -> Result<PutOutcome, Failure> {
+    let asked = DeployTarget::of(written, options)?;
     let (index, outcome) = asked.plan(session).await.map_err(|failure| written.place(failure))?;
     show(output, index, &outcome, written);
-    written.variables().into_iter().for_each(|line| output.notice(&Text::of(Ink::Dim, line)));
+    written.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
     screen::unlisted(&outcome.unlisted).iter().for_each(|line| output.notice(line));
     screen::untrusted(&outcome.untrusted).iter().for_each(|line| output.notice(line));
     screen::unplaced(&outcome.unplaced).iter().for_each(|line| output.notice(line));
     outcome.warnings.iter().for_each(|warning| output.warn(warning));
     if let Some(text) = screen::taken_away(&outcome.taken_away) {
-        output.notice(&Text::of(Ink::Yellow, text));
+        output.notice(&Text::of(TextStyle::Yellow, text));
     }
     Ok(outcome)
 }
 
 /// Deploys the files and waits until the rollouts finish.
-pub async fn deploy(session: &Session, output: &Output, written: Written, options: &Options) -> Result<Ended, Failure> {
-    let asked = Asked::of(&written, options)?;
+pub async fn deploy(session: &Session, output: &Output, written: ProjectFiles, options: &DeployOptions) -> Result<RolloutResult, Failure> {
+    let asked = DeployTarget::of(&written, options)?;
     let (index, outcome) = asked.plan(session).await.map_err(|failure| written.place(failure))?;
     let is_there = !outcome.changes_anything() && outcome.services.values().all(|what| settle::awaited(what).is_none());
     if output.json {
         show(output, index, &outcome, &written);
     } else if !is_there {
         lines(index, &outcome, &written).iter().for_each(|line| output.notice(line));
-        written.variables().into_iter().for_each(|line| output.notice(&Text::of(Ink::Dim, line)));
+        written.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
     }
     screen::unlisted(&outcome.unlisted).iter().for_each(|line| output.notice(line));
     screen::untrusted(&outcome.untrusted).iter().for_each(|line| output.notice(line));
@@ -175,12 +181,12 @@ pub async fn deploy(session: &Session, output: &Output, written: Written, option
         output.confirm(&format!("{text}. Continue?"))?;
     }
     if is_there {
-        return Ok(Ended::unchanged(index));
+        return Ok(RolloutResult::unchanged(index));
     }
     for (name, what) in &outcome.services {
         if let ServiceOutcome::Unchanged { rolling_out: false, proven: false, .. } = what {
             let text = format!("  {name} is unchanged, but has not become ready yet");
-            output.notice(&Text::of(Ink::Yellow, text));
+            output.notice(&Text::of(TextStyle::Yellow, text));
         }
     }
     let starting = containers(&written.projects).into_iter();
@@ -201,19 +207,19 @@ pub async fn deploy(session: &Session, output: &Output, written: Written, option
         services.iter().filter_map(|(name, what)| Some((name.clone(), settle::awaited(what)?))).collect();
     if waiting.is_empty() {
         return Ok(match outcome.settings.is_empty() {
-            true => Ended::unchanged(reached),
-            false => Ended::settings(reached),
+            true => RolloutResult::unchanged(reached),
+            false => RolloutResult::settings(reached),
         });
     }
     if options.detach {
-        return Ok(Ended::detached());
+        return Ok(RolloutResult::detached());
     }
     Ok(settle::settle(session, output, waiting, needs(&written.projects), reached, options.patience).await)
 }
 
 /// What keeps the files from being deployed, with what of them does not fit the cluster.
-pub async fn obstacle(session: &Session, written: &Written) -> Result<Option<Failure>, Failure> {
-    Ok(Asked::of(written, &Options::default())?.plan(session).await.err())
+pub async fn obstacle(session: &Session, written: &ProjectFiles) -> Result<Option<Failure>, Failure> {
+    Ok(DeployTarget::of(written, &DeployOptions::default())?.plan(session).await.err())
 }
 
 /// Whether new replicas are to come of it.
@@ -273,8 +279,8 @@ pub fn no_engine(nodes: &[NodeStatus], containers: &[ServiceName]) -> Option<Fai
     Some(failure.fix("install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`)"))
 }
 
-fn needs(projects: &[Project]) -> Needs {
-    let mut needs = Needs::new();
+fn needs(projects: &[Project]) -> ServiceDependencies {
+    let mut needs = ServiceDependencies::new();
     for project in projects {
         for (name, service) in &project.services {
             let others = service.depends_on.iter().map(|other| project.service_name(other)).collect();
@@ -285,19 +291,19 @@ fn needs(projects: &[Project]) -> Needs {
 }
 
 /// The desired state that a deploy sends to the cluster.
-enum Asked {
+enum DeployTarget {
     /// With the settings in each: they count for every service that is deployed with them.
     Projects(Vec<Deploy>),
     /// A `cluster.toml` and nothing else.
     Settings(Box<Settings>),
 }
 
-impl Asked {
+impl DeployTarget {
     /// Projects of which no service is asked for are left out.
-    fn of(written: &Written, options: &Options) -> Result<Asked, Failure> {
-        let Written { projects, settings, .. } = written;
+    fn of(written: &ProjectFiles, options: &DeployOptions) -> Result<DeployTarget, Failure> {
+        let ProjectFiles { projects, settings, .. } = written;
         if let (true, Some(settings)) = (projects.is_empty(), settings) {
-            return Ok(Asked::Settings(Box::new(settings.clone())));
+            return Ok(DeployTarget::Settings(Box::new(settings.clone())));
         }
         let known: Vec<ServiceName> = projects
             .iter()
@@ -335,7 +341,7 @@ impl Asked {
             if_generation: options.if_index,
             settings: settings.clone(),
         };
-        Ok(Asked::Projects(wanted.into_iter().map(deploy).collect()))
+        Ok(DeployTarget::Projects(wanted.into_iter().map(deploy).collect()))
     }
 
     /// What all of it together would do.
@@ -343,8 +349,8 @@ impl Asked {
         let (mut index, mut all) = (Generation::default(), PutOutcome::default());
         let mut unfit: Option<Failure> = None;
         let requests = match self {
-            Asked::Projects(deploys) => deploys.iter().cloned().map(Request::Plan).collect(),
-            Asked::Settings(settings) => vec![Request::PlanSettings(Settings::clone(settings))],
+            DeployTarget::Projects(deploys) => deploys.iter().cloned().map(Request::Plan).collect(),
+            DeployTarget::Settings(settings) => vec![Request::PlanSettings(Settings::clone(settings))],
         };
         for request in requests {
             match session.ask(&request).await {
@@ -380,8 +386,8 @@ impl Asked {
     async fn deploy(self, session: &Session) -> Result<(Generation, Services), Failure> {
         let (mut reached, mut services) = (Generation::default(), Services::new());
         let requests = match self {
-            Asked::Projects(deploys) => deploys.into_iter().map(Request::Deploy).collect(),
-            Asked::Settings(settings) => vec![Request::SetSettings(*settings)],
+            DeployTarget::Projects(deploys) => deploys.into_iter().map(Request::Deploy).collect(),
+            DeployTarget::Settings(settings) => vec![Request::SetSettings(*settings)],
         };
         for request in requests {
             match session.ask(&request).await? {
@@ -400,7 +406,7 @@ impl Asked {
 }
 
 /// Brings the modules that the cluster lacks.
-async fn upload(session: &Session, output: &Output, written: &Written) -> Result<(), Failure> {
+async fn upload(session: &Session, output: &Output, written: &ProjectFiles) -> Result<(), Failure> {
     if written.modules.is_empty() {
         return Ok(());
     }
@@ -417,17 +423,17 @@ async fn upload(session: &Session, output: &Output, written: &Written) -> Result
         stream.finish().await.map_err(|error| session.broken(&error))?;
         session.answer(&mut stream).await?;
         let text = format!("uploaded module {}, {}", &digest[..12.min(digest.len())], crate::output::megabytes(size));
-        output.notice(&Text::of(Ink::Dim, format!("  {text}")));
+        output.notice(&Text::of(TextStyle::Dim, format!("  {text}")));
     }
     Ok(())
 }
 
-fn show(output: &Output, index: Generation, outcome: &PutOutcome, written: &Written) {
+fn show(output: &Output, index: Generation, outcome: &PutOutcome, written: &ProjectFiles) {
     if output.json {
         let PutOutcome { services, settings, unlisted, taken_away, untrusted, unplaced, warnings } = outcome;
         let changes = outcome.changes_anything();
         let schedules = next_runs(outcome, written);
-        let planned = Planned {
+        let planned = PlanOutput {
             index,
             changes,
             services,
@@ -445,7 +451,7 @@ fn show(output: &Output, index: Generation, outcome: &PutOutcome, written: &Writ
     }
 }
 
-fn lines(index: Generation, outcome: &PutOutcome, written: &Written) -> Vec<Text> {
+fn lines(index: Generation, outcome: &PutOutcome, written: &ProjectFiles) -> Vec<Text> {
     let spec = |name: &ServiceName| {
         let project = written.projects.iter().find(|project| project.name == name.project)?;
         project.services.get(&name.service)
@@ -456,7 +462,7 @@ fn lines(index: Generation, outcome: &PutOutcome, written: &Written) -> Vec<Text
     lines
 }
 
-fn next_runs(outcome: &PutOutcome, written: &Written) -> Vec<NextRuns> {
+fn next_runs(outcome: &PutOutcome, written: &ProjectFiles) -> Vec<NextRuns> {
     let is_planned = |name: &ServiceName| outcome.services.contains_key(name);
     schedule::next_runs(&written.projects, written.settings.as_ref(), is_planned, crate::moment::now())
 }

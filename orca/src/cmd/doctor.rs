@@ -18,10 +18,11 @@ use serde::Serialize;
 use super::server::place::default_data_dir;
 use super::server::{PORT_PUBLIC, PORT_UNPRIVILEGED};
 use super::{chosen, done, install};
-use crate::context::Surroundings;
+use crate::context::ClientEnvironment;
 use crate::exit::{Exit, Failure};
-use crate::options::Global;
-use crate::output::text::{Ink, Text};
+use crate::options::GlobalOptions;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Output, megabytes};
 use crate::session::{Session, unexpected};
 
@@ -32,12 +33,12 @@ pub struct DoctorArgs {
     pub unseal_key: Option<PathBuf>,
 }
 
-pub async fn run(args: DoctorArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(args: DoctorArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Found {
+    struct DoctorOutput {
         findings: Vec<Finding>,
     }
-    let around = Surroundings::read();
+    let around = ClientEnvironment::read();
     let mut findings = vec![docker()];
     findings.extend(args.unseal_key.as_deref().map(unseal_key));
     let machine = install::check::machine();
@@ -60,7 +61,7 @@ pub async fn run(args: DoctorArgs, global: &Global, output: &Output) -> Result<E
     findings.extend(server);
     let bad = findings.iter().filter(|finding| !finding.ok).count();
     if output.json {
-        output.object("doctor", &Found { findings });
+        output.object("doctor", &DoctorOutput { findings });
     } else {
         output.lines(&findings.iter().flat_map(lines).collect::<Vec<_>>());
     }
@@ -69,23 +70,23 @@ pub async fn run(args: DoctorArgs, global: &Global, output: &Output) -> Result<E
 
 pub fn lines(finding: &Finding) -> Vec<Text> {
     let (ink, mark) = match (finding.ok, &finding.fix) {
-        (true, None) => (Ink::Green, "✔"),
-        (true, Some(_)) => (Ink::Yellow, "–"),
-        (false, _) => (Ink::Red, "✖"),
+        (true, None) => (TextStyle::Green, "✔"),
+        (true, Some(_)) => (TextStyle::Yellow, "–"),
+        (false, _) => (TextStyle::Red, "✖"),
     };
     let mut lines = vec![
         Text::of(ink, format!("{mark} "))
-            .and(Ink::Bold, finding.subject.clone())
-            .and(Ink::Plain, format!("  {}", finding.message)),
+            .and(TextStyle::Bold, finding.subject.clone())
+            .and(TextStyle::Plain, format!("  {}", finding.message)),
     ];
     if let Some(fix) = &finding.fix {
-        lines.push(Text::of(Ink::Cyan, "    fix ").and(Ink::Plain, fix.clone()));
+        lines.push(Text::of(TextStyle::Cyan, "    fix ").and(TextStyle::Plain, fix.clone()));
     }
     lines
 }
 
 /// Whether the cluster answers, and what it says of itself.
-async fn cluster(global: &Global, around: &Surroundings) -> (Vec<Finding>, Vec<Finding>) {
+async fn cluster(global: &GlobalOptions, around: &ClientEnvironment) -> (Vec<Finding>, Vec<Finding>) {
     const SUBJECT: &str = "cluster";
     let began = Instant::now();
     let asked = async {

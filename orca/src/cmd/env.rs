@@ -18,8 +18,12 @@ use super::settle;
 use super::{done, patient_session, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::{Global, Wait};
-use crate::output::text::{Ink, Side, Text, table};
+use crate::options::GlobalOptions;
+use crate::options::Wait;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 
@@ -76,7 +80,7 @@ pub struct EnvRmArgs {
     pub wait: Wait,
 }
 
-pub async fn run(command: Envs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: Envs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         Envs::Create(args) => create(args, global, output).await,
         Envs::List => list(global, output).await,
@@ -84,9 +88,9 @@ pub async fn run(command: Envs, global: &Global, output: &Output) -> Result<Exit
     }
 }
 
-async fn create(args: EnvCreateArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Created<'a> {
+    struct PreviewOutput<'a> {
         index: Generation,
         #[serde(flatten)]
         preview: &'a PreviewInfo,
@@ -106,15 +110,15 @@ async fn create(args: EnvCreateArgs, global: &Global, output: &Output) -> Result
         other => return Err(unexpected(&other)),
     };
     if output.json {
-        output.object("preview", &Created { index, preview: &preview, notes: &notes, inherited_secrets: &inherited });
+        output.object("preview", &PreviewOutput { index, preview: &preview, notes: &notes, inherited_secrets: &inherited });
     } else {
         // What has passed since is no reason to say two days instead of three.
         let left = age(preview.ends.since(moment::now()) + Duration::from_secs(1));
-        output.notice(&Text::of(Ink::Bold, preview.project.as_str()).and(Ink::Plain, format!(" expires in {left}")));
+        output.notice(&Text::of(TextStyle::Bold, preview.project.as_str()).and(TextStyle::Plain, format!(" expires in {left}")));
         for note in &notes {
             match note.strip_prefix("warning: ") {
                 Some(warning) => output.warn(warning),
-                None => output.notice(&Text::of(Ink::Dim, format!("  {note}"))),
+                None => output.notice(&Text::of(TextStyle::Dim, format!("  {note}"))),
             }
         }
         if !inherited.is_empty() {
@@ -138,14 +142,14 @@ async fn previews(session: &Session) -> Result<Vec<PreviewInfo>, Failure> {
     }
 }
 
-async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Listed {
+    struct PreviewList {
         previews: Vec<PreviewInfo>,
     }
     let previews = previews(&session(global).await?).await?;
     if output.json {
-        output.object("previews", &Listed { previews });
+        output.object("previews", &PreviewList { previews });
     } else if previews.is_empty() {
         output.notice(&Text::plain("There are no previews. Create one: orca env create NAME --from PROJECT"));
     } else {
@@ -157,21 +161,21 @@ async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
 fn rows(screen: &Screen, previews: &[PreviewInfo]) -> Vec<Text> {
     let row = |preview: &PreviewInfo| {
         let left = match preview.ending {
-            true => Text::of(Ink::Yellow, "being removed"),
+            true => Text::of(TextStyle::Yellow, "being removed"),
             false => Text::plain(format!("{} left", age(preview.ends.since(screen.now)))),
         };
         vec![
-            Text::of(Ink::Bold, preview.name.as_str()),
+            Text::of(TextStyle::Bold, preview.name.as_str()),
             Text::plain(format!("of {}", preview.from)),
             left,
             Text::plain(preview.project.as_str()),
-            Text::of(Ink::Dim, preview.hosts.join(", ")),
+            Text::of(TextStyle::Dim, preview.hosts.join(", ")),
         ]
     };
-    table(0, &[Side::Left; 5], previews.iter().map(row).collect())
+    table(0, &[Align::Left; 5], previews.iter().map(row).collect())
 }
 
-async fn remove(args: EnvRmArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn remove(args: EnvRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let EnvRmArgs { name, from, wait } = args;
     let session = patient_session(global).await?;
     let project = find(&previews(&session).await?, &name, from.as_ref())?;

@@ -15,8 +15,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{session, terminal};
 use crate::exit::{Exit, Failure};
-use crate::options::{Global, ServiceArg};
-use crate::session::{Following, Session};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
+use crate::session::ResponseStream;
+use crate::session::Session;
 
 /// Read from the terminal at a time: a pasted page.
 const CHUNK: usize = 16 * 1024;
@@ -36,7 +38,7 @@ pub struct ExecArgs {
     pub command: Vec<String>,
 }
 
-pub async fn run(args: ExecArgs, global: &Global) -> Result<ExitCode, Failure> {
+pub async fn run(args: ExecArgs, global: &GlobalOptions) -> Result<ExitCode, Failure> {
     let ExecArgs { service, replica, no_tty, command } = args;
     let session = session(global).await?;
     let (service, named) = session.resolve(&service).await?;
@@ -48,7 +50,7 @@ pub async fn run(args: ExecArgs, global: &Global) -> Result<ExitCode, Failure> {
     stream.may_rest();
     let raw = match size {
         Some(_) => Some(
-            terminal::Mode::raw()
+            terminal::TerminalMode::raw()
                 .map_err(|error| Failure::general("the terminal cannot be used").why(error.to_string()))?,
         ),
         None => None,
@@ -60,7 +62,7 @@ pub async fn run(args: ExecArgs, global: &Global) -> Result<ExitCode, Failure> {
 
 async fn talk(session: &Session, stream: Stream, resizes: bool) -> Result<ExitCode, Failure> {
     let Stream { mut sender, receiver } = stream;
-    let mut following = Following::new(receiver);
+    let mut following = ResponseStream::new(receiver);
     // Ways of being ended that would leave the terminal as it is.
     let mut terminated = listen(SignalKind::terminate())?;
     let mut hung_up = listen(SignalKind::hangup())?;

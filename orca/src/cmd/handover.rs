@@ -72,7 +72,7 @@ const LEGACY_BYTES_MAX: usize = 16 << 20;
 
 /// The Unix socket on which a server receives handover requests.
 #[derive(Debug)]
-pub struct Door {
+pub struct HandoverListener {
     listener: tokio::net::UnixListener,
 }
 
@@ -85,11 +85,11 @@ pub struct Successor {
 
 /// The connection to a successor that has committed and may start accepting at any moment.
 #[derive(Debug)]
-pub struct Heir(tokio::net::UnixStream);
+pub struct SuccessorConnection(tokio::net::UnixStream);
 
 /// The sockets received from a predecessor, and the connection to it.
 #[derive(Debug)]
-pub struct Inheritance {
+pub struct HandedOverSockets {
     pub listeners: Listeners,
     predecessor: Predecessor,
 }
@@ -100,13 +100,13 @@ pub struct Predecessor(UnixStream);
 
 /// The connection to the previous server after the commit.
 #[derive(Debug)]
-pub struct Ancestor(OwnedWriteHalf);
+pub struct PredecessorConnection(OwnedWriteHalf);
 
 /// The process of a predecessor. Unlike a process id, this handle never refers to another process.
 #[derive(Debug)]
-pub struct Process(AsyncFd<OwnedFd>);
+pub struct PredecessorProcess(AsyncFd<OwnedFd>);
 
-impl Process {
+impl PredecessorProcess {
     pub fn terminate(&self) {
         // It may have exited long ago.
         let _ = pidfd_send_signal(self.0.get_ref(), Signal::TERM);
@@ -118,13 +118,13 @@ impl Process {
     }
 }
 
-impl Door {
+impl HandoverListener {
     pub fn path(data: &Path) -> PathBuf {
         data.join(SOCKET)
     }
 
     /// For the owner of the data directory only; a socket left by a process that was killed is replaced.
-    pub fn open(data: &Path) -> io::Result<Door> {
+    pub fn open(data: &Path) -> io::Result<HandoverListener> {
         let path = data.join(SOCKET);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -133,7 +133,7 @@ impl Door {
         let listener = UnixListener::bind(&path)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
         listener.set_nonblocking(true)?;
-        Ok(Door { listener: tokio::net::UnixListener::from_std(listener)? })
+        Ok(HandoverListener { listener: tokio::net::UnixListener::from_std(listener)? })
     }
 
     /// Waits for a successor. What knocks and does not ask is sent away.
@@ -158,7 +158,7 @@ impl Door {
 
 impl Successor {
     /// Gives the sockets and waits until it is known that the successor goes on.
-    pub async fn give(self, listeners: Listeners) -> io::Result<Heir> {
+    pub async fn give(self, listeners: Listeners) -> io::Result<SuccessorConnection> {
         let given = blocking(move || {
             let Successor { stream, takes_https } = self;
             let http = listeners.http.iter().take(SOCKETS_EACH_MAX);
@@ -176,11 +176,11 @@ impl Successor {
             (&stream).write_all(COMMIT_CONFIRMED)?;
             Ok(stream)
         });
-        Ok(Heir(into_async(given.await?)?))
+        Ok(SuccessorConnection(into_async(given.await?)?))
     }
 }
 
-impl Heir {
+impl SuccessorConnection {
     /// Tells what is left so far until the heir serves. There is no going back while it lives, so it may take its time; if
     /// it does not live, this is an error.
     pub async fn serves(&mut self, left: impl Fn() -> Legacy) -> io::Result<()> {
@@ -215,19 +215,19 @@ impl Heir {
 }
 
 /// Asks the server of this data directory to hand over; nothing if none runs.
-pub async fn request(data: &Path) -> io::Result<Option<Inheritance>> {
+pub async fn request(data: &Path) -> io::Result<Option<HandedOverSockets>> {
     let path = data.join(SOCKET);
     blocking(move || {
         let asked = request_with(REQUEST, &path)?;
         match asked {
             // One that knows of no HTTPS has sent us away.
-            Some(Asked::Rejected) => match request_with(REQUEST_V3, &path)? {
-                Some(Asked::Given(given)) => Ok(Some(given)),
-                Some(Asked::Rejected) | None => {
+            Some(HandoverResponse::Rejected) => match request_with(REQUEST_V3, &path)? {
+                Some(HandoverResponse::Given(given)) => Ok(Some(given)),
+                Some(HandoverResponse::Rejected) | None => {
                     Err(io::Error::other("the running server stopped instead of handing over"))
                 }
             },
-            Some(Asked::Given(given)) => Ok(Some(given)),
+            Some(HandoverResponse::Given(given)) => Ok(Some(given)),
             None => Ok(None),
         }
     })
@@ -235,12 +235,12 @@ pub async fn request(data: &Path) -> io::Result<Option<Inheritance>> {
 }
 
 /// The response to a handover request.
-enum Asked {
-    Given(Inheritance),
+enum HandoverResponse {
+    Given(HandedOverSockets),
     Rejected,
 }
 
-fn request_with(words: &[u8], path: &Path) -> io::Result<Option<Asked>> {
+fn request_with(words: &[u8], path: &Path) -> io::Result<Option<HandoverResponse>> {
     let predecessor = match UnixStream::connect(path) {
         Ok(stream) => stream,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
@@ -262,7 +262,7 @@ fn request_with(words: &[u8], path: &Path) -> io::Result<Option<Asked>> {
     );
     let received = match received {
         Ok(received) if received.bytes > 0 => received,
-        Ok(_) | Err(rustix::io::Errno::CONNRESET) => return Ok(Some(Asked::Rejected)),
+        Ok(_) | Err(rustix::io::Errno::CONNRESET) => return Ok(Some(HandoverResponse::Rejected)),
         Err(error) => return Err(error.into()),
     };
     let sockets = ancillary.drain().filter_map(|message| match message {
@@ -276,10 +276,10 @@ fn request_with(words: &[u8], path: &Path) -> io::Result<Option<Asked>> {
     }
     let https = http.split_off(of_http);
     let listeners = Listeners { http, https };
-    Ok(Some(Asked::Given(Inheritance { listeners, predecessor: Predecessor(predecessor) })))
+    Ok(Some(HandoverResponse::Given(HandedOverSockets { listeners, predecessor: Predecessor(predecessor) })))
 }
 
-impl Inheritance {
+impl HandedOverSockets {
     pub fn into_parts(self) -> (Listeners, Predecessor) {
         (self.listeners, self.predecessor)
     }
@@ -288,7 +288,7 @@ impl Inheritance {
 impl Predecessor {
     /// From when on there is no way back: an error if the predecessor has ended, or has given up waiting and is to be
     /// left in peace. What it leaves is kept up with until it has drained, or has ended.
-    pub async fn commit(self) -> io::Result<(Ancestor, watch::Receiver<Legacy>)> {
+    pub async fn commit(self) -> io::Result<(PredecessorConnection, watch::Receiver<Legacy>)> {
         let stream = blocking(move || {
             let Predecessor(stream) = self;
             (&stream).write_all(COMMIT)?;
@@ -299,17 +299,17 @@ impl Predecessor {
         // Before there is anybody to report without it: counters that became smaller would be taken for lost ones.
         let (left, legacy) = watch::channel(timeout(STEP_TIMEOUT, read_report(&mut words)).await??);
         tokio::spawn(follow_reports(words, left));
-        Ok((Ancestor(voice), legacy))
+        Ok((PredecessorConnection(voice), legacy))
     }
 }
 
-impl Ancestor {
+impl PredecessorConnection {
     /// `None` if it runs in another PID namespace.
-    pub fn process(&self) -> Option<Process> {
+    pub fn process(&self) -> Option<PredecessorProcess> {
         let pid = Pid::from_raw(self.0.as_ref().peer_cred().ok()?.pid()?)?;
         let process = pidfd_open(pid, PidfdFlags::empty()).ok()?;
         // SAFETY: an `OwnedFd` keeps the same descriptor open until it is dropped.
-        unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }.ok().map(Process)
+        unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }.ok().map(PredecessorProcess)
     }
 
     /// Tells it that it is not needed any more, and is to drain.
@@ -395,7 +395,7 @@ mod tests {
     #[tokio::test]
     async fn a_process_that_knows_no_https_is_given_none_and_gives_none() {
         let data = tempfile::tempdir().unwrap();
-        let door = Door::open(data.path()).unwrap();
+        let door = HandoverListener::open(data.path()).unwrap();
         let path = data.path().join(SOCKET);
         let old = tokio::spawn(async move {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -417,7 +417,7 @@ mod tests {
     async fn the_same_sockets_listen_on_in_the_successor_which_hears_what_is_left() {
         let data = tempfile::tempdir().unwrap();
         assert!(request(data.path()).await.unwrap().is_none());
-        let door = Door::open(data.path()).unwrap();
+        let door = HandoverListener::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let old = tokio::spawn(async move {
@@ -458,7 +458,7 @@ mod tests {
     #[tokio::test]
     async fn a_predecessor_that_is_killed_leaves_what_it_last_said_and_a_gap() {
         let data = tempfile::tempdir().unwrap();
-        let door = Door::open(data.path()).unwrap();
+        let door = HandoverListener::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let old = tokio::spawn(async move {
             let mut heir = door.accept().await?.give(both(listener)).await?;
@@ -479,7 +479,7 @@ mod tests {
     #[tokio::test]
     async fn a_successor_that_dies_is_an_error_and_the_door_stays_open() {
         let data = tempfile::tempdir().unwrap();
-        let door = Door::open(data.path()).unwrap();
+        let door = HandoverListener::open(data.path()).unwrap();
         let path = data.path().join(SOCKET);
         let dies = tokio::task::spawn_blocking(move || UnixStream::connect(path).unwrap().write_all(REQUEST));
         let successor = door.accept().await.unwrap();
@@ -492,7 +492,7 @@ mod tests {
     #[tokio::test]
     async fn a_successor_that_goes_on_and_dies_is_an_error_too() {
         let data = tempfile::tempdir().unwrap();
-        let door = Door::open(data.path()).unwrap();
+        let door = HandoverListener::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let old = tokio::spawn(async move {
             let mut heir = door.accept().await?.give(both(listener)).await?;
@@ -507,7 +507,7 @@ mod tests {
     #[tokio::test]
     async fn a_successor_does_not_go_on_when_its_predecessor_has_given_up() {
         let data = tempfile::tempdir().unwrap();
-        let door = Door::open(data.path()).unwrap();
+        let door = HandoverListener::open(data.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let old = tokio::spawn(async move { door.accept().await });
         let asking = tokio::spawn({

@@ -19,7 +19,8 @@ use crate::exit::{Exit, Failure};
 use crate::files;
 use crate::moment;
 use crate::output::Output;
-use crate::output::text::{Ink, Text};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 
 /// What Compose looks for in a directory, and what it merges into that if it is there.
 const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -65,7 +66,7 @@ pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Fai
     let sources = paths.iter().map(|path| source(path)).collect::<Result<Vec<SourceFile>, Failure>>()?;
     let default_name = files::default_name(&paths[0])?.to_string();
     let request = Request { sources: sources.clone(), profiles: args.profiles.clone(), default_name };
-    let beside = Beside { directory: directory.to_owned() };
+    let beside = ProjectDirectory { directory: directory.to_owned() };
     let imported = import(request, &beside).map_err(|problems| {
         let read = |name: &str| {
             let known = sources.iter().find(|source| source.name == name).map(|source| source.text.clone());
@@ -114,7 +115,7 @@ pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Fai
         lines.extend(unfit(&target));
     }
     lines.push(Text::new());
-    lines.extend(next.into_iter().map(|command| Text::of(Ink::Dim, "  then  ").and(Ink::Plain, command)));
+    lines.extend(next.into_iter().map(|command| Text::of(TextStyle::Dim, "  then  ").and(TextStyle::Plain, command)));
     if to_output {
         // The file alone goes to standard output.
         let colour = output.side_screen(moment::now()).colour;
@@ -185,11 +186,11 @@ fn read(path: &Path) -> Result<String, String> {
 }
 
 /// Resolves the paths in the Compose files relative to the project directory.
-struct Beside {
+struct ProjectDirectory {
     directory: PathBuf,
 }
 
-impl Beside {
+impl ProjectDirectory {
     fn path(&self, path: &str) -> PathBuf {
         match path.strip_prefix('~') {
             Some(rest) => {
@@ -201,7 +202,7 @@ impl Beside {
     }
 }
 
-impl Files for Beside {
+impl Files for ProjectDirectory {
     fn read(&self, path: &str) -> Result<SourceFile, String> {
         let path = self.path(path);
         Ok(SourceFile { text: read(&path)?, name: path.display().to_string() })
@@ -304,9 +305,9 @@ fn next(args: &ImportComposeArgs, target: &Path, imported: &Imported) -> Vec<Str
 fn notes(notes: &[Note], width: usize) -> Vec<Text> {
     let mut lines = Vec::new();
     for (weight, title, ink) in [
-        (Weight::ToDo, "To do", Ink::Yellow),
-        (Weight::Changed, "Different in Orca", Ink::Cyan),
-        (Weight::NotNeeded, "Not needed", Ink::Dim),
+        (Weight::ToDo, "To do", TextStyle::Yellow),
+        (Weight::Changed, "Different in Orca", TextStyle::Cyan),
+        (Weight::NotNeeded, "Not needed", TextStyle::Dim),
     ] {
         let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
         for note in notes.iter().filter(|note| note.weight == weight) {
@@ -321,7 +322,7 @@ fn notes(notes: &[Note], width: usize) -> Vec<Text> {
         }
         lines.extend([Text::new(), Text::of(ink, title)]);
         for (text, places) in groups {
-            lines.extend(wrapped(&places.join(", "), width, 2).into_iter().map(|line| Text::of(Ink::Bold, line)));
+            lines.extend(wrapped(&places.join(", "), width, 2).into_iter().map(|line| Text::of(TextStyle::Bold, line)));
             lines.extend(wrapped(text, width, 6).into_iter().map(Text::plain));
         }
     }
@@ -347,14 +348,14 @@ fn wrapped(text: &str, width: usize, indent: usize) -> Vec<String> {
 /// What our own rules have against the file: it was right for Compose.
 fn unfit(target: &Path) -> Vec<Text> {
     let Err(failure) = files::read(&[target.to_owned()], false) else { return Vec::new() };
-    let title = Text::of(Ink::Yellow, "Correct this before you deploy");
+    let title = Text::of(TextStyle::Yellow, "Correct this before you deploy");
     let problems = failure.problems.iter().map(|problem| Text::plain(format!("  {problem}")));
     [Text::new(), title].into_iter().chain(problems).collect()
 }
 
 fn check(target: &Path, imported: &Imported, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Checked<'a> {
+    struct ImportCheckOutput<'a> {
         file: &'a Path,
         changed: bool,
         notes: &'a [Note],
@@ -368,7 +369,7 @@ fn check(target: &Path, imported: &Imported, output: &Output) -> Result<ExitCode
     };
     let changed = now.as_deref() != Some(&imported.text);
     if output.json {
-        output.object("import_check", &Checked { file: target, changed, notes: &imported.notes });
+        output.object("import_check", &ImportCheckOutput { file: target, changed, notes: &imported.notes });
     } else {
         let mut lines = Vec::new();
         let file = target.display();
@@ -378,12 +379,12 @@ fn check(target: &Path, imported: &Imported, output: &Output) -> Result<ExitCode
             Some(now) => {
                 lines.push(Text::plain(format!("{file} differs from the result of the import:")));
                 let (old, new): (Vec<&str>, Vec<&str>) = (now.lines().collect(), imported.text.lines().collect());
-                let only = |these: &[&str], those: &[&str], mark: char, ink: Ink| -> Vec<Text> {
+                let only = |these: &[&str], those: &[&str], mark: char, ink: TextStyle| -> Vec<Text> {
                     let missing = these.iter().filter(|line| !line.trim().is_empty() && !those.contains(line));
                     missing.map(|line| Text::of(ink, format!("  {mark} {line}"))).collect()
                 };
-                lines.extend(only(&old, &new, '-', Ink::Red));
-                lines.extend(only(&new, &old, '+', Ink::Green));
+                lines.extend(only(&old, &new, '-', TextStyle::Red));
+                lines.extend(only(&new, &old, '+', TextStyle::Green));
             }
         }
         lines.extend(notes(&imported.notes, output.screen(moment::now()).width));
@@ -414,7 +415,7 @@ mod tests {
     fn a_directory_is_read_as_compose_reads_it_and_nothing_is_overwritten() {
         let tree = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(tree.path().join(name), text).unwrap();
-        let output = Output::new(&crate::options::Global { quiet: true, ..Default::default() });
+        let output = Output::new(&crate::options::GlobalOptions { quiet: true, ..Default::default() });
         let none = compose(args(tree.path()), &output).unwrap_err();
         assert!(none.message.contains("there is no Compose file"), "{none}");
 
@@ -450,7 +451,7 @@ mod tests {
     fn a_wrong_file_is_shown_with_its_mistake() {
         let tree = tempfile::tempdir().unwrap();
         fs::write(tree.path().join("compose.yaml"), "\u{feff}services:\r\n  web:\r\n    imgae: web\r\n").unwrap();
-        let output = Output::new(&crate::options::Global::default());
+        let output = Output::new(&crate::options::GlobalOptions::default());
         let failure = compose(args(tree.path()), &output).unwrap_err();
         assert_eq!(failure.exit, Exit::Input);
         assert!(

@@ -14,7 +14,10 @@ use super::done;
 use crate::exit::Failure;
 use crate::files;
 use crate::output::Output;
-use crate::output::text::{Ink, Side, Text, table};
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
 
 #[derive(Debug, Clone, Args)]
 pub struct InitArgs {
@@ -41,7 +44,7 @@ pub enum Template {
 }
 
 /// A template with its description and the steps required before the first deploy.
-struct Starter {
+struct TemplateInfo {
     sentence: &'static str,
     text: &'static str,
     /// What makes what it runs, if somebody has to.
@@ -50,7 +53,7 @@ struct Starter {
     secret: Option<&'static str>,
 }
 
-fn starter(template: Template) -> Starter {
+fn starter(template: Template) -> TemplateInfo {
     let (sentence, text, build, secret) = match template {
         Template::Web => ("an HTTP service from an image", templates::WEB, None, None),
         Template::Wasm => (
@@ -66,10 +69,10 @@ fn starter(template: Template) -> Starter {
         Template::Wordpress => ("WordPress with MariaDB", templates::WORDPRESS, None, Some("WORDPRESS_DB_PASSWORD")),
         Template::N8n => ("n8n, workflow automation", templates::N8N, None, Some("N8N_ENCRYPTION_KEY")),
     };
-    Starter { sentence, text, build, secret }
+    TemplateInfo { sentence, text, build, secret }
 }
 
-impl Starter {
+impl TemplateInfo {
     /// What goes into the file of this project. In the comments only, so that another name does for it too.
     fn text(&self, project: &Label) -> String {
         self.text.replace("{project}", project.as_str())
@@ -105,7 +108,7 @@ pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
     }
     output.print(&format!("Wrote {}.\n", path.display()));
     for command in next {
-        output.notice(&Text::of(Ink::Dim, "  then  ").and(Ink::Plain, command));
+        output.notice(&Text::of(TextStyle::Dim, "  then  ").and(TextStyle::Plain, command));
     }
     done()
 }
@@ -142,26 +145,26 @@ fn deploy(path: &Path) -> String {
 
 fn list(output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Listed {
-        templates: Vec<Row>,
+    struct TemplateList {
+        templates: Vec<TemplateRow>,
     }
     #[derive(Serialize)]
-    struct Row {
+    struct TemplateRow {
         name: String,
         about: &'static str,
     }
     let rows = Template::value_variants().iter().filter_map(|template| {
         let name = template.to_possible_value()?.get_name().to_owned();
-        Some(Row { name, about: starter(*template).sentence })
+        Some(TemplateRow { name, about: starter(*template).sentence })
     });
-    let rows: Vec<Row> = rows.collect();
+    let rows: Vec<TemplateRow> = rows.collect();
     if output.json {
-        output.object("templates", &Listed { templates: rows });
+        output.object("templates", &TemplateList { templates: rows });
         return done();
     }
-    let rows = rows.into_iter().map(|row| vec![Text::plain(row.name), Text::of(Ink::Dim, row.about)]).collect();
-    output.lines(&table(2, &[Side::Left, Side::Left], rows));
-    output.notice(&Text::of(Ink::Dim, "Create a service.toml from one of them with `orca init NAME`."));
+    let rows = rows.into_iter().map(|row| vec![Text::plain(row.name), Text::of(TextStyle::Dim, row.about)]).collect();
+    output.lines(&table(2, &[Align::Left, Align::Left], rows));
+    output.notice(&Text::of(TextStyle::Dim, "Create a service.toml from one of them with `orca init NAME`."));
     done()
 }
 

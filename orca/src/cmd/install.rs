@@ -19,7 +19,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use orca_agent::ledger::Ledger;
+use orca_agent::ledger::Checkpoint;
 use orca_cluster::route::Tables;
 use orca_control::UnsealSource;
 use rustix::process::geteuid;
@@ -29,13 +29,16 @@ use super::server::{agent_identity, place};
 use super::{done, join, up};
 use crate::cmd::install_arguments::InstallArgs;
 use crate::cmd::server_arguments::ServerArgs;
-use crate::context::{Chosen, Surroundings};
+use crate::context::ClusterTarget;
+use crate::context::ClientEnvironment;
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::output::text::{Ink, Text};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use firewall::Rule;
-use installed::{Installed, Process};
-use settings::Merged;
+use installed::InstalledUnit;
+use installed::UnitProcess;
+use settings::MergedSettings;
 use unit::Unit;
 use user::User;
 
@@ -51,7 +54,7 @@ const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 68
 
 /// The result of an installation.
 #[derive(Serialize)]
-struct Report {
+struct InstallReport {
     unit: &'static str,
     file: PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -62,7 +65,7 @@ struct Report {
     kept: Vec<String>,
     /// The `systemctl` command that applies the installation, if one is needed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<Next>,
+    next: Option<NextStep>,
     /// The commands that were run to open the firewall.
     firewall_opened: Vec<String>,
     /// The commands that allow the traffic that the firewall may still block.
@@ -74,7 +77,7 @@ struct Report {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Next {
+enum NextStep {
     Start,
     Restart,
     Reload,
@@ -85,12 +88,12 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
     if !geteuid().is_root() {
         return repeat_with_sudo(&args, output);
     }
-    let before = Installed::find()?;
-    let earlier = before.as_ref().map(Installed::command).transpose()?.map(|(_, server)| server);
+    let before = InstalledUnit::find()?;
+    let earlier = before.as_ref().map(InstalledUnit::command).transpose()?.map(|(_, server)| server);
     let has_log_format = std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--log-format"));
-    let Merged { mut server, kept } = settings::merge(earlier.as_ref(), &args, has_log_format)?;
+    let MergedSettings { mut server, kept } = settings::merge(earlier.as_ref(), &args, has_log_format)?;
     let data = set_locations(&mut server)?;
-    let process = before.as_ref().and_then(Installed::process);
+    let process = before.as_ref().and_then(InstalledUnit::process);
     // A machine that joined has its address in the data directory. An earlier unit without the flag keeps its default.
     if (earlier.is_none() || args.reset) && args.leader.is_none() && !data.join(place::LISTEN_FILE).exists() {
         server.listen.get_or_insert(LISTEN);
@@ -120,7 +123,7 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
         name: if agent_identity(&data).is_some() { unit::AGENT } else { unit::SERVER },
         program: install_program()?,
         arguments: settings::arguments(&server),
-        environment: before.as_ref().map(Installed::environment).unwrap_or_default(),
+        environment: before.as_ref().map(InstalledUnit::environment).unwrap_or_default(),
         migration: migrate::commands(&data),
         data,
     };
@@ -140,25 +143,25 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
         context = Box::pin(save_context(&user, &unit, next, output)).await?;
     }
     let (unit, file, arguments) = (unit.name, installed::file(unit.name), unit.arguments);
-    let report = Report { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing, context };
+    let report = InstallReport { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing, context };
     show(&report, before.is_none(), output);
     done()
 }
 
 /// Access to the server of the installed unit, for those who can read its data directory.
-pub fn installed_server() -> Option<Chosen> {
-    let (_, server) = Installed::find().ok()??.command().ok()?;
+pub fn installed_server() -> Option<ClusterTarget> {
+    let (_, server) = InstalledUnit::find().ok()??.command().ok()?;
     up::server_of(&server.data_dir?)
 }
 
 /// The routing tables that the node has last received.
 fn tables(data: &Path) -> Option<Tables> {
-    Ledger::in_directory(&data.join("agent")).peek().map(|goal| goal.tables)
+    Checkpoint::in_directory(&data.join("agent")).peek().map(|goal| goal.tables)
 }
 
 fn repeat_with_sudo(args: &InstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     // sudo removes the variables that hold the token and the place of the user's contexts.
-    let around = Surroundings::read();
+    let around = ClientEnvironment::read();
     let file = around.file().ok().and_then(|file| std::path::absolute(file.path()).ok());
     let file = file.filter(|_| args.context_file.is_none());
     let extra = file.map(|file| vec!["--context-file".into(), file.into_os_string()]).unwrap_or_default();
@@ -195,10 +198,10 @@ fn missing_rules(needs: &[firewall::Need], output: &Output) -> Vec<String> {
 async fn save_context(
     user: &User,
     unit: &Unit,
-    next: Option<Next>,
+    next: Option<NextStep>,
     output: &Output,
 ) -> Result<Option<String>, Failure> {
-    let Some(server) = up::server_of(&unit.data).filter(|_| next != Some(Next::Start)) else {
+    let Some(server) = up::server_of(&unit.data).filter(|_| next != Some(NextStep::Start)) else {
         let step = match unit.name {
             unit::AGENT => "an agent cannot create tokens; use `orca context add` with a token from a server",
             _ => "repeat this command when the updated service is running",
@@ -284,15 +287,15 @@ fn install_program() -> Result<PathBuf, Failure> {
     Ok(PROGRAM.into())
 }
 
-fn next_step(running: Option<(&Installed, &Process)>, unit: &Unit, server: &ServerArgs) -> Option<Next> {
-    let Some((before, process)) = running else { return Some(Next::Start) };
+fn next_step(running: Option<(&InstalledUnit, &UnitProcess)>, unit: &Unit, server: &ServerArgs) -> Option<NextStep> {
+    let Some((before, process)) = running else { return Some(NextStep::Start) };
     if unit::directives(&before.text) != unit::directives(&unit.text()) || process.differs_from(server) {
-        return Some(Next::Restart);
+        return Some(NextStep::Restart);
     }
-    (!process.runs(&unit.program)).then_some(Next::Reload)
+    (!process.runs(&unit.program)).then_some(NextStep::Reload)
 }
 
-fn write_unit(unit: &Unit, before: Option<&Installed>) -> Result<Installed, Failure> {
+fn write_unit(unit: &Unit, before: Option<&InstalledUnit>) -> Result<InstalledUnit, Failure> {
     if let Some(other) = before.filter(|before| before.name != unit.name) {
         system::run(&["systemctl", "--quiet", "disable", other.name])?;
         system::remove(&installed::file(other.name))?;
@@ -302,14 +305,14 @@ fn write_unit(unit: &Unit, before: Option<&Installed>) -> Result<Installed, Fail
     migrate::remove_obsolete_files()?;
     system::run(&["systemctl", "daemon-reload"])?;
     system::run(&["systemctl", "--quiet", "enable", unit.name])?;
-    Ok(Installed { name: unit.name, text })
+    Ok(InstalledUnit { name: unit.name, text })
 }
 
-fn show(report: &Report, is_new: bool, output: &Output) {
+fn show(report: &InstallReport, is_new: bool, output: &Output) {
     if output.json {
         return output.object("service", report);
     }
-    let Report { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing: _, context } = report;
+    let InstallReport { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing: _, context } = report;
     firewall_opened.iter().for_each(|command| output.print(&format!("Opened the firewall: {command}\n")));
     if let Some(cluster) = cluster {
         output.print(&format!("This machine is a node of cluster `{cluster}`.\n"));
@@ -326,12 +329,12 @@ fn show(report: &Report, is_new: bool, output: &Output) {
         output.warn("Docker is not running on this machine; until it is, the node runs Wasm services only");
     }
     let next = match next {
-        Some(Next::Start) => format!("Start it now: systemctl start {unit}"),
-        Some(Next::Restart) => format!("To apply the new settings: systemctl restart {unit}"),
-        Some(Next::Reload) => format!("To switch to the new binary: systemctl reload {unit}"),
+        Some(NextStep::Start) => format!("Start it now: systemctl start {unit}"),
+        Some(NextStep::Restart) => format!("To apply the new settings: systemctl restart {unit}"),
+        Some(NextStep::Reload) => format!("To switch to the new binary: systemctl reload {unit}"),
         None if is_new => format!("{unit} is running"),
         None if !firewall_opened.is_empty() => format!("{unit} is already running and needs no restart"),
         None => format!("{unit} is already running; nothing has changed"),
     };
-    output.notice(&Text::of(Ink::Dim, next));
+    output.notice(&Text::of(TextStyle::Dim, next));
 }

@@ -14,16 +14,20 @@ use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use self::run::{Kind, Run};
+use self::run::RunKind;
+use self::run::Run;
 use super::logs::{self, LogsArgs};
-use super::wait::Limit;
+use super::wait::WaitLimit;
 use super::{done, patient_session, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::{Global, ServiceArg, ServiceArgs};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
+use crate::options::ServiceArgs;
 use crate::output::Output;
 use crate::output::job as screen;
-use crate::output::text::{Ink, Text};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::session::{Session, unexpected};
 
 #[derive(Debug, Clone, Args)]
@@ -71,7 +75,7 @@ pub struct JobLogsArgs {
     pub timestamps: bool,
 }
 
-pub async fn run(command: Jobs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: Jobs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         Jobs::Run(args) => run_job(args, global, output).await,
         Jobs::Ls => list(global, output).await,
@@ -90,39 +94,39 @@ pub async fn run(command: Jobs, global: &Global, output: &Output) -> Result<Exit
 }
 
 /// A single command in a container of its own.
-pub async fn run_command(args: RunArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run_command(args: RunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let RunArgs { service, command } = args;
     let session = patient_session(global).await?;
     let (service, _) = session.resolve(&service).await?;
-    let limit = Limit::start(global.timeout);
+    let limit = WaitLimit::start(global.timeout);
     let number = ask(&session, &service, command, true).await?;
-    let run = Run { session: &session, output, service, kind: Kind::Command, timeout: global.timeout };
+    let run = Run { session: &session, output, service, kind: RunKind::Command, timeout: global.timeout };
     run.wait(number, limit).await
 }
 
-async fn run_job(args: JobRunArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn run_job(args: JobRunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let JobRunArgs { service, detach } = args;
     let session = patient_session(global).await?;
     let (service, _) = session.resolve(&service).await?;
     if detach {
         let number = ask(&session, &service, Vec::new(), false).await?;
         match output.json {
-            true => output.object("run", &Asked { service: &service, attempt: number }),
+            true => output.object("run", &RunOutput { service: &service, attempt: number }),
             false => output.notice(
                 &Text::plain(format!("Started as attempt {number}. "))
-                    .and(Ink::Dim, format!("Follow it: orca job logs {service} -f")),
+                    .and(TextStyle::Dim, format!("Follow it: orca job logs {service} -f")),
             ),
         }
         return done();
     }
-    let limit = Limit::start(global.timeout);
+    let limit = WaitLimit::start(global.timeout);
     let number = ask(&session, &service, Vec::new(), true).await?;
-    let run = Run { session: &session, output, service, kind: Kind::Job, timeout: global.timeout };
+    let run = Run { session: &session, output, service, kind: RunKind::Job, timeout: global.timeout };
     run.wait(number, limit).await
 }
 
 #[derive(Debug, Serialize)]
-struct Asked<'a> {
+struct RunOutput<'a> {
     service: &'a ServiceName,
     attempt: u64,
 }
@@ -141,9 +145,9 @@ async fn attempts(session: &Session, service: &ServiceName) -> Result<ServiceAtt
     }
 }
 
-async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Listed {
+    struct JobList {
         jobs: Vec<ServiceAttempts>,
     }
     let session = session(global).await?;
@@ -153,7 +157,7 @@ async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     };
     jobs.retain(|service| service.job);
     if output.json {
-        output.object("jobs", &Listed { jobs });
+        output.object("jobs", &JobList { jobs });
     } else if jobs.is_empty() {
         output.notice(&Text::plain("There are no jobs; define one with `[[job]]` in service.toml"));
     } else {
@@ -163,7 +167,7 @@ async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
 }
 
 /// Of the newest run, or of the attempt that was named.
-async fn job_logs(args: JobLogsArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn job_logs(args: JobLogsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let JobLogsArgs { service, attempt, follow, timestamps } = args;
     let session = session(global).await?;
     let (name, _) = session.resolve(&service).await?;

@@ -66,7 +66,7 @@ impl JoinArgs {
 
 /// The result of joining a cluster.
 #[derive(Debug)]
-pub struct Enrolled {
+pub struct Enrolment {
     /// The name that this machine joined with. It is not known locally if the machine had already joined.
     pub name: Option<String>,
     pub role: NodeRole,
@@ -79,7 +79,7 @@ pub struct Enrolled {
 pub fn run(args: &JoinArgs, output: &Output) -> Result<ExitCode, Failure> {
     let token = token(args.token.as_deref())?;
     let enrolled = server::block_on(enrol(&args.leader, &token, args.role(), &args.server))?;
-    let Enrolled { name, role, cluster, data, already } = enrolled;
+    let Enrolment { name, role, cluster, data, already } = enrolled;
     let what = match role {
         NodeRole::Server => "a server",
         NodeRole::Agent => "an agent",
@@ -109,7 +109,7 @@ pub fn token(given: Option<&str>) -> Result<String, Failure> {
 }
 
 /// Makes this machine a node of the cluster that the token is for, unless it is one already.
-pub async fn enrol(leader: &str, token: &str, role: Option<NodeRole>, args: &ServerArgs) -> Result<Enrolled, Failure> {
+pub async fn enrol(leader: &str, token: &str, role: Option<NodeRole>, args: &ServerArgs) -> Result<Enrolment, Failure> {
     let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
     let token: Token = token.trim().parse().map_err(|error| {
         Failure::from_error(Exit::Input, &error).fix("copy the whole line that `orca token create --join` printed")
@@ -163,11 +163,11 @@ pub async fn enrol(leader: &str, token: &str, role: Option<NodeRole>, args: &Ser
     };
     let identity = key.into_identity(&joined.issued).map_err(|error| failed(&error))?;
     keep(&data, &layout, listen, joined.role, &joined.servers, &identity)?;
-    Ok(Enrolled { name: Some(name), role: joined.role, cluster: joined.cluster, data, already: false })
+    Ok(Enrolment { name: Some(name), role: joined.role, cluster: joined.cluster, data, already: false })
 }
 
 /// What is in the data directory, if that is a node of the same cluster; another's is refused.
-fn already(layout: &Layout, token: &Token, data: &Path) -> Result<Option<Enrolled>, Failure> {
+fn already(layout: &Layout, token: &Token, data: &Path) -> Result<Option<Enrolment>, Failure> {
     let place = data.display();
     let other = |why: String| {
         Failure::general(format!("{place} contains the data of another cluster"))
@@ -186,7 +186,7 @@ fn already(layout: &Layout, token: &Token, data: &Path) -> Result<Option<Enrolle
         return Err(other("the stored identity is not a node identity".to_owned()));
     };
     let role = if raft.is_some() { NodeRole::Server } else { NodeRole::Agent };
-    Ok(Some(Enrolled {
+    Ok(Some(Enrolment {
         name: None,
         role,
         cluster: identity.cluster().to_string(),

@@ -21,10 +21,14 @@ use tokio::time::sleep;
 use super::{session, stopped};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::{Global, ServiceArg};
-use crate::output::text::{Ink, Text};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Output, event as screen};
-use crate::session::{Aim, Broken, Session};
+use crate::session::CommandTarget;
+use crate::session::ResponseStreamError;
+use crate::session::Session;
 
 /// Lines from before that are shown when following.
 const TAIL_FOLLOWING: u32 = 100;
@@ -94,7 +98,7 @@ pub struct EventsArgs {
     pub follow: bool,
 }
 
-pub async fn logs(args: LogsArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn logs(args: LogsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let LogsArgs { service, follow, since, tail, replica, grep, timestamps } = args;
     let since = moment_of(since)?;
     let session = session(global).await?;
@@ -104,8 +108,8 @@ pub async fn logs(args: LogsArgs, global: &Global, output: &Output) -> Result<Ex
         None => (follow && since.is_none()).then_some(TAIL_FOLLOWING),
     };
     let (service, named) = match session.aim(&service).await? {
-        Aim::Service(service, named) => (service, named),
-        Aim::Project(_, services) => {
+        CommandTarget::Service(service, named) => (service, named),
+        CommandTarget::Project(_, services) => {
             let query = |service| LogsQuery { service, replica, since, tail, follow, grep: grep.clone() };
             return project_logs(session, output, services.into_iter().map(query).collect(), timestamps).await;
         }
@@ -137,7 +141,7 @@ struct ServiceLine<'a> {
 }
 
 /// What a service's stream brings: a line, or why there are no more.
-type Brought = (ServiceName, Result<LogLine, Failure>);
+type StreamItem = (ServiceName, Result<LogLine, Failure>);
 
 /// The logs of several services: in the order of time what was written before, and then as it comes.
 async fn project_logs(
@@ -165,7 +169,7 @@ async fn project_logs(
     drop(shared);
     let screen = output.screen(moment::now());
     let (mut count, mut failures) = (0, Vec::new());
-    let mut take = |(service, brought): Brought| match brought {
+    let mut take = |(service, brought): StreamItem| match brought {
         Ok(line) => {
             count += 1;
             if output.json {
@@ -193,26 +197,26 @@ async fn project_logs(
         return Err(failure);
     }
     if output.json {
-        output.object("result", &Ended { outcome: "done", exit_code: Exit::Done.code(), count });
+        output.object("result", &StreamResult { outcome: "done", exit_code: Exit::Done.code(), count });
     }
     Ok(Exit::Done.into())
 }
 
-async fn each(mut all: mpsc::Receiver<Brought>, take: &mut impl FnMut(Brought)) {
+async fn each(mut all: mpsc::Receiver<StreamItem>, take: &mut impl FnMut(StreamItem)) {
     while let Some(brought) = all.recv().await {
         take(brought);
     }
 }
 
 /// Of streams that are in the order of time each, one that is.
-async fn merge(coming: Vec<mpsc::Receiver<Brought>>, take: &mut impl FnMut(Brought)) {
+async fn merge(coming: Vec<mpsc::Receiver<StreamItem>>, take: &mut impl FnMut(StreamItem)) {
     let mut heads = Vec::new();
     for mut lines in coming {
         let head = lines.recv().await;
         heads.extend(head.map(|head| (head, lines)));
     }
     // A failure is the last of its stream, and is told at once.
-    let at = |(_, brought): &Brought| brought.as_ref().map_or(Timestamp(0), |line| line.at);
+    let at = |(_, brought): &StreamItem| brought.as_ref().map_or(Timestamp(0), |line| line.at);
     while let Some(first) = (0..heads.len()).min_by_key(|index| at(&heads[*index].0)) {
         match heads[first].1.recv().await {
             Some(next) => take(std::mem::replace(&mut heads[first].0, next)),
@@ -222,7 +226,7 @@ async fn merge(coming: Vec<mpsc::Receiver<Brought>>, take: &mut impl FnMut(Broug
 }
 
 /// Passes on what one service writes; following, over as many connections as it takes.
-async fn feed(session: Arc<Session>, first: LogsQuery, lines: mpsc::Sender<Brought>) {
+async fn feed(session: Arc<Session>, first: LogsQuery, lines: mpsc::Sender<StreamItem>) {
     let mut last: Option<Timestamp> = None;
     loop {
         let query = match last {
@@ -231,9 +235,9 @@ async fn feed(session: Arc<Session>, first: LogsQuery, lines: mpsc::Sender<Broug
         };
         let broken = match session.follow(&Request::Logs(query)).await {
             Err(failure) if failure.exit == Exit::Unreachable && last.is_some() => {
-                Broken::Lost(orca_wire::stream::StreamError::Ended)
+                ResponseStreamError::Lost(orca_wire::stream::StreamError::Ended)
             }
-            Err(failure) => Broken::Refused(failure),
+            Err(failure) => ResponseStreamError::Refused(failure),
             Ok(mut following) => loop {
                 match following.next::<LogLine>().await {
                     Ok(Some(line)) => {
@@ -247,7 +251,7 @@ async fn feed(session: Arc<Session>, first: LogsQuery, lines: mpsc::Sender<Broug
             },
         };
         match broken {
-            Broken::Lost(_) if first.follow => sleep(PAUSE).await,
+            ResponseStreamError::Lost(_) if first.follow => sleep(PAUSE).await,
             broken => {
                 let failure = broken.into_failure(&session);
                 // As above.
@@ -258,14 +262,14 @@ async fn feed(session: Arc<Session>, first: LogsQuery, lines: mpsc::Sender<Broug
     }
 }
 
-pub async fn events(args: EventsArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn events(args: EventsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let EventsArgs { service, project, since, last, follow } = args;
     let since = moment_of(since)?;
     let session = session(global).await?;
     let (service, project) = match service {
         Some(service) => match session.aim(&service).await? {
-            Aim::Service(service, _) => (Some(service), project),
-            Aim::Project(named, _) => (None, Some(named)),
+            CommandTarget::Service(service, _) => (Some(service), project),
+            CommandTarget::Project(named, _) => (None, Some(named)),
         },
         None => (None, project),
     };
@@ -298,7 +302,7 @@ async fn lines<T: DeserializeOwned>(
     request: impl Fn(Option<Timestamp>) -> Request,
     show: impl Fn(&T) -> Timestamp,
 ) -> Result<ExitCode, Failure> {
-    let mut shown = Shown::default();
+    let mut shown = StreamPosition::default();
     let reading = async {
         loop {
             let broken = match read(session, &request, &show, &mut shown).await {
@@ -306,9 +310,9 @@ async fn lines<T: DeserializeOwned>(
                 Err(broken) => broken,
             };
             match broken {
-                Broken::Lost(error) if follow => {
+                ResponseStreamError::Lost(error) if follow => {
                     let text = format!("connection lost ({error}); reconnecting");
-                    output.notice(&Text::of(Ink::Yellow, text));
+                    output.notice(&Text::of(TextStyle::Yellow, text));
                     sleep(PAUSE).await;
                 }
                 broken => return Err(broken.into_failure(session)),
@@ -322,20 +326,20 @@ async fn lines<T: DeserializeOwned>(
     ended?;
     let exit = Exit::Done;
     if output.json {
-        output.object("result", &Ended { outcome: "done", exit_code: exit.code(), count: shown.count });
+        output.object("result", &StreamResult { outcome: "done", exit_code: exit.code(), count: shown.count });
     }
     Ok(exit.into())
 }
 
 #[derive(Serialize)]
-struct Ended {
+struct StreamResult {
     outcome: &'static str,
     exit_code: u8,
     count: u64,
 }
 
 #[derive(Debug, Default)]
-struct Shown {
+struct StreamPosition {
     count: u64,
     last: Option<Timestamp>,
 }
@@ -344,15 +348,15 @@ async fn read<T: DeserializeOwned>(
     session: &Session,
     request: &impl Fn(Option<Timestamp>) -> Request,
     show: &impl Fn(&T) -> Timestamp,
-    shown: &mut Shown,
-) -> Result<(), Broken> {
+    shown: &mut StreamPosition,
+) -> Result<(), ResponseStreamError> {
     let after = shown.last.map(|last| last + Duration::from_millis(1));
     let mut following = match session.follow(&request(after)).await {
         Ok(following) => following,
         Err(failure) if failure.exit == Exit::Unreachable && shown.last.is_some() => {
-            return Err(Broken::Lost(orca_wire::stream::StreamError::Ended));
+            return Err(ResponseStreamError::Lost(orca_wire::stream::StreamError::Ended));
         }
-        Err(failure) => return Err(Broken::Refused(failure)),
+        Err(failure) => return Err(ResponseStreamError::Refused(failure)),
     };
     while let Some(item) = following.next::<T>().await? {
         shown.last = Some(show(&item));

@@ -17,12 +17,15 @@ use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::wait::{GaveUp, Limit};
+use super::wait::StopReason;
+use super::wait::WaitLimit;
 use super::{changed, done, patient_session, session, stopped, volume};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::{Global, Wait};
-use crate::output::text::{Ink, Text};
+use crate::options::GlobalOptions;
+use crate::options::Wait;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Output, status as screen};
 use crate::session::{Session, unexpected};
 
@@ -63,7 +66,7 @@ pub struct NodeRmArgs {
     pub wait: Wait,
 }
 
-pub async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct NodeList {
         cluster_version: ClusterVersion,
@@ -78,10 +81,10 @@ pub async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure>
         output.object("nodes", &NodeList { cluster_version, nodes });
     } else {
         output.lines(&screen::members(&output.screen(moment::now()), &nodes));
-        output.lines(&[Text::of(Ink::Dim, version_line(cluster_version, &nodes))]);
+        output.lines(&[Text::of(TextStyle::Dim, version_line(cluster_version, &nodes))]);
         if nodes.iter().filter(|node| node.votes).count() == 2 {
             output.notice(&Text::of(
-                Ink::Dim,
+                TextStyle::Dim,
                 "With two servers, the cluster is read-only while either of them is down. Add a third: orca token create --join",
             ));
         }
@@ -106,7 +109,7 @@ fn version_line(current: ClusterVersion, nodes: &[NodeStatus]) -> String {
     }
 }
 
-pub async fn drain(args: DrainArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = patient_session(global).await?;
     let status = session.status(None).await?;
     let found = named(&status, &args.node)?;
@@ -119,7 +122,7 @@ pub async fn drain(args: DrainArgs, global: &Global, output: &Output) -> Result<
     volumes.retain(|one| !matches!(one.kind, VolumeKind::Host { .. }) || !one.services.is_empty());
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Drain }).await?;
     let users = if args.move_volumes { BTreeSet::new() } else { named_volume_users(&volumes) };
-    let mut limit = Limit::start(global.timeout);
+    let mut limit = WaitLimit::start(global.timeout);
     if args.move_volumes {
         let moved = move_volumes(&session, &node, volumes, &mut limit, output).await;
         moved
@@ -134,7 +137,7 @@ pub async fn drain(args: DrainArgs, global: &Global, output: &Output) -> Result<
     if args.wait.detach {
         return changed(output, response, &format!("{node} is being drained"));
     }
-    let leaving = Leaving { node: &node, duty: NodeDuty::Drain, since: stored_at(&response)?, users };
+    let leaving = NodeDrain { node: &node, duty: NodeDuty::Drain, since: stored_at(&response)?, users };
     wait(&session, output, &mut limit, &leaving).await
 }
 
@@ -182,7 +185,7 @@ async fn move_volumes(
     session: &Session,
     node: &str,
     mut volumes: Vec<ListedVolume>,
-    limit: &mut Limit,
+    limit: &mut WaitLimit,
     output: &Output,
 ) -> Result<(), Failure> {
     let mut failures = Vec::new();
@@ -211,14 +214,14 @@ async fn move_volumes(
     Failure::of_all(failures).map_or(Ok(()), Err)
 }
 
-pub async fn undrain(args: &NodeArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn undrain(args: &NodeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     let node = named(&session.status(None).await?, &args.node)?.name.clone();
     let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Serve }).await?;
     changed(output, response, &format!("{node} accepts replicas again; replicas that were moved are not moved back"))
 }
 
-pub async fn remove(args: NodeRmArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let NodeRmArgs { node, force, wait: Wait { detach, .. } } = args;
     let session = patient_session(global).await?;
     let status = session.status(None).await?;
@@ -248,14 +251,14 @@ pub async fn remove(args: NodeRmArgs, global: &Global, output: &Output) -> Resul
         return changed(output, response, &format!("{node} will be removed after its replicas have moved"));
     }
     let (since, users) = (stored_at(&response)?, named_volume_users(&volumes));
-    let leaving = Leaving { node: &node, duty: NodeDuty::Leave, since, users };
-    wait(&session, output, &mut Limit::start(global.timeout), &leaving).await
+    let leaving = NodeDrain { node: &node, duty: NodeDuty::Leave, since, users };
+    wait(&session, output, &mut WaitLimit::start(global.timeout), &leaving).await
 }
 
 /// What is left on a machine that is no node any more.
 fn leftovers(output: &Output, node: &str) {
     let text = format!("before {node} joins again, stop Orca on it and delete its data directory");
-    output.notice(&Text::of(Ink::Dim, text));
+    output.notice(&Text::of(TextStyle::Dim, text));
 }
 
 /// The node that is meant: by its name, else by its number.
@@ -292,7 +295,7 @@ impl Progress {
 }
 
 /// A drain or a removal that the cluster has accepted.
-struct Leaving<'a> {
+struct NodeDrain<'a> {
     node: &'a str,
     duty: NodeDuty,
     /// An older status does not show it yet.
@@ -301,7 +304,7 @@ struct Leaving<'a> {
     users: BTreeSet<ServiceName>,
 }
 
-impl Leaving<'_> {
+impl NodeDrain<'_> {
     /// Whether another command has cancelled it. A removal includes a drain.
     fn is_cancelled(&self, status: &Status) -> bool {
         let differs = |node: &NodeStatus| node.duty != self.duty && node.duty != NodeDuty::Leave;
@@ -317,8 +320,8 @@ fn stored_at(response: &Response) -> Result<Generation, Failure> {
 }
 
 /// Shows how replicas leave a node, until it is empty or removed, or until volumes keep all remaining replicas on it.
-async fn follow(session: &Session, output: &Output, leaving: &Leaving<'_>) -> Result<(), Failure> {
-    let Leaving { node, duty, .. } = *leaving;
+async fn follow(session: &Session, output: &Output, leaving: &NodeDrain<'_>) -> Result<(), Failure> {
+    let NodeDrain { node, duty, .. } = *leaving;
     let (mut last, mut silent) = (None, false);
     loop {
         match session.status(None).await {
@@ -352,7 +355,7 @@ async fn follow(session: &Session, output: &Output, leaving: &Leaving<'_>) -> Re
             Err(failure) if failure.is_transient() => {
                 session.start_over();
                 if !silent {
-                    output.notice(&Text::of(Ink::Yellow, format!("{failure}; trying again")));
+                    output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; trying again")));
                 }
                 silent = true;
             }
@@ -366,20 +369,20 @@ async fn follow(session: &Session, output: &Output, leaving: &Leaving<'_>) -> Re
 async fn wait(
     session: &Session,
     output: &Output,
-    limit: &mut Limit,
-    leaving: &Leaving<'_>,
+    limit: &mut WaitLimit,
+    leaving: &NodeDrain<'_>,
 ) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Ended<'a> {
+    struct DrainResult<'a> {
         node: &'a str,
         duty: NodeDuty,
         replicas: u32,
     }
-    let Leaving { node, duty, .. } = *leaving;
+    let NodeDrain { node, duty, .. } = *leaving;
     match limit.run(Box::pin(follow(session, output, leaving))).await {
         Ok(followed) => followed?,
         Err(gave_up) => {
-            if gave_up == GaveUp::Interrupted {
+            if gave_up == StopReason::Interrupted {
                 stopped(output);
             }
             let failure = gave_up.failure(&format!("the cluster continues to move replicas off {node}"));
@@ -390,7 +393,7 @@ async fn wait(
         leftovers(output, node);
     }
     if output.json {
-        output.object("node", &Ended { node, duty, replicas: 0 });
+        output.object("node", &DrainResult { node, duty, replicas: 0 });
     } else {
         output.print(&match duty {
             NodeDuty::Leave => format!("Removed {node}.\n"),
@@ -406,7 +409,7 @@ fn tell(output: &Output, node: &str, progress: &Progress) {
     let left = progress.left.unwrap_or(0);
     output.notice(&Text::plain(format!("{node}: {} to move", count(left, "replica"))));
     for wait in &progress.waits {
-        output.notice(&Text::of(Ink::Dim, format!("  {wait}")));
+        output.notice(&Text::of(TextStyle::Dim, format!("  {wait}")));
     }
 }
 
@@ -423,7 +426,7 @@ mod tests {
             let mut status = crate::output::sample::status();
             (status.nodes[0].duty, status.generation) = (now, Generation(10));
             let node = status.nodes[0].name.clone();
-            Leaving { node: &node, duty, since: Generation(since), users: BTreeSet::new() }.is_cancelled(&status)
+            NodeDrain { node: &node, duty, since: Generation(since), users: BTreeSet::new() }.is_cancelled(&status)
         };
         assert!(cancelled(NodeDuty::Drain, NodeDuty::Serve, 10));
         assert!(!cancelled(NodeDuty::Drain, NodeDuty::Serve, 11), "the status is from before the drain");

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{done, session};
 use crate::exit::{Exit, Failure};
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::output::text::Text;
 use crate::session::unexpected;
@@ -20,9 +20,9 @@ pub enum Notifications {
     Test,
 }
 
-pub async fn run(command: Notifications, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: Notifications, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Told {
+    struct NotifyOutput {
         receivers: Vec<Finding>,
     }
     let Notifications::Test = command;
@@ -32,7 +32,7 @@ pub async fn run(command: Notifications, global: &Global, output: &Output) -> Re
     };
     let has_failed = receivers.iter().any(|receiver| !receiver.ok);
     if output.json {
-        output.object("notify", &Told { receivers });
+        output.object("notify", &NotifyOutput { receivers });
     } else if receivers.is_empty() {
         output.notice(&Text::plain(
             "No notification channels are configured; add `[[notify]]` to cluster.toml and deploy it",

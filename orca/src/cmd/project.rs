@@ -9,19 +9,25 @@ use orca_cluster::id::Label;
 use orca_cluster::status::{ServiceState, ServiceStatus};
 use serde::Serialize;
 
-use super::change::{self, Removal, RmArgs};
+use super::change;
+use super::change::RemovalOptions;
+use super::change::RmArgs;
 use super::{done, session};
 use crate::exit::Failure;
-use crate::options::{Global, ServiceArg};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
 use crate::output::Output;
-use crate::output::text::{Ink, Side, Text, table};
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
 
 #[derive(Debug, Clone, Args)]
 pub struct DownArgs {
     /// Project name, as listed by `orca ls`
     pub project: Label,
     #[command(flatten)]
-    pub removal: Removal,
+    pub removal: RemovalOptions,
 }
 
 #[derive(Debug, Serialize)]
@@ -39,7 +45,7 @@ struct Project<'a> {
     unsettled: BTreeMap<&'a Label, ServiceState>,
 }
 
-pub async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     let status = session.status(None).await?;
     let mut services: BTreeMap<&Label, Vec<&ServiceStatus>> = BTreeMap::new();
@@ -76,17 +82,17 @@ pub async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure>
         };
         let unsettled: Vec<String> = project.unsettled.iter().map(state).collect();
         vec![
-            Text::of(Ink::Bold, project.name.as_str()),
+            Text::of(TextStyle::Bold, project.name.as_str()),
             Text::plain(count(project.services as u64, "service")),
             Text::plain(format!("{}/{} ready", project.ready, project.wanted)),
-            Text::of(Ink::Yellow, unsettled.join(", ")),
+            Text::of(TextStyle::Yellow, unsettled.join(", ")),
         ]
     };
-    output.lines(&table(0, &[Side::Left; 4], projects.iter().map(row).collect()));
+    output.lines(&table(0, &[Align::Left; 4], projects.iter().map(row).collect()));
     done()
 }
 
-pub async fn down(args: DownArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn down(args: DownArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let DownArgs { project, removal } = args;
     change::remove(RmArgs { service: ServiceArg::Project(project), removal }, global, output).await
 }

@@ -18,10 +18,12 @@ use tokio::task::JoinSet;
 
 use super::session;
 use crate::exit::{Exit, Failure};
-use crate::options::{Global, ServiceArg};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
 use crate::output::Output;
 use crate::output::text::Text;
-use crate::session::{Following, Session};
+use crate::session::ResponseStream;
+use crate::session::Session;
 
 /// Read from a client at a time.
 const CHUNK: usize = 32 * 1024;
@@ -54,13 +56,13 @@ impl FromStr for ProxyPorts {
 }
 
 #[derive(Debug, Serialize)]
-struct Proxying<'a> {
+struct ProxyOutput<'a> {
     service: &'a ServiceName,
     port: u16,
     address: String,
 }
 
-pub async fn run(args: ProxyArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let ProxyArgs { service, ports: ProxyPorts { local, port } } = args;
     let session = Arc::new(session(global).await?);
     let (service, replica) = session.resolve(&service).await?;
@@ -76,7 +78,7 @@ pub async fn run(args: ProxyArgs, global: &Global, output: &Output) -> Result<Ex
     let address = listener.local_addr().map_err(|error| Failure::general(error.to_string()))?.to_string();
     output.notice(&Text::plain(format!("Forwarding {address} to port {port} of {service}. Press Ctrl-C to stop.")));
     if output.json {
-        output.object("proxy", &Proxying { service: &service, port, address });
+        output.object("proxy", &ProxyOutput { service: &service, port, address });
     }
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
@@ -109,7 +111,7 @@ async fn carry(session: Arc<Session>, client: TcpStream, to: Connect) -> Result<
     let mut stream = session.stream(&Request::Connect(to)).await?;
     stream.may_rest();
     let Stream { mut sender, receiver } = stream;
-    let mut following = Following::new(receiver);
+    let mut following = ResponseStream::new(receiver);
     let (mut reader, mut writer) = client.into_split();
     let asking = async {
         let mut chunk = vec![0; CHUNK];

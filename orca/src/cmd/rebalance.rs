@@ -12,11 +12,14 @@ use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::wait::{GaveUp, Limit};
+use super::wait::StopReason;
+use super::wait::WaitLimit;
 use super::{done, patient_session, stopped};
 use crate::exit::{Exit, Failure};
-use crate::options::{Global, Wait};
-use crate::output::text::{Ink, Text};
+use crate::options::GlobalOptions;
+use crate::options::Wait;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Output, rebalance as screen};
 use crate::session::{Session, unexpected};
 
@@ -39,7 +42,7 @@ struct Report<'a> {
     moves: &'a [MoveStatus],
 }
 
-pub async fn run(args: &RebalanceArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(args: &RebalanceArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = patient_session(global).await?;
     let earlier = moves(&session).await?;
     if earlier.iter().any(MoveStatus::is_running) {
@@ -90,14 +93,14 @@ async fn moves(session: &Session) -> Result<Vec<MoveStatus>, Failure> {
 /// Succeeds only if every one of these replicas has moved.
 async fn wait(
     session: &Session,
-    global: &Global,
+    global: &GlobalOptions,
     output: &Output,
     replicas: Vec<ReplicaId>,
 ) -> Result<ExitCode, Failure> {
-    let moves = match Limit::start(global.timeout).run(Box::pin(follow(session, output, &replicas))).await {
+    let moves = match WaitLimit::start(global.timeout).run(Box::pin(follow(session, output, &replicas))).await {
         Ok(moves) => moves?,
         Err(gave_up) => {
-            if gave_up == GaveUp::Interrupted {
+            if gave_up == StopReason::Interrupted {
                 stopped(output);
             }
             return Err(gave_up.failure("the cluster continues the moves").fix("follow them with `orca rebalance`"));
@@ -140,7 +143,7 @@ async fn follow(session: &Session, output: &Output, replicas: &[ReplicaId]) -> R
             Err(failure) if failure.is_transient() => {
                 session.start_over();
                 if !std::mem::replace(&mut is_unreachable, true) {
-                    output.notice(&Text::of(Ink::Yellow, format!("{failure}; retrying")));
+                    output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; retrying")));
                 }
             }
             Err(failure) => return Err(failure),

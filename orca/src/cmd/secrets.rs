@@ -20,8 +20,11 @@ use zeroize::Zeroizing;
 use super::{change, changed, done, patient_session, session, terminal};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::Global;
-use crate::output::text::{Ink, Side, Text, table};
+use crate::options::GlobalOptions;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 
@@ -92,7 +95,7 @@ pub struct SecretImportArgs {
     pub scope: SecretScopeArgs,
 }
 
-pub async fn run(command: Secrets, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         Secrets::Set(SecretSetArgs { name, scope, file, restart }) => {
             if name.contains('=') {
@@ -249,7 +252,7 @@ fn without_line_end(bytes: &[u8]) -> &[u8] {
 async fn set_and_restart(
     name: &SecretName,
     request: &Request,
-    global: &Global,
+    global: &GlobalOptions,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
     let session = patient_session(global).await?;
@@ -311,15 +314,15 @@ async fn known(session: &Session, project: Option<Label>) -> Result<Vec<SecretIn
 
 async fn list(session: &Session, output: &Output, project: Option<Label>) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Listed {
+    struct SecretList {
         secrets: Vec<SecretInfo>,
     }
     let secrets = known(session, project).await?;
     if output.json {
-        output.object("secrets", &Listed { secrets });
+        output.object("secrets", &SecretList { secrets });
     } else {
         if secrets.is_empty() {
-            output.notice(&Text::of(Ink::Dim, "No secrets are set."));
+            output.notice(&Text::of(TextStyle::Dim, "No secrets are set."));
         }
         output.lines(&rows(&output.screen(moment::now()), &secrets));
     }
@@ -330,15 +333,15 @@ fn rows(screen: &Screen, secrets: &[SecretInfo]) -> Vec<Text> {
     let rows = secrets.iter().map(|secret| {
         let settings = secret.settings.iter().cloned();
         let used: Vec<String> = secret.used_by.iter().map(ToString::to_string).chain(settings).collect();
-        let used = if used.is_empty() { Text::of(Ink::Dim, "unused") } else { Text::plain(used.join(", ")) };
+        let used = if used.is_empty() { Text::of(TextStyle::Dim, "unused") } else { Text::plain(used.join(", ")) };
         vec![
             Text::plain(secret.name.to_string()),
-            Text::of(Ink::Dim, format!("version {}", secret.version)),
-            Text::of(Ink::Dim, format!("{} ago by {}", screen.ago(secret.at), secret.by)),
+            Text::of(TextStyle::Dim, format!("version {}", secret.version)),
+            Text::of(TextStyle::Dim, format!("{} ago by {}", screen.ago(secret.at), secret.by)),
             used,
         ]
     });
-    table(0, &[Side::Left; 4], rows.collect())
+    table(0, &[Align::Left; 4], rows.collect())
 }
 
 pub fn import(path: &Path, scope: &SecretScopeArgs) -> Result<Vec<(SecretName, Zeroizing<String>)>, Failure> {

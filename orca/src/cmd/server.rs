@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use orca_agent::{Agent, Mesh};
 use orca_cluster::traffic::Legacy;
-use orca_control::Founded;
+use orca_control::BootstrapInfo;
 use orca_dataplane::DataPlane;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -37,14 +37,16 @@ use tracing::{Level, info, warn};
 pub use addresses::{PORT_PUBLIC, PORT_UNPRIVILEGED, advertised, host_name, reachable, towards};
 pub use control_plane::{agent_identity, control_config};
 pub use introduce::introduce;
-use keeper::{Standing, decided};
+use keeper::ControlPlaneState;
+use keeper::decided;
 pub use listeners::https_beside;
-use runtime::Background;
+use runtime::BackgroundRuntime;
 pub use runtime::block_on;
 pub use signals::Signals;
 
 use crate::cmd::server_arguments::ServerArgs;
-use crate::cmd::handover::{Door, Process};
+use crate::cmd::handover::HandoverListener;
+use crate::cmd::handover::PredecessorProcess;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
 use crate::{log, notify};
@@ -54,24 +56,24 @@ pub struct Server {
     pub proxy: Vec<SocketAddr>,
     pub data: PathBuf,
     /// The bootstrap credentials, until they have been shown to the operator once.
-    pub founded: Option<Founded>,
+    pub founded: Option<BootstrapInfo>,
     /// The local address of the control plane, if this node has one.
     control_address: Option<SocketAddr>,
     dataplane: DataPlane,
     mesh: Arc<Mesh>,
     agent: Agent,
     control: JoinHandle<Result<(), Failure>>,
-    standing: watch::Receiver<Standing>,
+    standing: watch::Receiver<ControlPlaneState>,
     /// Stops the control plane.
     ending: CancellationToken,
     /// The traffic counts of the predecessor, after a handover.
     legacy: Option<watch::Receiver<Legacy>>,
     /// The predecessor, which may still be draining.
-    predecessor: Option<Process>,
+    predecessor: Option<PredecessorProcess>,
     /// The exclusive lock on the data directory.
     lock: File,
     /// The runtime of Wasm modules, which must outlive the agent.
-    _modules: Background,
+    _modules: BackgroundRuntime,
 }
 
 pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
@@ -90,7 +92,7 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
         listeners::store(&server.dataplane);
         stop::report_previous(&server.data);
         // A reload takes the new socket as the sign that this process serves.
-        let door = Door::open(&server.data);
+        let door = HandoverListener::open(&server.data);
         if let Err(error) = &door {
             warn!(%error, "`orca server --take-over` will not find this server; running services are not affected");
         }
@@ -129,8 +131,8 @@ impl Server {
     pub async fn opened(&mut self) -> Result<(), Failure> {
         decided(&mut self.control, &mut self.standing).await?;
         match &*self.standing.borrow() {
-            Standing::Failed { why } => Err(Failure::general("the control plane cannot be opened").why(why)),
-            Standing::Opening | Standing::Open => Ok(()),
+            ControlPlaneState::Failed { why } => Err(Failure::general("the control plane cannot be opened").why(why)),
+            ControlPlaneState::Opening | ControlPlaneState::Open => Ok(()),
         }
     }
 

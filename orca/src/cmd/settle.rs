@@ -16,15 +16,22 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at, sleep, sleep_until};
 
 use super::history_of;
-use super::wait::{GaveUp, Limit, RECONNECT_PAUSE};
+use super::wait::StopReason;
+use super::wait::WaitLimit;
+use super::wait::RECONNECT_PAUSE;
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::{Global, Wait};
+use crate::options::GlobalOptions;
+use crate::options::Wait;
 use crate::output::Output;
-use crate::output::board::{Board, Place};
-use crate::output::progress::{Needs, Tracker};
-use crate::output::text::{Ink, Text};
-use crate::session::{Broken, Session};
+use crate::output::board::LiveBlock;
+use crate::output::board::OutputStream;
+use crate::output::progress::ServiceDependencies;
+use crate::output::progress::Tracker;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+use crate::session::ResponseStreamError;
+use crate::session::Session;
 
 /// Where services are to be found.
 pub type Urls = BTreeMap<ServiceName, Vec<String>>;
@@ -42,20 +49,20 @@ const CONTINUES: &str = "the cluster continues in the background";
 
 /// The timeout and signal handling of a wait.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Patience {
+pub struct WaitPolicy {
     max: Option<Duration>,
     /// Ctrl-C ends more than the waiting, and somebody else sees to it.
     uninterrupted: bool,
 }
 
-impl Patience {
-    pub fn at_most(max: Option<Duration>) -> Patience {
-        Patience { max, uninterrupted: false }
+impl WaitPolicy {
+    pub fn at_most(max: Option<Duration>) -> WaitPolicy {
+        WaitPolicy { max, uninterrupted: false }
     }
 
     #[must_use]
-    pub fn uninterrupted(self) -> Patience {
-        Patience { uninterrupted: true, ..self }
+    pub fn uninterrupted(self) -> WaitPolicy {
+        WaitPolicy { uninterrupted: true, ..self }
     }
 }
 
@@ -75,10 +82,10 @@ pub enum Outcome {
 
 /// The final `result` of every command that waits for a change.
 #[derive(Debug, Serialize)]
-pub struct Ended {
+pub struct RolloutResult {
     outcome: Outcome,
     exit_code: u8,
-    services: Vec<EndedService>,
+    services: Vec<ServiceResult>,
     #[serde(skip_serializing_if = "Option::is_none")]
     urls: Option<Urls>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -89,7 +96,7 @@ pub struct Ended {
 }
 
 #[derive(Debug, Serialize)]
-struct EndedService {
+struct ServiceResult {
     service: ServiceName,
     outcome: Verdict,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -98,24 +105,24 @@ struct EndedService {
     error: Option<Failure>,
 }
 
-impl Ended {
-    pub fn unchanged(index: Generation) -> Ended {
-        Ended::at_once(Outcome::Unchanged, Text::plain(format!("Nothing to change (index {index})")))
+impl RolloutResult {
+    pub fn unchanged(index: Generation) -> RolloutResult {
+        RolloutResult::at_once(Outcome::Unchanged, Text::plain(format!("Nothing to change (index {index})")))
     }
 
-    pub fn settings(index: Generation) -> Ended {
+    pub fn settings(index: Generation) -> RolloutResult {
         let line = Text::plain(format!("Cluster settings changed (index {index})"));
-        Ended::at_once(Outcome::Settled(Verdict::Done), line)
+        RolloutResult::at_once(Outcome::Settled(Verdict::Done), line)
     }
 
-    pub fn detached() -> Ended {
-        Ended::at_once(Outcome::Started, Text::plain("Started. ").and(Ink::Dim, "Follow it: orca status -f"))
+    pub fn detached() -> RolloutResult {
+        RolloutResult::at_once(Outcome::Started, Text::plain("Started. ").and(TextStyle::Dim, "Follow it: orca status -f"))
     }
 
     /// There was nothing to wait for.
-    fn at_once(outcome: Outcome, line: Text) -> Ended {
+    fn at_once(outcome: Outcome, line: Text) -> RolloutResult {
         let exit_code = Exit::Done.code();
-        Ended { outcome, exit_code, services: Vec::new(), urls: None, error: None, summary: vec![line] }
+        RolloutResult { outcome, exit_code, services: Vec::new(), urls: None, error: None, summary: vec![line] }
     }
 
     pub fn has_failed(&self) -> bool {
@@ -124,7 +131,7 @@ impl Ended {
 
     /// With what was refused before there was anything to wait for.
     #[must_use]
-    pub fn with_failures(self, refused: Vec<Failure>) -> Ended {
+    pub fn with_failures(self, refused: Vec<Failure>) -> RolloutResult {
         if refused.is_empty() {
             return self;
         }
@@ -142,12 +149,12 @@ impl Ended {
             Outcome::Settled(verdict) if verdict.is_failure() => outcome,
             Outcome::Unchanged | Outcome::Started | Outcome::Failed | Outcome::Settled(_) => Outcome::Failed,
         };
-        Ended { outcome, exit_code, error, ..self }
+        RolloutResult { outcome, exit_code, error, ..self }
     }
 
     #[must_use]
-    pub fn with_urls(self, urls: Urls) -> Ended {
-        Ended { urls: Some(urls), ..self }
+    pub fn with_urls(self, urls: Urls) -> RolloutResult {
+        RolloutResult { urls: Some(urls), ..self }
     }
 
     pub fn tell(self, output: &Output) -> Result<ExitCode, Failure> {
@@ -185,17 +192,17 @@ pub fn awaited(what: &ServiceOutcome) -> Option<Awaited> {
 pub async fn follow(
     session: &Session,
     output: &Output,
-    global: &Global,
+    global: &GlobalOptions,
     wait: &Wait,
     waiting: Vec<(ServiceName, Awaited)>,
     reached: Generation,
-) -> Ended {
+) -> RolloutResult {
     match (waiting.is_empty(), wait.detach) {
-        (true, _) => Ended::unchanged(reached),
-        (false, true) => Ended::detached(),
+        (true, _) => RolloutResult::unchanged(reached),
+        (false, true) => RolloutResult::detached(),
         (false, false) => {
-            let patience = Patience::at_most(global.timeout);
-            settle(session, output, waiting, Needs::new(), reached, patience).await
+            let patience = WaitPolicy::at_most(global.timeout);
+            settle(session, output, waiting, ServiceDependencies::new(), reached, patience).await
         }
     }
 }
@@ -206,12 +213,12 @@ pub async fn settle(
     session: &Session,
     output: &Output,
     awaited: Vec<(ServiceName, Awaited)>,
-    needs: Needs,
+    needs: ServiceDependencies,
     since: Generation,
-    patience: Patience,
-) -> Ended {
-    let Patience { max, uninterrupted } = patience;
-    let mut limit = if uninterrupted { Limit::without_signals(max) } else { Limit::start(max) };
+    patience: WaitPolicy,
+) -> RolloutResult {
+    let WaitPolicy { max, uninterrupted } = patience;
+    let mut limit = if uninterrupted { WaitLimit::without_signals(max) } else { WaitLimit::start(max) };
     within(session, output, awaited, needs, since, &mut limit).await
 }
 
@@ -220,12 +227,12 @@ pub async fn within(
     session: &Session,
     output: &Output,
     awaited: Vec<(ServiceName, Awaited)>,
-    needs: Needs,
+    needs: ServiceDependencies,
     since: Generation,
-    limit: &mut Limit,
-) -> Ended {
+    limit: &mut WaitLimit,
+) -> RolloutResult {
     let mut tracker = Tracker::new(awaited.clone(), needs, moment::now());
-    let mut watch = Watching { output, board: Board::new(Place::Err), since };
+    let mut watch = RolloutWatcher { output, board: LiveBlock::new(OutputStream::Err), since };
     let (outcome, error) = match Box::pin(watch.run(session, &awaited, &mut tracker, limit)).await {
         Ok(()) => (Outcome::Settled(tracker.verdict()), tracker.failure()),
         Err(failure) if failure.exit == Exit::TimedOut => {
@@ -234,13 +241,13 @@ pub async fn within(
         }
         Err(failure) => (Outcome::Failed, Some(failure.why(CONTINUES))),
     };
-    let services = tracker.verdicts().map(|(service, verdict, receipt)| EndedService {
+    let services = tracker.verdicts().map(|(service, verdict, receipt)| ServiceResult {
         service: service.clone(),
         outcome: verdict,
         receipt: receipt.cloned(),
         error: tracker.failure_of(service),
     });
-    Ended {
+    RolloutResult {
         outcome,
         exit_code: error.as_ref().map_or(Exit::Done, |failure| failure.exit).code(),
         services: services.collect(),
@@ -256,19 +263,19 @@ struct Report {
     traces: BTreeMap<ServiceName, Trace>,
 }
 
-struct Watching<'a> {
+struct RolloutWatcher<'a> {
     output: &'a Output,
-    board: Board,
+    board: LiveBlock,
     since: Generation,
 }
 
-impl Watching<'_> {
+impl RolloutWatcher<'_> {
     async fn run(
         &mut self,
         session: &Session,
         awaited: &[(ServiceName, Awaited)],
         tracker: &mut Tracker,
-        limit: &mut Limit,
+        limit: &mut WaitLimit,
     ) -> Result<(), Failure> {
         let (reports, mut coming) = mpsc::channel::<Report>(WAITING_MAX);
         let feeding = feed(session, awaited, self.since, reports);
@@ -295,7 +302,7 @@ impl Watching<'_> {
                 _ = frame.tick(), if self.output.live => self.draw(tracker),
                 reason = limit.reached() => break Err(gave_up(reason, awaited)),
                 () = sleep_until(now + patience), if !has_timeout => {
-                    break Err(gave_up(GaveUp::TimedOut(patience), awaited));
+                    break Err(gave_up(StopReason::TimedOut(patience), awaited));
                 }
             }
         };
@@ -381,8 +388,8 @@ async fn forward(
     loop {
         let progress = match following.next::<Progress>().await {
             Ok(Some(progress)) => progress.after(whole.take()),
-            Ok(None) | Err(Broken::Lost(_)) => return Ok(()),
-            Err(Broken::Refused(failure)) => return Err(failure),
+            Ok(None) | Err(ResponseStreamError::Lost(_)) => return Ok(()),
+            Err(ResponseStreamError::Refused(failure)) => return Err(failure),
         };
         whole = Some(progress.clone());
         if progress.generation < since {
@@ -407,12 +414,12 @@ async fn forward(
 }
 
 /// Exit code 9 also after a signal: only the wait was interrupted.
-fn gave_up(reason: GaveUp, awaited: &[(ServiceName, Awaited)]) -> Failure {
+fn gave_up(reason: StopReason, awaited: &[(ServiceName, Awaited)]) -> Failure {
     let failure = match reason {
-        GaveUp::Interrupted => {
+        StopReason::Interrupted => {
             Failure::new(Exit::TimedOut, format!("detached; {CONTINUES}")).fix("follow it: orca status -f")
         }
-        GaveUp::TimedOut(_) => {
+        StopReason::TimedOut(_) => {
             reason.failure(CONTINUES).fix("follow it: orca status -f, or wait longer with --timeout")
         }
     };
@@ -449,7 +456,7 @@ mod tests {
 
     #[test]
     fn the_undo_hint_reverses_the_command_that_gave_up() {
-        let undo = |awaited| gave_up(GaveUp::Interrupted, &[(sample::name("shop/api"), awaited)]).fix.get(1).cloned();
+        let undo = |awaited| gave_up(StopReason::Interrupted, &[(sample::name("shop/api"), awaited)]).fix.get(1).cloned();
         assert_eq!(undo(Awaited::Revision(Revision(5))).unwrap(), "undo it: orca rollback shop/api");
         assert_eq!(undo(Awaited::Stopped).unwrap(), "undo it: orca start shop/api");
         assert_eq!(undo(Awaited::Removed), None);

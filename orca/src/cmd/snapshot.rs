@@ -17,8 +17,9 @@ use super::server_arguments::ServerArgs;
 use super::{done, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::Global;
-use crate::output::text::{Ink, Text};
+use crate::options::GlobalOptions;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Output, megabytes};
 use crate::session::{Session, unexpected};
 
@@ -51,7 +52,7 @@ pub struct SnapshotSaveArgs {
     pub force: bool,
 }
 
-pub async fn save(args: &SnapshotSaveArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn save(args: &SnapshotSaveArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let SnapshotSaveArgs { file, force } = args;
     if !force {
         check_absent(file, "choose another file, or replace it with --force")?;
@@ -65,7 +66,7 @@ pub async fn save(args: &SnapshotSaveArgs, global: &Global, output: &Output) -> 
         output.print(&format!("Saved the cluster's state in {} ({}).\n", file.display(), megabytes(size)));
         let text =
             "The snapshot does not include volumes; `orca backup create` saves both volumes and the cluster state.";
-        output.notice(&Text::of(Ink::Dim, format!("{} {text}", received.needed())));
+        output.notice(&Text::of(TextStyle::Dim, format!("{} {text}", received.needed())));
     }
     done()
 }
@@ -93,7 +94,7 @@ pub async fn from_backup(
          delete each other's backups.",
         file.display()
     );
-    output.notice(&Text::of(Ink::Dim, format!("{next} {}", received.needed())));
+    output.notice(&Text::of(TextStyle::Dim, format!("{next} {}", received.needed())));
     done()
 }
 
@@ -105,13 +106,13 @@ struct SnapshotOutput<'a> {
     at: Option<Timestamp>,
 }
 
-struct Received {
+struct DownloadedSnapshot {
     snapshot: Vec<u8>,
     unseal_key: String,
     at: Option<Timestamp>,
 }
 
-impl Received {
+impl DownloadedSnapshot {
     /// Without which the file is of no use.
     fn needed(&self) -> String {
         let place = if self.unseal_key.is_empty() { "on its first server" } else { &self.unseal_key };
@@ -126,7 +127,7 @@ fn check_absent(file: &Path, fix: &str) -> Result<(), Failure> {
     }
 }
 
-async fn receive(session: &Session, request: &Request) -> Result<Received, Failure> {
+async fn receive(session: &Session, request: &Request) -> Result<DownloadedSnapshot, Failure> {
     let mut stream = session.stream(request).await?;
     stream.finish().await.map_err(|error| session.broken(&error))?;
     let (size, unseal_key, at) = match session.answer(&mut stream).await? {
@@ -145,11 +146,11 @@ async fn receive(session: &Session, request: &Request) -> Result<Received, Failu
         .why("nothing was written")
         .fix("try again"));
     }
-    Ok(Received { snapshot, unseal_key, at })
+    Ok(DownloadedSnapshot { snapshot, unseal_key, at })
 }
 
 /// There are hashes of tokens in it, and sealed secrets.
-fn write(file: &Path, received: &Received, force: bool) -> Result<u64, Failure> {
+fn write(file: &Path, received: &DownloadedSnapshot, force: bool) -> Result<u64, Failure> {
     let snapshot = &received.snapshot;
     let written = if force { private::replace(file, snapshot) } else { private::create(file, snapshot) };
     written.map_err(|error| Failure::from_error(Exit::General, &error))?;
@@ -158,7 +159,7 @@ fn write(file: &Path, received: &Received, force: bool) -> Result<u64, Failure> 
 
 pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Made<'a> {
+    struct RestoreOutput<'a> {
         cluster: &'a str,
         services: usize,
         nodes: &'a [String],
@@ -179,7 +180,7 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         let (nodes, without_data) = (&restored.nodes, &restored.without_data);
         output.object(
             "restored",
-            &Made {
+            &RestoreOutput {
                 cluster,
                 services,
                 nodes,
@@ -210,6 +211,6 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         let nodes = restored.nodes.join(", ");
         lines.push(format!("These machines must join the cluster again, with empty data directories: {nodes}"));
     }
-    lines.into_iter().for_each(|line| output.notice(&Text::of(Ink::Dim, line)));
+    lines.into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
     done()
 }

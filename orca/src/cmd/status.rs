@@ -15,11 +15,17 @@ use tokio::time::sleep;
 use super::server::Signals;
 use super::{done, history_of, session, stopped};
 use crate::exit::{Exit, Failure};
-use crate::options::{Global, ServiceArg, ServiceArgs};
-use crate::output::board::{Board, Place};
-use crate::output::text::{Ink, Text};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
+use crate::options::ServiceArgs;
+use crate::output::board::LiveBlock;
+use crate::output::board::OutputStream;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Output, Screen, history as history_screen, status as screen, why as why_screen};
-use crate::session::{Aim, Session, unexpected};
+use crate::session::CommandTarget;
+use crate::session::Session;
+use crate::session::unexpected;
 
 /// Between two looks.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -54,13 +60,13 @@ pub struct WhyArgs {
     pub service: ServiceArg,
 }
 
-pub async fn status(args: StatusArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn status(args: StatusArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     let view = named(&session, args.service.as_ref()).await?;
     if args.follow {
         return follow(&session, output, &view, screen_of).await;
     }
-    let look = Look::at(&session, &view).await?;
+    let look = StatusSnapshot::at(&session, &view).await?;
     if output.json {
         output.object("status", &look.status);
     } else {
@@ -72,8 +78,8 @@ pub async fn status(args: StatusArgs, global: &Global, output: &Output) -> Resul
 async fn named(session: &Session, arg: Option<&ServiceArg>) -> Result<View, Failure> {
     match arg {
         Some(arg) => Ok(match session.aim(arg).await? {
-            Aim::Service(name, _) => View::Service(name),
-            Aim::Project(project, _) => View::Project(project),
+            CommandTarget::Service(name, _) => View::Service(name),
+            CommandTarget::Project(project, _) => View::Project(project),
         }),
         None => Ok(View::Cluster),
     }
@@ -88,14 +94,14 @@ enum View {
 }
 
 /// The result of one status request.
-struct Look {
+struct StatusSnapshot {
     view: View,
     status: Status,
     revisions: Vec<RevisionInfo>,
 }
 
-impl Look {
-    async fn at(session: &Session, view: &View) -> Result<Look, Failure> {
+impl StatusSnapshot {
+    async fn at(session: &Session, view: &View) -> Result<StatusSnapshot, Failure> {
         let missing = |what: String| Failure::new(Exit::NotFound, what).fix("`orca status` lists all services");
         let (status, revisions) = match view {
             View::Cluster => (session.status(None).await?, Vec::new()),
@@ -116,11 +122,11 @@ impl Look {
                 (status, history_of(session, name).await?.0)
             }
         };
-        Ok(Look { view: view.clone(), status, revisions })
+        Ok(StatusSnapshot { view: view.clone(), status, revisions })
     }
 }
 
-fn screen_of(screen: &Screen, look: &Look) -> Vec<Text> {
+fn screen_of(screen: &Screen, look: &StatusSnapshot) -> Vec<Text> {
     match (&look.view, look.status.services.as_slice()) {
         (View::Service(_), [service]) => screen::service(screen, &look.status.nodes, service, &look.revisions),
         (View::Service(_) | View::Project(_) | View::Cluster, _) => screen::cluster(screen, &look.status),
@@ -137,21 +143,21 @@ async fn follow(
     session: &Session,
     output: &Output,
     view: &View,
-    show: impl Fn(&Screen, &Look) -> Vec<Text>,
+    show: impl Fn(&Screen, &StatusSnapshot) -> Vec<Text>,
 ) -> Result<ExitCode, Failure> {
-    let mut board = Board::new(Place::Out);
+    let mut board = LiveBlock::new(OutputStream::Out);
     let mut last = Vec::new();
     let mut signals = Signals::new();
     loop {
         let look = tokio::select! {
-            look = Look::at(session, view) => look,
+            look = StatusSnapshot::at(session, view) => look,
             () = signals.told() => return Ok(stopped(output)),
         };
         let look = match look {
             Ok(look) => look,
             // It may come back: whoever watches wants to see that too.
             Err(failure) if failure.exit == Exit::Unreachable => {
-                output.notice(&Text::of(Ink::Yellow, format!("{failure}; trying again")));
+                output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; trying again")));
                 tokio::select! {
                     () = sleep(AGAIN) => continue,
                     () = signals.told() => return Ok(stopped(output)),
@@ -190,10 +196,10 @@ fn gist(status: &Status) -> Vec<String> {
     nodes.chain(services).collect()
 }
 
-pub async fn ps(args: PsArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn ps(args: PsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     let view = named(&session, args.service.as_ref()).await?;
-    let look = Look::at(&session, &view).await?;
+    let look = StatusSnapshot::at(&session, &view).await?;
     let services = look.status.services;
     if output.json {
         let rows = services
@@ -218,14 +224,14 @@ struct ReplicaRow<'a> {
     replica: &'a ReplicaStatus,
 }
 
-pub async fn top(args: TopArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn top(args: TopArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     let view = named(&session, args.service.as_ref()).await?;
-    let show = |screen: &Screen, look: &Look| screen::top(screen, &look.status);
+    let show = |screen: &Screen, look: &StatusSnapshot| screen::top(screen, &look.status);
     if !args.once {
         return follow(&session, output, &view, show).await;
     }
-    let look = Look::at(&session, &view).await?;
+    let look = StatusSnapshot::at(&session, &view).await?;
     if output.json {
         output.object("status", &look.status);
     } else {
@@ -234,7 +240,7 @@ pub async fn top(args: TopArgs, global: &Global, output: &Output) -> Result<Exit
     done()
 }
 
-pub async fn why(args: WhyArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct Why<'a> {
         service: &'a ServiceName,
@@ -259,7 +265,7 @@ pub async fn why(args: WhyArgs, global: &Global, output: &Output) -> Result<Exit
     done()
 }
 
-pub async fn history(args: ServiceArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn history(args: ServiceArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct History<'a> {
         service: &'a ServiceName,

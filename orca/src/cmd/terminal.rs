@@ -15,31 +15,31 @@ const SECRET_BYTES_MAX: u64 = 1 << 20;
 
 /// Keeps the terminal in another mode for as long as it lives.
 #[derive(Debug)]
-pub struct Mode {
+pub struct TerminalMode {
     before: Termios,
 }
 
-impl Mode {
+impl TerminalMode {
     /// Every key goes to the program as it is.
-    pub fn raw() -> io::Result<Mode> {
-        Mode::change(Termios::make_raw)
+    pub fn raw() -> io::Result<TerminalMode> {
+        TerminalMode::change(Termios::make_raw)
     }
 
     /// What is typed is not shown.
-    fn hidden() -> io::Result<Mode> {
-        Mode::change(|mode| mode.local_modes.remove(LocalModes::ECHO))
+    fn hidden() -> io::Result<TerminalMode> {
+        TerminalMode::change(|mode| mode.local_modes.remove(LocalModes::ECHO))
     }
 
-    fn change(change: impl FnOnce(&mut Termios)) -> io::Result<Mode> {
+    fn change(change: impl FnOnce(&mut Termios)) -> io::Result<TerminalMode> {
         let before = tcgetattr(io::stdin())?;
         let mut mode = before.clone();
         change(&mut mode);
         tcsetattr(io::stdin(), OptionalActions::Flush, &mode)?;
-        Ok(Mode { before })
+        Ok(TerminalMode { before })
     }
 }
 
-impl Drop for Mode {
+impl Drop for TerminalMode {
     fn drop(&mut self) {
         // There is nobody to tell, and nothing else to try.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.before);
@@ -66,7 +66,7 @@ pub fn discard_input() -> bool {
     let Ok(before) = tcgetattr(io::stdin()) else { return false };
     let mut unbuffered = before.clone();
     unbuffered.local_modes.remove(LocalModes::ICANON);
-    let _restore = Mode { before };
+    let _restore = TerminalMode { before };
     let pending = tcsetattr(io::stdin(), OptionalActions::Now, &unbuffered)
         .and_then(|()| rustix::io::ioctl_fionread(io::stdin()));
     // The result is the same if the input cannot be discarded.
@@ -80,7 +80,7 @@ pub fn secret(prompt: &str) -> Result<Zeroizing<String>, Failure> {
     let mut text = Zeroizing::new(String::new());
     if io::stdin().is_terminal() {
         eprint!("{prompt}: ");
-        let hidden = Mode::hidden().map_err(failed)?;
+        let hidden = TerminalMode::hidden().map_err(failed)?;
         let read = io::stdin().lock().read_line(&mut text);
         drop(hidden);
         eprintln!();

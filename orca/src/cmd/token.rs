@@ -16,8 +16,13 @@ use serde::Serialize;
 use super::{changed, done, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::{Global, RoleArg, node_role};
-use crate::output::text::{Ink, Side, Text, table};
+use crate::options::GlobalOptions;
+use crate::options::RoleArg;
+use crate::options::node_role;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 
@@ -66,7 +71,7 @@ pub struct TokenRevokeArgs {
     pub id: String,
 }
 
-pub async fn run(command: Tokens, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: Tokens, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     match command {
         Tokens::Create(args) if args.join => join(&session, &args, output).await,
@@ -118,7 +123,7 @@ fn find(tokens: &[TokenInfo], text: &str) -> Result<TokenId, Failure> {
 /// A token for one machine, and the line to paste there.
 async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Created<'a> {
+    struct TokenOutput<'a> {
         id: &'a TokenId,
         token: &'a str,
         server: &'a str,
@@ -140,7 +145,7 @@ async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Res
     };
     let command = format!("orca join {server} --token {text}");
     if output.json {
-        output.object("join", &Created { id: &id, token: &text, server: &server, command: &command, expires });
+        output.object("join", &TokenOutput { id: &id, token: &text, server: &server, command: &command, expires });
     } else {
         output.print(&format!("{command}\n"));
         let span = age(args.ttl);
@@ -148,7 +153,7 @@ async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Res
             format!("Run this on the new machine within {span}; the token is valid for one machine."),
             format!("To install it as a service there: orca install-service --leader {server} (prompts for the token)"),
         ];
-        lines.into_iter().for_each(|line| output.notice(&Text::of(Ink::Dim, line)));
+        lines.into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
         if is_near {
             output.notice(&Text::plain(format!(
                 "{server} is only reachable from this machine. To let other machines join, restart the server on a \
@@ -176,26 +181,26 @@ fn is_of_one_machine(ip: IpAddr) -> bool {
 
 fn created(output: &Output, id: &TokenId, text: &str) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Created<'a> {
+    struct TokenOutput<'a> {
         id: &'a TokenId,
         token: &'a str,
     }
     if output.json {
-        output.object("token", &Created { id, token: text });
+        output.object("token", &TokenOutput { id, token: text });
     } else {
         output.print(&format!("{text}\n"));
-        output.notice(&Text::of(Ink::Dim, format!("Shown only once. Revoke it with: orca token revoke {id}")));
+        output.notice(&Text::of(TextStyle::Dim, format!("Shown only once. Revoke it with: orca token revoke {id}")));
     }
     done()
 }
 
 fn list(output: &Output, tokens: Vec<TokenInfo>) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Listed {
+    struct TokenList {
         tokens: Vec<TokenInfo>,
     }
     if output.json {
-        output.object("tokens", &Listed { tokens });
+        output.object("tokens", &TokenList { tokens });
     } else {
         output.lines(&rows(&output.screen(moment::now()), &tokens));
     }
@@ -211,8 +216,8 @@ fn rows(screen: &Screen, tokens: &[TokenInfo]) -> Vec<Text> {
         };
         let project = token.project.as_ref().map_or_else(|| "all projects".to_owned(), ToString::to_string);
         let expires = match token.expires {
-            None => Text::of(Ink::Dim, "does not expire"),
-            Some(at) if at <= screen.now => Text::of(Ink::Red, "expired"),
+            None => Text::of(TextStyle::Dim, "does not expire"),
+            Some(at) if at <= screen.now => Text::of(TextStyle::Red, "expired"),
             Some(at) => Text::plain(format!("expires in {}", age(at.since(screen.now)))),
         };
         vec![
@@ -220,11 +225,11 @@ fn rows(screen: &Screen, tokens: &[TokenInfo]) -> Vec<Text> {
             Text::plain(shown_name(&token.name, token.id.as_str())),
             Text::plain(role),
             Text::plain(project),
-            Text::of(Ink::Dim, format!("created {} ago", screen.ago(token.created))),
+            Text::of(TextStyle::Dim, format!("created {} ago", screen.ago(token.created))),
             expires,
         ]
     });
-    table(0, &[Side::Left; 6], rows.collect())
+    table(0, &[Align::Left; 6], rows.collect())
 }
 
 #[cfg(test)]

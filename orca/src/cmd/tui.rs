@@ -10,7 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::time::Timestamp;
-use orca_tui::{Fact, Intent, Load, Model, Setup};
+use orca_tui::ModelUpdate;
+use orca_tui::Intent;
+use orca_tui::Load;
+use orca_tui::Model;
+use orca_tui::DisplayOptions;
 use orca_wire::message::client::Request;
 use ratatui::crossterm::event::Event as Input;
 use tokio::signal::unix::{SignalKind, signal};
@@ -21,9 +25,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use super::{session, terminal};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::output::Output;
-use feed::{Link, News};
+use feed::FeedConnection;
+use feed::FeedMessage;
 use page::Pages;
 use screen::{Keyboard, Screen};
 
@@ -32,17 +37,17 @@ const NEWS_MAX: usize = 1_024;
 /// Between two frames of what comes from the cluster. Keys are answered at once.
 const FRAME: Duration = Duration::from_millis(100);
 
-pub async fn run(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     if !terminal::is_interactive() {
         return Err(Failure::input("the dashboard needs a terminal")
             .why("standard input or standard output is not a terminal")
             .fix("use `orca status`, or `orca status --json` in a script"));
     }
     // What is wrong with the connection now is said as every command says it.
-    let link = Arc::new(Link::new(session(global).await?));
+    let link = Arc::new(FeedConnection::new(session(global).await?));
     let (news, coming) = mpsc::channel(NEWS_MAX);
     let colour = output.screen(moment::now()).colour;
-    let model = Model::new(Setup { colour, date }, moment::now());
+    let model = Model::new(DisplayOptions { colour, date }, moment::now());
     let dashboard = Dashboard {
         link,
         context: global.context.clone(),
@@ -61,19 +66,19 @@ fn date(at: Timestamp) -> String {
 }
 
 struct Dashboard<'a> {
-    link: Arc<Link>,
+    link: Arc<FeedConnection>,
     context: Option<String>,
     output: &'a Output,
     model: Model,
     pages: Pages,
-    news: mpsc::Sender<News>,
+    news: mpsc::Sender<FeedMessage>,
     feeds: JoinSet<()>,
     /// What brings the lines that are looked at.
     logs: Option<tokio::task::AbortHandle>,
 }
 
 impl Dashboard<'_> {
-    async fn run(mut self, mut coming: mpsc::Receiver<News>) -> Result<ExitCode, Failure> {
+    async fn run(mut self, mut coming: mpsc::Receiver<FeedMessage>) -> Result<ExitCode, Failure> {
         let unable = |error: std::io::Error| Failure::general("the terminal cannot be used").why(error.to_string());
         let listen = |kind| signal(kind).map_err(unable);
         // Ways of being ended that would leave the terminal as it is.
@@ -139,7 +144,7 @@ impl Dashboard<'_> {
                         let ended = self.shell(&name, &mut coming).await?;
                         screen.come_back().map_err(unable)?;
                         if let Some(complaint) = ended {
-                            self.model.learn(Fact::Failed(complaint));
+                            self.model.learn(ModelUpdate::Failed(complaint));
                         }
                     }
                     intent => self.carry_out(intent),
@@ -149,7 +154,7 @@ impl Dashboard<'_> {
     }
 
     /// What happens meanwhile is learned, so that no connection is given up.
-    async fn shell(&mut self, name: &str, coming: &mut mpsc::Receiver<News>) -> Result<Option<String>, Failure> {
+    async fn shell(&mut self, name: &str, coming: &mut mpsc::Receiver<FeedMessage>) -> Result<Option<String>, Failure> {
         let context = self.context.clone();
         let shell = screen::shell(context.as_deref(), name);
         tokio::pin!(shell);
@@ -165,24 +170,24 @@ impl Dashboard<'_> {
         }
     }
 
-    fn learn(&mut self, news: News) -> Result<Vec<Intent>, Failure> {
+    fn learn(&mut self, news: FeedMessage) -> Result<Vec<Intent>, Failure> {
         self.model.tick(moment::now());
         Ok(match news {
-            News::Fact(fact) => self.model.learn(fact),
-            News::History(service, revisions, receipts) => {
+            FeedMessage::Fact(fact) => self.model.learn(fact),
+            FeedMessage::History(service, revisions, receipts) => {
                 self.pages.history = Some((service, revisions, receipts));
                 Vec::new()
             }
-            News::Spec(service, revision, spec) => {
+            FeedMessage::Spec(service, revision, spec) => {
                 self.pages.spec = Some((service, revision, spec));
                 Vec::new()
             }
-            News::NoPage(why) => {
+            FeedMessage::NoPage(why) => {
                 self.pages.trouble = Some(why);
                 Vec::new()
             }
             // No new connection would change it.
-            News::Over(failure) => return Err(failure),
+            FeedMessage::Over(failure) => return Err(failure),
         })
     }
 

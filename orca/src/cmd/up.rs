@@ -19,14 +19,19 @@ use tracing::Level;
 
 use super::server::{self, Server};
 use super::server_arguments::ServerArgs;
-use super::settle::{Patience, Urls};
+use super::settle::WaitPolicy;
+use super::settle::Urls;
 use super::{deploy, done, status, stopped};
-use crate::context::{Chosen, Origin, Surroundings, choose};
+use crate::context::ClusterTarget;
+use crate::context::Origin;
+use crate::context::ClientEnvironment;
+use crate::context::choose;
 use crate::exit::{Exit, Failure};
-use crate::files::{self, Written};
+use crate::files;
+use crate::files::ProjectFiles;
 use crate::log;
 use crate::moment;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::output::text::Text;
 use crate::output::{Output, status as screen};
 use crate::session::Session;
@@ -51,16 +56,16 @@ pub struct UpArgs {
     pub no_follow: bool,
 }
 
-pub fn run(args: UpArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     log::init_for_server(args.server.log_format, Level::WARN);
     // What is wrong with the files is said before anything is started.
     let written = files::read(std::slice::from_ref(&args.dir), output.side_screen(moment::now()).colour)?;
     // Programs read one `result`, and nothing after it.
     let follows = !args.no_follow && !output.json;
-    let patience = Patience::at_most(global.timeout);
+    let patience = WaitPolicy::at_most(global.timeout);
     server::block_on(async {
         if let Some(context) = &global.context {
-            let session = Session::open(choose(Some(context), &Surroundings::read())?, global.timeout).await?;
+            let session = Session::open(choose(Some(context), &ClientEnvironment::read())?, global.timeout).await?;
             output.notice(&Text::plain(format!("deploying to context `{context}`")));
             bring_up(&session, written, &args, patience, output).await?;
             return if follows { status::follow_cluster(&session, output).await } else { done() };
@@ -130,18 +135,18 @@ async fn running(data: &Path, listen: SocketAddr, patience: Option<Duration>) ->
     None
 }
 
-fn of_data(data: &Path, address: String, identity: Identity) -> Chosen {
+fn of_data(data: &Path, address: String, identity: Identity) -> ClusterTarget {
     let access = Access::Certificate(identity);
-    Chosen { origin: Origin::Data(data.to_owned()), addresses: vec![address], access }
+    ClusterTarget { origin: Origin::Data(data.to_owned()), addresses: vec![address], access }
 }
 
 /// The server of this machine, for those who may read its data: they need no context for it.
-pub fn own_server() -> Option<Chosen> {
+pub fn own_server() -> Option<ClusterTarget> {
     server_of(&server::place::default_data_dir().ok()?)
 }
 
 /// The server that runs on this data directory.
-pub fn server_of(data: &Path) -> Option<Chosen> {
+pub fn server_of(data: &Path) -> Option<ClusterTarget> {
     let identity = administrator(data).ok()?;
     Some(of_data(data, server::place::written_address(data)?.to_string(), identity))
 }
@@ -157,9 +162,9 @@ fn administrator(data: &Path) -> Result<Identity, Failure> {
 
 async fn bring_up(
     session: &Session,
-    mut written: Written,
+    mut written: ProjectFiles,
     args: &UpArgs,
-    patience: Patience,
+    patience: WaitPolicy,
     output: &Output,
 ) -> Result<(), Failure> {
     let containers = deploy::containers(&written.projects);
@@ -175,7 +180,7 @@ async fn bring_up(
         project.services.keys().map(|service| project.service_name(service)).collect::<Vec<ServiceName>>()
     };
     let names: BTreeSet<ServiceName> = written.projects.iter().flat_map(names).collect();
-    let options = deploy::Options { patience, ..deploy::Options::default() };
+    let options = deploy::DeployOptions { patience, ..deploy::DeployOptions::default() };
     let ended = deploy::deploy(session, output, written, &options).await?;
     if ended.has_failed() {
         return ended.tell(output).map(drop);
@@ -196,7 +201,7 @@ async fn urls(session: &Session, names: &BTreeSet<ServiceName>) -> Result<Urls, 
 
 /// Sets a random value for each secret that is not set, if nothing else keeps the project from being deployed: what is
 /// refused has changed nothing.
-async fn generate_secrets(session: &Session, output: &Output, written: &mut Written) -> Result<(), Failure> {
+async fn generate_secrets(session: &Session, output: &Output, written: &mut ProjectFiles) -> Result<(), Failure> {
     let Some(obstacle) = deploy::obstacle(session, written).await? else { return Ok(()) };
     let mut names = BTreeSet::new();
     let mut else_fits = !obstacle.unfit.is_empty();

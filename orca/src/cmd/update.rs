@@ -20,9 +20,12 @@ use serde::Serialize;
 
 use super::{done, session};
 use crate::exit::Failure;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::output::Output;
-use crate::output::text::{Ink, Side, Text, table};
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
 use crate::session::unexpected;
 
 /// For the list, and again for its signature.
@@ -46,29 +49,29 @@ pub struct UpdateArgs {
 }
 
 #[derive(Debug, Serialize)]
-struct Checked<'a> {
+struct UpdateOutput<'a> {
     client: &'a str,
     newest: &'a Release,
     url: String,
     /// Whether something here is older than the newest release.
     outdated: bool,
-    nodes: Vec<Runs>,
+    nodes: Vec<NodeVersion>,
     install: String,
 }
 
 /// A node and the version that it has reported.
 #[derive(Debug, Serialize)]
-struct Runs {
+struct NodeVersion {
     node: String,
     version: Option<String>,
 }
 
-pub async fn run(args: &UpdateArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(args: &UpdateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let (configured, nodes) = match cluster(global).await {
         Ok(known) => known,
         // Without a cluster there is still this program.
         Err(failure) => {
-            output.notice(&Text::of(Ink::Dim, format!("The versions of the nodes are unknown: {failure}")));
+            output.notice(&Text::of(TextStyle::Dim, format!("The versions of the nodes are unknown: {failure}")));
             (None, Vec::new())
         }
     };
@@ -94,7 +97,7 @@ pub async fn run(args: &UpdateArgs, global: &Global, output: &Output) -> Result<
 }
 
 /// What the cluster knows: where releases are listed, and what its nodes run.
-async fn cluster(global: &Global) -> Result<(Option<Update>, Vec<NodeStatus>), Failure> {
+async fn cluster(global: &GlobalOptions) -> Result<(Option<Update>, Vec<NodeStatus>), Failure> {
     let session = session(global).await?;
     let update = match session.ask(&Asked::UpdateSource).await? {
         Response::UpdateSource { update } => update,
@@ -151,10 +154,10 @@ fn tell(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<No
     let client = env!("CARGO_PKG_VERSION");
     let base = index.rsplit_once('/').map_or(index, |(base, _)| base);
     let is_old = |version: &str| version.parse::<Version>().is_ok_and(|version| version < newest.version);
-    let runs = |node: NodeStatus| Runs { node: node.name, version: node.facts.map(|facts| facts.version) };
-    let nodes: Vec<Runs> = nodes.into_iter().map(runs).collect();
+    let runs = |node: NodeStatus| NodeVersion { node: node.name, version: node.facts.map(|facts| facts.version) };
+    let nodes: Vec<NodeVersion> = nodes.into_iter().map(runs).collect();
     let old_nodes = nodes.iter().filter(|node| node.version.as_deref().is_some_and(is_old)).count();
-    let checked = Checked {
+    let checked = UpdateOutput {
         client,
         newest,
         url: format!("{base}/{}", newest.file),
@@ -173,17 +176,17 @@ fn tell(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<No
         (false, old) => format!("Orca {version} is available; {} run an older version", count(old as u64, "node")),
     };
     output.print(&format!("{line}\n"));
-    let row = |node: &Runs| {
+    let row = |node: &NodeVersion| {
         let version = match &node.version {
-            Some(version) => Text::of(if is_old(version) { Ink::Yellow } else { Ink::Plain }, version.clone()),
-            None => Text::of(Ink::Dim, "unknown (not reported)"),
+            Some(version) => Text::of(if is_old(version) { TextStyle::Yellow } else { TextStyle::Plain }, version.clone()),
+            None => Text::of(TextStyle::Dim, "unknown (not reported)"),
         };
-        vec![Text::of(Ink::Bold, node.node.clone()), version]
+        vec![Text::of(TextStyle::Bold, node.node.clone()), version]
     };
-    output.lines(&table(2, &[Side::Left; 2], checked.nodes.iter().map(row).collect()));
+    output.lines(&table(2, &[Align::Left; 2], checked.nodes.iter().map(row).collect()));
     if checked.outdated {
         output.print(&format!("Install it on each machine: {}\n", checked.install));
-        output.notice(&Text::of(Ink::Dim, format!("sha256 of {}: {}", newest.file, newest.sha256)));
+        output.notice(&Text::of(TextStyle::Dim, format!("sha256 of {}: {}", newest.file, newest.sha256)));
     }
 }
 

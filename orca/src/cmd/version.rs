@@ -7,11 +7,12 @@ use serde::Serialize;
 
 use super::{done, session};
 use crate::exit::Failure;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::output::Output;
-use crate::output::text::{Ink, Text};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 
-pub async fn run(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct Versions<'a> {
         client: &'a str,
@@ -33,7 +34,7 @@ pub async fn run(global: &Global, output: &Output) -> Result<ExitCode, Failure> 
     match (server, &answer) {
         (Some((server, cluster)), _) => output.print(&format!("server {server} (cluster {cluster})\n")),
         // That there is none is no failure of this command.
-        (None, Err(failure)) => output.notice(&Text::of(Ink::Dim, format!("server: {failure}"))),
+        (None, Err(failure)) => output.notice(&Text::of(TextStyle::Dim, format!("server: {failure}"))),
         (None, Ok(_)) => {}
     }
     done()

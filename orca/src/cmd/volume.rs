@@ -15,17 +15,24 @@ use orca_wire::message::client::{Request, Response};
 use orca_wire::message::volume::{MoveStep, Moved, VolumeRequest};
 use serde::Serialize;
 
-use super::settle::{self, Ended};
-use super::wait::{Limit, STARTS_MAX, reconnect};
+use super::settle;
+use super::settle::RolloutResult;
+use super::wait::WaitLimit;
+use super::wait::STARTS_MAX;
+use super::wait::reconnect;
 use super::{changed, done, patient_session, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::Global;
-use crate::output::board::{Board, Place};
-use crate::output::progress::Needs;
-use crate::output::text::{Ink, Text};
+use crate::options::GlobalOptions;
+use crate::output::board::LiveBlock;
+use crate::output::board::OutputStream;
+use crate::output::progress::ServiceDependencies;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Output, megabytes, volume as screen};
-use crate::session::{Broken, Session, unexpected};
+use crate::session::ResponseStreamError;
+use crate::session::Session;
+use crate::session::unexpected;
 
 /// Between two progress lines where they cannot be redrawn.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -69,7 +76,7 @@ pub struct VolumeMoveArgs {
     pub to: String,
 }
 
-pub async fn run(command: Volumes, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: Volumes, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         Volumes::Ls => list(global, output).await,
         Volumes::Rm(args) => remove(&args, global, output).await,
@@ -84,14 +91,14 @@ pub async fn listed(session: &Session) -> Result<Vec<ListedVolume>, Failure> {
     }
 }
 
-async fn list(global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Listed {
+    struct VolumeList {
         volumes: Vec<ListedVolume>,
     }
     let volumes = listed(&session(global).await?).await?;
     if output.json {
-        output.object("volumes", &Listed { volumes });
+        output.object("volumes", &VolumeList { volumes });
     } else if volumes.is_empty() {
         output.notice(&Text::plain("There are no volumes"));
     } else {
@@ -126,7 +133,7 @@ fn find<'a>(volumes: &'a [ListedVolume], text: &str, or_service: bool) -> Result
     Ok(first)
 }
 
-async fn remove(args: &VolumeRmArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     let volumes = listed(&session).await?;
     let volume = find(&volumes, &args.volume, false)?;
@@ -184,7 +191,7 @@ fn joined<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
     names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-async fn move_to(args: VolumeMoveArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+async fn move_to(args: VolumeMoveArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = patient_session(global).await?;
     let volume = find(&listed(&session).await?, &args.name, true)?.name.clone();
     let plan = plan_move(&session, &volume, Some(args.to)).await?;
@@ -201,7 +208,7 @@ async fn move_to(args: VolumeMoveArgs, global: &Global, output: &Output) -> Resu
         false => format!(" The final copy stops {}.", joined(&plan.services)),
     };
     output.confirm(&format!("Move {volumes} from {} to {}?{stops}", plan.from, plan.to))?;
-    let mut limit = Limit::start(global.timeout);
+    let mut limit = WaitLimit::start(global.timeout);
     carry_out(&session, &volume, &plan, &mut limit, output).await?.map_or_else(done, |ended| ended.tell(output))
 }
 
@@ -210,9 +217,9 @@ pub async fn carry_out(
     session: &Session,
     volume: &VolumeName,
     plan: &MovePlan,
-    limit: &mut Limit,
+    limit: &mut WaitLimit,
     output: &Output,
-) -> Result<Option<Ended>, Failure> {
+) -> Result<Option<RolloutResult>, Failure> {
     output.notice(&Text::plain(format!("Moving {} from {} to {}", joined(&plan.volumes), plan.from, plan.to)));
     let moved = limit.run(Box::pin(move_group(session, volume, plan, output))).await;
     let (restarted, index) = moved.map_err(|gave_up| {
@@ -222,7 +229,7 @@ pub async fn carry_out(
         return Ok(None);
     }
     let waiting = restarted.into_iter().map(|service| (service, Awaited::Settled)).collect();
-    Ok(Some(settle::within(session, output, waiting, Needs::new(), index, limit).await))
+    Ok(Some(settle::within(session, output, waiting, ServiceDependencies::new(), index, limit).await))
 }
 
 /// Returns the services to wait for, and an index at which the new copies are current. A new leader aborts an unfinished
@@ -275,17 +282,17 @@ fn show_moved(output: &Output, volume: &VolumeName, moved: &Moved) {
 
 async fn follow(session: &Session, request: &Request, output: &Output) -> Result<Moved, Failure> {
     let mut following = session.follow(request).await?;
-    let (mut board, mut shown) = (Board::new(Place::Err), None::<(u32, Instant)>);
+    let (mut board, mut shown) = (LiveBlock::new(OutputStream::Err), None::<(u32, Instant)>);
     loop {
         let step = following.next::<MoveStep>().await.map_err(|broken| match broken {
-            Broken::Refused(failure) => failure,
-            lost @ Broken::Lost(_) => lost.into_wait_failure(session).fix(WHERE_IS_IT),
+            ResponseStreamError::Refused(failure) => failure,
+            lost @ ResponseStreamError::Lost(_) => lost.into_wait_failure(session).fix(WHERE_IS_IT),
         })?;
         match step.ok_or_else(|| Failure::general("the server did not report the result").fix(WHERE_IS_IT))? {
             MoveStep::Moved(moved) => return Ok(moved),
             MoveStep::Note(text) => {
-                board = Board::new(Place::Err);
-                output.notice(&Text::of(Ink::Dim, text));
+                board = LiveBlock::new(OutputStream::Err);
+                output.notice(&Text::of(TextStyle::Dim, text));
             }
             MoveStep::Progress { pass, is_final, done, total } => {
                 let line = screen::progress(pass, is_final, done, total);

@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::server::Signals;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
-use crate::output::text::{Ink, Text};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::session::Session;
 
 /// Between two attempts to reconnect.
@@ -21,7 +22,7 @@ pub const STARTS_MAX: u32 = 3;
 
 /// Ends the wait of one command. A command that waits several times uses one limit, so `--timeout` covers all of them
 /// and no signal between them is missed.
-pub struct Limit {
+pub struct WaitLimit {
     started: Instant,
     timeout: Option<Duration>,
     signals: Option<Signals>,
@@ -29,20 +30,20 @@ pub struct Limit {
 
 /// Why a command stopped waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GaveUp {
+pub enum StopReason {
     TimedOut(Duration),
     Interrupted,
 }
 
-impl Limit {
+impl WaitLimit {
     /// From now on the signals no longer terminate the process, so call it after the last prompt.
-    pub fn start(timeout: Option<Duration>) -> Limit {
-        Limit { signals: Some(Signals::new()), ..Limit::without_signals(timeout) }
+    pub fn start(timeout: Option<Duration>) -> WaitLimit {
+        WaitLimit { signals: Some(Signals::new()), ..WaitLimit::without_signals(timeout) }
     }
 
     /// For a caller that handles the signals itself.
-    pub fn without_signals(timeout: Option<Duration>) -> Limit {
-        Limit { started: Instant::now(), timeout, signals: None }
+    pub fn without_signals(timeout: Option<Duration>) -> WaitLimit {
+        WaitLimit { started: Instant::now(), timeout, signals: None }
     }
 
     /// Counts the timeout from now. Signals that have already arrived stay pending.
@@ -55,7 +56,7 @@ impl Limit {
     }
 
     /// Cancel safe.
-    pub async fn reached(&mut self) -> GaveUp {
+    pub async fn reached(&mut self) -> StopReason {
         let allowed = self.timeout.unwrap_or(Duration::MAX);
         let left = allowed.saturating_sub(self.started.elapsed());
         let signals = self.signals.as_mut();
@@ -66,12 +67,12 @@ impl Limit {
             }
         };
         tokio::select! {
-            () = sleep(left) => GaveUp::TimedOut(allowed),
-            () = interrupted => GaveUp::Interrupted,
+            () = sleep(left) => StopReason::TimedOut(allowed),
+            () = interrupted => StopReason::Interrupted,
         }
     }
 
-    pub async fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, GaveUp> {
+    pub async fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, StopReason> {
         tokio::select! {
             done = work => Ok(done),
             gave_up = self.reached() => Err(gave_up),
@@ -79,14 +80,14 @@ impl Limit {
     }
 }
 
-impl GaveUp {
+impl StopReason {
     /// `continues` states whether the work continues without the command.
     pub fn failure(self, continues: &str) -> Failure {
         match self {
-            GaveUp::TimedOut(after) => {
+            StopReason::TimedOut(after) => {
                 Failure::new(Exit::TimedOut, format!("not finished after {}; {continues}", age(after)))
             }
-            GaveUp::Interrupted => Failure::new(Exit::Interrupted, format!("interrupted; {continues}")),
+            StopReason::Interrupted => Failure::new(Exit::Interrupted, format!("interrupted; {continues}")),
         }
     }
 }
@@ -96,7 +97,7 @@ pub async fn reconnect(session: &Session, output: &Output, failure: Failure) -> 
     if !failure.is_transient() {
         return Err(failure);
     }
-    output.notice(&Text::of(Ink::Yellow, format!("{failure}; reconnecting")));
+    output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; reconnecting")));
     let leader = async {
         loop {
             session.start_over();
@@ -116,11 +117,11 @@ mod tests {
     #[tokio::test]
     async fn a_wait_ends_with_its_work_or_at_the_timeout() {
         let hour = Duration::from_secs(3600);
-        let mut limit = Limit::without_signals(Some(hour));
+        let mut limit = WaitLimit::without_signals(Some(hour));
         assert_eq!(limit.run(async { 7 }).await, Ok(7));
 
         let second = Duration::from_secs(1);
-        let mut limit = Limit { started: Instant::now() - second, ..Limit::without_signals(Some(second)) };
+        let mut limit = WaitLimit { started: Instant::now() - second, ..WaitLimit::without_signals(Some(second)) };
         let gave_up = limit.run(std::future::pending::<()>()).await.unwrap_err();
         let failure = gave_up.failure("the cluster continues");
         assert_eq!(

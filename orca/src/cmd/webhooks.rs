@@ -13,8 +13,12 @@ use serde::Serialize;
 use super::{changed, done, session, terminal};
 use crate::exit::Failure;
 use crate::moment;
-use crate::options::{Global, RoleArg};
-use crate::output::text::{Ink, Side, Text, table};
+use crate::options::GlobalOptions;
+use crate::options::RoleArg;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 
@@ -72,7 +76,7 @@ pub struct WebhookTestArgs {
     pub deploy: bool,
 }
 
-pub async fn run(command: Webhooks, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: Webhooks, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         Webhooks::Add(args) => {
             let secret = args.own_secret.then(|| terminal::secret("Webhook signing secret")).transpose()?;
@@ -96,7 +100,7 @@ async fn add(
     secret: Option<String>,
 ) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Added<'a> {
+    struct WebhookOutput<'a> {
         id: &'a TokenId,
         name: &'a str,
         url: &'a str,
@@ -111,20 +115,20 @@ async fn add(
         other => return Err(unexpected(&other)),
     };
     if output.json {
-        output.object("webhook", &Added { id: &id, name: &name, url: &url, secret: secret.as_deref() });
+        output.object("webhook", &WebhookOutput { id: &id, name: &name, url: &url, secret: secret.as_deref() });
         return done();
     }
     output.print(&format!("Created webhook {name}. Configure it for push events at the Git host:\n  URL     {url}\n"));
     if let Some(secret) = &secret {
         output.print(&format!("  Secret  {secret}\n"));
-        output.notice(&Text::of(Ink::Dim, "The secret is shown only once."));
+        output.notice(&Text::of(TextStyle::Dim, "The secret is shown only once."));
     }
     done()
 }
 
 async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Listed {
+    struct WebhookList {
         webhooks: Vec<WebhookInfo>,
     }
     let webhooks = match session.ask(&Request::ListWebhooks).await? {
@@ -132,11 +136,11 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
         other => return Err(unexpected(&other)),
     };
     if output.json {
-        output.object("webhooks", &Listed { webhooks });
+        output.object("webhooks", &WebhookList { webhooks });
         return done();
     }
     if webhooks.is_empty() {
-        output.notice(&Text::of(Ink::Dim, "There are no webhooks. Create one: orca webhooks add OWNER/REPO --infra"));
+        output.notice(&Text::of(TextStyle::Dim, "There are no webhooks. Create one: orca webhooks add OWNER/REPO --infra"));
     }
     output.lines(&rows(&output.screen(moment::now()), &webhooks));
     done()
@@ -145,27 +149,27 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
 fn rows(screen: &Screen, webhooks: &[WebhookInfo]) -> Vec<Text> {
     let rows = webhooks.iter().map(|webhook| {
         let last = match &webhook.last {
-            _ if webhook.is_underway() => Text::of(Ink::Cyan, "a push is being deployed"),
-            None => Text::of(Ink::Dim, "no push yet"),
+            _ if webhook.is_underway() => Text::of(TextStyle::Cyan, "a push is being deployed"),
+            None => Text::of(TextStyle::Dim, "no push yet"),
             Some(last) => {
-                let ink = if last.ending == Ending::Failed { Ink::Red } else { Ink::Plain };
-                Text::of(ink, last.outcome.clone()).and(Ink::Dim, format!(", {} ago", screen.ago(last.at)))
+                let ink = if last.ending == Ending::Failed { TextStyle::Red } else { TextStyle::Plain };
+                Text::of(ink, last.outcome.clone()).and(TextStyle::Dim, format!(", {} ago", screen.ago(last.at)))
             }
         };
         vec![
             Text::plain(webhook.name.clone()),
-            Text::of(Ink::Dim, webhook.id.to_string()),
+            Text::of(TextStyle::Dim, webhook.id.to_string()),
             Text::plain(format!("{} {}", webhook.repo, webhook.branch)),
             Text::plain(webhook.does()),
             last,
         ]
     });
-    table(0, &[Side::Left; 5], rows.collect())
+    table(0, &[Align::Left; 5], rows.collect())
 }
 
 async fn test(session: &Session, output: &Output, args: WebhookTestArgs) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Tested {
+    struct WebhookTestOutput {
         commit: Option<Commit>,
         would: Vec<String>,
     }
@@ -175,7 +179,7 @@ async fn test(session: &Session, output: &Output, args: WebhookTestArgs) -> Resu
         other => return Err(unexpected(&other)),
     };
     if output.json {
-        output.object("test", &Tested { commit, would });
+        output.object("test", &WebhookTestOutput { commit, would });
         return done();
     }
     if let Some(commit) = &commit {

@@ -6,7 +6,7 @@ use crate::exit::Failure;
 
 /// The format of another tool's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Foreign {
+enum ForeignFormat {
     Compose,
     Kubernetes,
     Kamal,
@@ -47,36 +47,36 @@ pub fn refuse(path: &Path, text: Option<&str>) -> Option<Failure> {
 pub fn beside(directory: &Path) -> Option<String> {
     let found = BESIDE.iter().find(|name| directory.join(name).is_file())?;
     let foreign = by_name(Path::new(found))?;
-    let then = if foreign == Foreign::Compose { "; `orca import compose` converts it to a service.toml" } else { "" };
+    let then = if foreign == ForeignFormat::Compose { "; `orca import compose` converts it to a service.toml" } else { "" };
     Some(format!("found {found}, {}, which Orca does not read{then}", foreign.what()))
 }
 
-fn by_name(path: &Path) -> Option<Foreign> {
+fn by_name(path: &Path) -> Option<ForeignFormat> {
     let name = path.file_name()?.to_string_lossy().to_ascii_lowercase();
     let extension = Path::new(&name).extension().map(|extension| extension.to_string_lossy().into_owned());
     let is_kamal = name == "deploy.yml" && path.parent().is_some_and(|parent| parent.ends_with("config"));
     match (name.as_str(), extension.as_deref()) {
-        (_, Some("yml" | "yaml")) if name.contains("compose") => Some(Foreign::Compose),
-        (_, Some("yml" | "yaml")) if is_kamal => Some(Foreign::Kamal),
-        ("kustomization.yaml" | "kustomization.yml" | "chart.yaml", _) => Some(Foreign::Kubernetes),
-        (_, Some("yml" | "yaml")) => Some(Foreign::Yaml),
-        (_, Some("json")) => Some(Foreign::Json),
-        ("dockerfile" | "containerfile", _) | (_, Some("dockerfile")) => Some(Foreign::Dockerfile),
-        ("procfile", _) => Some(Foreign::Procfile),
-        ("fly.toml", _) => Some(Foreign::Fly),
-        (_, Some("hcl" | "nomad" | "tf")) => Some(Foreign::Nomad),
-        (".env", _) | (_, Some("env")) => Some(Foreign::Variables),
-        (_, Some("wasm" | "wat")) => Some(Foreign::Module),
+        (_, Some("yml" | "yaml")) if name.contains("compose") => Some(ForeignFormat::Compose),
+        (_, Some("yml" | "yaml")) if is_kamal => Some(ForeignFormat::Kamal),
+        ("kustomization.yaml" | "kustomization.yml" | "chart.yaml", _) => Some(ForeignFormat::Kubernetes),
+        (_, Some("yml" | "yaml")) => Some(ForeignFormat::Yaml),
+        (_, Some("json")) => Some(ForeignFormat::Json),
+        ("dockerfile" | "containerfile", _) | (_, Some("dockerfile")) => Some(ForeignFormat::Dockerfile),
+        ("procfile", _) => Some(ForeignFormat::Procfile),
+        ("fly.toml", _) => Some(ForeignFormat::Fly),
+        (_, Some("hcl" | "nomad" | "tf")) => Some(ForeignFormat::Nomad),
+        (".env", _) | (_, Some("env")) => Some(ForeignFormat::Variables),
+        (_, Some("wasm" | "wat")) => Some(ForeignFormat::Module),
         _ => None,
     }
 }
 
-fn by_text(text: &str) -> Option<Foreign> {
+fn by_text(text: &str) -> Option<ForeignFormat> {
     let text = text.trim_start_matches('\u{feff}');
     let mut lines = text.lines().filter(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#'));
     let first = lines.next()?;
     if first.starts_with('{') {
-        return Some(Foreign::Json);
+        return Some(ForeignFormat::Json);
     }
     let key = |line: &str| {
         let (key, rest) = line.split_once(':')?;
@@ -89,70 +89,70 @@ fn by_text(text: &str) -> Option<Foreign> {
     let keys: Vec<String> = std::iter::once(first).chain(lines).filter_map(key).collect();
     let has = |name: &str| keys.iter().any(|key| key == name);
     Some(if has("apiVersion") {
-        Foreign::Kubernetes
+        ForeignFormat::Kubernetes
     } else if has("services") {
-        Foreign::Compose
+        ForeignFormat::Compose
     } else if has("service") && has("image") {
-        Foreign::Kamal
+        ForeignFormat::Kamal
     } else {
-        Foreign::Yaml
+        ForeignFormat::Yaml
     })
 }
 
-impl Foreign {
+impl ForeignFormat {
     fn what(self) -> &'static str {
         match self {
-            Foreign::Compose => "a Compose file (YAML)",
-            Foreign::Kubernetes => "a Kubernetes manifest (YAML)",
-            Foreign::Kamal => "a Kamal file (YAML)",
-            Foreign::Yaml => "YAML",
-            Foreign::Json => "JSON",
-            Foreign::Dockerfile => "a Dockerfile",
-            Foreign::Procfile => "a Procfile",
-            Foreign::Fly => "a Fly.io file",
-            Foreign::Nomad => "a HashiCorp configuration file",
-            Foreign::Variables => "an environment file",
-            Foreign::Module => "a WebAssembly module",
+            ForeignFormat::Compose => "a Compose file (YAML)",
+            ForeignFormat::Kubernetes => "a Kubernetes manifest (YAML)",
+            ForeignFormat::Kamal => "a Kamal file (YAML)",
+            ForeignFormat::Yaml => "YAML",
+            ForeignFormat::Json => "JSON",
+            ForeignFormat::Dockerfile => "a Dockerfile",
+            ForeignFormat::Procfile => "a Procfile",
+            ForeignFormat::Fly => "a Fly.io file",
+            ForeignFormat::Nomad => "a HashiCorp configuration file",
+            ForeignFormat::Variables => "an environment file",
+            ForeignFormat::Module => "a WebAssembly module",
         }
     }
 
     fn why(self) -> &'static str {
         match self {
-            Foreign::Compose => "Orca reads service.toml, and can generate it from a Compose project",
-            Foreign::Kubernetes
-            | Foreign::Kamal
-            | Foreign::Yaml
-            | Foreign::Json
-            | Foreign::Procfile
-            | Foreign::Fly
-            | Foreign::Nomad => "Orca reads service.toml, and cannot import other formats yet",
-            Foreign::Dockerfile => "Orca runs images, but cannot build them yet",
-            Foreign::Variables => "it sets variables, but defines no service",
-            Foreign::Module => "a service.toml lists the modules to run and their routes",
+            ForeignFormat::Compose => "Orca reads service.toml, and can generate it from a Compose project",
+            ForeignFormat::Kubernetes
+            | ForeignFormat::Kamal
+            | ForeignFormat::Yaml
+            | ForeignFormat::Json
+            | ForeignFormat::Procfile
+            | ForeignFormat::Fly
+            | ForeignFormat::Nomad => "Orca reads service.toml, and cannot import other formats yet",
+            ForeignFormat::Dockerfile => "Orca runs images, but cannot build them yet",
+            ForeignFormat::Variables => "it sets variables, but defines no service",
+            ForeignFormat::Module => "a service.toml lists the modules to run and their routes",
         }
     }
 
     fn steps(self) -> &'static [&'static str] {
         match self {
-            Foreign::Compose => {
+            ForeignFormat::Compose => {
                 &["generate an equivalent service.toml: `orca import compose`", "then deploy it: `orca deploy`"]
             }
-            Foreign::Kubernetes
-            | Foreign::Kamal
-            | Foreign::Yaml
-            | Foreign::Json
-            | Foreign::Procfile
-            | Foreign::Fly
-            | Foreign::Nomad => &["create a service.toml: `orca init web` (`orca init` lists more examples)"],
-            Foreign::Dockerfile => &[
+            ForeignFormat::Kubernetes
+            | ForeignFormat::Kamal
+            | ForeignFormat::Yaml
+            | ForeignFormat::Json
+            | ForeignFormat::Procfile
+            | ForeignFormat::Fly
+            | ForeignFormat::Nomad => &["create a service.toml: `orca init web` (`orca init` lists more examples)"],
+            ForeignFormat::Dockerfile => &[
                 "build the image: `docker build -t NAME .`",
                 "create a service.toml with `orca init web`, and set `image = \"NAME\"` in it",
             ],
-            Foreign::Variables => &[
+            ForeignFormat::Variables => &[
                 "import them as secrets: `orca secrets import FILE --project PROJECT`",
                 "or add them under `[service.env]` in service.toml",
             ],
-            Foreign::Module => {
+            ForeignFormat::Module => {
                 &["create a service.toml with `orca init wasm`, and set `module = \"./NAME.wasm\"` in it"]
             }
         }

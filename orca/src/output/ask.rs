@@ -7,7 +7,8 @@ use orca_cluster::ask::{Cause, Confidence, Evidence, Kind};
 use orca_wire::message::client::Answered;
 
 use super::Screen;
-use super::text::{Ink, Text};
+use super::text::TextStyle;
+use super::text::Text;
 use crate::moment;
 
 /// An older time is told with its date.
@@ -20,7 +21,7 @@ pub fn answered(screen: &Screen, answered: &Answered, is_first: bool) -> Vec<Tex
     if let Some(prose) = prose {
         lines.extend(paragraphs(&prose.claims));
         if prose.claims.iter().any(|claim| claim.unfounded) {
-            lines.push(Text::of(Ink::Dim, "[?] cites no evidence: check it before you rely on it"));
+            lines.push(Text::of(TextStyle::Dim, "[?] cites no evidence: check it before you rely on it"));
         }
         lines.extend(is_first.then(Text::new));
     }
@@ -43,12 +44,12 @@ fn paragraphs(claims: &[Claim]) -> Vec<Text> {
     let mut line = Text::new();
     for claim in claims {
         if line.width() > 0 {
-            line = line.and(Ink::Plain, " ");
+            line = line.and(TextStyle::Plain, " ");
         }
-        line = line.and(Ink::Plain, &claim.text);
+        line = line.and(TextStyle::Plain, &claim.text);
         line = match claim.unfounded {
-            true => line.and(Ink::Yellow, " [?]"),
-            false => line.and(Ink::Cyan, format!(" {}", numbers(&claim.cites))),
+            true => line.and(TextStyle::Yellow, " [?]"),
+            false => line.and(TextStyle::Cyan, format!(" {}", numbers(&claim.cites))),
         };
         if claim.ends_paragraph {
             lines.push(std::mem::take(&mut line));
@@ -61,18 +62,18 @@ fn paragraphs(claims: &[Claim]) -> Vec<Text> {
 /// The first one stands out: most answers end there.
 fn cause(number: usize, cause: &Cause) -> Vec<Text> {
     let ink = match cause.confidence {
-        Confidence::Certain => Ink::Red,
-        Confidence::Likely => Ink::Yellow,
-        Confidence::Possible => Ink::Dim,
+        Confidence::Certain => TextStyle::Red,
+        Confidence::Likely => TextStyle::Yellow,
+        Confidence::Possible => TextStyle::Dim,
     };
-    let text = if number == 1 { Ink::Bold } else { Ink::Plain };
+    let text = if number == 1 { TextStyle::Bold } else { TextStyle::Plain };
     let mut lines = vec![
         Text::plain(format!("{number}. "))
             .and(text, &cause.text)
-            .and(Ink::Cyan, format!(" {}", numbers(&cause.evidence))),
+            .and(TextStyle::Cyan, format!(" {}", numbers(&cause.evidence))),
     ];
     let fix = cause.fix.as_deref().filter(|fix| !fix.is_empty()).unwrap_or("none known");
-    lines.push(Text::of(ink, format!("   {}", cause.confidence)).and(Ink::Cyan, "  fix  ").and(Ink::Plain, fix));
+    lines.push(Text::of(ink, format!("   {}", cause.confidence)).and(TextStyle::Cyan, "  fix  ").and(TextStyle::Plain, fix));
     lines
 }
 
@@ -83,10 +84,10 @@ fn evidence(screen: &Screen, evidence: &Evidence) -> Text {
     });
     let at = at.map(|at| format!("{at}  ")).unwrap_or_default();
     let about = evidence.service.as_ref().map(|service| format!("{service}  ")).unwrap_or_default();
-    let ink = if evidence.kind == Kind::Log { Ink::Dim } else { Ink::Plain };
-    Text::of(Ink::Cyan, format!("  {:>4} ", format!("[{}]", evidence.number)))
-        .and(Ink::Dim, at)
-        .and(Ink::Plain, about)
+    let ink = if evidence.kind == Kind::Log { TextStyle::Dim } else { TextStyle::Plain };
+    Text::of(TextStyle::Cyan, format!("  {:>4} ", format!("[{}]", evidence.number)))
+        .and(TextStyle::Dim, at)
+        .and(TextStyle::Plain, about)
         .and(ink, &evidence.text)
 }
 

@@ -8,7 +8,10 @@ use orca_cluster::status::ServiceStatus;
 use orca_cluster::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
 use orca_wire::message::backup::BackupList;
 
-use super::text::{Ink, Side, Text, table};
+use super::text::TextStyle;
+use super::text::Align;
+use super::text::Text;
+use super::text::table;
 use super::{Screen, megabytes};
 use crate::moment;
 
@@ -19,64 +22,64 @@ pub const STATE: &str = "cluster state";
 pub fn list(screen: &Screen, listed: &BackupList, all: bool) -> Vec<Text> {
     let mut lines = Vec::new();
     if let Some(repository) = &listed.repository {
-        lines.push(Text::of(Ink::Dim, format!("repository {repository}")));
+        lines.push(Text::of(TextStyle::Dim, format!("repository {repository}")));
     }
     let rows = listed.volumes.iter().map(|volume| {
         let count = match volume.snapshots.len() {
             0 => Text::new(),
-            1 => Text::of(Ink::Dim, "1 backup"),
-            several => Text::of(Ink::Dim, format!("{several} backups")),
+            1 => Text::of(TextStyle::Dim, "1 backup"),
+            several => Text::of(TextStyle::Dim, format!("{several} backups")),
         };
         let node = volume.node.clone().unwrap_or_else(|| "not used in this cluster".to_owned());
         vec![
-            Text::of(Ink::Bold, volume.backup.volume.to_string()),
-            Text::of(Ink::Dim, node),
+            Text::of(TextStyle::Bold, volume.backup.volume.to_string()),
+            Text::of(TextStyle::Dim, node),
             count,
             newest(volume).map_or_else(
-                || Text::of(Ink::Yellow, "never backed up"),
+                || Text::of(TextStyle::Yellow, "never backed up"),
                 |snapshot| made(screen, snapshot, snapshot.copied.to_string()),
             ),
             volume.backup.record.drill.as_ref().map_or_else(Text::new, |done| drill(screen, done)),
         ]
     });
-    let rows = table(0, &[Side::Left; 5], rows.collect());
+    let rows = table(0, &[Align::Left; 5], rows.collect());
     for (row, volume) in rows.into_iter().zip(&listed.volumes) {
         lines.push(row);
         if let Some(failure) = &volume.backup.record.failure {
             let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.why);
-            lines.push(Text::of(Ink::Red, text));
+            lines.push(Text::of(TextStyle::Red, text));
         }
         if let Some(warning) = newest(volume).and_then(Snapshot::warning) {
-            lines.push(Text::of(Ink::Yellow, format!("  warning: {warning}")));
+            lines.push(Text::of(TextStyle::Yellow, format!("  warning: {warning}")));
         }
         for snapshot in volume.snapshots.iter().filter(|_| all) {
             let at = moment::date(snapshot.at, &screen.zone);
             let text = format!("  {}  {at}  {}", snapshot.short_id(), megabytes(snapshot.bytes));
-            lines.push(Text::plain(text).and(Ink::Dim, format!("  {}", snapshot.copied)));
+            lines.push(Text::plain(text).and(TextStyle::Dim, format!("  {}", snapshot.copied)));
         }
     }
     for state in &listed.states {
         lines.extend(of_state(screen, state, all));
     }
-    lines.extend(listed.unread.iter().map(|why| Text::of(Ink::Red, format!("the repository cannot be read: {why}"))));
+    lines.extend(listed.unread.iter().map(|why| Text::of(TextStyle::Red, format!("the repository cannot be read: {why}"))));
     lines
 }
 
 fn of_state(screen: &Screen, state: &StateBackups, all: bool) -> Vec<Text> {
     let StateBackups { cluster, record, backups } = state;
     let count = if backups.len() == 1 { "1 backup".to_owned() } else { format!("{} backups", backups.len()) };
-    let mut line = Text::of(Ink::Bold, STATE).and(Ink::Dim, format!("  of {cluster}  {count}  "));
+    let mut line = Text::of(TextStyle::Bold, STATE).and(TextStyle::Dim, format!("  of {cluster}  {count}  "));
     line = match backups.first().or(record.last.as_ref()) {
-        Some(newest) => line.and(Ink::Plain, format!("{} ago, {}", screen.ago(newest.at), megabytes(newest.bytes))),
-        None => line.and(Ink::Yellow, "never backed up"),
+        Some(newest) => line.and(TextStyle::Plain, format!("{} ago, {}", screen.ago(newest.at), megabytes(newest.bytes))),
+        None => line.and(TextStyle::Yellow, "never backed up"),
     };
     if let Some(drilled) = &record.drill {
-        line = line.and(Ink::Plain, "  ").then(drill(screen, drilled));
+        line = line.and(TextStyle::Plain, "  ").then(drill(screen, drilled));
     }
     let mut lines = vec![line];
     if let Some(failure) = &record.failure {
         let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.why);
-        lines.push(Text::of(Ink::Red, text));
+        lines.push(Text::of(TextStyle::Red, text));
     }
     for backup in backups.iter().filter(|_| all) {
         let at = moment::date(backup.at, &screen.zone);
@@ -95,7 +98,7 @@ fn newest(volume: &VolumeBackups) -> Option<&Snapshot> {
 }
 
 fn made(screen: &Screen, snapshot: &Snapshot, manner: String) -> Text {
-    let ink = if snapshot.copied.is_point_in_time() { Ink::Dim } else { Ink::Yellow };
+    let ink = if snapshot.copied.is_point_in_time() { TextStyle::Dim } else { TextStyle::Yellow };
     Text::plain(format!("{} ago", screen.ago(snapshot.at))).and(ink, format!(", {manner}"))
 }
 
@@ -103,12 +106,12 @@ fn made(screen: &Screen, snapshot: &Snapshot, manner: String) -> Text {
 pub fn drill(screen: &Screen, drill: &Drill) -> Text {
     match drill {
         Drill { why: Some(why), at, .. } => {
-            Text::of(Ink::Red, format!("cannot be restored (tried {} ago): {why}", screen.ago(*at)))
+            Text::of(TextStyle::Red, format!("cannot be restored (tried {} ago): {why}", screen.ago(*at)))
         }
         Drill { snapshot, took_ms, .. } => {
             let of = snapshot.as_ref().map_or_else(String::new, |(_, at)| moment::date(*at, &screen.zone));
             let took = std::time::Duration::from_millis(*took_ms);
-            Text::of(Ink::Green, format!("restorable as of {of}, took {:.1} s", took.as_secs_f64()))
+            Text::of(TextStyle::Green, format!("restorable as of {of}, took {:.1} s", took.as_secs_f64()))
         }
     }
 }
@@ -125,10 +128,10 @@ pub fn troubled(services: &[ServiceStatus]) -> Option<Text> {
         let text =
             format!("  the last backup of {} is not a point-in-time copy", count(inexact.len() as u64, "volume"));
         return (!inexact.is_empty())
-            .then(|| Text::of(Ink::Yellow, text).and(Ink::Dim, ": see `orca backup list` for details"));
+            .then(|| Text::of(TextStyle::Yellow, text).and(TextStyle::Dim, ": see `orca backup list` for details"));
     }
     let text = format!("  backups are failing for {}", count(troubled, "volume"));
-    Some(Text::of(Ink::Red, text).and(Ink::Dim, ": see `orca backup list` for details"))
+    Some(Text::of(TextStyle::Red, text).and(TextStyle::Dim, ": see `orca backup list` for details"))
 }
 
 fn warning(backup: &VolumeBackup) -> Option<String> {
@@ -139,7 +142,7 @@ fn warning(backup: &VolumeBackup) -> Option<String> {
 pub fn remarks(service: &ServiceStatus) -> Vec<Text> {
     let remark = |backup: &VolumeBackup| {
         let text = format!("backups of {} fail: {}", backup.volume, backup.record.trouble()?);
-        Some(Text::of(Ink::Cyan, "  note  ").and(Ink::Plain, text))
+        Some(Text::of(TextStyle::Cyan, "  note  ").and(TextStyle::Plain, text))
     };
     service.backups.iter().filter_map(remark).collect()
 }
@@ -150,26 +153,26 @@ pub fn of_service(screen: &Screen, backup: &VolumeBackup) -> Text {
     let Record { last, failure, drill: drilled, lost } = record;
     let mut text = Text::plain(format!("{volume}: "));
     if let Some(why) = skipped {
-        return text.and(Ink::Yellow, format!("not backed up: {why}"));
+        return text.and(TextStyle::Yellow, format!("not backed up: {why}"));
     }
     text = match last {
         Some(last) if *prepared && last.copied == Copied::Frozen => {
             text.then(made(screen, last, format!("{}, {}", Copied::Prepared, last.copied)))
         }
         Some(last) => text.then(made(screen, last, last.copied.to_string())),
-        None => text.and(Ink::Yellow, "never backed up"),
+        None => text.and(TextStyle::Yellow, "never backed up"),
     };
     if let Some(warning) = warning(backup) {
-        text = text.and(Ink::Yellow, format!("; warning: {warning}"));
+        text = text.and(TextStyle::Yellow, format!("; warning: {warning}"));
     }
     if *lost {
-        text = text.and(Ink::Red, "; not yet restored after the cluster was recreated from its saved state");
+        text = text.and(TextStyle::Red, "; not yet restored after the cluster was recreated from its saved state");
     }
     if let Some(failure) = failure {
-        text = text.and(Ink::Red, format!("; failed {} ago: {}", screen.ago(failure.at), failure.why));
+        text = text.and(TextStyle::Red, format!("; failed {} ago: {}", screen.ago(failure.at), failure.why));
     }
     if let Some(drilled) = drilled {
-        text = text.and(Ink::Plain, "; ").then(drill(screen, drilled));
+        text = text.and(TextStyle::Plain, "; ").then(drill(screen, drilled));
     }
     text
 }

@@ -6,14 +6,14 @@ use super::text::Text;
 
 /// The stream on which a block is drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum OutputStream {
     Out,
     Err,
 }
 
 #[derive(Debug)]
-pub struct Board {
-    place: Place,
+pub struct LiveBlock {
+    place: OutputStream,
     /// Lines drawn last.
     drawn: usize,
 }
@@ -21,9 +21,9 @@ pub struct Board {
 /// Lines of a terminal whose size is not known.
 const HEIGHT: usize = 24;
 
-impl Board {
-    pub fn new(place: Place) -> Board {
-        Board { place, drawn: 0 }
+impl LiveBlock {
+    pub fn new(place: OutputStream) -> LiveBlock {
+        LiveBlock { place, drawn: 0 }
     }
 
     /// Draws the block over the last one. More lines than the terminal has could not be drawn over again, so the rest
@@ -49,8 +49,8 @@ impl Board {
 
     fn height(&self) -> usize {
         let size = match self.place {
-            Place::Out => rustix::termios::tcgetwinsize(io::stdout()),
-            Place::Err => rustix::termios::tcgetwinsize(io::stderr()),
+            OutputStream::Out => rustix::termios::tcgetwinsize(io::stdout()),
+            OutputStream::Err => rustix::termios::tcgetwinsize(io::stderr()),
         };
         size.ok().map(|size| usize::from(size.ws_row)).filter(|rows| *rows > 0).unwrap_or(HEIGHT)
     }
@@ -58,8 +58,8 @@ impl Board {
     fn write(&self, text: &str) {
         // A terminal that is gone shows nothing; the command goes on.
         let _ = match self.place {
-            Place::Out => io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush()),
-            Place::Err => io::stderr().write_all(text.as_bytes()),
+            OutputStream::Out => io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush()),
+            OutputStream::Err => io::stderr().write_all(text.as_bytes()),
         };
     }
 }

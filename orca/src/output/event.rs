@@ -7,7 +7,8 @@ use orca_cluster::id::{Label, ReplicaId};
 use orca_wire::message::agent::{LogLine, LogStream};
 
 use super::Screen;
-use super::text::{Ink, Text};
+use super::text::TextStyle;
+use super::text::Text;
 use crate::moment;
 
 pub fn event(screen: &Screen, event: &Event) -> Text {
@@ -22,10 +23,10 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | Kind::VolumeMoveFailed
         | Kind::VolumeMissing
         | Kind::NodeCloned
-        | Kind::Refused => Ink::Red,
-        Kind::RolledBack | Kind::ServiceRemoved | Kind::ScheduleSkipped => Ink::Yellow,
+        | Kind::Refused => TextStyle::Red,
+        Kind::RolledBack | Kind::ServiceRemoved | Kind::ScheduleSkipped => TextStyle::Yellow,
         Kind::NodeAlive | Kind::RolloutDone | Kind::ServiceRecovered | Kind::ReplicaRecovered | Kind::RunDone => {
-            Ink::Green
+            TextStyle::Green
         }
         Kind::ClusterFounded
         | Kind::NodeAdmitted
@@ -65,21 +66,21 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | Kind::BackupMade
         | Kind::BackupDrilled
         | Kind::BackupRestored
-        | Kind::BackupKeyUsed => Ink::Plain,
+        | Kind::BackupKeyUsed => TextStyle::Plain,
         Kind::PushFailed
         | Kind::ClockSet
         | Kind::CertificateFailed
         | Kind::PreviewEnds
         | Kind::NotifyFailed
         | Kind::BackupWarning
-        | Kind::LogsLost => Ink::Yellow,
+        | Kind::LogsLost => TextStyle::Yellow,
     };
     let service = event.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
-    Text::of(Ink::Dim, moment::date(event.at, &screen.zone))
+    Text::of(TextStyle::Dim, moment::date(event.at, &screen.zone))
         .and(ink, format!("  {:<18}", event.kind.to_string()))
-        .and(Ink::Bold, service)
-        .and(Ink::Plain, event.text.clone())
-        .and(Ink::Dim, format!("  ({})", author(event)))
+        .and(TextStyle::Bold, service)
+        .and(TextStyle::Plain, event.text.clone())
+        .and(TextStyle::Dim, format!("  ({})", author(event)))
 }
 
 /// `by alice from 10.0.0.7`. What nobody's token stands behind and has an address anyway is a stranger's.
@@ -98,14 +99,14 @@ fn author(event: &Event) -> String {
 pub fn log(screen: &Screen, line: &LogLine, service: Option<&Label>, prefix: bool, timestamps: bool) -> String {
     let mut front = Text::new();
     if timestamps {
-        front = front.and(Ink::Dim, format!("{} ", moment::precise(line.at)));
+        front = front.and(TextStyle::Dim, format!("{} ", moment::precise(line.at)));
     }
     if prefix {
         let service = service.map(|service| format!("{service}/")).unwrap_or_default();
         front = front.and(replica_ink(line.replica), format!("{service}{} ", line.replica));
         let bar = match line.stream {
-            LogStream::Stdout => (Ink::Dim, "| "),
-            LogStream::Stderr => (Ink::Red, "| "),
+            LogStream::Stdout => (TextStyle::Dim, "| "),
+            LogStream::Stderr => (TextStyle::Red, "| "),
         };
         front = front.and(bar.0, bar.1);
     }
@@ -113,8 +114,8 @@ pub fn log(screen: &Screen, line: &LogLine, service: Option<&Label>, prefix: boo
 }
 
 /// The same one for a replica's whole life.
-fn replica_ink(replica: ReplicaId) -> Ink {
-    const INKS: [Ink; 5] = [Ink::Cyan, Ink::Green, Ink::Yellow, Ink::Magenta, Ink::Blue];
+fn replica_ink(replica: ReplicaId) -> TextStyle {
+    const INKS: [TextStyle; 5] = [TextStyle::Cyan, TextStyle::Green, TextStyle::Yellow, TextStyle::Magenta, TextStyle::Blue];
     INKS[usize::try_from(replica.0 % INKS.len() as u64).unwrap_or(0)]
 }
 

@@ -6,7 +6,10 @@ use orca_cluster::state::{Evidence, Failure, Outcome, Receipt, Window};
 use orca_wire::message::client::RevisionInfo;
 
 use super::Screen;
-use super::text::{Ink, Side, Text, table};
+use super::text::TextStyle;
+use super::text::Align;
+use super::text::Text;
+use super::text::table;
 use crate::moment;
 
 /// Below a revision.
@@ -16,7 +19,7 @@ const NOT_COUNTED: &str = "not counted";
 const MISSING: &str = "a proxy was restarted or unreachable, so its last counts are missing";
 
 pub fn history(screen: &Screen, service: &ServiceName, revisions: &[RevisionInfo], receipts: &[Receipt]) -> Vec<Text> {
-    let mut lines = vec![Text::of(Ink::Bold, service.to_string())];
+    let mut lines = vec![Text::of(TextStyle::Bold, service.to_string())];
     lines.extend(self::revisions(screen, revisions, receipts));
     lines
 }
@@ -26,20 +29,20 @@ pub fn revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &[Receip
     let mut lines = Vec::new();
     let rows = revisions.iter().rev().map(|info| {
         let (ink, mark) = match (info.is_target, info.is_settled) {
-            (true, true) => (Ink::Green, "●"),
-            (true, false) => (Ink::Cyan, "◐"),
-            (false, _) => (Ink::Dim, " "),
+            (true, true) => (TextStyle::Green, "●"),
+            (true, false) => (TextStyle::Cyan, "◐"),
+            (false, _) => (TextStyle::Dim, " "),
         };
         vec![
-            Text::of(ink, mark).and(Ink::Plain, format!(" {}", info.revision)),
-            Text::of(Ink::Dim, moment::date(info.at, &screen.zone)),
+            Text::of(ink, mark).and(TextStyle::Plain, format!(" {}", info.revision)),
+            Text::of(TextStyle::Dim, moment::date(info.at, &screen.zone)),
             Text::plain(info.by.clone()),
             Text::plain(info.note.clone()),
             Text::plain(short_source(&info.source)),
-            Text::of(Ink::Dim, format!("x{}", info.replicas)),
+            Text::of(TextStyle::Dim, format!("x{}", info.replicas)),
         ]
     });
-    let sides = [Side::Left, Side::Left, Side::Left, Side::Left, Side::Left, Side::Left];
+    let sides = [Align::Left, Align::Left, Align::Left, Align::Left, Align::Left, Align::Left];
     let shown = table(2, &sides, rows.collect());
     for (line, info) in shown.into_iter().zip(revisions.iter().rev()) {
         lines.push(line);
@@ -55,15 +58,15 @@ pub fn revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &[Receip
 /// `done in 11.6s, 3 replicas replaced, 2h ago`.
 fn ending(screen: &Screen, receipt: &Receipt) -> Text {
     outcome(receipt)
-        .and(Ink::Plain, format!(", {} replaced", count(receipt.replaced, "replica")))
-        .and(Ink::Dim, format!(", {} ago", screen.ago(receipt.ended)))
+        .and(TextStyle::Plain, format!(", {} replaced", count(receipt.replaced, "replica")))
+        .and(TextStyle::Dim, format!(", {} ago", screen.ago(receipt.ended)))
 }
 
 fn outcome(receipt: &Receipt) -> Text {
     let (ink, word) = match receipt.outcome {
-        Outcome::Done => (Ink::Green, "done in"),
-        Outcome::RolledBack => (Ink::Yellow, "rolled back after"),
-        Outcome::Failed => (Ink::Red, "failed after"),
+        Outcome::Done => (TextStyle::Green, "done in"),
+        Outcome::RolledBack => (TextStyle::Yellow, "rolled back after"),
+        Outcome::Failed => (TextStyle::Red, "failed after"),
     };
     Text::of(ink, format!("{word} {}", moment::took(receipt.ended.since(receipt.started))))
 }
@@ -76,50 +79,50 @@ fn windows(receipt: &Receipt, is_newest: bool) -> Vec<Text> {
     let mut rows = vec![row("before", before, before), row("during", during, before)];
     rows.push(match after {
         Some(after) => row("after", after, before),
-        None => vec![Text::of(Ink::Dim, "after"), Text::new(), Text::of(Ink::Dim, absent)],
+        None => vec![Text::of(TextStyle::Dim, "after"), Text::new(), Text::of(TextStyle::Dim, absent)],
     });
     let all = || [Some(before), Some(during), after.as_ref()].into_iter().flatten();
     if all().any(has_counted) {
-        rows.insert(0, ["", "", "requests", "5xx", "cut", "p99"].map(|head| Text::of(Ink::Dim, head)).to_vec());
+        rows.insert(0, ["", "", "requests", "5xx", "cut", "p99"].map(|head| Text::of(TextStyle::Dim, head)).to_vec());
     }
     if let Some(gap_ms) = receipt.gap_ms {
         let gap = moment::took(std::time::Duration::from_millis(gap_ms));
-        rows.push(vec![Text::of(Ink::Dim, "gap"), Text::plain(gap), Text::of(Ink::Dim, "requests waited")]);
+        rows.push(vec![Text::of(TextStyle::Dim, "gap"), Text::plain(gap), Text::of(TextStyle::Dim, "requests waited")]);
     }
     let moved: u64 = all().map(|window| window.moved).sum();
     if moved > 0 {
         rows.push(vec![
-            Text::of(Ink::Dim, "moved"),
+            Text::of(TextStyle::Dim, "moved"),
             Text::new(),
             Text::plain(format!("{} WebSockets", grouped(moved))),
         ]);
     }
-    let sides = [Side::Left, Side::Left, Side::Right, Side::Right, Side::Right, Side::Right, Side::Left];
+    let sides = [Align::Left, Align::Left, Align::Right, Align::Right, Align::Right, Align::Right, Align::Left];
     let mut lines = table(INDENT + 2, &sides, rows);
     if all().any(|window| window.at_least) {
-        lines.push(Text::plain(" ".repeat(INDENT + 2)).and(Ink::Yellow, format!("at least: {MISSING}")));
+        lines.push(Text::plain(" ".repeat(INDENT + 2)).and(TextStyle::Yellow, format!("at least: {MISSING}")));
     }
     lines
 }
 
 fn row(label: &str, window: &Window, before: &Window) -> Vec<Text> {
-    let mut row = vec![Text::of(Ink::Dim, label)];
+    let mut row = vec![Text::of(TextStyle::Dim, label)];
     if window.to == window.from {
-        row.extend([Text::new(), Text::of(Ink::Dim, NOT_COUNTED)]);
+        row.extend([Text::new(), Text::of(TextStyle::Dim, NOT_COUNTED)]);
         return row;
     }
-    row.push(Text::of(Ink::Dim, moment::took(window.to.since(window.from))));
+    row.push(Text::of(TextStyle::Dim, moment::took(window.to.since(window.from))));
     if has_counted(window) {
-        let red_if = |bad: bool| if bad { Ink::Red } else { Ink::Plain };
+        let red_if = |bad: bool| if bad { TextStyle::Red } else { TextStyle::Plain };
         row.push(Text::plain(grouped(window.requests)));
         row.push(Text::of(red_if(window.errors > before.errors), grouped(window.errors)));
         row.push(Text::of(red_if(window.cut > before.cut), grouped(window.cut)));
         row.push(Text::plain(window.p99_us.map_or_else(|| "-".to_owned(), latency)));
     } else {
-        row.extend([Text::of(Ink::Dim, "no requests"), Text::new(), Text::new(), Text::new()]);
+        row.extend([Text::of(TextStyle::Dim, "no requests"), Text::new(), Text::new(), Text::new()]);
     }
     if window.at_least {
-        row.push(Text::of(Ink::Yellow, "at least"));
+        row.push(Text::of(TextStyle::Yellow, "at least"));
     }
     row
 }
@@ -130,10 +133,10 @@ fn has_counted(window: &Window) -> bool {
 
 /// Why a revision was abandoned, and the last output of its replica, which is kept nowhere else.
 fn failed(failure: &Failure) -> Vec<Text> {
-    let mut lines = vec![Text::of(Ink::Red, "      why  ").and(Ink::Plain, &failure.cause)];
+    let mut lines = vec![Text::of(TextStyle::Red, "      why  ").and(TextStyle::Plain, &failure.cause)];
     let evidence = failure.evidence.iter().map(|evidence| match evidence {
-        Evidence::Printed(line) => Text::of(Ink::Dim, "      logs ").and(Ink::Plain, line),
-        Evidence::Seen(line) => Text::of(Ink::Dim, "      seen ").and(Ink::Plain, line),
+        Evidence::Printed(line) => Text::of(TextStyle::Dim, "      logs ").and(TextStyle::Plain, line),
+        Evidence::Seen(line) => Text::of(TextStyle::Dim, "      seen ").and(TextStyle::Plain, line),
     });
     lines.extend(evidence);
     lines
@@ -142,23 +145,23 @@ fn failed(failure: &Failure) -> Vec<Text> {
 /// A receipt in one line, where there is room for no more: what was counted meanwhile, and beside it what was before.
 pub fn receipt_line(screen: &Screen, receipt: &Receipt) -> Text {
     let (during, before) = (&receipt.during, &receipt.before);
-    let errors = if during.errors > before.errors { Ink::Red } else { Ink::Plain };
-    let cut = if during.cut > 0 { Ink::Red } else { Ink::Plain };
+    let errors = if during.errors > before.errors { TextStyle::Red } else { TextStyle::Plain };
+    let cut = if during.cut > 0 { TextStyle::Red } else { TextStyle::Plain };
     let moved = match during.moved {
         0 => String::new(),
         moved => format!(", {} WebSockets moved", grouped(moved)),
     };
     let missing = if during.at_least { format!(" ({MISSING})") } else { String::new() };
     outcome(receipt)
-        .and(Ink::Plain, format!("; {}{} requests, ", at_least(during), grouped(during.requests)))
+        .and(TextStyle::Plain, format!("; {}{} requests, ", at_least(during), grouped(during.requests)))
         .and(errors, format!("{} 5xx", grouped(during.errors)))
-        .and(Ink::Dim, format!(" (before: {})", grouped(before.errors)))
-        .and(Ink::Plain, p99(during, before))
-        .and(Ink::Plain, ", ")
+        .and(TextStyle::Dim, format!(" (before: {})", grouped(before.errors)))
+        .and(TextStyle::Plain, p99(during, before))
+        .and(TextStyle::Plain, ", ")
         .and(cut, format!("{} cut", grouped(during.cut)))
-        .and(Ink::Plain, moved)
-        .and(Ink::Yellow, missing)
-        .and(Ink::Dim, format!(", {} ago", screen.ago(receipt.ended)))
+        .and(TextStyle::Plain, moved)
+        .and(TextStyle::Yellow, missing)
+        .and(TextStyle::Dim, format!(", {} ago", screen.ago(receipt.ended)))
 }
 
 /// Said in front of what was counted, where more may have been.

@@ -7,11 +7,14 @@ use orca_cluster::state::attempt::{AttemptResult, Purpose};
 use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
 
 use super::Screen;
-use super::text::{Ink, Side, Text, table};
+use super::text::TextStyle;
+use super::text::Align;
+use super::text::Text;
+use super::text::table;
 use crate::moment;
 
 pub fn list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
-    let head = ["JOB", "SCHEDULE", "NEXT", "LAST RUN"].map(|word| Text::of(Ink::Dim, word));
+    let head = ["JOB", "SCHEDULE", "NEXT", "LAST RUN"].map(|word| Text::of(TextStyle::Dim, word));
     let rows = jobs.iter().map(|job| {
         let last = job.attempts.iter().rev().find(|attempt| matches!(attempt.purpose, Purpose::Job { .. }));
         let next = job.retry.or(job.next);
@@ -22,10 +25,10 @@ pub fn list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
                 true => "now".to_owned(),
                 false => format!("in {}", age(at.since(screen.now))),
             })),
-            last.map_or_else(|| Text::of(Ink::Dim, "never"), |last| ending(screen, last)),
+            last.map_or_else(|| Text::of(TextStyle::Dim, "never"), |last| ending(screen, last)),
         ]
     });
-    table(0, &[Side::Left; 4], std::iter::once(head.to_vec()).chain(rows).collect())
+    table(0, &[Align::Left; 4], std::iter::once(head.to_vec()).chain(rows).collect())
 }
 
 pub fn history(screen: &Screen, found: &ServiceAttempts) -> Vec<Text> {
@@ -40,7 +43,7 @@ pub fn history(screen: &Screen, found: &ServiceAttempts) -> Vec<Text> {
             ending(screen, attempt),
         ]
     });
-    let rows = table(0, &[Side::Right, Side::Left, Side::Left, Side::Left], rows.collect());
+    let rows = table(0, &[Align::Right, Align::Left, Align::Left, Align::Left], rows.collect());
     let lines = found.attempts.iter().rev().map(|attempt| match &attempt.result {
         Some(AttemptResult::Exited { last_lines, .. }) => last_lines.as_slice(),
         Some(AttemptResult::Cancelled(_) | AttemptResult::NotBegun { .. } | AttemptResult::Unknown { .. }) | None => {
@@ -48,7 +51,7 @@ pub fn history(screen: &Screen, found: &ServiceAttempts) -> Vec<Text> {
         }
     });
     let quoted = |lines: &[String]| -> Vec<Text> {
-        lines.iter().map(|line| Text::of(Ink::Dim, format!("      {line}"))).collect()
+        lines.iter().map(|line| Text::of(TextStyle::Dim, format!("      {line}"))).collect()
     };
     rows.into_iter().zip(lines).flat_map(|(row, lines)| std::iter::once(row).chain(quoted(lines))).collect()
 }
@@ -68,15 +71,15 @@ fn ending(screen: &Screen, attempt: &AttemptStatus) -> Text {
     let took = |until| moment::took(Duration::max(until, Duration::ZERO));
     match (&attempt.result, attempt.ended) {
         (Some(result), Some(ended)) => {
-            let ink = if result.exit_code() == Some(0) { Ink::Green } else { Ink::Red };
+            let ink = if result.exit_code() == Some(0) { TextStyle::Green } else { TextStyle::Red };
             let after = took(ended.since(attempt.asked));
-            Text::of(ink, result.to_string()).and(Ink::Dim, format!(" after {after}, {} ago", screen.ago(ended)))
+            Text::of(ink, result.to_string()).and(TextStyle::Dim, format!(" after {after}, {} ago", screen.ago(ended)))
         }
         (Some(_) | None, _) => match &attempt.node {
             Some(node) => {
-                Text::of(Ink::Cyan, format!("running on {node} for {}", took(screen.now.since(attempt.asked))))
+                Text::of(TextStyle::Cyan, format!("running on {node} for {}", took(screen.now.since(attempt.asked))))
             }
-            None => Text::of(Ink::Yellow, "waiting to start"),
+            None => Text::of(TextStyle::Yellow, "waiting to start"),
         },
     }
 }

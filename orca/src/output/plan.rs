@@ -9,7 +9,10 @@ use orca_cluster::id::{Generation, Label, ServiceName};
 use orca_cluster::spec::{Allowance, Deploy, Service, Source, Strategy};
 use orca_cluster::state::Failure;
 
-use super::text::{Ink, Side, Text, table};
+use super::text::TextStyle;
+use super::text::Align;
+use super::text::Text;
+use super::text::table;
 
 /// What will happen to each service, and what its file says about it (nothing if it is being removed).
 pub type Changes<'a> = BTreeMap<&'a ServiceName, (&'a ServiceOutcome, Option<&'a Service>)>;
@@ -32,16 +35,16 @@ pub fn plan(generation: Generation, changes: &Changes<'_>, settings: &[String]) 
         head.push_str(&format!(", {} replaced{pace}", count(replicas, "replica")));
     }
     head.push_str(&format!(", {created} created, {removed} removed"));
-    let mut lines = vec![Text::of(Ink::Bold, "Plan").and(Ink::Plain, format!(" (index {generation}): {head}"))];
+    let mut lines = vec![Text::of(TextStyle::Bold, "Plan").and(TextStyle::Plain, format!(" (index {generation}): {head}"))];
     let of_cluster = (!settings.is_empty()).then(|| {
-        let name = Text::of(Ink::Yellow, "~ cluster.toml");
-        vec![name, Text::plain(settings.join(", ")), Text::of(Ink::Dim, "cluster-wide settings")]
+        let name = Text::of(TextStyle::Yellow, "~ cluster.toml");
+        vec![name, Text::plain(settings.join(", ")), Text::of(TextStyle::Dim, "cluster-wide settings")]
     });
     let of_services = changes.iter().filter_map(|(name, (what, spec))| row(name, what, *spec));
     let rows = of_cluster.into_iter().chain(of_services).collect();
-    lines.extend(table(2, &[Side::Left, Side::Left, Side::Left], rows));
+    lines.extend(table(2, &[Align::Left, Align::Left, Align::Left], rows));
     let too_long = changes.iter().filter_map(|(name, (what, spec))| waits_too_long(name, what, (*spec)?));
-    lines.extend(too_long.map(|text| Text::of(Ink::Yellow, format!("  {text}"))));
+    lines.extend(too_long.map(|text| Text::of(TextStyle::Yellow, format!("  {text}"))));
     lines.extend(opened(changes));
     lines.extend(shared(changes));
     lines
@@ -52,7 +55,7 @@ pub fn unlisted(names: &BTreeSet<ServiceName>) -> Option<Text> {
     let them = if names.len() == 1 { "it" } else { "them" };
     let all = names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let text = format!("not in the files, left unchanged: {all} (`orca deploy --prune` removes {them})");
-    (!names.is_empty()).then(|| Text::of(Ink::Yellow, text))
+    (!names.is_empty()).then(|| Text::of(TextStyle::Yellow, text))
 }
 
 /// That new settings take away what services have, if they do.
@@ -93,7 +96,7 @@ pub fn untrusted(hosts: &BTreeMap<String, Untrusted>) -> Vec<Text> {
         if let more @ 1.. = hosts.len().saturating_sub(NAMED_MAX) {
             names.push_str(&format!(" and {more} more"));
         }
-        Text::of(Ink::Yellow, format!("browsers will not trust {names}: {what}"))
+        Text::of(TextStyle::Yellow, format!("browsers will not trust {names}: {what}"))
     };
     by_reason.into_iter().map(line).collect()
 }
@@ -117,7 +120,7 @@ fn opened(changes: &Changes<'_>) -> Vec<Text> {
                     true => "all clients; use `from` to restrict access".to_owned(),
                     false => exposure.from.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
                 };
-                lines.push(Text::of(Ink::Yellow, format!("  {name} opens port {port} on every node, for {clients}")));
+                lines.push(Text::of(TextStyle::Yellow, format!("  {name} opens port {port} on every node, for {clients}")));
             }
         }
     }
@@ -140,7 +143,7 @@ fn shared(changes: &Changes<'_>) -> Vec<Text> {
     let several = users.into_iter().filter(|(_, users)| users.len() > 1 && users.iter().any(|(_, is_news)| *is_news));
     let line = |((_, volume), users): ((&Label, &Label), Vec<(&ServiceName, bool)>)| {
         let names: Vec<String> = users.iter().map(|(name, _)| name.to_string()).collect();
-        Text::of(Ink::Yellow, format!("  {} share the volume {volume}, and run on one node", names.join(" and ")))
+        Text::of(TextStyle::Yellow, format!("  {} share the volume {volume}, and run on one node", names.join(" and ")))
     };
     several.map(line).collect()
 }
@@ -152,7 +155,7 @@ pub fn unplaced(services: &BTreeMap<ServiceName, Failure>) -> Vec<Text> {
         let fix = why.fix.iter().map(|fix| format!("  fix: {fix}"));
         [format!("{name} cannot be placed now: {}", why.cause)].into_iter().chain(evidence).chain(fix)
     });
-    lines.map(|line| Text::of(Ink::Yellow, line)).collect()
+    lines.map(|line| Text::of(TextStyle::Yellow, line)).collect()
 }
 
 fn replaces(what: &ServiceOutcome) -> bool {
@@ -176,10 +179,10 @@ fn row(name: &ServiceName, what: &ServiceOutcome, spec: Option<&Service>) -> Opt
                 Some(spec) => count(*replicas, "replica") + &after_release(spec),
                 None => count(*replicas, "replica"),
             };
-            (Ink::Green, "+", spec.map(source).unwrap_or_default(), way)
+            (TextStyle::Green, "+", spec.map(source).unwrap_or_default(), way)
         }
         ServiceOutcome::Removed => {
-            (Ink::Red, "-", "no longer in the files".to_owned(), "drain and stop; volumes are kept".to_owned())
+            (TextStyle::Red, "-", "no longer in the files".to_owned(), "drain and stop; volumes are kept".to_owned())
         }
         ServiceOutcome::Changed { replaces, differences, stopped, gap_ms, .. } => {
             let differences: Vec<String> = differences.iter().map(|difference| shorten(difference)).collect();
@@ -191,10 +194,10 @@ fn row(name: &ServiceName, what: &ServiceOutcome, spec: Option<&Service>) -> Opt
                 (false, true, None) => "replaced".to_owned(),
                 (false, false, _) => "nothing restarted".to_owned(),
             };
-            (Ink::Yellow, "~", differences.join(", "), way)
+            (TextStyle::Yellow, "~", differences.join(", "), way)
         }
     };
-    Some(vec![Text::of(ink, format!("{sign} {name}")), Text::plain(text), Text::of(Ink::Dim, way)])
+    Some(vec![Text::of(ink, format!("{sign} {name}")), Text::plain(text), Text::of(TextStyle::Dim, way)])
 }
 
 /// When a job runs.

@@ -14,20 +14,23 @@ use orca_cluster::time::Timestamp;
 use orca_cluster::why::phase_word;
 use orca_wire::message::client::Progress;
 
-use super::text::{Ink, Side, Text, table};
+use super::text::TextStyle;
+use super::text::Align;
+use super::text::Text;
+use super::text::table;
 use super::{Screen, megabytes, status};
 use crate::moment;
 
 /// Which services start only when which others are ready.
-pub type Needs = BTreeMap<ServiceName, BTreeSet<ServiceName>>;
+pub type ServiceDependencies = BTreeMap<ServiceName, BTreeSet<ServiceName>>;
 
 /// The observed state of one service's rollout.
 #[derive(Debug)]
-struct Track {
+struct TrackedRollout {
     awaited: Awaited,
     /// The replicas there were before.
     old: BTreeSet<ReplicaId>,
-    seen: BTreeMap<ReplicaId, Seen>,
+    seen: BTreeMap<ReplicaId, TrackedReplica>,
     latest: Option<ServiceStatus>,
     verdict: Verdict,
     /// Its failure was told, as it happened.
@@ -37,7 +40,7 @@ struct Track {
 }
 
 #[derive(Debug)]
-struct Seen {
+struct TrackedReplica {
     first: Timestamp,
     status: ReplicaStatus,
     /// Connections it had when it began to leave.
@@ -49,13 +52,13 @@ struct Seen {
 #[derive(Debug)]
 pub struct Tracker {
     started: Timestamp,
-    tracks: BTreeMap<ServiceName, Track>,
-    needs: Needs,
+    tracks: BTreeMap<ServiceName, TrackedRollout>,
+    needs: ServiceDependencies,
 }
 
 impl Tracker {
-    pub fn new(awaited: impl IntoIterator<Item = (ServiceName, Awaited)>, needs: Needs, started: Timestamp) -> Tracker {
-        let track = |awaited| Track {
+    pub fn new(awaited: impl IntoIterator<Item = (ServiceName, Awaited)>, needs: ServiceDependencies, started: Timestamp) -> Tracker {
+        let track = |awaited| TrackedRollout {
             awaited,
             old: BTreeSet::new(),
             seen: BTreeMap::new(),
@@ -84,7 +87,7 @@ impl Tracker {
             for (name, track) in &mut self.tracks {
                 let fails = track.verdict.is_failure();
                 if fails && !track.told {
-                    let text = Text::of(Ink::Bold, name.to_string()).and(Ink::Plain, ": ");
+                    let text = Text::of(TextStyle::Bold, name.to_string()).and(TextStyle::Plain, ": ");
                     news.push(text.then(track.failure_line(name)));
                 }
                 track.told = fails;
@@ -114,14 +117,14 @@ impl Tracker {
     pub fn heartbeat(&self, screen: &Screen) -> Vec<Text> {
         let spent = age(screen.now.since(self.started));
         let going = self.tracks.iter().filter(|(_, track)| track.verdict == Verdict::Going);
-        let line = |(name, track): (&ServiceName, &Track)| {
+        let line = |(name, track): (&ServiceName, &TrackedRollout)| {
             Text::plain(format!("{name}: still waiting after {spent}: {}", track.reasons(screen)))
         };
         going.map(line).collect()
     }
 }
 
-impl Track {
+impl TrackedRollout {
     /// Later changes of the service, made while the command waits for other services, do not alter a final verdict.
     fn is_final(&self) -> bool {
         match self.verdict {
@@ -141,12 +144,12 @@ impl Track {
 
     fn take(&mut self, name: &ServiceName, service: Option<&ServiceStatus>, at: Timestamp) -> Vec<Text> {
         let mut news = Vec::new();
-        let mut say = |replica: Option<&ReplicaStatus>, ink: Ink, text: String| {
-            let mut line = Text::of(Ink::Bold, name.to_string());
+        let mut say = |replica: Option<&ReplicaStatus>, ink: TextStyle, text: String| {
+            let mut line = Text::of(TextStyle::Bold, name.to_string());
             if let Some(replica) = replica {
-                line = line.and(Ink::Plain, format!(" {} on {}", replica.id, replica.node_name));
+                line = line.and(TextStyle::Plain, format!(" {} on {}", replica.id, replica.node_name));
             }
-            news.push(line.and(Ink::Plain, ": ").and(ink, text));
+            news.push(line.and(TextStyle::Plain, ": ").and(ink, text));
         };
         let first = self.latest.is_none();
         let replicas = service.map_or(&[][..], |service| &service.replicas);
@@ -171,7 +174,7 @@ impl Track {
                 };
                 let span = moment::took(std::time::Duration::from_millis(exit.after_ms));
                 let last = exit.last_lines.last().map(|line| format!("; last log line: {line}")).unwrap_or_default();
-                say(Some(replica), Ink::Red, format!("{how} after {span}{last}"));
+                say(Some(replica), TextStyle::Red, format!("{how} after {span}{last}"));
             }
             if let (Some(service), Some(trouble)) = (service, &replica.trouble)
                 && before.is_none_or(|before| !same_trouble(before, replica))
@@ -180,16 +183,16 @@ impl Track {
                 match trouble.cause {
                     // Said with its exit; and every start begins with a probe that is too early.
                     Cause::Exited | Cause::ProbeFailing { .. } => {}
-                    _ => say(Some(replica), Ink::Red, trouble_words(service, replica, &trouble.cause)),
+                    _ => say(Some(replica), TextStyle::Red, trouble_words(service, replica, &trouble.cause)),
                 }
             }
             let leaves = replica.leaving && before.is_none_or(|before| !before.leaving);
             let busy = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
             if leaves && !(first && before.is_none()) {
                 let text = if replica.once { "running to completion".to_owned() } else { draining(busy) };
-                say(Some(replica), Ink::Plain, text);
+                say(Some(replica), TextStyle::Plain, text);
             }
-            let seen = self.seen.entry(replica.id).or_insert_with(|| Seen {
+            let seen = self.seen.entry(replica.id).or_insert_with(|| TrackedReplica {
                 first: at,
                 status: replica.clone(),
                 moved: None,
@@ -204,7 +207,7 @@ impl Track {
             let there = replicas.iter().any(|replica| replica.id == seen.status.id && replica.phase != Phase::Gone);
             if !there && seen.gone.is_none() {
                 seen.gone = Some(at);
-                say(Some(&seen.status), Ink::Dim, "stopped".to_owned());
+                say(Some(&seen.status), TextStyle::Dim, "stopped".to_owned());
             }
         }
         let back = |service: &ServiceStatus| service.rollout.as_ref().is_some_and(|rollout| rollout.back);
@@ -213,7 +216,7 @@ impl Track {
             && !self.latest.as_ref().is_some_and(back)
         {
             let because = service.rollout.as_ref().and_then(|rollout| rollout.because.clone()).unwrap_or_default();
-            say(None, Ink::Red, format!("rolling back to {}: {because}", service.revision));
+            say(None, TextStyle::Red, format!("rolling back to {}: {because}", service.revision));
         }
         // Of one that is removed, the last that was seen stays.
         if let Some(service) = service {
@@ -226,17 +229,17 @@ impl Track {
     fn draw(&self, screen: &Screen, name: &ServiceName, several: bool) -> Vec<Text> {
         let mut lines = Vec::new();
         let Some(service) = &self.latest else {
-            return vec![Text::of(Ink::Dim, format!("  {name}: waiting for the first report"))];
+            return vec![Text::of(TextStyle::Dim, format!("  {name}: waiting for the first report"))];
         };
         let indent = if several { 4 } else { 2 };
         if several {
             let (ink, symbol, word) = status::state(service.state);
             lines.push(
-                Text::of(ink, format!("  {symbol} ")).and(Ink::Bold, name.to_string()).and(ink, format!("  {word}")),
+                Text::of(ink, format!("  {symbol} ")).and(TextStyle::Bold, name.to_string()).and(ink, format!("  {word}")),
             );
         }
-        let mut new: Vec<&Seen> = self.seen.values().filter(|seen| !self.old.contains(&seen.status.id)).collect();
-        let mut old: Vec<&Seen> = self
+        let mut new: Vec<&TrackedReplica> = self.seen.values().filter(|seen| !self.old.contains(&seen.status.id)).collect();
+        let mut old: Vec<&TrackedReplica> = self
             .seen
             .values()
             .filter(|seen| self.old.contains(&seen.status.id) && (seen.status.leaving || seen.gone.is_some()))
@@ -245,19 +248,19 @@ impl Track {
         old.sort_by_key(|seen| (seen.gone.is_none(), seen.status.id));
         let rows =
             (0..new.len().max(old.len())).map(|at| row(screen, service, new.get(at).copied(), old.get(at).copied()));
-        let sides = [Side::Left, Side::Left, Side::Right];
+        let sides = [Align::Left, Align::Left, Align::Right];
         lines.extend(table(indent, &sides, rows.collect()));
         if let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.back) {
             let because = rollout.because.clone().unwrap_or_default();
             lines.push(
-                Text::of(Ink::Yellow, format!("{}rolling back to {}: ", " ".repeat(indent), service.revision))
-                    .and(Ink::Plain, because),
+                Text::of(TextStyle::Yellow, format!("{}rolling back to {}: ", " ".repeat(indent), service.revision))
+                    .and(TextStyle::Plain, because),
             );
         }
         let front = " ".repeat(indent);
         if self.verdict == Verdict::Going {
             let waiting = status::waits(screen, &[], service).into_iter();
-            lines.extend(waiting.map(|text| Text::of(Ink::Dim, format!("{front}waiting {text}"))));
+            lines.extend(waiting.map(|text| Text::of(TextStyle::Dim, format!("{front}waiting {text}"))));
         }
         if several && self.verdict.is_failure() {
             lines.push(Text::plain(front).then(self.failure_line(name)));
@@ -266,32 +269,32 @@ impl Track {
     }
 }
 
-fn new_replica_news(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut say: impl FnMut(Ink, String)) {
+fn new_replica_news(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut say: impl FnMut(TextStyle, String)) {
     if let Some(pulled) = now.pulled
         && before.is_none_or(|before| before.pulled.is_none())
     {
-        say(Ink::Plain, pulled_words(pulled));
+        say(TextStyle::Plain, pulled_words(pulled));
     }
     if let Some(reason) = &now.unasked
         && before.is_none_or(|before| before.unasked.is_none())
     {
-        say(Ink::Yellow, format!("using the node's cached image because the pull failed: {reason}"));
+        say(TextStyle::Yellow, format!("using the node's cached image because the pull failed: {reason}"));
     }
     let phase = before.map(|before| before.phase);
     if phase == Some(now.phase) {
         return;
     }
     match now.phase {
-        Phase::Ready if now.once => say(Ink::Plain, "running".to_owned()),
-        Phase::Ready => say(Ink::Green, ready_words(now)),
-        Phase::Unknown => say(Ink::Yellow, "its node is unreachable".to_owned()),
-        Phase::Unready => say(Ink::Red, "no longer ready".to_owned()),
+        Phase::Ready if now.once => say(TextStyle::Plain, "running".to_owned()),
+        Phase::Ready => say(TextStyle::Green, ready_words(now)),
+        Phase::Unknown => say(TextStyle::Yellow, "its node is unreachable".to_owned()),
+        Phase::Unready => say(TextStyle::Red, "no longer ready".to_owned()),
         Phase::Pulling | Phase::Starting => {
             let word = phase_word(now.phase);
             let failed = before.filter(|before| before.phase == Phase::BackOff);
             match failed.and_then(|before| before.trouble.as_ref()) {
-                Some(trouble) => say(Ink::Plain, format!("{word} again: {}", status::cause(&trouble.cause))),
-                None => say(Ink::Plain, word.to_owned()),
+                Some(trouble) => say(TextStyle::Plain, format!("{word} again: {}", status::cause(&trouble.cause))),
+                None => say(TextStyle::Plain, word.to_owned()),
             }
         }
         Phase::Pending
@@ -325,20 +328,20 @@ fn ready_words(replica: &ReplicaStatus) -> String {
 }
 
 /// One replica that comes, and the one it takes the place of.
-fn row(screen: &Screen, service: &ServiceStatus, new: Option<&Seen>, old: Option<&Seen>) -> Vec<Text> {
+fn row(screen: &Screen, service: &ServiceStatus, new: Option<&TrackedReplica>, old: Option<&TrackedReplica>) -> Vec<Text> {
     let node = new.or(old).map(|seen| seen.status.node_name.clone()).unwrap_or_default();
-    let mut parts: Vec<(Ink, String)> = Vec::new();
+    let mut parts: Vec<(TextStyle, String)> = Vec::new();
     if let Some(seen) = new {
         let replica = &seen.status;
-        parts.extend(replica.pulled.map(|pulled| (Ink::Plain, pulled_words(pulled))));
+        parts.extend(replica.pulled.map(|pulled| (TextStyle::Plain, pulled_words(pulled))));
         let trouble = replica.trouble.as_ref().map(|trouble| trouble_words(service, replica, &trouble.cause));
         parts.push(match (replica.phase, seen.gone, trouble) {
-            (_, Some(_), _) => (Ink::Dim, "stopped".to_owned()),
-            (Phase::Ready, None, _) => (Ink::Green, ready_words(replica)),
-            (phase, None, Some(trouble)) => (Ink::Red, format!("{}: {trouble}", phase_word(phase))),
-            (Phase::Pulling, None, None) => (Ink::Cyan, status::pulling(screen, replica)),
+            (_, Some(_), _) => (TextStyle::Dim, "stopped".to_owned()),
+            (Phase::Ready, None, _) => (TextStyle::Green, ready_words(replica)),
+            (phase, None, Some(trouble)) => (TextStyle::Red, format!("{}: {trouble}", phase_word(phase))),
+            (Phase::Pulling, None, None) => (TextStyle::Cyan, status::pulling(screen, replica)),
             (phase, None, None) => {
-                (Ink::Cyan, format!("{} {}", phase_word(phase), moment::took(screen.now.since(replica.since))))
+                (TextStyle::Cyan, format!("{} {}", phase_word(phase), moment::took(screen.now.since(replica.since))))
             }
         });
     }
@@ -346,18 +349,18 @@ fn row(screen: &Screen, service: &ServiceStatus, new: Option<&Seen>, old: Option
         let moved = seen.moved.unwrap_or(0);
         let busy = u64::from(seen.status.in_flight.requests) + u64::from(seen.status.in_flight.upgraded);
         match seen.gone {
-            Some(_) if moved > 0 => parts.push((Ink::Plain, format!("{} drained", count(moved, "connection")))),
+            Some(_) if moved > 0 => parts.push((TextStyle::Plain, format!("{} drained", count(moved, "connection")))),
             Some(_) => {}
-            None => parts.push((Ink::Plain, draining(busy) + " ...")),
+            None => parts.push((TextStyle::Plain, draining(busy) + " ...")),
         }
         if seen.gone.is_some() {
-            parts.push((Ink::Dim, if new.is_some() { "old stopped" } else { "stopped" }.to_owned()));
+            parts.push((TextStyle::Dim, if new.is_some() { "old stopped" } else { "stopped" }.to_owned()));
         }
     }
     let mut text = Text::new();
     for (at, (ink, part)) in parts.into_iter().enumerate() {
         if at > 0 {
-            text = text.and(Ink::Dim, " | ");
+            text = text.and(TextStyle::Dim, " | ");
         }
         text = text.and(ink, part);
     }
@@ -367,7 +370,7 @@ fn row(screen: &Screen, service: &ServiceStatus, new: Option<&Seen>, old: Option
         (Some(first), Some(ended)) => moment::took(ended.since(first)),
         _ => String::new(),
     };
-    vec![Text::plain(node), text, Text::of(Ink::Dim, spent)]
+    vec![Text::plain(node), text, Text::of(TextStyle::Dim, spent)]
 }
 
 /// The service's diagnosis where it is about this replica, else the bare cause.
@@ -394,7 +397,7 @@ mod tests {
     use orca_cluster::waiting::Waiting;
 
     pub fn tracker(awaited: Awaited) -> Tracker {
-        Tracker::new([(name("shop/api"), awaited)], Needs::new(), at(4))
+        Tracker::new([(name("shop/api"), awaited)], ServiceDependencies::new(), at(4))
     }
 
     #[test]
@@ -437,7 +440,7 @@ mod tests {
 
     #[test]
     fn a_pull_shows_how_far_it_is_and_takes_no_time_from_the_start() {
-        let mut tracker = Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], Needs::new(), at(200));
+        let mut tracker = Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], ServiceDependencies::new(), at(200));
         let mut service = sample::worker();
         service.why = None;
         service.rollout = Some(RolloutStatus { started: at(200), ..rollout(2, 1) });
@@ -487,7 +490,7 @@ mod tests {
 
     #[test]
     fn a_crash_is_reported_the_moment_it_happens() {
-        let mut tracker = Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], Needs::new(), at(41));
+        let mut tracker = Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], ServiceDependencies::new(), at(41));
         let mut service = sample::worker();
         service.rollout = Some(RolloutStatus { started: at(41), ..rollout(2, 1) });
         service.waiting = vec![Waiting::ForReady { replica: ReplicaId(9), since: at(12), trouble: None }];

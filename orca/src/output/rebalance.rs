@@ -3,7 +3,9 @@
 use orca_cluster::plan::rebalance::Rebalance;
 use orca_cluster::status::moves::{MoveState, MoveStatus};
 
-use super::text::{Ink, Text, table};
+use super::text::TextStyle;
+use super::text::Text;
+use super::text::table;
 
 pub fn plan(plan: &Rebalance) -> Vec<Text> {
     let moves = plan.moves.iter().map(|one| {
@@ -28,11 +30,11 @@ pub fn progress(one: &MoveStatus) -> Text {
     let MoveStatus { replica, service, from, to, state, successor, reason } = one;
     let successor = successor.map(|id| id.to_string()).unwrap_or_default();
     let (ink, text) = match state {
-        MoveState::Pending => (Ink::Dim, "pending".to_owned()),
-        MoveState::Starting => (Ink::Plain, format!("starting {successor}")),
-        MoveState::Draining => (Ink::Plain, format!("{successor} is ready, draining {replica}")),
-        MoveState::Done => (Ink::Green, "moved".to_owned()),
-        MoveState::Failed => (Ink::Red, format!("failed: {}", reason.as_deref().unwrap_or_default())),
+        MoveState::Pending => (TextStyle::Dim, "pending".to_owned()),
+        MoveState::Starting => (TextStyle::Plain, format!("starting {successor}")),
+        MoveState::Draining => (TextStyle::Plain, format!("{successor} is ready, draining {replica}")),
+        MoveState::Done => (TextStyle::Green, "moved".to_owned()),
+        MoveState::Failed => (TextStyle::Red, format!("failed: {}", reason.as_deref().unwrap_or_default())),
     };
     Text::plain(format!("{service} {replica}, {from} -> {to}: ")).and(ink, text)
 }

@@ -8,7 +8,8 @@ use orca_cluster::spec::{Project, Settings};
 use orca_cluster::time::Timestamp;
 use serde::Serialize;
 
-use super::text::{Ink, Text};
+use super::text::TextStyle;
+use super::text::Text;
 
 /// Enough to show both the interval and an uneven step.
 const RUNS: usize = 3;
@@ -52,7 +53,7 @@ impl NextRuns {
     pub fn line(&self) -> Text {
         let NextRuns { name, schedule, next } = self;
         let times: Vec<String> = next.iter().map(|due| cron::local_time(schedule, *due)).collect();
-        Text::of(Ink::Dim, format!("  next runs of {name} (`{schedule}`): {}", times.join(", ")))
+        Text::of(TextStyle::Dim, format!("  next runs of {name} (`{schedule}`): {}", times.join(", ")))
     }
 }
 

@@ -16,11 +16,17 @@ use orca_cluster::waiting::Waiting;
 use orca_cluster::why::{Code, Diagnosis, phase_word, saw_words};
 use orca_wire::message::client::RevisionInfo;
 
-use super::text::{Ink, Side, Text, fits, table, table_within};
+use super::text::TextStyle;
+use super::text::Align;
+use super::text::Text;
+use super::text::fits;
+use super::text::table;
+use super::text::table_within;
 use super::{Screen, backup, history, megabytes};
 use crate::moment;
 
-use Side::{Left, Right};
+use Align::Left;
+use Align::Right;
 
 /// Revisions shown at the end of one service's status; `orca history` has them all.
 const REVISIONS_SHOWN: usize = 5;
@@ -30,15 +36,15 @@ pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
     let nodes = count(status.nodes.len() as u64, "node");
     let services = count(status.services.len() as u64, "service");
     let mut lines = vec![
-        Text::of(Ink::Bold, name_of(status))
-            .and(Ink::Dim, format!("  {nodes}, {services}, index {}", status.generation)),
+        Text::of(TextStyle::Bold, name_of(status))
+            .and(TextStyle::Dim, format!("  {nodes}, {services}, index {}", status.generation)),
     ];
     lines.extend(self::nodes(screen, &status.nodes));
     lines.extend(status.nodes.iter().flat_map(unwritten));
     lines.extend(backup::troubled(&status.services));
     if status.services.is_empty() {
         lines.push(Text::new());
-        lines.push(Text::plain("Nothing is deployed.").and(Ink::Dim, "  Start with `orca init`, then `orca deploy`."));
+        lines.push(Text::plain("Nothing is deployed.").and(TextStyle::Dim, "  Start with `orca init`, then `orca deploy`."));
         return lines;
     }
     let mut projects: BTreeMap<&Label, Vec<&ServiceStatus>> = BTreeMap::new();
@@ -47,11 +53,11 @@ pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
     }
     for (project, services) in projects {
         lines.push(Text::new());
-        lines.push(Text::of(Ink::Bold, project.as_str()));
+        lines.push(Text::of(TextStyle::Bold, project.as_str()));
         lines.extend(project_table(screen, &status.nodes, &services));
         for service in services {
             lines.extend(trouble(service));
-            let label = Text::of(Ink::Yellow, format!("    {}: ", service.name.service));
+            let label = Text::of(TextStyle::Yellow, format!("    {}: ", service.name.service));
             lines.extend(outdated_secrets(service).map(|text| label.then(text)));
         }
     }
@@ -60,8 +66,8 @@ pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
 
 fn outdated_secrets(service: &ServiceStatus) -> Option<Text> {
     let names: Vec<&str> = service.outdated_secrets.iter().map(SecretName::name).collect();
-    let text = Text::of(Ink::Yellow, format!("runs with an outdated value of secret {}", names.join(", ")));
-    (!names.is_empty()).then(|| text.and(Ink::Dim, format!("; run `orca restart {}`", service.name)))
+    let text = Text::of(TextStyle::Yellow, format!("runs with an outdated value of secret {}", names.join(", ")));
+    (!names.is_empty()).then(|| text.and(TextStyle::Dim, format!("; run `orca restart {}`", service.name)))
 }
 
 /// What a node cannot write, though all that runs there goes on.
@@ -70,7 +76,7 @@ fn unwritten(node: &NodeStatus) -> Vec<Text> {
     let ledger =
         facts.fault.iter().map(|fault| format!("its local state file, so no new replicas start on it: {fault}"));
     let all = ledger.chain(facts.unwritten.iter().cloned());
-    all.map(|what| Text::of(Ink::Yellow, format!("  {} cannot write {what}", node.name))).collect()
+    all.map(|what| Text::of(TextStyle::Yellow, format!("  {} cannot write {what}", node.name))).collect()
 }
 
 fn name_of(status: &Status) -> String {
@@ -80,7 +86,7 @@ fn name_of(status: &Status) -> String {
 /// As much of each service as fits beside each other. Its address is never cut: where there is no room, it has a line of
 /// its own.
 fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStatus]) -> Vec<Text> {
-    const SIDES: [Side; 9] = [Left, Left, Right, Left, Right, Right, Right, Left, Right];
+    const SIDES: [Align; 9] = [Left, Left, Right, Left, Right, Right, Right, Left, Right];
     const SOURCE: usize = 3;
     const RATE: usize = 4;
     const P99: usize = 5;
@@ -90,22 +96,22 @@ fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStat
     const SOURCE_WIDTH_MIN: usize = 12;
     let row = |service: &&ServiceStatus| {
         let (ink, symbol, word) = match service.state {
-            ServiceState::Running if service.job => (Ink::Dim, "○", "job"),
+            ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
             other => state(other),
         };
-        let ready = if service.ready < service.wanted { Ink::Yellow } else { Ink::Plain };
+        let ready = if service.ready < service.wanted { TextStyle::Yellow } else { TextStyle::Plain };
         let mut row = vec![
-            Text::of(ink, symbol).and(Ink::Plain, format!(" {}", service.name.service)),
+            Text::of(ink, symbol).and(TextStyle::Plain, format!(" {}", service.name.service)),
             Text::of(ink, word),
             match service.job {
                 true => Text::new(),
                 false => Text::of(ready, format!("{}/{}", service.ready, service.wanted)),
             },
-            Text::plain(short_source(&service.source)).and(Ink::Dim, format!(" {}", service.revision)),
+            Text::plain(short_source(&service.source)).and(TextStyle::Dim, format!(" {}", service.revision)),
         ];
         row.extend(traffic(&service.recent));
-        row.push(Text::of(Ink::Cyan, first_url(service, nodes)));
-        row.push(Text::of(Ink::Dim, service_age(screen, service)));
+        row.push(Text::of(TextStyle::Cyan, first_url(service, nodes)));
+        row.push(Text::of(TextStyle::Dim, service_age(screen, service)));
         row
     };
     let mut rows: Vec<Vec<Text>> = services.iter().map(row).collect();
@@ -136,7 +142,7 @@ fn traffic(recent: &Window) -> [Text; 3] {
     if recent.requests == 0 {
         return [Text::new(), Text::new(), Text::new()];
     }
-    let errors = if recent.errors == 0 { Text::of(Ink::Dim, "no 5xx") } else { errors_text(recent) };
+    let errors = if recent.errors == 0 { Text::of(TextStyle::Dim, "no 5xx") } else { errors_text(recent) };
     [
         Text::plain(format!("{}/s", rate(recent))),
         recent.p99_us.map(|p99| Text::plain(format!("p99 {}", latency(p99)))).unwrap_or_default(),
@@ -145,7 +151,7 @@ fn traffic(recent: &Window) -> [Text; 3] {
 }
 
 fn errors_text(recent: &Window) -> Text {
-    Text::of(Ink::Red, format!("{} 5xx", grouped(recent.errors)))
+    Text::of(TextStyle::Red, format!("{} 5xx", grouped(recent.errors)))
 }
 
 fn first_url(service: &ServiceStatus, nodes: &[NodeStatus]) -> String {
@@ -171,25 +177,25 @@ fn trouble(service: &ServiceStatus) -> Vec<Text> {
         return Vec::new();
     }
     let (ink, _, _) = state(service.state);
-    let mut lines = vec![Text::of(ink, format!("    {}: ", service.name.service)).and(Ink::Plain, &why.cause)];
+    let mut lines = vec![Text::of(ink, format!("    {}: ", service.name.service)).and(TextStyle::Plain, &why.cause)];
     if let Some(fix) = &why.fix {
-        lines.push(Text::of(Ink::Cyan, "      fix ").and(Ink::Plain, fix));
+        lines.push(Text::of(TextStyle::Cyan, "      fix ").and(TextStyle::Plain, fix));
     }
     lines
 }
 
-pub fn state(state: ServiceState) -> (Ink, &'static str, &'static str) {
+pub fn state(state: ServiceState) -> (TextStyle, &'static str, &'static str) {
     match state {
-        ServiceState::Running => (Ink::Green, "●", "running"),
-        ServiceState::Starting => (Ink::Cyan, "◐", "starting"),
-        ServiceState::Updating => (Ink::Cyan, "◐", "updating"),
-        ServiceState::RollingBack => (Ink::Yellow, "◑", "rolling back"),
-        ServiceState::Canary => (Ink::Magenta, "◇", "canary"),
-        ServiceState::Degraded => (Ink::Yellow, "▲", "degraded"),
-        ServiceState::Failing => (Ink::Red, "✖", "failing"),
-        ServiceState::CrashLooping => (Ink::Red, "✖", "crash-looping"),
-        ServiceState::Stopped => (Ink::Dim, "■", "stopped"),
-        ServiceState::Removing => (Ink::Dim, "◌", "removing"),
+        ServiceState::Running => (TextStyle::Green, "●", "running"),
+        ServiceState::Starting => (TextStyle::Cyan, "◐", "starting"),
+        ServiceState::Updating => (TextStyle::Cyan, "◐", "updating"),
+        ServiceState::RollingBack => (TextStyle::Yellow, "◑", "rolling back"),
+        ServiceState::Canary => (TextStyle::Magenta, "◇", "canary"),
+        ServiceState::Degraded => (TextStyle::Yellow, "▲", "degraded"),
+        ServiceState::Failing => (TextStyle::Red, "✖", "failing"),
+        ServiceState::CrashLooping => (TextStyle::Red, "✖", "crash-looping"),
+        ServiceState::Stopped => (TextStyle::Dim, "■", "stopped"),
+        ServiceState::Removing => (TextStyle::Dim, "◌", "removing"),
     }
 }
 
@@ -241,7 +247,7 @@ pub fn nodes(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
         let mut row = vec![
             Text::plain(node.name.clone()),
             condition(screen, node),
-            Text::of(Ink::Dim, node.address.clone()),
+            Text::of(TextStyle::Dim, node.address.clone()),
             Text::plain(count(node.replicas, "replica")),
         ];
         if let Some(facts) = &node.facts {
@@ -267,12 +273,12 @@ pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
             Text::plain(node.name.clone()),
             condition(screen, node),
             role(node),
-            Text::of(Ink::Dim, node.address.clone()),
+            Text::of(TextStyle::Dim, node.address.clone()),
             Text::plain(count(node.replicas, "replica")),
-            Text::of(Ink::Dim, heard),
+            Text::of(TextStyle::Dim, heard),
         ];
         if let Some(facts) = &node.facts {
-            row.push(Text::of(Ink::Dim, format!("orca {}", facts.version)));
+            row.push(Text::of(TextStyle::Dim, format!("orca {}", facts.version)));
             row.push(engine(facts));
             row.push(labels(facts));
         }
@@ -286,12 +292,12 @@ pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
 fn condition(screen: &Screen, node: &NodeStatus) -> Text {
     let (ink, word) = match node.condition {
         NodeCondition::Alive | NodeCondition::Suspect | NodeCondition::Unheard if node.restarting => {
-            (Ink::Yellow, "restarting".to_owned())
+            (TextStyle::Yellow, "restarting".to_owned())
         }
-        NodeCondition::Alive => (Ink::Green, "alive".to_owned()),
-        NodeCondition::Suspect => (Ink::Yellow, unreachable(screen, node)),
-        NodeCondition::Dead => (Ink::Red, format!("dead, {}", unreachable(screen, node))),
-        NodeCondition::Unheard => (Ink::Yellow, "no report yet".to_owned()),
+        NodeCondition::Alive => (TextStyle::Green, "alive".to_owned()),
+        NodeCondition::Suspect => (TextStyle::Yellow, unreachable(screen, node)),
+        NodeCondition::Dead => (TextStyle::Red, format!("dead, {}", unreachable(screen, node))),
+        NodeCondition::Unheard => (TextStyle::Yellow, "no report yet".to_owned()),
     };
     let duty = match (node.duty, node.replicas) {
         (NodeDuty::Serve, _) => return Text::of(ink, word),
@@ -299,7 +305,7 @@ fn condition(screen: &Screen, node: &NodeStatus) -> Text {
         (NodeDuty::Drain, _) => "draining",
         (NodeDuty::Leave, _) => "leaving",
     };
-    Text::of(ink, word).and(Ink::Yellow, format!(", {duty}"))
+    Text::of(ink, word).and(TextStyle::Yellow, format!(", {duty}"))
 }
 
 fn role(node: &NodeStatus) -> Text {
@@ -313,15 +319,15 @@ fn role(node: &NodeStatus) -> Text {
 
 fn engine(facts: &Facts) -> Text {
     match &facts.containers {
-        Engine::Ready { version } => Text::of(Ink::Dim, format!("Docker {version}")),
-        Engine::Unreachable { .. } => Text::of(Ink::Yellow, "no Docker"),
+        Engine::Ready { version } => Text::of(TextStyle::Dim, format!("Docker {version}")),
+        Engine::Unreachable { .. } => Text::of(TextStyle::Yellow, "no Docker"),
         Engine::Unknown => Text::new(),
     }
 }
 
 fn labels(facts: &Facts) -> Text {
     let labels: Vec<String> = facts.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    Text::of(Ink::Dim, labels.join(" "))
+    Text::of(TextStyle::Dim, labels.join(" "))
 }
 
 fn unreachable(screen: &Screen, node: &NodeStatus) -> String {
@@ -337,19 +343,19 @@ pub fn service(
 ) -> Vec<Text> {
     let (ink, symbol, word) = state(service.state);
     let mut lines = vec![
-        Text::of(Ink::Bold, service.name.to_string())
+        Text::of(TextStyle::Bold, service.name.to_string())
             .and(ink, format!("  {symbol} {word}"))
-            .and(Ink::Plain, format!("  {}/{} ready", service.ready, service.wanted)),
+            .and(TextStyle::Plain, format!("  {}/{} ready", service.ready, service.wanted)),
     ];
-    let mut field = |label: &str, text: Text| lines.push(Text::of(Ink::Dim, format!("  {label:<9}")).then(text));
+    let mut field = |label: &str, text: Text| lines.push(Text::of(TextStyle::Dim, format!("  {label:<9}")).then(text));
     let kind = if service.module { "module" } else { "image" };
-    field(kind, Text::plain(service.source.clone()).and(Ink::Dim, digest_text(service.digest.as_deref())));
+    field(kind, Text::plain(service.source.clone()).and(TextStyle::Dim, digest_text(service.digest.as_deref())));
     field("revision", Text::plain(format!("{}, {}", service.revision, strategy_words(service.strategy))));
     for url in urls(service, nodes) {
-        field("url", Text::of(Ink::Cyan, url));
+        field("url", Text::of(TextStyle::Cyan, url));
     }
     for (port, traffic) in &service.ports {
-        field("port", Text::plain(port.to_string()).and(Ink::Dim, ", ").then(port_traffic(traffic)));
+        field("port", Text::plain(port.to_string()).and(TextStyle::Dim, ", ").then(port_traffic(traffic)));
     }
     for (cron, record) in &service.schedules {
         field("schedule", schedule(screen, cron, record));
@@ -359,7 +365,7 @@ pub fn service(
     }
     for pin in &service.pinned_by {
         let text = Text::plain(format!("to {} by the data in {} (volume {})", pin.node, pin.path, pin.volume));
-        field("pinned", text.and(Ink::Dim, format!("; {}", pin.hint)));
+        field("pinned", text.and(TextStyle::Dim, format!("; {}", pin.hint)));
     }
     for backup in &service.backups {
         field("backup", backup::of_service(screen, backup));
@@ -368,8 +374,8 @@ pub fn service(
         let recent = &service.recent;
         let p99 = recent.p99_us.map(|p99| format!(", p99 {}", latency(p99))).unwrap_or_default();
         let mut text = Text::plain(format!("{} requests/s{p99}, ", rate(recent)));
-        text = if recent.errors == 0 { text.and(Ink::Plain, "no 5xx") } else { text.then(errors_text(recent)) };
-        field("traffic", text.and(Ink::Dim, " (last minute)"));
+        text = if recent.errors == 0 { text.and(TextStyle::Plain, "no 5xx") } else { text.then(errors_text(recent)) };
+        field("traffic", text.and(TextStyle::Dim, " (last minute)"));
     }
     if let Some(rollout) = &service.rollout {
         let verb = if rollout.back { "rolling back" } else { "rolling out" };
@@ -394,9 +400,9 @@ pub fn service(
     }
     if let Some(receipt) = &service.last_receipt {
         lines.push(Text::new());
-        lines.push(Text::of(Ink::Dim, "last rollout  ").then(history::receipt_line(screen, receipt)));
+        lines.push(Text::of(TextStyle::Dim, "last rollout  ").then(history::receipt_line(screen, receipt)));
         if let Some(failure) = &receipt.failure {
-            lines.push(Text::of(Ink::Red, "         why  ").and(Ink::Plain, &failure.cause));
+            lines.push(Text::of(TextStyle::Red, "         why  ").and(TextStyle::Plain, &failure.cause));
         }
     }
     if !revisions.is_empty() {
@@ -410,10 +416,10 @@ pub fn service(
 /// The cause, the evidence and the fix, as `status` and `why` show them.
 pub fn diagnosis(found: &Diagnosis) -> Vec<Text> {
     let mut lines = Vec::new();
-    let mut labelled = |label: &str, ink: Ink, text: &str| {
-        lines.push(Text::of(Ink::Cyan, format!("  {label:<5} ")).and(ink, text));
+    let mut labelled = |label: &str, ink: TextStyle, text: &str| {
+        lines.push(Text::of(TextStyle::Cyan, format!("  {label:<5} ")).and(ink, text));
     };
-    labelled("why", Ink::Bold, &found.cause);
+    labelled("why", TextStyle::Bold, &found.cause);
     let (mut seen, mut logs) = (Vec::new(), Vec::new());
     for evidence in &found.evidence {
         match evidence {
@@ -422,13 +428,13 @@ pub fn diagnosis(found: &Diagnosis) -> Vec<Text> {
         }
     }
     for (at, line) in seen.into_iter().enumerate() {
-        labelled(if at == 0 { "seen" } else { "" }, Ink::Plain, line);
+        labelled(if at == 0 { "seen" } else { "" }, TextStyle::Plain, line);
     }
     for (at, line) in logs.into_iter().enumerate() {
-        labelled(if at == 0 { "logs" } else { "" }, Ink::Dim, line);
+        labelled(if at == 0 { "logs" } else { "" }, TextStyle::Dim, line);
     }
     if let Some(fix) = &found.fix {
-        labelled("fix", Ink::Plain, fix);
+        labelled("fix", TextStyle::Plain, fix);
     }
     lines
 }
@@ -439,10 +445,10 @@ fn port_traffic(traffic: &PortTraffic) -> Text {
     if traffic.packets > 0 {
         let packets =
             format!(", {} and {} forwarded by the kernel", count(traffic.packets, "packet"), megabytes(traffic.bytes));
-        text = text.and(Ink::Dim, packets);
+        text = text.and(TextStyle::Dim, packets);
     }
     for (reason, dropped) in traffic.drops.iter().filter(|(_, dropped)| **dropped > 0) {
-        text = text.and(Ink::Yellow, format!(", {} dropped: {reason}", grouped(*dropped)));
+        text = text.and(TextStyle::Yellow, format!(", {} dropped: {reason}", grouped(*dropped)));
     }
     text
 }
@@ -452,19 +458,19 @@ fn schedule(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Text {
     let date = |at| moment::date(at, &screen.zone);
     let mut text = Text::plain(cron.to_owned());
     if let Some(next) = record.next {
-        text = text.and(Ink::Dim, format!(", next {}", date(next)));
+        text = text.and(TextStyle::Dim, format!(", next {}", date(next)));
     }
     if let Some(Run { due, replica }) = &record.run {
-        return text.and(Ink::Cyan, format!(", the run due {} is running on {replica}", date(*due)));
+        return text.and(TextStyle::Cyan, format!(", the run due {} is running on {replica}", date(*due)));
     }
     let Some(LastRun { due, replica: _, ending }) = &record.last else { return text };
     let (ink, how) = match ending {
-        RunEnding::Done => (Ink::Dim, "succeeded".to_owned()),
-        RunEnding::Failed { reason } => (Ink::Red, format!("failed: {reason}")),
-        RunEnding::Skipped { reason } => (Ink::Yellow, format!("skipped: {reason}")),
-        RunEnding::Unknown { reason } => (Ink::Yellow, format!("unknown: {reason}")),
+        RunEnding::Done => (TextStyle::Dim, "succeeded".to_owned()),
+        RunEnding::Failed { reason } => (TextStyle::Red, format!("failed: {reason}")),
+        RunEnding::Skipped { reason } => (TextStyle::Yellow, format!("skipped: {reason}")),
+        RunEnding::Unknown { reason } => (TextStyle::Yellow, format!("unknown: {reason}")),
     };
-    text.and(Ink::Plain, format!(", the run due {} ", date(*due))).and(ink, how)
+    text.and(TextStyle::Plain, format!(", the run due {} ", date(*due))).and(ink, how)
 }
 
 fn digest_text(digest: Option<&str>) -> String {
@@ -491,13 +497,13 @@ pub fn replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool)
             Text::plain(service),
             Text::plain(replica.id.to_string()),
             Text::plain(replica.node_name.clone()),
-            Text::of(Ink::Dim, replica.revision.to_string()),
+            Text::of(TextStyle::Dim, replica.revision.to_string()),
             Text::of(ink, word),
-            Text::of(Ink::Dim, address),
+            Text::of(TextStyle::Dim, address),
             Text::plain(usage(replica)),
             Text::plain(busy(replica)),
             restarts(replica),
-            Text::of(Ink::Dim, screen.ago(replica.since)),
+            Text::of(TextStyle::Dim, screen.ago(replica.since)),
         ]
     });
     // Addresses, in flight, and its age.
@@ -510,14 +516,14 @@ pub fn replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool)
     )
 }
 
-pub fn phase(replica: &ReplicaStatus) -> (Ink, String) {
+pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
     let ink = match replica.phase {
-        Phase::Ready if replica.leaving => Ink::Dim,
-        Phase::Ready => Ink::Green,
-        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Prepared | Phase::Starting => Ink::Cyan,
-        Phase::Unready | Phase::BackOff => Ink::Red,
-        Phase::Unknown => Ink::Yellow,
-        Phase::Ended | Phase::Stopping | Phase::Gone => Ink::Dim,
+        Phase::Ready if replica.leaving => TextStyle::Dim,
+        Phase::Ready => TextStyle::Green,
+        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Prepared | Phase::Starting => TextStyle::Cyan,
+        Phase::Unready | Phase::BackOff => TextStyle::Red,
+        Phase::Unknown => TextStyle::Yellow,
+        Phase::Ended | Phase::Stopping | Phase::Gone => TextStyle::Dim,
     };
     let word = match replica.phase {
         Phase::Ready if replica.once => "running once",
@@ -554,7 +560,7 @@ fn restarts(replica: &ReplicaStatus) -> Text {
     });
     match replica.restarts {
         0 if replica.failures == 0 => Text::new(),
-        restarts => Text::of(Ink::Yellow, format!("{}{}", count(restarts, "restart"), exit.unwrap_or_default())),
+        restarts => Text::of(TextStyle::Yellow, format!("{}{}", count(restarts, "restart"), exit.unwrap_or_default())),
     }
 }
 
@@ -689,7 +695,7 @@ pub fn cause(cause: &Cause) -> String {
 /// Usage and traffic, busiest first.
 pub fn top(screen: &Screen, status: &Status) -> Vec<Text> {
     let mut lines = vec![
-        Text::of(Ink::Bold, name_of(status)).and(Ink::Dim, format!("  {}", moment::clock(status.at, &screen.zone))),
+        Text::of(TextStyle::Bold, name_of(status)).and(TextStyle::Dim, format!("  {}", moment::clock(status.at, &screen.zone))),
     ];
     lines.extend(nodes(screen, &status.nodes));
     lines.push(Text::new());
@@ -697,15 +703,15 @@ pub fn top(screen: &Screen, status: &Status) -> Vec<Text> {
     let cpu = |service: &ServiceStatus| service.replicas.iter().map(|r| u64::from(r.usage.cpu.0)).sum::<u64>();
     services.sort_by_key(|service| std::cmp::Reverse((cpu(service), service.recent.requests)));
     let heads = ["", "ready", "cpu", "memory", "req/s", "p99", "5xx", "in flight"];
-    let mut rows = vec![heads.map(|head| Text::of(Ink::Dim, head)).to_vec()];
+    let mut rows = vec![heads.map(|head| Text::of(TextStyle::Dim, head)).to_vec()];
     rows.extend(services.into_iter().map(|service| {
         let (ink, symbol, _) = state(service.state);
         let memory = orca_cluster::resource::Memory(service.replicas.iter().map(|r| r.usage.memory.0).sum());
         let in_flight: u64 =
             service.replicas.iter().map(|r| u64::from(r.in_flight.requests) + u64::from(r.in_flight.upgraded)).sum();
-        let errors = if service.recent.errors > 0 { Ink::Red } else { Ink::Plain };
+        let errors = if service.recent.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
         vec![
-            Text::of(ink, symbol).and(Ink::Plain, format!(" {}", service.name)),
+            Text::of(ink, symbol).and(TextStyle::Plain, format!(" {}", service.name)),
             Text::plain(format!("{}/{}", service.ready, service.wanted)),
             Text::plain(format!("{:.2}", cpu(service) as f64 / 1000.0)),
             Text::plain(memory.to_string()),

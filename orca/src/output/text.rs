@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ink {
+pub enum TextStyle {
     Plain,
     Bold,
     Dim,
@@ -18,18 +18,18 @@ pub enum Ink {
     Cyan,
 }
 
-impl Ink {
+impl TextStyle {
     fn code(self) -> &'static str {
         match self {
-            Ink::Plain => "",
-            Ink::Bold => "\x1b[1m",
-            Ink::Dim => "\x1b[2m",
-            Ink::Red => "\x1b[31m",
-            Ink::Green => "\x1b[32m",
-            Ink::Yellow => "\x1b[33m",
-            Ink::Blue => "\x1b[34m",
-            Ink::Magenta => "\x1b[35m",
-            Ink::Cyan => "\x1b[36m",
+            TextStyle::Plain => "",
+            TextStyle::Bold => "\x1b[1m",
+            TextStyle::Dim => "\x1b[2m",
+            TextStyle::Red => "\x1b[31m",
+            TextStyle::Green => "\x1b[32m",
+            TextStyle::Yellow => "\x1b[33m",
+            TextStyle::Blue => "\x1b[34m",
+            TextStyle::Magenta => "\x1b[35m",
+            TextStyle::Cyan => "\x1b[36m",
         }
     }
 }
@@ -37,7 +37,7 @@ impl Ink {
 /// One line, or a cell of one.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Text {
-    spans: Vec<(Ink, String)>,
+    spans: Vec<(TextStyle, String)>,
 }
 
 impl Text {
@@ -46,15 +46,15 @@ impl Text {
     }
 
     pub fn plain(text: impl Into<String>) -> Text {
-        Text::of(Ink::Plain, text)
+        Text::of(TextStyle::Plain, text)
     }
 
-    pub fn of(ink: Ink, text: impl Into<String>) -> Text {
+    pub fn of(ink: TextStyle, text: impl Into<String>) -> Text {
         let text: String = text.into();
         Text { spans: vec![(ink, printable(&text))] }
     }
 
-    pub fn and(mut self, ink: Ink, text: impl Into<String>) -> Text {
+    pub fn and(mut self, ink: TextStyle, text: impl Into<String>) -> Text {
         let text: String = text.into();
         self.spans.push((ink, printable(&text)));
         self
@@ -65,7 +65,7 @@ impl Text {
         self
     }
 
-    pub fn spans(&self) -> impl Iterator<Item = (Ink, &str)> {
+    pub fn spans(&self) -> impl Iterator<Item = (TextStyle, &str)> {
         self.spans.iter().map(|(ink, text)| (*ink, text.as_str()))
     }
 
@@ -96,13 +96,13 @@ impl Text {
                 break;
             }
         }
-        short.and(Ink::Dim, &"..."[..columns.min(3)])
+        short.and(TextStyle::Dim, &"..."[..columns.min(3)])
     }
 
     pub fn render(&self, colour: bool) -> String {
         let mut out = String::new();
         for (ink, text) in &self.spans {
-            if colour && *ink != Ink::Plain && !text.is_empty() {
+            if colour && *ink != TextStyle::Plain && !text.is_empty() {
                 let _ = write!(out, "{}{text}\x1b[0m", ink.code()); // Writing to a String cannot fail.
             } else {
                 out.push_str(text);
@@ -114,7 +114,7 @@ impl Text {
 
 /// The alignment of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum Align {
     Left,
     Right,
 }
@@ -122,7 +122,7 @@ pub enum Side {
 const GAP: usize = 2;
 
 /// Rows with columns as wide as their widest cell; a column without any text takes no room.
-pub fn table(indent: usize, sides: &[Side], rows: Vec<Vec<Text>>) -> Vec<Text> {
+pub fn table(indent: usize, sides: &[Align], rows: Vec<Vec<Text>>) -> Vec<Text> {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let widths: Vec<usize> =
         (0..columns).map(|at| rows.iter().filter_map(|row| row.get(at)).map(Text::width).max().unwrap_or(0)).collect();
@@ -135,13 +135,13 @@ pub fn table(indent: usize, sides: &[Side], rows: Vec<Vec<Text>>) -> Vec<Text> {
                 continue;
             }
             if !std::mem::take(&mut first) {
-                line = line.and(Ink::Plain, " ".repeat(GAP));
+                line = line.and(TextStyle::Plain, " ".repeat(GAP));
             }
             let padding = " ".repeat(widths[at] - cell.width());
-            line = match sides.get(at).copied().unwrap_or(Side::Left) {
-                Side::Right => line.and(Ink::Plain, padding).then(cell),
-                Side::Left if Some(at) == last => line.then(cell),
-                Side::Left => line.then(cell).and(Ink::Plain, padding),
+            line = match sides.get(at).copied().unwrap_or(Align::Left) {
+                Align::Right => line.and(TextStyle::Plain, padding).then(cell),
+                Align::Left if Some(at) == last => line.then(cell),
+                Align::Left => line.then(cell).and(TextStyle::Plain, padding),
             };
         }
         line
@@ -150,7 +150,7 @@ pub fn table(indent: usize, sides: &[Side], rows: Vec<Vec<Text>>) -> Vec<Text> {
 }
 
 /// The same, without as many of these columns, the first first, as it takes to be no wider than that.
-pub fn table_within(width: usize, indent: usize, sides: &[Side], rows: Vec<Vec<Text>>, spare: &[usize]) -> Vec<Text> {
+pub fn table_within(width: usize, indent: usize, sides: &[Align], rows: Vec<Vec<Text>>, spare: &[usize]) -> Vec<Text> {
     let mut rows = rows;
     let mut spare = spare.iter();
     loop {
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_line_is_cut_by_columns_and_not_by_bytes() {
-        let text = Text::of(Ink::Red, "日本語").and(Ink::Plain, "abc");
+        let text = Text::of(TextStyle::Red, "日本語").and(TextStyle::Plain, "abc");
         assert_eq!(text.width(), 9);
         assert_eq!(text.clone().fit(9).render(false), "日本語abc");
         assert_eq!(text.clone().fit(8).render(false), "日本...");
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn empty_columns_take_no_room() {
         let row = |a: &str, b: &str, c: &str| vec![Text::plain(a), Text::plain(b), Text::plain(c)];
-        let lines = table(1, &[Side::Left, Side::Left, Side::Right], vec![row("a", "", "1"), row("bbb", "", "10")]);
+        let lines = table(1, &[Align::Left, Align::Left, Align::Right], vec![row("a", "", "1"), row("bbb", "", "10")]);
         let lines: Vec<String> = lines.iter().map(|line| line.render(false)).collect();
         assert_eq!(lines, [" a     1", " bbb  10"]);
     }

@@ -4,7 +4,9 @@ use orca_cluster::status::volume_list::{ListedCopy, ListedVolume, StoredAt};
 use orca_cluster::volume::{Location, VolumeStatus};
 use serde::Serialize;
 
-use super::text::{Ink, Text, table};
+use super::text::TextStyle;
+use super::text::Text;
+use super::text::table;
 use super::{Screen, megabytes};
 use crate::moment;
 
@@ -12,18 +14,18 @@ const BAR_WIDTH: u64 = 24;
 
 pub fn list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
     let heading = ["VOLUME", "NODE", "STATUS", "GENERATION", "LOCATION", "SERVICES OR EXPIRY"];
-    let mut rows = vec![heading.map(|text| Text::of(Ink::Dim, text)).to_vec()];
+    let mut rows = vec![heading.map(|text| Text::of(TextStyle::Dim, text)).to_vec()];
     for volume in volumes {
         let status = match volume.status {
-            VolumeStatus::Ready if volume.services.is_empty() => Text::of(Ink::Yellow, "unused"),
-            VolumeStatus::Missing | VolumeStatus::Lost => Text::of(Ink::Red, word(&volume.status)),
+            VolumeStatus::Ready if volume.services.is_empty() => Text::of(TextStyle::Yellow, "unused"),
+            VolumeStatus::Missing | VolumeStatus::Lost => Text::of(TextStyle::Red, word(&volume.status)),
             _ => Text::plain(word(&volume.status)),
         };
         let services: Vec<&str> = volume.services.iter().map(|name| name.service.as_str()).collect();
-        let name = Text::of(Ink::Bold, volume.name.to_string());
+        let name = Text::of(TextStyle::Bold, volume.name.to_string());
         rows.push(row(name, &volume.stored, status, volume.generation, services.join(", ")));
         for copy in &volume.retained {
-            let (name, status) = (Text::of(Ink::Dim, "  retained copy"), Text::plain(word(&copy.status)));
+            let (name, status) = (Text::of(TextStyle::Dim, "  retained copy"), Text::plain(word(&copy.status)));
             rows.push(row(name, &copy.stored, status, copy.generation, expiry(screen, copy)));
         }
     }
@@ -57,7 +59,7 @@ pub fn progress(pass: u32, is_final: bool, done: u64, total: u64) -> Text {
     let full = (done.min(total).saturating_mul(BAR_WIDTH).checked_div(total).unwrap_or(0)) as usize;
     let title = if is_final { "final pass".to_owned() } else { format!("pass {pass}") };
     Text::plain(format!("{title:<10} ["))
-        .and(Ink::Cyan, "#".repeat(full))
-        .and(Ink::Dim, "-".repeat(BAR_WIDTH as usize - full))
-        .and(Ink::Plain, format!("] {} of {}", megabytes(done), megabytes(total)))
+        .and(TextStyle::Cyan, "#".repeat(full))
+        .and(TextStyle::Dim, "-".repeat(BAR_WIDTH as usize - full))
+        .and(TextStyle::Plain, format!("] {} of {}", megabytes(done), megabytes(total)))
 }

@@ -5,14 +5,15 @@ use orca_cluster::waiting::Waiting;
 use orca_cluster::why::Diagnosis;
 
 use super::status::{diagnosis, state};
-use super::text::{Ink, Text};
+use super::text::TextStyle;
+use super::text::Text;
 
 pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
     let (ink, symbol, word) = state(service.state);
     let mut lines = vec![
-        Text::of(Ink::Bold, service.name.to_string())
+        Text::of(TextStyle::Bold, service.name.to_string())
             .and(ink, format!("  {symbol} {word}"))
-            .and(Ink::Plain, format!("  {}/{} ready", service.ready, service.wanted)),
+            .and(TextStyle::Plain, format!("  {}/{} ready", service.ready, service.wanted)),
     ];
     match found {
         Some(found) => lines.extend(diagnosis(found)),
@@ -28,7 +29,7 @@ pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
         {
             let note =
                 format!("the canary has had {requests} of the {requests_min} HTTP requests that it needs to pass");
-            lines.push(Text::of(Ink::Cyan, "  note  ").and(Ink::Plain, note));
+            lines.push(Text::of(TextStyle::Cyan, "  note  ").and(TextStyle::Plain, note));
         }
     }
     lines.extend(super::backup::remarks(service));

@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use orca_cluster::spec::toml::{self, NotRead, SourceFile};
+use orca_cluster::spec::toml;
+use orca_cluster::spec::toml::FileReadError;
+use orca_cluster::spec::toml::SourceFile;
 use orca_cluster::{command, event, goal, outbox, state, status, traffic};
 use orca_wire::message::{agent, backup, client, mesh, peer};
 use orca_wire::version::Hello;
@@ -46,10 +48,10 @@ fn formats() -> Vec<Format> {
         format::<agent::FromAgent>("from-agent"),
         format::<agent::Renewed>("certificate-renewal"),
         format::<agent::Blob>("module-download"),
-        format::<agent::Errand>("agent-operation"),
+        format::<agent::AgentRpc>("agent-operation"),
         format::<agent::PastLogs>("past-logs"),
         format::<agent::Images>("images"),
-        format::<agent::Turned>("dataplane-switch"),
+        format::<agent::DataPlaneSwitched>("dataplane-switch"),
         format::<agent::LogLine>("log-line"),
         format::<agent::LogRead>("log-read"),
         format::<agent::ExecInput>("exec-input"),
@@ -64,7 +66,7 @@ fn formats() -> Vec<Format> {
         format::<peer::PeerRequest>("peer-request"),
         format::<peer::Forwarded>("peer-forwarded"),
         format::<peer::Go>("peer-proceed"),
-        format::<peer::Kept>("peer-module-stored"),
+        format::<peer::KeepModuleResponse>("peer-module-stored"),
     ]
 }
 
@@ -105,7 +107,7 @@ fn every_released_toml_key_keeps_its_meaning() {
     let file = |name: &str| SourceFile { name: name.to_owned(), text: text(name) };
     let beside = |_: &SourceFile, name: &str| fs::read_to_string(release.path("every-key").join(name));
     let projects = toml::projects(&[(file("service.toml"), "unnamed".parse().unwrap())], &|file, name| {
-        beside(file, name).map_err(|_| NotRead::Absent)
+        beside(file, name).map_err(|_| FileReadError::Absent)
     });
     let settings = toml::settings(&file("cluster.toml"));
     release.check_value(

@@ -3,10 +3,11 @@
 use orca_cluster::id::ServiceName;
 
 use crate::Change;
-use crate::log::LogsOf;
+use crate::log::LogSelector;
 use crate::model::Model;
 use crate::page::Page;
-use crate::view::{Of, View};
+use crate::view::ReplicaScope;
+use crate::view::View;
 
 /// A parsed command line.
 #[derive(Debug, PartialEq, Eq)]
@@ -91,14 +92,14 @@ impl Model {
             |view: fn(ServiceName) -> View| service().map_or_else(Command::Wrong, |name| Command::Open(view(name)));
         match word.word {
             "services" => Command::Open(View::Services),
-            "replicas" => Command::Open(View::Replicas(Of::All)),
+            "replicas" => Command::Open(View::Replicas(ReplicaScope::All)),
             "rollouts" => Command::Open(View::Rollouts),
             "nodes" => Command::Open(View::Nodes),
             "events" => Command::Open(View::Events),
             "secrets" => Command::Open(View::Secrets),
             "certs" => Command::Open(View::Certificates),
             "webhooks" => Command::Open(View::Webhooks),
-            "logs" => open(|service| View::Logs(LogsOf { service, replica: None, past: false })),
+            "logs" => open(|service| View::Logs(LogSelector { service, replica: None, past: false })),
             "why" => open(|service| View::Page(Page::Why(service))),
             "history" => open(|service| View::Page(Page::Service(service))),
             "restart" => change(Change::Restart),

@@ -10,7 +10,10 @@ use ratatui::text::{Line, Span};
 use crate::model::{Mode, Model};
 use crate::page::Page;
 use crate::paint::{BOLD, CYAN, DIM, PLAIN, RED, SELECTED, YELLOW, clean, put, secure, wrap};
-use crate::view::{Of, Side, View, share};
+use crate::view::ReplicaScope;
+use crate::view::Align;
+use crate::view::View;
+use crate::view::share;
 
 /// Rows that a message may have.
 const NOTICE_MAX: usize = 4;
@@ -133,9 +136,9 @@ fn title(model: &Model, buffer: &mut Buffer, area: Rect) {
     let place = model.place();
     let name = match &place.view {
         View::Services => "Services".to_owned(),
-        View::Replicas(Of::All) => "Replicas".to_owned(),
-        View::Replicas(Of::Service(service)) => format!("Replicas of {service}"),
-        View::Replicas(Of::Node(id)) => {
+        View::Replicas(ReplicaScope::All) => "Replicas".to_owned(),
+        View::Replicas(ReplicaScope::Service(service)) => format!("Replicas of {service}"),
+        View::Replicas(ReplicaScope::Node(id)) => {
             let node = model.nodes.iter().find(|node| node.id == *id).map(|node| clean(&node.name));
             format!("Replicas on {}", node.unwrap_or_else(|| id.to_string()))
         }
@@ -182,9 +185,9 @@ fn table(model: &Model, buffer: &mut Buffer, areas: &Areas) {
     }
     let longest = items.iter().map(|item| item.lead_width()).max().unwrap_or(0);
     let rooms = share(columns, u16::try_from(longest).unwrap_or(u16::MAX), body.width);
-    let mut cell = |line: &Line<'_>, side: Side, (x, width): (u16, u16), y: u16| {
+    let mut cell = |line: &Line<'_>, side: Align, (x, width): (u16, u16), y: u16| {
         let own = u16::try_from(line.width()).unwrap_or(u16::MAX).min(width);
-        let shift = if side == Side::Right { width - own } else { 0 };
+        let shift = if side == Align::Right { width - own } else { 0 };
         put(buffer, body.x + x + shift, y, line, width - shift);
     };
     if head.height > 0 {

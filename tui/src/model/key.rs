@@ -4,10 +4,15 @@ use orca_cluster::human::count;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
 use super::draw::areas;
-use crate::log::LogsOf;
-use crate::model::{Mode, Model, Place};
+use crate::log::LogSelector;
+use crate::model::Mode;
+use crate::model::Model;
+use crate::model::ViewState;
 use crate::page::Page;
-use crate::view::{Item, Of, Sort, View};
+use crate::view::Item;
+use crate::view::ReplicaScope;
+use crate::view::Sort;
+use crate::view::View;
 use crate::{Change, Intent};
 
 /// Longest line that can be typed.
@@ -124,10 +129,10 @@ impl Model {
                 't' => self.log.times = !self.log.times,
                 'w' => self.log.wraps = !self.log.wraps,
                 'l' | 'p' => {
-                    let of = LogsOf { past: c == 'p', ..of.clone() };
+                    let of = LogSelector { past: c == 'p', ..of.clone() };
                     if self.place().view != View::Logs(of.clone()) {
                         // It is the same place: Escape leaves both.
-                        *self.place_mut() = Place::new(View::Logs(of.clone()));
+                        *self.place_mut() = ViewState::new(View::Logs(of.clone()));
                         self.log = crate::log::Log::new(&self.log);
                         return vec![Intent::Read(of)];
                     }
@@ -158,7 +163,7 @@ impl Model {
             return Vec::new();
         };
         match c {
-            'l' | 'p' => self.open(View::Logs(LogsOf { service, replica, past: c == 'p' })),
+            'l' | 'p' => self.open(View::Logs(LogSelector { service, replica, past: c == 'p' })),
             's' => vec![Intent::Shell(service, replica)],
             'd' => self.open(View::Page(Page::Why(service))),
             'y' => self.open(View::Page(Page::Spec(service))),
@@ -196,15 +201,15 @@ impl Model {
     fn enter(&mut self) -> Vec<Intent> {
         if let View::Page(page) = &self.place().view {
             let service = page.service().clone();
-            return self.open(View::Replicas(Of::Service(service)));
+            return self.open(View::Replicas(ReplicaScope::Service(service)));
         }
         let items = self.items();
         let Some(item) = items.get(self.place().cursor(&items)) else { return Vec::new() };
         let view = match item {
             Item::Replica(service, replica) => {
-                View::Logs(LogsOf { service: service.name.clone(), replica: Some(replica.id), past: false })
+                View::Logs(LogSelector { service: service.name.clone(), replica: Some(replica.id), past: false })
             }
-            Item::Node(node) => View::Replicas(Of::Node(node.id)),
+            Item::Node(node) => View::Replicas(ReplicaScope::Node(node.id)),
             _ => match item.service() {
                 Some(service) => View::Page(Page::Service(service.clone())),
                 None => return Vec::new(),

@@ -5,7 +5,7 @@
 use super::{Sort, View};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum Align {
     Left,
     Right,
 }
@@ -14,25 +14,25 @@ pub enum Side {
 pub struct Column {
     pub head: &'static str,
     pub width: u16,
-    pub side: Side,
+    pub side: Align,
     /// The higher goes sooner; 0 stays.
     pub spare: u8,
     pub sort: Option<Sort>,
 }
 
 /// Where a column is; none if there is no room.
-pub type Room = Option<(u16, u16)>;
+pub type ColumnSpan = Option<(u16, u16)>;
 
 const GAP: u16 = 2;
 /// So much of the last column is worth having.
 const LAST_MIN: u16 = 26;
 
 const fn left(head: &'static str, width: u16, spare: u8) -> Column {
-    Column { head, width, side: Side::Left, spare, sort: None }
+    Column { head, width, side: Align::Left, spare, sort: None }
 }
 
 const fn right(head: &'static str, width: u16, spare: u8) -> Column {
-    Column { head, width, side: Side::Right, spare, sort: None }
+    Column { head, width, side: Align::Right, spare, sort: None }
 }
 
 const fn by(column: Column, sort: Sort) -> Column {
@@ -119,7 +119,7 @@ impl View {
 }
 
 /// Where each column begins and how wide it is. `first` is the width of the longest name.
-pub fn share(columns: &[Column], first: u16, total: u16) -> Vec<Room> {
+pub fn share(columns: &[Column], first: u16, total: u16) -> Vec<ColumnSpan> {
     let Some((head, rest)) = columns.split_first() else { return Vec::new() };
     let first = first.max(u16::try_from(head.head.len()).unwrap_or(0)).min(head.width);
     let mut shown: Vec<bool> = vec![true; columns.len()];

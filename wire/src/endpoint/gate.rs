@@ -31,21 +31,21 @@ pub(super) enum Entry {
 
 /// Two counts, so that packets under a forged address use up nothing of what its real owner may do.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct HandshakeLimiter {
     window: Instant,
     unproven: Count,
     proven: Count,
 }
 
-impl Gate {
-    pub fn new(now: Instant) -> Gate {
-        Gate { window: now, unproven: Count::default(), proven: Count::default() }
+impl HandshakeLimiter {
+    pub fn new(now: Instant) -> HandshakeLimiter {
+        HandshakeLimiter { window: now, unproven: Count::default(), proven: Count::default() }
     }
 
     /// A handshake is asked for by `source`, while `running` others run.
     pub fn entry(&mut self, source: IpAddr, proven: bool, running: usize, now: Instant) -> Entry {
         if now.saturating_duration_since(self.window) >= WINDOW {
-            *self = Gate::new(now);
+            *self = HandshakeLimiter::new(now);
         }
         if running >= HANDSHAKES_MAX {
             return Entry::Silence;
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn an_address_must_be_proven_once_it_is_used_much_or_many_handshakes_run() {
         let now = Instant::now();
-        let mut gate = Gate::new(now);
+        let mut gate = HandshakeLimiter::new(now);
         for _ in 0..PER_SOURCE_MAX {
             assert_eq!(gate.entry(ONE, false, 0, now), Entry::Open);
         }
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn a_forged_address_does_not_shut_out_its_owner() {
         let now = Instant::now();
-        let mut gate = Gate::new(now);
+        let mut gate = HandshakeLimiter::new(now);
         for forged in 0..100_000u32 {
             gate.entry(ONE, false, 0, now);
             gate.entry(IpAddr::V4(forged.into()), false, 0, now);

@@ -13,19 +13,19 @@ use tracing::error;
 
 /// One for each endpoint.
 #[derive(Debug)]
-pub(super) struct Watched {
+pub(super) struct WatchedRuntime {
     begun: AtomicBool,
     ended: watch::Sender<bool>,
 }
 
-impl Watched {
-    pub fn new() -> (Arc<Watched>, watch::Receiver<bool>) {
+impl WatchedRuntime {
+    pub fn new() -> (Arc<WatchedRuntime>, watch::Receiver<bool>) {
         let (ended, watch) = watch::channel(false);
-        (Arc::new(Watched { begun: AtomicBool::new(false), ended }), watch)
+        (Arc::new(WatchedRuntime { begun: AtomicBool::new(false), ended }), watch)
     }
 }
 
-impl Runtime for Watched {
+impl Runtime for WatchedRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
         TokioRuntime.new_timer(at)
     }
@@ -59,7 +59,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_end_of_the_first_task_is_told_and_of_no_other() {
-        let (runtime, mut ended) = Watched::new();
+        let (runtime, mut ended) = WatchedRuntime::new();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         runtime.spawn(Box::pin(async move { panic!("{:?}", stopped.await) }));
         let (done, other) = tokio::sync::oneshot::channel::<()>();

@@ -13,7 +13,9 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use orca_cluster::time::Timestamp;
 
-use super::{Access, Stranger, Wanted};
+use super::Access;
+use super::UntrustedPeer;
+use super::ExpectedPeer;
 use crate::Plane;
 use crate::identity::{Identity, Peer, authority, named};
 
@@ -55,8 +57,8 @@ pub(super) fn server(identity: &Identity, planes: &[Plane]) -> Result<QuicServer
 pub(super) fn client(
     access: &Access,
     plane: Plane,
-    wanted: Wanted,
-    stranger: Arc<OnceLock<Stranger>>,
+    wanted: ExpectedPeer,
+    stranger: Arc<OnceLock<UntrustedPeer>>,
 ) -> Result<QuicClientConfig, rustls::Error> {
     let verifier = Arc::new(Verifier { access: access.clone(), wanted, stranger });
     let config = ClientConfig::builder_with_provider(provider())
@@ -79,8 +81,8 @@ pub(super) fn client(
 #[derive(Debug)]
 struct Verifier {
     access: Access,
-    wanted: Wanted,
-    stranger: Arc<OnceLock<Stranger>>,
+    wanted: ExpectedPeer,
+    stranger: Arc<OnceLock<UntrustedPeer>>,
 }
 
 impl Verifier {
@@ -90,7 +92,7 @@ impl Verifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        let refuse = |stranger: Stranger| {
+        let refuse = |stranger: UntrustedPeer| {
             // The first is the cause, and there is only one check in a handshake.
             let _ = self.stranger.set(stranger);
             rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
@@ -100,7 +102,7 @@ impl Verifier {
             Access::Token(token) => {
                 let pinned = |der: &&CertificateDer<'_>| authority::fingerprint(der) == Some(token.authority);
                 let Some(root) = others.iter().find(pinned) else {
-                    return Err(refuse(Stranger::OtherAuthority));
+                    return Err(refuse(UntrustedPeer::OtherAuthority));
                 };
                 roots([&root.clone().into_owned()])?
             }
@@ -109,38 +111,38 @@ impl Verifier {
         let algorithms = provider().signature_verification_algorithms;
         if let Err(error) = verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms.all) {
             return Err(refuse(match error {
-                rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => Stranger::OtherAuthority,
-                other => untimely(&other, certificate, now).unwrap_or_else(|| Stranger::Certificate(other.to_string())),
+                rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => UntrustedPeer::OtherAuthority,
+                other => untimely(&other, certificate, now).unwrap_or_else(|| UntrustedPeer::Certificate(other.to_string())),
             }));
         }
         let Some(found) = named(certificate) else {
-            return Err(refuse(Stranger::Nobody));
+            return Err(refuse(UntrustedPeer::Nobody));
         };
         if let Access::Certificate(identity) = &self.access
             && identity.cluster() != found.cluster
         {
-            return Err(refuse(Stranger::OtherAuthority));
+            return Err(refuse(UntrustedPeer::OtherAuthority));
         }
         let right = match (&found.peer, self.wanted) {
-            (Peer::Node { .. }, Wanted::Anyone) => true,
-            (Peer::Node { raft, .. }, Wanted::Control) => raft.is_some(),
-            (Peer::Node { node, .. }, Wanted::Node(wanted)) => *node == wanted,
-            (Peer::Node { raft, .. }, Wanted::Raft(wanted)) => *raft == Some(wanted),
+            (Peer::Node { .. }, ExpectedPeer::Anyone) => true,
+            (Peer::Node { raft, .. }, ExpectedPeer::Control) => raft.is_some(),
+            (Peer::Node { node, .. }, ExpectedPeer::Node(wanted)) => *node == wanted,
+            (Peer::Node { raft, .. }, ExpectedPeer::Raft(wanted)) => *raft == Some(wanted),
             (Peer::User { .. } | Peer::Anonymous, _) => false,
         };
-        if right { Ok(()) } else { Err(refuse(Stranger::Other { found: found.peer, wanted: self.wanted })) }
+        if right { Ok(()) } else { Err(refuse(UntrustedPeer::Other { found: found.peer, wanted: self.wanted })) }
     }
 }
 
 /// Whether the fault lies with the clock of one of the two machines.
-fn untimely(error: &rustls::Error, certificate: &CertificateDer<'_>, now: UnixTime) -> Option<Stranger> {
+fn untimely(error: &rustls::Error, certificate: &CertificateDer<'_>, now: UnixTime) -> Option<UntrustedPeer> {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     let rustls::Error::InvalidCertificate(fault) = error else { return None };
     let clock = Timestamp(now.as_secs().saturating_mul(1000));
     let found = named(certificate)?;
     match fault {
-        NotValidYet | NotValidYetContext { .. } => Some(Stranger::TooEarly { clock, from: found.not_before }),
-        Expired | ExpiredContext { .. } => Some(Stranger::TooLate { clock, until: found.not_after }),
+        NotValidYet | NotValidYetContext { .. } => Some(UntrustedPeer::TooEarly { clock, from: found.not_before }),
+        Expired | ExpiredContext { .. } => Some(UntrustedPeer::TooLate { clock, until: found.not_after }),
         _ => None,
     }
 }

@@ -3,7 +3,7 @@
 //! The agent opens a long-lived stream with [`Attach`], receives [`ToAgent`] and sends [`FromAgent`]. It keeps a
 //! session with every server, so a new leader is connected to all agents immediately. Only the leader receives reports
 //! and sends desired state. After the first report to a leader and the first desired state of a session, only changes
-//! are sent. Interactive requests (logs, exec) use separate streams, which the server opens with [`Errand`].
+//! are sent. Interactive requests (logs, exec) use separate streams, which the server opens with [`AgentRpc`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +15,8 @@ use orca_cluster::spec::image::LocalImage;
 use orca_cluster::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::backup::BackupErrand;
-use super::volume::TransferErrand;
+use super::backup::BackupRpc;
+use super::volume::TransferRpc;
 use crate::identity::Issued;
 
 /// The beginning of the reason with which a server refuses a node that was removed. The node then stops its replicas.
@@ -79,7 +79,7 @@ pub enum AgentRequest {
     Renew {
         request: Opaque,
     },
-    /// This process is about to stop, and the node expects to be back soon. Answered by [`Noted`]. Sent only to a server
+    /// This process is about to stop, and the node expects to be back soon. Answered by [`RestartAck`]. Sent only to a server
     /// with the feature [`RESTART_NOTICE`](crate::version::RESTART_NOTICE).
     Restarting {
         /// It keeps serving until its successor does.
@@ -89,7 +89,7 @@ pub enum AgentRequest {
 
 /// The server has recorded a restart notice.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Noted;
+pub struct RestartAck;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -108,29 +108,29 @@ pub enum Blob {
 /// What a control node asks of an agent on behalf of a person, one stream each.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Errand {
+pub enum AgentRpc {
     /// Answered by [`LogRead`]s until there are no more, or, following, for ever.
-    Logs(LogsErrand),
+    Logs(LogsRpc),
     /// Which replicas of a service are gone from its node and have lines there still. Answered by [`PastLogs`].
     PastLogs(ServiceName),
     /// What these names of images mean on its node. Answered by [`Images`].
     Images(BTreeSet<String>),
     /// Answered by [`ExecOutput`]s, the last of which is its exit; [`ExecInput`]s go the other way.
-    Exec(ExecErrand),
-    /// As [`Errand::Exec`], with a port of the container in place of a command.
+    Exec(ExecRpc),
+    /// As [`AgentRpc::Exec`], with a port of the container in place of a command.
     Connect { replica: ReplicaId, port: u16 },
     /// The output of a container that has not started yet, or its rest after so many bytes. Answered by [`AttachOutput`]s.
     Attach { replica: ReplicaId, resume_at: Option<u64> },
-    /// Whether its kernel may balance. Answered by [`Turned`].
+    /// Whether its kernel may balance. Answered by [`DataPlaneSwitched`].
     TurnDataPlane { on: bool },
     /// Answered by [`BackupStep`](super::backup::BackupStep)s.
-    Backup(Box<BackupErrand>),
+    Backup(Box<BackupRpc>),
     /// This node's part in a volume move.
-    Transfer(Box<TransferErrand>),
+    Transfer(Box<TransferRpc>),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct LogsErrand {
+pub struct LogsRpc {
     pub replica: ReplicaId,
     pub service: ServiceName,
     pub module: bool,
@@ -159,13 +159,13 @@ pub enum Images {
 /// How the node serves exposed ports from now on, in words, if it has any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Turned {
+pub enum DataPlaneSwitched {
     Done { how: Option<String> },
     Failed { failed: String },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ExecErrand {
+pub struct ExecRpc {
     pub replica: ReplicaId,
     pub command: Vec<String>,
     pub terminal: Option<Size>,

@@ -8,7 +8,8 @@ use orca_cluster::backup::{Copied, Drill, Lineage, Snapshot, VolumeName};
 use orca_cluster::id::ReplicaId;
 use orca_cluster::plan::backup::restore::Check;
 use orca_cluster::secret::Opaque;
-use orca_cluster::spec::backup::{Keep, Repository};
+use orca_cluster::spec::backup::RetentionPolicy;
+use orca_cluster::spec::backup::Repository;
 use orca_cluster::status::backup::{StateBackups, VolumeBackups};
 use orca_cluster::time::Timestamp;
 use orca_cluster::volume::Location;
@@ -28,7 +29,7 @@ pub struct Access {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct BackupErrand {
+pub struct BackupRpc {
     pub access: Access,
     pub task: BackupTask,
 }
@@ -97,7 +98,7 @@ pub enum BackupTask {
         host: String,
     },
     Forget {
-        keep: Keep,
+        keep: RetentionPolicy,
         /// The cluster's name: backups of others are left alone.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         host: String,

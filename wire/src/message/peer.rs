@@ -20,7 +20,7 @@ pub enum PeerRequest {
     Http { source: SocketAddr },
     /// The bytes of a module, by hex SHA-256. Answered by [`Blob`](super::agent::Blob), then that many raw bytes.
     Module { digest: String },
-    /// Get this module from the server that asks, unless it is there. Answered by [`Kept`].
+    /// Get this module from the server that asks, unless it is there. Answered by [`KeepModuleResponse`].
     KeepModule { digest: String },
 }
 
@@ -49,7 +49,7 @@ pub struct Go;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kept {
+pub enum KeepModuleResponse {
     Here,
     Failed { failed: String },
 }

@@ -68,7 +68,7 @@ pub struct Moved {
 /// A node's part in a move. Answered by [`TransferReply`]s; a failure is the last one.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum TransferErrand {
+pub enum TransferRpc {
     /// Answered by [`TransferReply::Measured`].
     Measure(Vec<Location>),
     /// Pulls the images of these replicas, checks their host paths, and finds an unused Docker name for each volume that is

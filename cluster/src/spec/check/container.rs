@@ -3,7 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{Faults, LABELS_MAX, Place, VOLUMES_MAX, is_within};
+use super::SpecValidator;
+use super::LABELS_MAX;
+use super::KeyPath;
+use super::VOLUMES_MAX;
+use super::is_within;
 use crate::resource::Memory;
 use crate::spec::container::{ContainerOptions, File, HOST_GATEWAY, LogLimits, ULIMITS, Ulimit, capabilities};
 use crate::spec::suggest::suggestion;
@@ -23,7 +27,7 @@ const LOG_FILES_MAX: u32 = 100;
 /// Labels by which Orca knows its containers.
 const OWN_LABELS: &str = "orca.";
 
-impl Faults {
+impl SpecValidator {
     pub(super) fn container(&mut self, service: &Service) {
         let ContainerOptions {
             entrypoint,
@@ -69,13 +73,13 @@ impl Faults {
         }
         self.at_most("tmpfs", tmpfs.len(), VOLUMES_MAX, "tmpfs mounts");
         for (path, options) in tmpfs.iter().take(VOLUMES_MAX) {
-            self.mount(Place::of("tmpfs").key(tmpfs_text(path, options)), path, service, None);
+            self.mount(KeyPath::of("tmpfs").key(tmpfs_text(path, options)), path, service, None);
         }
         if let Some(size) = shm_size.filter(|size| *size < SHM_MIN) {
             self.add("shm_size", format!("{size} is below the minimum of {SHM_MIN}"));
         }
         for (name, Ulimit { soft, hard }) in ulimits {
-            let place = Place::of("ulimits").key(name.clone());
+            let place = KeyPath::of("ulimits").key(name.clone());
             if !ULIMITS.contains(&name.as_str()) {
                 let hint = suggestion(name, ULIMITS).unwrap_or_else(|| format!("one of {}", ULIMITS.join(", ")));
                 self.add_at(place, format!("unknown ulimit `{name}`")).of_key().advise(hint);
@@ -86,12 +90,12 @@ impl Faults {
         for (key, names) in [("cap_add", cap_add), ("cap_drop", cap_drop)] {
             for name in names.iter().filter(|name| !capabilities().any(|known| known == name.as_str())) {
                 let hint = suggestion(name, capabilities()).unwrap_or_else(|| "for example \"NET_ADMIN\"".to_owned());
-                self.add_at(Place::of(key).key(name.clone()), format!("unknown capability `{name}`")).advise(hint);
+                self.add_at(KeyPath::of(key).key(name.clone()), format!("unknown capability `{name}`")).advise(hint);
             }
         }
         self.at_most("extra_hosts", extra_hosts.len(), LABELS_MAX, "names");
         for (name, address) in extra_hosts.iter().take(LABELS_MAX) {
-            let place = Place::of("extra_hosts").key(name.clone());
+            let place = KeyPath::of("extra_hosts").key(name.clone());
             if let Err(problem) = crate::spec::host_name(name) {
                 self.add_at(place, problem.to_string()).of_key();
             } else if address != HOST_GATEWAY && address.parse::<IpAddr>().is_err() {
@@ -101,7 +105,7 @@ impl Faults {
         }
         self.at_most("labels", labels.len(), LABELS_MAX, "labels");
         for (name, value) in labels.iter().take(LABELS_MAX) {
-            let place = Place::of("labels").key(name.clone());
+            let place = KeyPath::of("labels").key(name.clone());
             if name.is_empty() || name.len() + value.len() > CONTAINER_LABEL_LENGTH_MAX || name.contains('\0') {
                 self.add_at(place, "this is not a valid container label").of_key();
             } else if name.starts_with("traefik.") {
@@ -126,7 +130,7 @@ impl Faults {
         self.declared_paths("shared_paths", shared_paths, service);
         self.declared_paths("ephemeral_paths", ephemeral_paths, service);
         for path in shared_paths.intersection(ephemeral_paths) {
-            self.add_at(Place::of("ephemeral_paths").key(path.clone()), format!("`{path}` is also in `shared_paths`"))
+            self.add_at(KeyPath::of("ephemeral_paths").key(path.clone()), format!("`{path}` is also in `shared_paths`"))
                 .advise("remove it from one of the two lists");
         }
     }
@@ -134,7 +138,7 @@ impl Faults {
     fn declared_paths(&mut self, key: &'static str, paths: &BTreeSet<String>, service: &Service) {
         self.at_most(key, paths.len(), VOLUMES_MAX, "paths");
         for path in paths.iter().take(VOLUMES_MAX) {
-            let place = Place::of(key).key(path.clone());
+            let place = KeyPath::of(key).key(path.clone());
             let here = service.volumes.iter().find(|volume| volume.path == *path);
             let is_source = |source: &VolumeSource| matches!(source, VolumeSource::Host(host) if host == path);
             if let Err(problem) = super::file_path(path) {
@@ -168,7 +172,7 @@ impl Faults {
         }
         for (index, file) in files.iter().enumerate().take(FILES_MAX) {
             let File { path, content, mode, owner: _ } = file;
-            let place = Place::of("file").index(index);
+            let place = KeyPath::of("file").index(index);
             if let Err(error) = Template::of_argument(content) {
                 self.add_at(place.key("content"), error.to_string())
                     .advise("write `${secrets.NAME}` for a secret, or `$${secrets.` for a literal `${secrets.`");
@@ -181,7 +185,7 @@ impl Faults {
     }
 
     /// Where something of ours appears in a container: a place of its own. `file` is its number if it is a file.
-    fn mount(&mut self, place: Place, path: &str, service: &Service, file: Option<usize>) {
+    fn mount(&mut self, place: KeyPath, path: &str, service: &Service, file: Option<usize>) {
         if let Err(problem) = super::file_path(path) {
             self.add_at(place, problem).advise("use an absolute path inside the container: \"/etc/app.conf\"");
         } else if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|dir| is_within(path, dir)) {

@@ -2,10 +2,15 @@
 
 use std::time::Duration;
 
-use super::{Faults, LABELS_MAX, Place, REPLICAS_MAX, ROUTE_KEYS, SPAN_MAX};
+use super::SpecValidator;
+use super::LABELS_MAX;
+use super::KeyPath;
+use super::REPLICAS_MAX;
+use super::ROUTE_KEYS;
+use super::SPAN_MAX;
 use crate::spec::{AutoPromote, Deploy, HOST_LENGTH_MAX, Placement, Service, Strategy, VolumeSource};
 
-impl Faults {
+impl SpecValidator {
     pub(super) fn deploy(&mut self, service: &Service, deploy: &Deploy) {
         let Deploy {
             strategy,
@@ -23,13 +28,13 @@ impl Faults {
                 self.push(at, format!("{count} is out of range: 0 to {REPLICAS_MAX}"));
             }
         }
-        self.span(Place::of("deploy.ready_timeout_secs"), *ready_timeout, Duration::from_secs(1), SPAN_MAX);
-        self.span(Place::of("deploy.drain_timeout_secs"), *drain_timeout, Duration::ZERO, SPAN_MAX);
-        self.span(Place::of("deploy.websocket_drain_secs"), *websocket_drain, Duration::ZERO, SPAN_MAX);
-        self.span(Place::of("deploy.hold_secs"), *hold, Duration::ZERO, Deploy::HOLD_MAX);
-        self.span(Place::of("deploy.stop_grace_secs"), *stop_grace, Duration::ZERO, SPAN_MAX);
+        self.span(KeyPath::of("deploy.ready_timeout_secs"), *ready_timeout, Duration::from_secs(1), SPAN_MAX);
+        self.span(KeyPath::of("deploy.drain_timeout_secs"), *drain_timeout, Duration::ZERO, SPAN_MAX);
+        self.span(KeyPath::of("deploy.websocket_drain_secs"), *websocket_drain, Duration::ZERO, SPAN_MAX);
+        self.span(KeyPath::of("deploy.hold_secs"), *hold, Duration::ZERO, Deploy::HOLD_MAX);
+        self.span(KeyPath::of("deploy.stop_grace_secs"), *stop_grace, Duration::ZERO, SPAN_MAX);
         if let Some(AutoPromote { after, success_per_10_000 }) = auto_promote {
-            self.span(Place::of("deploy.auto_promote.after_secs"), *after, Duration::from_secs(1), SPAN_MAX);
+            self.span(KeyPath::of("deploy.auto_promote.after_secs"), *after, Duration::from_secs(1), SPAN_MAX);
             if !(1..=10_000).contains(success_per_10_000) {
                 let at = "deploy.auto_promote.success_rate";
                 self.push(at, "the success rate must be greater than 0 and at most 100 percent".to_owned());
@@ -101,7 +106,7 @@ impl Faults {
         for (key, value) in labels.iter().take(LABELS_MAX) {
             if !is_label(key) || !is_label(value) {
                 self.add_at(
-                    Place::of("placement.labels").key(key.clone()),
+                    KeyPath::of("placement.labels").key(key.clone()),
                     format!("`{key}` = `{value}` is not a valid label"),
                 )
                 .advise("use 1 to 253 letters, digits, `.`, `_`, `/` and `-`");

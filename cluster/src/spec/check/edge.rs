@@ -7,7 +7,11 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::syntax::{OF_THE_CONNECTION, authority, header_name, header_value};
-use super::{Faults, HEADERS_MAX, Kind, Place, ROUTE_KEYS};
+use super::SpecValidator;
+use super::HEADERS_MAX;
+use super::Kind;
+use super::KeyPath;
+use super::ROUTE_KEYS;
 use crate::path;
 use crate::resource::Memory;
 use crate::spec::edge::{
@@ -33,7 +37,7 @@ pub const RATE_MAX: u32 = 1_000_000;
 /// What replicas learn about a request from the proxy and from nobody else.
 const OF_THE_PROXY: [&str; 4] = ["x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-request-id"];
 
-impl Faults {
+impl SpecValidator {
     pub(super) fn edge(&mut self, service: &Service) {
         let Edge {
             protocol,
@@ -74,11 +78,11 @@ impl Faults {
         self.tls(tls, *hsts);
         self.redirects(service, redirects);
         self.strip_prefix(service, strip_prefix.as_deref());
-        self.header_rules(&Place::of("headers.request"), &headers.request, &OF_THE_PROXY);
-        self.header_rules(&Place::of("headers.response"), &headers.response, &[]);
+        self.header_rules(&KeyPath::of("headers.request"), &headers.request, &OF_THE_PROXY);
+        self.header_rules(&KeyPath::of("headers.response"), &headers.response, &[]);
         self.users(basic_auth);
-        self.networks(&Place::of("allow"), allow);
-        self.networks(&Place::of("deny"), deny);
+        self.networks(&KeyPath::of("allow"), allow);
+        self.networks(&KeyPath::of("deny"), deny);
         if *max_body == Some(Memory(0)) {
             self.add("max_body", "a limit of 0 would reject every request body")
                 .advise("for example \"50Mi\"; to block clients, use `allow` and `deny`");
@@ -148,7 +152,7 @@ impl Faults {
         let before = self.0.len();
         for (index, redirect) in redirects.iter().enumerate() {
             let Redirect { from, to, status } = redirect;
-            let place = Place::of("redirects").index(index);
+            let place = KeyPath::of("redirects").index(index);
             let is_from_right = match from {
                 RedirectFrom::Host(name) => {
                     name.parse() == Ok(Host::Exact(name.clone()))
@@ -175,7 +179,7 @@ impl Faults {
         // In one that is wrong there is nothing to follow.
         let turning = (0..redirects.len()).find(|index| self.0.len() == before && never_ends(service, *index));
         if let Some(index) = turning {
-            self.add_at(Place::of("redirects").index(index).key("to"), "this redirect creates a loop")
+            self.add_at(KeyPath::of("redirects").index(index).key("to"), "this redirect creates a loop")
                 .of_kind(Kind::Conflict)
                 .advise("redirect to a host or a path that is not itself redirected");
         }
@@ -201,7 +205,7 @@ impl Faults {
         }
     }
 
-    fn header_rules(&mut self, at: &Place, rules: &HeaderRules, of_the_proxy: &[&str]) {
+    fn header_rules(&mut self, at: &KeyPath, rules: &HeaderRules, of_the_proxy: &[&str]) {
         let HeaderRules { remove, set, add } = rules;
         for (key, count) in [("remove", remove.len()), ("set", set.len()), ("add", add.len())] {
             if count > HEADERS_MAX {
@@ -240,7 +244,7 @@ impl Faults {
         self.at_most(KEY, users.len(), USERS_MAX, "names");
         let mut names = BTreeSet::new();
         for (index, user) in users.iter().enumerate().take(USERS_MAX) {
-            let place = Place::of(KEY).index(index);
+            let place = KeyPath::of(KEY).index(index);
             let text = user.to_string();
             // Never the text itself: it may be a password.
             match text.split_once(':').filter(|(name, _)| !name.contains("${")) {
@@ -271,7 +275,7 @@ impl Faults {
         }
     }
 
-    pub(super) fn networks(&mut self, at: &Place, networks: &BTreeSet<IpNet>) {
+    pub(super) fn networks(&mut self, at: &KeyPath, networks: &BTreeSet<IpNet>) {
         if networks.len() > NETWORKS_MAX {
             self.add_at(at.clone(), format!("there can be at most {NETWORKS_MAX} networks"));
         }
@@ -325,7 +329,7 @@ fn target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
             "percent-encode it, for example `%20` for a space".to_owned(),
         ));
     }
-    let Target { host, path } = Target::of(to);
+    let RedirectTarget { host, path } = RedirectTarget::of(to);
     match (host, path) {
         (None, Some(path)) if !path.starts_with('/') => {
             let name = to.split('/').next().unwrap_or_default();
@@ -362,26 +366,26 @@ fn target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
 }
 
 /// Where a redirect leads, as it is written.
-struct Target<'a> {
+struct RedirectTarget<'a> {
     /// With its port, if it has one.
     host: Option<&'a str>,
     path: Option<&'a str>,
 }
 
-impl Target<'_> {
-    fn of(to: &str) -> Target<'_> {
+impl RedirectTarget<'_> {
+    fn of(to: &str) -> RedirectTarget<'_> {
         let Some(rest) = to.strip_prefix("https://").or_else(|| to.strip_prefix("http://")) else {
-            return Target { host: None, path: Some(to) };
+            return RedirectTarget { host: None, path: Some(to) };
         };
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
         let (host, path) = rest.split_at(end);
-        Target { host: Some(host), path: Some(path).filter(|path| path.starts_with('/')) }
+        RedirectTarget { host: Some(host), path: Some(path).filter(|path| path.starts_with('/')) }
     }
 }
 
 /// Requests that are alike to redirects: all for one host, or for any of the service's, of one path, or of all below it.
 #[derive(Clone, PartialEq)]
-struct Asked<'a> {
+struct RequestPattern<'a> {
     host: Option<Cow<'a, str>>,
     path: String,
     below: bool,
@@ -396,7 +400,7 @@ fn never_ends(service: &Service, index: usize) -> bool {
         RedirectFrom::Path(path) => (None, path.as_str(), false),
         RedirectFrom::Prefix(path) => (None, path.as_str(), true),
     };
-    let mut asked = Asked { host, path: path.to_owned(), below };
+    let mut asked = RequestPattern { host, path: path.to_owned(), below };
     let mut seen = Vec::new();
     while seen.len() <= redirects.len() {
         let Some(redirect) = redirects.iter().find(|redirect| answers(redirect, &asked)) else { return false };
@@ -417,7 +421,7 @@ fn never_ends(service: &Service, index: usize) -> bool {
 }
 
 /// Whether a redirect is for all of these.
-fn answers(redirect: &Redirect, asked: &Asked<'_>) -> bool {
+fn answers(redirect: &Redirect, asked: &RequestPattern<'_>) -> bool {
     match &redirect.from {
         RedirectFrom::Host(name) => asked.host.as_deref() == Some(name),
         RedirectFrom::Path(path) => !asked.below && asked.path == *path,
@@ -425,17 +429,17 @@ fn answers(redirect: &Redirect, asked: &Asked<'_>) -> bool {
     }
 }
 
-fn follow<'a>(redirect: &'a Redirect, asked: &Asked<'a>) -> Asked<'a> {
-    let Target { host, path } = Target::of(&redirect.to);
+fn follow<'a>(redirect: &'a Redirect, asked: &RequestPattern<'a>) -> RequestPattern<'a> {
+    let RedirectTarget { host, path } = RedirectTarget::of(&redirect.to);
     let host = host.map(|host| Cow::Owned(host.to_ascii_lowercase())).or_else(|| asked.host.clone());
-    let Some(path) = path else { return Asked { host, ..asked.clone() } };
+    let Some(path) = path else { return RequestPattern { host, ..asked.clone() } };
     let path = path.split(['?', '#']).next().unwrap_or_default();
     match (&redirect.from, path.strip_suffix("/*")) {
         (RedirectFrom::Prefix(from), Some(start)) => {
             let rest = &asked.path[from.trim_end_matches('/').len()..];
             let path = format!("{start}{rest}");
-            Asked { host, path: if path.is_empty() { "/".to_owned() } else { path }, below: asked.below }
+            RequestPattern { host, path: if path.is_empty() { "/".to_owned() } else { path }, below: asked.below }
         }
-        _ => Asked { host, path: path.to_owned(), below: false },
+        _ => RequestPattern { host, path: path.to_owned(), below: false },
     }
 }

@@ -1,28 +1,30 @@
 //! Validation of jobs, release commands and dependency conditions.
 
-use super::{Faults, Place, TIMEOUT_MIN};
+use super::SpecValidator;
+use super::KeyPath;
+use super::TIMEOUT_MIN;
 use crate::spec::{Condition, Job, Release, Service};
 
-impl Faults {
+impl SpecValidator {
     pub(super) fn release(&mut self, service: &Service, release: &Release) {
         if service.is_module() {
             let message = "only a container can have a release command".to_owned();
-            self.add_at(Place::of("release"), message).advise("run it as a `[[job]]` with an image");
+            self.add_at(KeyPath::of("release"), message).advise("run it as a `[[job]]` with an image");
             return;
         }
         if release.command.is_empty() {
-            let at = Place::of("release").key("command");
+            let at = KeyPath::of("release").key("command");
             self.add_at(at, "the release command is empty".to_owned()).advise("for example [\"./migrate\"]");
         }
         self.arguments("release.command", &release.command, service.secrets_as);
-        self.span(Place::of("release.timeout_secs"), release.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
+        self.span(KeyPath::of("release.timeout_secs"), release.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
     }
 
     /// What a program sends; the reader of files has its own words for keys that a job does not have.
     pub(super) fn job(&mut self, service: &Service, job: &Job) {
         if service.is_module() {
             let message = "a job can only be a container".to_owned();
-            self.add_at(Place::of("module"), message)
+            self.add_at(KeyPath::of("module"), message)
                 .advise("to schedule a module, define it as a `[[service]]` with the trigger \"cron:…\"");
         }
         let has_no = [
@@ -35,14 +37,14 @@ impl Faults {
             ("release", service.release.is_some()),
         ];
         for (key, _) in has_no.into_iter().filter(|(_, has)| *has) {
-            self.add_at(Place::of(key), format!("a job cannot have `{key}`"))
+            self.add_at(KeyPath::of(key), format!("a job cannot have `{key}`"))
                 .advise("remove it, or make it a `[[service]]`");
         }
         if job.retries > Job::RETRIES_MAX {
             let message = format!("a job can be retried at most {} times, not {}", Job::RETRIES_MAX, job.retries);
-            self.add_at(Place::of("retries"), message);
+            self.add_at(KeyPath::of("retries"), message);
         }
-        self.span(Place::of("timeout_secs"), job.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
+        self.span(KeyPath::of("timeout_secs"), job.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
     }
 }
 

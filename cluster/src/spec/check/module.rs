@@ -1,11 +1,19 @@
 //! Validation of Wasm modules: their limits and schedules, and the keys that apply only to modules or only to containers.
 
-use super::{CONCURRENCY_MAX, Faults, Kind, OUTBOUND_MAX, Place, SCHEDULES_MAX, SPAN_MAX, TIMEOUT_MIN, cron};
+use super::CONCURRENCY_MAX;
+use super::SpecValidator;
+use super::Kind;
+use super::OUTBOUND_MAX;
+use super::KeyPath;
+use super::SCHEDULES_MAX;
+use super::SPAN_MAX;
+use super::TIMEOUT_MIN;
+use super::cron;
 use crate::spec::paths::FILE_PATH_LENGTH_MAX;
 use crate::spec::template::REFERENCE;
 use crate::spec::{Host, HostAccess, HostLimits, Module, ModuleLimits, SecretsAs, Service, image};
 
-impl Faults {
+impl SpecValidator {
     /// What only a module can have.
     pub(super) fn image_only(&mut self, limits: &ModuleLimits, schedules: usize) {
         if !limits.outbound.is_empty() {
@@ -68,7 +76,7 @@ impl Faults {
         let min = HostLimits::SIZE_MIN;
         for ((key, size), (_, max)) in limits.sizes().into_iter().zip(HostLimits::MAX.sizes()) {
             if !(min..=max).contains(&size) {
-                self.add_at(Place::of("module").key(key), format!("{size} is out of range: {min} to {max}"));
+                self.add_at(KeyPath::of("module").key(key), format!("{size} is out of range: {min} to {max}"));
             }
         }
     }
@@ -76,14 +84,14 @@ impl Faults {
     pub(super) fn limits(&mut self, limits: &ModuleLimits) {
         let ModuleLimits { memory: _, timeout, concurrency, outbound, host } = limits;
         self.host_limits(host);
-        self.span(Place::of("module.timeout_secs"), *timeout, TIMEOUT_MIN, SPAN_MAX);
+        self.span(KeyPath::of("module.timeout_secs"), *timeout, TIMEOUT_MIN, SPAN_MAX);
         if !(1..=CONCURRENCY_MAX).contains(concurrency) {
             self.push("module.max_concurrent", format!("{concurrency} is out of range: 1 to {CONCURRENCY_MAX}"));
         }
         self.at_most("module.outbound", outbound.len(), OUTBOUND_MAX, "hosts");
         for target in outbound.iter().take(OUTBOUND_MAX) {
             if let Err(problem) = outbound_host(target) {
-                let place = Place::of("module.outbound").key(target.clone());
+                let place = KeyPath::of("module.outbound").key(target.clone());
                 self.add_at(place, problem).advise("for example \"api.example.com\" or \"*.example.com:8443\"");
             }
         }

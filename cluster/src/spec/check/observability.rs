@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::syntax::{authority, header_name, is_address};
-use super::{Faults, HEADERS_MAX, Place};
+use super::SpecValidator;
+use super::HEADERS_MAX;
+use super::KeyPath;
 use crate::spec::template::Template;
 use crate::spec::{Notify, Observability, Receiver};
 
@@ -13,7 +15,7 @@ const RECEIVERS_MAX: usize = 32;
 const ADDRESSES_MAX: usize = 32;
 const ADDRESS_LENGTH_MAX: usize = 2_048;
 
-pub fn observability(faults: &mut Faults, observability: &Observability) {
+pub fn observability(faults: &mut SpecValidator, observability: &Observability) {
     let Observability { otlp_endpoint, loki_endpoint, headers } = observability;
     for (key, address, example) in [
         ("otlp_endpoint", otlp_endpoint, "for example \"http://10.0.0.5:4318\""),
@@ -21,22 +23,22 @@ pub fn observability(faults: &mut Faults, observability: &Observability) {
     ] {
         if address.as_ref().is_some_and(|address| !is_http(address)) {
             let problem = "this is not an http:// or https:// URL";
-            faults.add_at(Place::of("observability").key(key), problem).advise(example);
+            faults.add_at(KeyPath::of("observability").key(key), problem).advise(example);
         }
     }
     faults.at_most("observability.headers", headers.len(), HEADERS_MAX, "headers");
     for name in headers.keys().take(HEADERS_MAX) {
         if let Err(problem) = header_name(name) {
-            faults.add_at(Place::of("observability.headers").key(name.clone()), problem);
+            faults.add_at(KeyPath::of("observability.headers").key(name.clone()), problem);
         }
     }
 }
 
-pub fn notify(faults: &mut Faults, all: &[Notify]) {
+pub fn notify(faults: &mut SpecValidator, all: &[Notify]) {
     faults.at_most("notify", all.len(), RECEIVERS_MAX, "notification receivers");
     let mut seen = BTreeSet::new();
     for (at, notify) in all.iter().enumerate().take(RECEIVERS_MAX) {
-        let place = Place::of("notify").index(at);
+        let place = KeyPath::of("notify").index(at);
         if !seen.insert(notify.to.key()) {
             let problem = format!("the receiver `{}` is listed twice", notify.to);
             faults.add_at(place.clone(), problem).advise("put all its events into one list");

@@ -3,19 +3,25 @@
 use std::time::Duration;
 
 use super::edge::RATE_MAX;
-use super::{
-    EXPOSED_MAX, Faults, Kind, Place, RESPONSE_HEAD_LIMIT, RESPONSE_HEAD_MIN, ROUTE_KEYS, ROUTES_MAX, SPAN_MAX,
-};
+use super::EXPOSED_MAX;
+use super::SpecValidator;
+use super::Kind;
+use super::KeyPath;
+use super::RESPONSE_HEAD_LIMIT;
+use super::RESPONSE_HEAD_MIN;
+use super::ROUTE_KEYS;
+use super::ROUTES_MAX;
+use super::SPAN_MAX;
 use crate::resource::Memory;
 use crate::spec::{Check, Exposure, Host, PortLimits, Service, Transport, path_prefix};
 
 const SSH: u16 = 22;
 
-impl Faults {
+impl SpecValidator {
     pub(super) fn response_timeout(&mut self, service: &Service, response_timeout: Option<Duration>) {
         const KEY: &str = "response_timeout_secs";
         let Some(span) = response_timeout else { return };
-        self.span(Place::of(KEY), span, Duration::from_secs(1), SPAN_MAX);
+        self.span(KeyPath::of(KEY), span, Duration::from_secs(1), SPAN_MAX);
         self.over_a_connection(
             service,
             KEY,
@@ -101,7 +107,7 @@ impl Faults {
         }
         for (port, exposure) in expose.iter().take(EXPOSED_MAX) {
             let Exposure { to: _, from, proxy_protocol, limits: _ } = exposure;
-            let place = Place::of("expose").key(port.to_string());
+            let place = KeyPath::of("expose").key(port.to_string());
             self.networks(&place.key("from"), from);
             if (port.number.get(), port.transport) == (SSH, Transport::Tcp) {
                 self.add_at(place.clone(), "node port 22 is reserved for SSH: exposing it could lock you out")

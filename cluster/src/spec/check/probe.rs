@@ -3,16 +3,24 @@
 use std::time::Duration;
 
 use super::syntax::{OF_THE_CONNECTION, authority, header_name, header_value};
-use super::{Fault, Faults, HEADERS_MAX, Kind, PROBE_INTERVAL_MIN, Place, SPAN_MAX, THRESHOLD_MAX, TIMEOUT_MIN};
+use super::ValidationError;
+use super::SpecValidator;
+use super::HEADERS_MAX;
+use super::Kind;
+use super::PROBE_INTERVAL_MIN;
+use super::KeyPath;
+use super::SPAN_MAX;
+use super::THRESHOLD_MAX;
+use super::TIMEOUT_MIN;
 use crate::spec::paths::request_path;
 use crate::spec::{Check, HttpRequest, Probe, Scheme, Service};
 
-impl Faults {
+impl SpecValidator {
     pub(super) fn probe(&mut self, key: &'static str, probe: &Probe, service: &Service) {
         let is_module = service.is_module();
         let Probe { check, interval, timeout, failure_threshold, success_threshold, initial_delay, http } = probe;
-        let place = Place::of(key);
-        let only_http = |what: &str, faults: &mut Faults| {
+        let place = KeyPath::of(key);
+        let only_http = |what: &str, faults: &mut SpecValidator| {
             if is_module {
                 let fault =
                     faults.add_at(place.key(what.to_owned()), format!("a module does not support `{what}` probes"));
@@ -26,7 +34,7 @@ impl Faults {
                 }
             }
             Check::OfImage => {
-                self.0.push(Fault::new(place.clone(), "the image's HEALTHCHECK cannot be configured as a probe"))
+                self.0.push(ValidationError::new(place.clone(), "the image's HEALTHCHECK cannot be configured as a probe"))
             }
             Check::Tcp => only_http("tcp", self),
             Check::Grpc => only_http("grpc", self),
@@ -36,9 +44,9 @@ impl Faults {
                     self.add_at(place.key("exec"), "`exec` needs a command")
                         .advise("for example `exec = [\"pg_isready\"]`");
                 }
-                let mut inner = Faults::default();
+                let mut inner = SpecValidator::default();
                 inner.arguments("exec", command, service.secrets_as);
-                self.0.extend(inner.0.into_iter().map(|fault| Fault { at: place.within(&fault.at), ..fault }));
+                self.0.extend(inner.0.into_iter().map(|fault| ValidationError { at: place.within(&fault.at), ..fault }));
             }
         }
         self.http_request(&place, check, http);
@@ -52,7 +60,7 @@ impl Faults {
         }
     }
 
-    fn http_request(&mut self, place: &Place, check: &Check, request: &HttpRequest) {
+    fn http_request(&mut self, place: &KeyPath, check: &Check, request: &HttpRequest) {
         let HttpRequest { host, headers, scheme, protocol: _ } = request;
         let is_http = matches!(check, Check::Http(_));
         for (key, is_given) in

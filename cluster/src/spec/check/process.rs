@@ -2,16 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    ARGUMENT_BYTES_MAX, ARGUMENTS_MAX, CPU_MAX, CPU_MIN, ENV_NAME_LENGTH_MAX, Faults, MODULE_ENV_BYTES_MAX,
-    MODULE_MEMORY_MAX, Place,
-};
+use super::ARGUMENT_BYTES_MAX;
+use super::ARGUMENTS_MAX;
+use super::CPU_MAX;
+use super::CPU_MIN;
+use super::ENV_NAME_LENGTH_MAX;
+use super::SpecValidator;
+use super::MODULE_ENV_BYTES_MAX;
+use super::MODULE_MEMORY_MAX;
+use super::KeyPath;
 use crate::resource::{MEMORY_MIN, Resources};
-use crate::spec::size::{TooLong, What};
+use crate::spec::size::TooLong;
+use crate::spec::size::OversizedPart;
 use crate::spec::template::Template;
 use crate::spec::{ModuleLimits, SecretsAs, image};
 
-impl Faults {
+impl SpecValidator {
     pub(super) fn image(&mut self, image: &str) {
         if let Err(error) = image::check(image) {
             let hint = match &error {
@@ -30,7 +36,7 @@ impl Faults {
             self.push(at, format!("the arguments total {bytes} bytes; the limit is {ARGUMENT_BYTES_MAX}"));
         }
         for (index, argument) in arguments.iter().enumerate().take(ARGUMENTS_MAX) {
-            let place = Place::of(at).index(index);
+            let place = KeyPath::of(at).index(index);
             match Template::of_argument(argument) {
                 Err(error) => {
                     self.add_at(place, error.to_string())
@@ -62,12 +68,12 @@ impl Faults {
             let value = value.to_string();
             bytes += name.len() + value.len();
             if !is_env_name(name) {
-                self.add_at(Place::of("env").key(name.clone()), format!("`{name}` is not a valid variable name"))
+                self.add_at(KeyPath::of("env").key(name.clone()), format!("`{name}` is not a valid variable name"))
                     .of_key()
                     .advise("use letters, digits, `_`, `.` and `-`, and do not start with a digit, `.` or `-`");
             }
             if value.contains('\0') {
-                self.add_at(Place::of("env").key(name.clone()), "a value cannot contain a NUL character");
+                self.add_at(KeyPath::of("env").key(name.clone()), "a value cannot contain a NUL character");
             }
         }
         // A process has limits of its own.
@@ -100,11 +106,11 @@ impl Faults {
 
 impl TooLong {
     /// The key at which the error is reported.
-    pub fn place(&self) -> Place {
+    pub fn place(&self) -> KeyPath {
         match &self.what {
-            What::Variable(name) => Place::of("env").key(name.clone()),
-            What::Argument(index) => Place::of("command").index(*index),
-            What::All => Place::of("env"),
+            OversizedPart::Variable(name) => KeyPath::of("env").key(name.clone()),
+            OversizedPart::Argument(index) => KeyPath::of("command").index(*index),
+            OversizedPart::All => KeyPath::of("env"),
         }
     }
 }

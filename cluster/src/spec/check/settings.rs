@@ -1,7 +1,12 @@
 //! Validation of the cluster settings in `cluster.toml`.
 
 use super::syntax::{authority, is_address};
-use super::{Fault, Faults, Kind, LABELS_MAX, Place, observability};
+use super::ValidationError;
+use super::SpecValidator;
+use super::Kind;
+use super::LABELS_MAX;
+use super::KeyPath;
+use super::observability;
 use crate::network;
 use crate::spec::ai::Ai;
 use crate::spec::gitops::GitOps;
@@ -15,7 +20,7 @@ const LOG_LEVEL_HINT: &str = "remove it, and set the ORCA_LOG environment variab
 pub const LOG_LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
 
 /// All that is wrong with the settings of a cluster.
-pub fn settings(settings: &Settings) -> Vec<Fault> {
+pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     let Settings {
         name,
         domain,
@@ -33,7 +38,7 @@ pub fn settings(settings: &Settings) -> Vec<Fault> {
         observability,
         notify,
     } = settings;
-    let mut faults = Faults::default();
+    let mut faults = SpecValidator::default();
     let later = [
         (name.is_some(), "cluster.name", "a cluster name in the settings", NAME_HINT),
         (log_level.is_some(), "cluster.log_level", "a cluster-wide log level", LOG_LEVEL_HINT),
@@ -77,7 +82,7 @@ pub fn settings(settings: &Settings) -> Vec<Fault> {
         observability::observability(&mut faults, observability);
     }
     observability::notify(&mut faults, notify);
-    faults.networks(&Place::of("policy.allow_outbound"), allow_outbound);
+    faults.networks(&KeyPath::of("policy.allow_outbound"), allow_outbound);
     faults.at_most("policy.allow_host", allow_host.len(), LABELS_MAX, "entries");
     for entry in allow_host.iter().take(LABELS_MAX) {
         let problem = match entry {
@@ -96,13 +101,13 @@ pub fn settings(settings: &Settings) -> Vec<Fault> {
             },
         };
         faults
-            .add_at(Place::of("policy.allow_host").key(entry.to_string()), problem)
+            .add_at(KeyPath::of("policy.allow_host").key(entry.to_string()), problem)
             .advise("write a host path such as \"/srv/media\", \"cap:NET_ADMIN\", \"privileged\" or \"network\"");
     }
     faults.0
 }
 
-fn check_gitops(gitops: &GitOps, faults: &mut Faults) {
+fn check_gitops(gitops: &GitOps, faults: &mut SpecValidator) {
     let GitOps { repo, branch: _, path, interval_secs, credential: _, prune: _, allow_hosts } = gitops;
     if let Some(problem) = repo.as_ref().and_then(|repo| gitops.refuses(repo)) {
         faults.push("gitops.repo", problem);
@@ -117,7 +122,7 @@ fn check_gitops(gitops: &GitOps, faults: &mut Faults) {
     faults.at_most("gitops.allow_hosts", allow_hosts.len(), GitOps::ALLOW_HOSTS_MAX, "entries");
     for host in allow_hosts.iter().take(GitOps::ALLOW_HOSTS_MAX) {
         if host.parse::<std::net::IpAddr>().is_err() && host_name(host).is_err() {
-            let at = Place::of("gitops.allow_hosts").key(host.clone());
+            let at = KeyPath::of("gitops.allow_hosts").key(host.clone());
             faults
                 .add_at(at, format!("`{host}` is not a valid host"))
                 .advise("write a name or an address without a port");

@@ -1,16 +1,19 @@
 //! Validation of volumes and host mounts.
 
-use super::{Faults, Place, SECRETS_PATH, VOLUMES_MAX};
+use super::SpecValidator;
+use super::KeyPath;
+use super::SECRETS_PATH;
+use super::VOLUMES_MAX;
 use crate::spec::host::mountable;
 use crate::spec::paths::{file_path, is_within};
 use crate::spec::{SecretsAs, Volume, VolumeSource};
 
-impl Faults {
+impl SpecValidator {
     pub(super) fn volumes(&mut self, volumes: &[Volume], secrets_as: SecretsAs) {
         self.at_most("volume", volumes.len(), VOLUMES_MAX, "volumes");
         for (index, volume) in volumes.iter().enumerate().take(VOLUMES_MAX) {
             let Volume { source, path, backup, read_only } = volume;
-            let place = Place::of("volume").index(index);
+            let place = KeyPath::of("volume").index(index);
             if *read_only && *backup == Some(true) {
                 self.add_at(place.key("backup"), "a read-only volume is not backed up with this service".to_owned())
                     .advise("set `backup` in the service that writes to it");

@@ -3,7 +3,10 @@
 use super::table::{Item, Table};
 use super::timezone;
 use super::value::arguments;
-use crate::spec::backup::{BackupSettings, Keep, Preparation, Repository};
+use crate::spec::backup::BackupSettings;
+use crate::spec::backup::RetentionPolicy;
+use crate::spec::backup::Preparation;
+use crate::spec::backup::Repository;
 use crate::spec::check;
 use crate::spec::template::Template;
 
@@ -29,7 +32,7 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
         let exclude = exclude.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned()).collect();
         let keep = backup.table("keep", |keep| {
             let mut count = |key| keep.count(key).unwrap_or_default();
-            Keep {
+            RetentionPolicy {
                 last: count("last"),
                 daily: count("daily"),
                 weekly: count("weekly"),

@@ -1,7 +1,7 @@
 //! Finds Compose keys that were written into a service.toml in the [table of Compose keys](crate::spec::compose). Their
 //! hints take precedence over spelling suggestions, because an Orca key with a similar name may mean something else.
 
-use crate::spec::check::Step;
+use crate::spec::check::KeySegment;
 use crate::spec::compose::{EXTENSION, Key, LEGACY_SERVICE, Section, UPDATE_CONFIG};
 
 /// A table of service.toml that corresponds to one or more Compose mappings.
@@ -21,15 +21,15 @@ pub(super) enum Counterpart {
 
 impl Counterpart {
     /// The table at this key path, if it corresponds to a Compose mapping.
-    pub fn at(place: &[Step]) -> Option<Counterpart> {
+    pub fn at(place: &[KeySegment]) -> Option<Counterpart> {
         let within = match place {
             [] => return Some(Counterpart::File),
-            [Step::Key(top), Step::Index(_), within @ ..] if top == "service" || top == "job" => within,
+            [KeySegment::Key(top), KeySegment::Index(_), within @ ..] if top == "service" || top == "job" => within,
             _ => return None,
         };
         match within {
             [] => Some(Counterpart::Service),
-            [Step::Key(table)] => match table.as_ref() {
+            [KeySegment::Key(table)] => match table.as_ref() {
                 "build" => Some(Counterpart::Build),
                 "deploy" => Some(Counterpart::Deploy),
                 "resources" => Some(Counterpart::Resources),
@@ -37,7 +37,7 @@ impl Counterpart {
                 "liveness" | "readiness" => Some(Counterpart::Probe),
                 _ => None,
             },
-            [Step::Key(table), Step::Index(_)] if table == "volume" => Some(Counterpart::Volume),
+            [KeySegment::Key(table), KeySegment::Index(_)] if table == "volume" => Some(Counterpart::Volume),
             _ => None,
         }
     }
@@ -68,7 +68,7 @@ impl Counterpart {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::compose::Fate;
+    use crate::spec::compose::KeySupport;
     use crate::spec::toml::{Kind, Problem, SourceFile, project};
 
     const ALL: [Counterpart; 8] = [
@@ -116,7 +116,7 @@ mod tests {
                 let key = table.key(name).unwrap();
                 assert!(key.hint().is_some(), "{table:?} {name} has no hint");
                 assert_eq!(problem.hint, key.hint(), "{table:?} {problem}");
-                assert_eq!(problem.kind == Kind::Unsupported, key.fate == Fate::Absent, "{table:?} {problem}");
+                assert_eq!(problem.kind == Kind::Unsupported, key.fate == KeySupport::Absent, "{table:?} {problem}");
             }
         }
     }

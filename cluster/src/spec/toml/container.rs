@@ -10,7 +10,7 @@ use crate::spec::container::{ContainerOptions, File, LogLimits, Owner, PullPolic
 use crate::spec::env_file;
 
 /// What is read, and where each of its files stands.
-pub(super) fn read(table: &mut Table<'_>) -> (ContainerOptions, Vec<crate::spec::check::Place>) {
+pub(super) fn read(table: &mut Table<'_>) -> (ContainerOptions, Vec<crate::spec::check::KeyPath>) {
     let (files, places) = files(table).into_iter().unzip();
     let options = ContainerOptions {
         entrypoint: table.get("entrypoint").map(|item| texts(item.arguments())),
@@ -127,7 +127,7 @@ fn holds_secrets(text: &str) -> bool {
     text.contains("PRIVATE KEY-----") || variables.iter().any(|(name, value)| env_file::is_secret(name, value))
 }
 
-fn files(table: &mut Table<'_>) -> Vec<(File, crate::spec::check::Place)> {
+fn files(table: &mut Table<'_>) -> Vec<(File, crate::spec::check::KeyPath)> {
     let read = |file: &mut Table<'_>| {
         const ONE: &str = "a file must have exactly one of `source` and `content`";
         let path = file.string("path").map(str::to_owned);

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use super::table::{Item, Table};
 use super::value::amount;
 use crate::resource::Memory;
-use crate::spec::check::Place;
+use crate::spec::check::KeyPath;
 use crate::spec::edge::{HeaderRules, Headers, Protocol, RateLimit, Redirect, RedirectFrom, Sticky, Tls};
 use crate::spec::template::Template;
 use crate::spec::{Edge, Host, PortLimits, Route, exact_path, path_prefix};
@@ -17,16 +17,16 @@ use crate::spec::{Edge, Host, PortLimits, Route, exact_path, path_prefix};
 /// What could be read, and where the elements of its lists stand: one that cannot be read is none of them, and counts in
 /// the file.
 #[derive(Default)]
-pub(super) struct Written {
+pub(super) struct ParsedEdge {
     pub edge: Edge,
-    pub redirects: Vec<Place>,
-    pub users: Vec<Place>,
+    pub redirects: Vec<KeyPath>,
+    pub users: Vec<KeyPath>,
     /// Of the ports in `expose`, and where the first of them stands.
     pub port_limits: PortLimits,
-    pub port_limit: Option<Place>,
+    pub port_limit: Option<KeyPath>,
 }
 
-pub(super) fn read(table: &mut Table<'_>) -> Written {
+pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
     let (redirects, redirect_places) = redirects(table).into_iter().unzip();
     let (basic_auth, users) = basic_auth(table).into_iter().unzip();
     let (rate_limit, port_limits, port_limit) = rate_limit(table).unwrap_or_default();
@@ -48,12 +48,12 @@ pub(super) fn read(table: &mut Table<'_>) -> Written {
         sticky: sticky(table),
         rate_limit,
     };
-    Written { edge, redirects: redirect_places, users, port_limits, port_limit }
+    ParsedEdge { edge, redirects: redirect_places, users, port_limits, port_limit }
 }
 
-impl Written {
+impl ParsedEdge {
     /// The routes that the service has because all requests for their host are redirected.
-    pub fn claims(&self) -> impl Iterator<Item = (Route, Place)> {
+    pub fn claims(&self) -> impl Iterator<Item = (Route, KeyPath)> {
         self.edge.redirects.iter().zip(&self.redirects).filter_map(|(redirect, place)| match &redirect.from {
             RedirectFrom::Host(name) => Some((Route::everything_of(name), place.key("from"))),
             RedirectFrom::Path(_) | RedirectFrom::Prefix(_) => None,
@@ -152,7 +152,7 @@ fn hsts(item: &Item<'_>) -> Option<Duration> {
     item.parse(parse, Some("for example \"1y\" or \"30d\""))
 }
 
-fn redirects(table: &mut Table<'_>) -> Vec<(Redirect, Place)> {
+fn redirects(table: &mut Table<'_>) -> Vec<(Redirect, KeyPath)> {
     not_empty(table, "redirects", "remove it");
     let redirects = table.tables("redirects", |redirect| {
         let from = match redirect.get("from") {
@@ -234,7 +234,7 @@ fn header_rules(rules: &mut Table<'_>) -> HeaderRules {
     HeaderRules { set: values("set"), add: values("add"), remove }
 }
 
-fn basic_auth(table: &mut Table<'_>) -> Vec<(Template, Place)> {
+fn basic_auth(table: &mut Table<'_>) -> Vec<(Template, KeyPath)> {
     // Nobody on it would be everybody.
     not_empty(table, "basic_auth", "remove it to allow all clients");
     let users = table.get("basic_auth");
@@ -283,7 +283,7 @@ fn max_body(item: &Item<'_>) -> Option<Memory> {
 }
 
 /// Of requests, which the proxy counts, and of what comes to exposed ports.
-fn rate_limit(table: &mut Table<'_>) -> Option<(Option<RateLimit>, PortLimits, Option<Place>)> {
+fn rate_limit(table: &mut Table<'_>) -> Option<(Option<RateLimit>, PortLimits, Option<KeyPath>)> {
     let item = table.get("rate_limit")?;
     if let Some(number) = item.value.as_integer() {
         let hint = format!("write `rate_limit = {{ requests_per_second = {number} }}`");

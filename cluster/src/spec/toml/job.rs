@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use super::release::timeout;
-use super::service::{self, Draft};
+use super::service;
+use super::service::ServiceDraft;
 use super::table::Table;
 use super::timezone;
 use crate::spec::{Job, Schedule, check};
@@ -30,7 +31,7 @@ const NOT_OF_JOBS: [&str; 17] = [
     "triggers",
 ];
 
-pub(super) fn read(table: &mut Table<'_>) -> Draft {
+pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     let mut draft = service::read(table);
     for key in NOT_OF_JOBS {
         if let Some(item) = table.get(key) {

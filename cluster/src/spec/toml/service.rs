@@ -9,9 +9,14 @@ use super::value::{amount, arguments};
 use super::{backup, container, depends_on, edge, release, timezone};
 use crate::id::Label;
 use crate::resource::{Cpu, Memory, Resources};
-use crate::spec::check::{self, Fault, Kind, Place, Step};
+use crate::spec::check;
+use crate::spec::check::ValidationError;
+use crate::spec::check::Kind;
+use crate::spec::check::KeyPath;
+use crate::spec::check::KeySegment;
 use crate::spec::env_file;
-use crate::spec::expose::{PortError, WrittenPort};
+use crate::spec::expose::PortError;
+use crate::spec::expose::PortMapping;
 use crate::spec::template::Template;
 use crate::spec::{
     AutoPromote, Check, Deploy, ExposedPort, Exposure, Host, HostAccess, HostLimits, HttpRequest, Module, ModuleLimits,
@@ -20,24 +25,24 @@ use crate::spec::{
 };
 
 /// A service as far as it could be read.
-pub(super) struct Draft {
+pub(super) struct ServiceDraft {
     pub service: Service,
     pub name: Name,
-    pub place: Place,
+    pub place: KeyPath,
     /// Its hosts and its routes, and what in the file each of them came from.
-    pub hosts: Vec<(Host, Place)>,
-    pub claims: Vec<(Route, Place)>,
+    pub hosts: Vec<(Host, KeyPath)>,
+    pub claims: Vec<(Route, KeyPath)>,
     /// The ports that it exposes, and where each of them stands.
-    pub exposed: Vec<(ExposedPort, Place)>,
+    pub exposed: Vec<(ExposedPort, KeyPath)>,
     /// Where each of its volumes stands: one that cannot be read is none of them, and counts in the file.
-    pub volumes: Vec<Place>,
-    pub files: Vec<Place>,
+    pub volumes: Vec<KeyPath>,
+    pub files: Vec<KeyPath>,
     /// The same of its redirects, and of those who may log in.
-    pub redirects: Vec<Place>,
-    pub users: Vec<Place>,
+    pub redirects: Vec<KeyPath>,
+    pub users: Vec<KeyPath>,
 }
 
-/// Whether the name in a [`Draft`] is the one that was written.
+/// Whether the name in a [`ServiceDraft`] is the one that was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Name {
     Right,
@@ -46,7 +51,7 @@ pub(super) enum Name {
 }
 
 /// A `[[service]]`. A job applies its `timezone` after it has read its `schedule`.
-pub(super) fn read_with_timezone(table: &mut Table<'_>) -> Draft {
+pub(super) fn read_with_timezone(table: &mut Table<'_>) -> ServiceDraft {
     let mut draft = read(table);
     let triggers = table.get("triggers").and_then(|item| item.value.as_array());
     let is_scheduled = triggers.is_some_and(|triggers| {
@@ -56,7 +61,7 @@ pub(super) fn read_with_timezone(table: &mut Table<'_>) -> Draft {
     draft
 }
 
-pub(super) fn read(table: &mut Table<'_>) -> Draft {
+pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     let (name, is_right) = name(table);
     let (source, mut limits) = source(table, &name);
     let mut env = env(table);
@@ -74,7 +79,7 @@ pub(super) fn read(table: &mut Table<'_>) -> Draft {
     let (liveness, readiness) = probes(table);
     let (volumes, places) = volumes(table).into_iter().unzip();
     let is_module = matches!(source, Source::Module(_));
-    let Requests { hosts, mut claims, schedules } = requests(table, is_module);
+    let ParsedRoutes { hosts, mut claims, schedules } = requests(table, is_module);
     let edge = edge::read(table);
     for (route, place) in edge.claims() {
         if !claims.iter().any(|(claimed, _)| *claimed == route) {
@@ -150,7 +155,7 @@ pub(super) fn read(table: &mut Table<'_>) -> Draft {
     }
     service.deploy = deploy(table, service.is_exclusive());
     later(table);
-    let draft = Draft {
+    let draft = ServiceDraft {
         service,
         name: is_right,
         place: table.place.clone(),
@@ -169,25 +174,25 @@ pub(super) fn read(table: &mut Table<'_>) -> Draft {
     draft
 }
 
-impl Draft {
+impl ServiceDraft {
     /// Puts a fault where its value is written. Routes are products of domains and paths, a host has two keys it can be
     /// under, and an array may have elements that could not be read: the reader knows which line each came from.
-    pub fn find_written(&self, fault: &mut Fault) {
+    pub fn find_written(&self, fault: &mut ValidationError) {
         let written = match fault.at.steps() {
-            [Step::Key(key), Step::Key(route)] if key == "routes" => self
+            [KeySegment::Key(key), KeySegment::Key(route)] if key == "routes" => self
                 .claims
                 .iter()
                 .find(|(claimed, _)| claimed.to_string() == *route)
                 .map(|(_, written)| written.clone()),
-            [Step::Key(key), Step::Key(host)] if key == "domain" => {
+            [KeySegment::Key(key), KeySegment::Key(host)] if key == "domain" => {
                 self.hosts.iter().find(|(named, _)| named.to_string() == *host).map(|(_, written)| written.clone())
             }
-            [Step::Key(key), Step::Key(port), rest @ ..] if key == "expose" => {
-                let rest: Place = rest.iter().cloned().collect();
+            [KeySegment::Key(key), KeySegment::Key(port), rest @ ..] if key == "expose" => {
+                let rest: KeyPath = rest.iter().cloned().collect();
                 let written = self.exposed.iter().find(|(exposed, _)| exposed.to_string() == *port);
                 written.map(|(_, written)| written.within(&rest))
             }
-            [Step::Key(key), Step::Index(index), rest @ ..] => {
+            [KeySegment::Key(key), KeySegment::Index(index), rest @ ..] => {
                 let written = match key.as_ref() {
                     "volume" => &self.volumes[..],
                     "file" => &self.files,
@@ -195,7 +200,7 @@ impl Draft {
                     "basic_auth" => &self.users,
                     _ => &[],
                 };
-                let rest: Place = rest.iter().cloned().collect();
+                let rest: KeyPath = rest.iter().cloned().collect();
                 written.get(*index).map(|written| written.within(&rest))
             }
             _ => None,
@@ -220,12 +225,12 @@ fn name(table: &mut Table<'_>) -> (Label, Name) {
 }
 
 /// Whether a text at this place of the file becomes one with secrets in it.
-pub(super) fn is_filled_in(place: &[Step]) -> bool {
+pub(super) fn is_filled_in(place: &[KeySegment]) -> bool {
     let keys: Vec<&str> = place
         .iter()
         .filter_map(|step| match step {
-            Step::Key(key) => Some(key.as_ref()),
-            Step::Index(_) => None,
+            KeySegment::Key(key) => Some(key.as_ref()),
+            KeySegment::Index(_) => None,
         })
         .collect();
     // A job is written as a service is.
@@ -576,7 +581,7 @@ fn check_of(probe: &mut Table<'_>, name: &'static str, health: Option<&str>, is_
     check
 }
 
-fn volumes(table: &mut Table<'_>) -> Vec<(Volume, Place)> {
+fn volumes(table: &mut Table<'_>) -> Vec<(Volume, KeyPath)> {
     table
         .tables("volume", |volume| {
             let name = volume.get("name");
@@ -623,13 +628,13 @@ fn volumes(table: &mut Table<'_>) -> Vec<(Volume, Place)> {
 
 /// Where a service's requests come from, with the line each route is due to, and when it runs by itself.
 #[derive(Default)]
-struct Requests {
-    hosts: Vec<(Host, Place)>,
-    claims: Vec<(Route, Place)>,
+struct ParsedRoutes {
+    hosts: Vec<(Host, KeyPath)>,
+    claims: Vec<(Route, KeyPath)>,
     schedules: Vec<Schedule>,
 }
 
-fn requests(table: &mut Table<'_>, is_module: bool) -> Requests {
+fn requests(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
     let domain = table.get("domain");
     let domains = table.get("domains");
     if let (Some(_), Some(domains)) = (&domain, &domains) {
@@ -640,7 +645,7 @@ fn requests(table: &mut Table<'_>, is_module: bool) -> Requests {
     written.extend(domain);
     written.extend(domains.iter().flat_map(Item::items));
     let says_where = !written.is_empty();
-    let mut hosts: Vec<(Host, Place)> = Vec::new();
+    let mut hosts: Vec<(Host, KeyPath)> = Vec::new();
     for item in written {
         let Some(host) = host(&item) else { continue };
         if hosts.len() == check::ROUTES_MAX {
@@ -654,7 +659,7 @@ fn requests(table: &mut Table<'_>, is_module: bool) -> Requests {
         }
     }
 
-    let mut paths: Vec<(String, Place)> = Vec::new();
+    let mut paths: Vec<(String, KeyPath)> = Vec::new();
     let mut add_path = |item: Item<'_>, text: &str, hint: &str| match path_prefix(text) {
         Err(error) => item.wrong(error.to_string(), Some(hint)),
         Ok(_) if paths.len() == check::ROUTES_MAX => {
@@ -704,7 +709,7 @@ fn requests(table: &mut Table<'_>, is_module: bool) -> Requests {
     // A module that nothing else starts is there to be called.
     let is_called = says_where || says_path || (is_module && triggers.is_none());
     if !is_called {
-        return Requests { schedules, ..Requests::default() };
+        return ParsedRoutes { schedules, ..ParsedRoutes::default() };
     }
     if !says_where {
         hosts.push((Host::Any, table.place.clone()));
@@ -721,7 +726,7 @@ fn requests(table: &mut Table<'_>, is_module: bool) -> Requests {
     });
     // One more than there may be is enough to be refused, and what two lists multiply to is not bounded by the file.
     let claims = claims.take(check::ROUTES_MAX + 1).collect();
-    Requests { hosts, claims, schedules }
+    ParsedRoutes { hosts, claims, schedules }
 }
 
 fn host(item: &Item<'_>) -> Option<Host> {
@@ -856,12 +861,12 @@ fn registry(table: &mut Table<'_>) -> Option<Registry> {
 }
 
 /// Ports of the nodes, each with the place where it stands: a text, or a table with more to say.
-fn expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(ExposedPort, Place)>) {
+fn expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(ExposedPort, KeyPath)>) {
     const EXAMPLE: &str = "for example \"5432/tcp\" or \"53/udp\"";
     let (mut ports, mut places) = (BTreeMap::new(), Vec::new());
     let read = |item: &Item<'_>| {
         let text = item.string()?;
-        let hint = match text.parse::<WrittenPort>() {
+        let hint = match text.parse::<PortMapping>() {
             Err(PortError::NoTransport(port)) => {
                 format!(
                     "write \"{port}/tcp\" to open it on every node; containers in the same project do \
@@ -870,7 +875,7 @@ fn expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(Expos
             }
             _ => EXAMPLE.to_owned(),
         };
-        item.parse(str::parse::<WrittenPort>, Some(&hint))
+        item.parse(str::parse::<PortMapping>, Some(&hint))
     };
     for item in table.get("expose").iter().flat_map(Item::items) {
         let place = item.place.clone();
@@ -886,7 +891,7 @@ fn expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(Expos
             }),
             _ => (read(&item), BTreeSet::new(), false),
         };
-        let Some(WrittenPort { port, to }) = written else { continue };
+        let Some(PortMapping { port, to }) = written else { continue };
         if ports.contains_key(&port) {
             item.conflict(format!("`{port}` is exposed twice"), "remove one of them");
             continue;

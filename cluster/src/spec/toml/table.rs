@@ -11,9 +11,15 @@ use ::toml::de::{DeTable, DeValue};
 
 use super::compose::Counterpart;
 use super::problem::{Problem, printable};
-use super::{Beside, SourceFile, suggestion};
-use crate::spec::check::{Fault, Kind, Place, Step};
-use crate::spec::compose::{Fate, Key};
+use super::FileReader;
+use super::SourceFile;
+use super::suggestion;
+use crate::spec::check::ValidationError;
+use crate::spec::check::Kind;
+use crate::spec::check::KeyPath;
+use crate::spec::check::KeySegment;
+use crate::spec::compose::KeySupport;
+use crate::spec::compose::Key;
 use crate::spec::template::REFERENCE;
 
 /// Most problems that are reported for one file: nobody reads more, and a file made to have a million has few readers.
@@ -23,13 +29,13 @@ pub const PROBLEMS_MAX: usize = 100;
 pub(super) struct Report<'f> {
     file: &'f SourceFile,
     /// Gives the files that this one names.
-    pub beside: Beside<'f>,
+    pub beside: FileReader<'f>,
     root: &'f DeValue<'f>,
     /// Where each line starts.
     lines: Vec<usize>,
-    found: RefCell<Vec<(Place, Problem)>>,
+    found: RefCell<Vec<(KeyPath, Problem)>>,
     /// References to secrets where none is filled in. What else is wrong with such a text is no news.
-    strays: RefCell<Vec<(Place, Problem)>>,
+    strays: RefCell<Vec<(KeyPath, Problem)>>,
 }
 
 impl<'f> Report<'f> {
@@ -39,7 +45,7 @@ impl<'f> Report<'f> {
     }
 
     pub fn root(&self) -> Table<'_> {
-        Table::new(self, Place::default(), self.root.as_table())
+        Table::new(self, KeyPath::default(), self.root.as_table())
     }
 
     /// Everything that is wrong, in the order of the file. Where the syntax is broken the tree is a guess: in such a
@@ -47,8 +53,8 @@ impl<'f> Report<'f> {
     /// `broken` has the lines whose syntax is.
     pub fn finish(&self, broken: BTreeMap<usize, Problem>) -> Vec<Problem> {
         let strays = self.strays.take();
-        let is_echo = |place: &Place| {
-            let around = |stray: &Place| place.steps().len() >= stray.steps().len() && stray.touches(place);
+        let is_echo = |place: &KeyPath| {
+            let around = |stray: &KeyPath| place.steps().len() >= stray.steps().len() && stray.touches(place);
             strays.iter().any(|(stray, _)| around(stray))
         };
         let found = self.found.take().into_iter().filter(|(place, _)| !is_echo(place));
@@ -99,11 +105,11 @@ impl<'f> Report<'f> {
     }
 
     /// Reports every reference to a secret below a place, except where `is_filled_in` says that it becomes the secret.
-    pub fn stray_secrets(&self, is_filled_in: impl Fn(&[Step]) -> bool) {
-        self.strays_below(&Place::default(), self.root, &is_filled_in);
+    pub fn stray_secrets(&self, is_filled_in: impl Fn(&[KeySegment]) -> bool) {
+        self.strays_below(&KeyPath::default(), self.root, &is_filled_in);
     }
 
-    fn strays_below(&self, place: &Place, value: &DeValue<'_>, is_filled_in: &impl Fn(&[Step]) -> bool) {
+    fn strays_below(&self, place: &KeyPath, value: &DeValue<'_>, is_filled_in: &impl Fn(&[KeySegment]) -> bool) {
         if self.strays.borrow().len() >= PROBLEMS_MAX {
             return;
         }
@@ -115,8 +121,8 @@ impl<'f> Report<'f> {
                 }
                 let reference = text[at..].split_inclusive('}').next().unwrap_or_default();
                 let key = place.steps().iter().rev().find_map(|step| match step {
-                    Step::Key(key) => Some(key.as_ref()),
-                    Step::Index(_) => None,
+                    KeySegment::Key(key) => Some(key.as_ref()),
+                    KeySegment::Index(_) => None,
                 });
                 let message = format!("a secret cannot be used in `{}`: `{reference}`", key.unwrap_or_default());
                 let hint = "use secrets in `env`, `command`, `entrypoint`, `file`, `registry`, `tls` and `basic_auth`, and in \
@@ -141,16 +147,16 @@ impl<'f> Report<'f> {
 
     /// Reports a problem that belongs to no key.
     pub fn add_at(&self, span: Range<usize>, kind: Kind, message: &str, hint: Option<&str>) {
-        self.push(Place::default(), self.problem(span, kind, message, hint));
+        self.push(KeyPath::default(), self.problem(span, kind, message, hint));
     }
 
-    pub fn add(&self, place: &Place, part: Part, kind: Kind, message: &str, hint: Option<&str>) {
+    pub fn add(&self, place: &KeyPath, part: Part, kind: Kind, message: &str, hint: Option<&str>) {
         if !self.is_full() {
             self.push(place.clone(), self.problem(self.locate(place, part), kind, message, hint));
         }
     }
 
-    fn push(&self, place: Place, problem: Problem) {
+    fn push(&self, place: KeyPath, problem: Problem) {
         self.found.borrow_mut().push((place, problem));
     }
 
@@ -162,12 +168,12 @@ impl<'f> Report<'f> {
 
     /// Reports what is wrong with a value that was read from `within`, unless something it was concluded from has been
     /// reported already: one mistake is one problem.
-    pub fn fault(&self, within: &Place, fault: &Fault) {
+    pub fn fault(&self, within: &KeyPath, fault: &ValidationError) {
         if self.is_full() {
             return;
         }
         let at = within.within(&fault.at);
-        let is_known = |place: &Place| {
+        let is_known = |place: &KeyPath| {
             let found = self.found.borrow();
             found.iter().any(|(other, _)| other.steps().len() > within.steps().len() && other.touches(place))
         };
@@ -179,13 +185,13 @@ impl<'f> Report<'f> {
     }
 
     /// Where in the file a place is. For one that is not in the file: the innermost table around it.
-    pub fn locate(&self, place: &Place, part: Part) -> Range<usize> {
+    pub fn locate(&self, place: &KeyPath, part: Part) -> Range<usize> {
         let mut here = self.root;
         let mut span = 0..0;
         for (at, step) in place.steps().iter().enumerate() {
             let is_last = at + 1 == place.steps().len();
             match (step, here) {
-                (Step::Key(key), DeValue::Table(table)) => {
+                (KeySegment::Key(key), DeValue::Table(table)) => {
                     // Names of headers are kept in lower case.
                     let alike = || table.iter().find(|(other, _)| other.get_ref().eq_ignore_ascii_case(key));
                     let Some((key, value)) = table.get_key_value(key.as_ref()).or_else(alike) else { break };
@@ -193,14 +199,14 @@ impl<'f> Report<'f> {
                     let points_at_key = is_last && part == Part::Key;
                     span = if points_at_key || value.span().is_empty() { key.span() } else { value.span() };
                 }
-                (Step::Key(text), DeValue::Array(array)) => {
+                (KeySegment::Key(text), DeValue::Array(array)) => {
                     let is_it = |element: &str| element.eq_ignore_ascii_case(text);
                     let element = array.iter().find(|element| element.get_ref().as_str().is_some_and(is_it));
                     let Some(element) = element else { break };
                     here = element.get_ref();
                     span = element.span();
                 }
-                (Step::Index(index), DeValue::Array(array)) => {
+                (KeySegment::Index(index), DeValue::Array(array)) => {
                     let Some(element) = array.get(*index) else {
                         break;
                     };
@@ -208,8 +214,8 @@ impl<'f> Report<'f> {
                     span = element.span();
                 }
                 // One table where there could be an array of them.
-                (Step::Index(_), _) => {}
-                (Step::Key(_), _) => break,
+                (KeySegment::Index(_), _) => {}
+                (KeySegment::Key(_), _) => break,
             }
         }
         span
@@ -228,7 +234,7 @@ pub(super) const NOT_YET: &str = "not supported yet: ";
 /// A table that is being read, or one that could be there and is not.
 pub(super) struct Table<'r> {
     pub report: &'r Report<'r>,
-    pub place: Place,
+    pub place: KeyPath,
     inner: Option<&'r DeTable<'r>>,
     known: Vec<&'static str>,
     /// Whether keys may have any name.
@@ -236,7 +242,7 @@ pub(super) struct Table<'r> {
 }
 
 impl<'r> Table<'r> {
-    fn new(report: &'r Report<'r>, place: Place, inner: Option<&'r DeTable<'r>>) -> Table<'r> {
+    fn new(report: &'r Report<'r>, place: KeyPath, inner: Option<&'r DeTable<'r>>) -> Table<'r> {
         Table { report, place, inner, known: Vec::new(), is_open: Cell::new(false) }
     }
 
@@ -291,7 +297,7 @@ impl<'r> Table<'r> {
         let mut values = Vec::new();
         for item in items {
             let Some(inner) = item.value.as_table() else {
-                let tables: Vec<&str> = self.place.steps().iter().filter_map(Step::as_key).chain([key]).collect();
+                let tables: Vec<&str> = self.place.steps().iter().filter_map(KeySegment::as_key).chain([key]).collect();
                 let hint = format!("add a `[[{}]]` line, followed by its keys", tables.join("."));
                 item.mistyped("a table", Some(hint));
                 continue;
@@ -333,7 +339,7 @@ impl<'r> Table<'r> {
             }
             let unknown = format!("unknown key `{key}`");
             let (kind, message, hint) = match self.compose_key(key) {
-                Some(entry) if entry.fate == Fate::Absent => {
+                Some(entry) if entry.fate == KeySupport::Absent => {
                     (Kind::Unsupported, format!("{NOT_YET}`{key}`"), entry.hint())
                 }
                 Some(entry) => (Kind::UnknownKey, unknown, entry.hint().or_else(|| self.advice(key))),
@@ -413,7 +419,7 @@ impl<'r> Table<'r> {
             [] if self.known.contains(&"service") && key != "cluster" => {
                 Some("service keys belong under a `[[service]]` line".to_owned())
             }
-            [] | [Step::Key(_), Step::Index(_)] => {
+            [] | [KeySegment::Key(_), KeySegment::Index(_)] => {
                 let (_, home) = HOMES.iter().find(|(theirs, _)| *theirs == key)?;
                 Some(format!("`{key}` belongs in `{home}`"))
             }
@@ -428,7 +434,7 @@ impl<'r> Table<'r> {
 /// A value with its key path.
 pub(super) struct Item<'r> {
     pub report: &'r Report<'r>,
-    pub place: Place,
+    pub place: KeyPath,
     pub value: &'r DeValue<'r>,
 }
 

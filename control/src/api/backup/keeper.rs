@@ -23,8 +23,11 @@ use orca_cluster::spec::template::Template;
 use orca_cluster::state::State;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::Errand;
-use orca_wire::message::backup::{Access, BackupErrand, BackupStep, BackupTask};
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::backup::Access;
+use orca_wire::message::backup::BackupRpc;
+use orca_wire::message::backup::BackupStep;
+use orca_wire::message::backup::BackupTask;
 use orca_wire::message::client::Refused;
 use tokio::sync::{MutexGuard, mpsc};
 use tokio::time::timeout;
@@ -33,7 +36,8 @@ use zeroize::Zeroizing;
 
 use crate::api::{Core, conflict, failed, invalid, not_found};
 use crate::clock::{now, steady};
-use crate::vault::{Place, Secret};
+use crate::vault::SealContext;
+use crate::vault::Secret;
 
 /// By which the password of the repository is sealed.
 const KEY_NAME: &str = "@backup-repository";
@@ -51,10 +55,10 @@ const KEY_CHECK_MAX: Duration = Duration::from_secs(60);
 const UNSAID: &str = "its node reported no result";
 
 /// Hears how it goes. Whoever listened may be gone; the work goes on.
-pub type Tell = mpsc::Sender<Result<BackupStep, Refused>>;
+pub type ProgressSender = mpsc::Sender<Result<BackupStep, Refused>>;
 
 /// Waits until nobody else works on backups, and says for what it waits. Whoever has gone meanwhile loses the turn.
-async fn turn<'a>(core: &'a Core, work: &str, tell: &Tell) -> Result<MutexGuard<'a, ()>, Refused> {
+async fn turn<'a>(core: &'a Core, work: &str, tell: &ProgressSender) -> Result<MutexGuard<'a, ()>, Refused> {
     let turn = match core.backups.try_lock() {
         Ok(turn) => turn,
         Err(_) => {
@@ -159,7 +163,7 @@ pub fn password(core: &Core, state: &State) -> Result<Option<Zeroizing<String>>,
     let Some(sealed) = &state.backups.key else { return Ok(None) };
     let lost = || failed("the data key that sealed the key of the backup repository no longer exists".to_owned());
     let key = state.data_keys.get(&sealed.key).ok_or_else(lost)?;
-    let opened = core.vault.open_value(&key.key, &Place::key(KEY_NAME, sealed.version), sealed);
+    let opened = core.vault.open_value(&key.key, &SealContext::key(KEY_NAME, sealed.version), sealed);
     let opened = opened.map_err(|error| failed(chain(&error)))?;
     Ok(Some(Zeroizing::new(String::from_utf8_lossy(opened.expose()).into_owned())))
 }
@@ -173,7 +177,7 @@ pub async fn set_password(core: &Core, password: Option<Zeroizing<String>>) -> R
     let data_key = cluster_key(core).await?;
     let version = core.raft.state().backups.key.as_ref().map_or(0, |key| key.version) + 1;
     let secret = Secret::new(password.as_bytes().to_vec());
-    let sealed = core.vault.seal(&data_key, &Place::key(KEY_NAME, version), &secret);
+    let sealed = core.vault.seal(&data_key, &SealContext::key(KEY_NAME, version), &secret);
     match note(core, Update::Key(sealed.map_err(|error| failed(chain(&error)))?)).await {
         true => Ok(()),
         false => Err(failed("the key of the backup repository could not be saved".to_owned())),
@@ -251,30 +255,30 @@ fn settings_secret(core: &Core, state: &State, name: &str) -> Result<Opaque, Ref
     };
     let (full, record) = state.settings_secret(name).ok_or_else(unset)?;
     let key = state.data_keys.get(&record.value.key).ok_or_else(unset)?;
-    let opened = core.vault.open_value(&key.key, &Place::secret(full, record.version), &record.value);
+    let opened = core.vault.open_value(&key.key, &SealContext::secret(full, record.version), &record.value);
     Ok(Opaque(opened.map_err(|error| failed(chain(&error)))?.expose().to_vec()))
 }
 
 /// A node at work on an errand.
-struct Asked {
+struct BackupCall {
     node: String,
     stream: Option<Stream>,
     /// Why it did not do it all, if it says so of no volume.
     ended: Result<(), String>,
 }
 
-async fn ask(core: &Core, node: NodeId, access: &Access, task: BackupTask) -> Asked {
+async fn ask(core: &Core, node: NodeId, access: &Access, task: BackupTask) -> BackupCall {
     let state = core.raft.state();
     let access = Access { expected: state.backups.expects(node, &access.repository), ..access.clone() };
-    let errand = Errand::Backup(Box::new(BackupErrand { access, task }));
+    let errand = AgentRpc::Backup(Box::new(BackupRpc { access, task }));
     let name = state.node_name(node);
     match core.call_agent(node, &errand).await {
-        Ok(stream) => Asked { node: name, stream: Some(stream), ended: Ok(()) },
-        Err(error) => Asked { stream: None, ended: Err(chain(&error)), node: name },
+        Ok(stream) => BackupCall { node: name, stream: Some(stream), ended: Ok(()) },
+        Err(error) => BackupCall { stream: None, ended: Err(chain(&error)), node: name },
     }
 }
 
-impl Asked {
+impl BackupCall {
     /// What it says next, until there is no more.
     async fn next(&mut self) -> Option<BackupStep> {
         loop {
@@ -305,7 +309,7 @@ impl Asked {
     }
 }
 
-async fn say(tell: &Tell, step: BackupStep) {
+async fn say(tell: &ProgressSender, step: BackupStep) {
     // They may have gone.
     let _ = tell.send(Ok(step)).await;
 }
@@ -317,20 +321,20 @@ fn host(state: &State) -> String {
 
 /// Everything that can be read of the repository, and why the rest cannot.
 #[derive(Debug, Default)]
-pub struct Listed {
+pub struct RepositoryListing {
     pub snapshots: Vec<Snapshot>,
     /// Each with a node that can read it.
     pub states: Vec<(NodeId, StateBackup)>,
     pub unread: Vec<String>,
 }
 
-pub async fn list(core: &Core) -> Result<Listed, Refused> {
+pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
     let state = core.read().await?;
     if state.settings.backup.is_none() || state.backups.key.is_none() {
-        return Ok(Listed::default());
+        return Ok(RepositoryListing::default());
     }
     let access = access(core, &state)?;
-    let mut listed = Listed::default();
+    let mut listed = RepositoryListing::default();
     for node in core.sessions.connected() {
         let mut asked = ask(core, node, &access, BackupTask::List).await;
         while let Some(step) = asked.next().await {
@@ -344,7 +348,7 @@ pub async fn list(core: &Core) -> Result<Listed, Refused> {
         }
         match asked.end().await {
             // All see the same.
-            Ok(()) if !access.repository.is_directory() => return Ok(Listed { unread: Vec::new(), ..listed }),
+            Ok(()) if !access.repository.is_directory() => return Ok(RepositoryListing { unread: Vec::new(), ..listed }),
             Ok(()) => {}
             Err(why) => listed.unread.push(format!("{}: {why}", state.node_name(node))),
         }

@@ -14,7 +14,8 @@ use zeroize::Zeroizing;
 use crate::api::secret::{data_key, vault};
 use crate::api::{Core, conflict, invalid};
 use crate::auth::Caller;
-use crate::vault::{Place, Secret};
+use crate::vault::SealContext;
+use crate::vault::Secret;
 
 /// Seals the values that differ from those that the preview has.
 pub async fn seal(
@@ -35,7 +36,7 @@ pub async fn seal(
         if record.and_then(|record| open(core, &state, &name, record)).is_some_and(|known| *known == *value) {
             continue;
         }
-        let place = Place::secret(&name, record.map_or(0, |record| record.version) + 1);
+        let place = SealContext::secret(&name, record.map_or(0, |record| record.version) + 1);
         let value = core.vault.seal(&key, &place, &Secret::new(value.as_bytes().to_vec())).map_err(vault)?;
         sealed.insert(name, value);
     }
@@ -44,7 +45,7 @@ pub async fn seal(
 
 fn open(core: &Core, state: &State, name: &SecretName, record: &SecretRecord) -> Option<Zeroizing<String>> {
     let key = state.data_keys.get(&record.value.key)?;
-    let opened = core.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value).ok()?;
+    let opened = core.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value).ok()?;
     Some(Zeroizing::new(String::from_utf8_lossy(opened.expose()).into_owned()))
 }
 

@@ -21,7 +21,10 @@ use orca_cluster::state::volume_move::{Destination, MovePhase};
 use orca_cluster::volume::Location;
 use orca_wire::cause::chain;
 use orca_wire::message::client::Refused;
-use orca_wire::message::volume::{MoveStep, Moved, TransferErrand, TransferReply};
+use orca_wire::message::volume::MoveStep;
+use orca_wire::message::volume::Moved;
+use orca_wire::message::volume::TransferRpc;
+use orca_wire::message::volume::TransferReply;
 use tokio::sync::{MutexGuard, mpsc};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -30,7 +33,7 @@ use super::relay::{self, Transfer};
 use crate::api::{Core, conflict, failed, no_quorum};
 use crate::auth::Caller;
 use crate::clock::steady;
-use crate::vault::Place;
+use crate::vault::SealContext;
 
 /// Passes while the services run. More would not shorten the final one for a service that writes continuously.
 const LIVE_PASSES_MAX: u32 = 3;
@@ -190,8 +193,8 @@ impl Mover<'_> {
         }
         let targets = destinations.iter().map(|(volume, to)| (volume.clone(), to.location.clone())).collect();
         self.propose(Update::BeginMove { id: self.id, to: *to_id, destinations }).await?;
-        let target = Transfer::open(core, *to_id, TransferErrand::Receive(targets)).await.map_err(failed)?;
-        let source = Transfer::open(core, *from_id, TransferErrand::Send(sources)).await.map_err(failed)?;
+        let target = Transfer::open(core, *to_id, TransferRpc::Receive(targets)).await.map_err(failed)?;
+        let source = Transfer::open(core, *from_id, TransferRpc::Send(sources)).await.map_err(failed)?;
         let mut copying = Copying { source, target, passes: 0, total, sent: 0 };
         while copying.passes < LIVE_PASSES_MAX {
             let started = Instant::now();
@@ -221,7 +224,7 @@ impl Mover<'_> {
         let MovePlan { volumes, services, from, to, from_id, to_id } = &self.plan;
         self.note(format!("checking images and disk space on {to}"));
         let measured =
-            relay::ask(self.core, *from_id, TransferErrand::Measure(sources.to_vec())).await.map_err(failed)?;
+            relay::ask(self.core, *from_id, TransferRpc::Measure(sources.to_vec())).await.map_err(failed)?;
         let TransferReply::Measured { bytes } = measured else { return Err(failed(relay::unexpected(from))) };
         let taken = |volume: &VolumeName| {
             let retained = state.volumes.get(volume).into_iter().flat_map(|record| &record.retained);
@@ -230,7 +233,7 @@ impl Mover<'_> {
         let replicas: Vec<ReplicaGoal> =
             services.iter().filter_map(|service| volume_move::future_replica(state, service)).collect();
         let secrets = self.credentials(state, &replicas)?;
-        let errand = TransferErrand::Prepare { volumes: volumes.iter().map(taken).collect(), replicas, secrets };
+        let errand = TransferRpc::Prepare { volumes: volumes.iter().map(taken).collect(), replicas, secrets };
         let TransferReply::Prepared { locations, free_bytes } =
             relay::ask(self.core, *to_id, errand).await.map_err(failed)?
         else {
@@ -254,7 +257,7 @@ impl Mover<'_> {
             // The target names a missing secret if it needs it.
             let Some(record) = state.secrets.get(name) else { continue };
             let Some(key) = state.data_keys.get(&record.value.key) else { continue };
-            let value = self.core.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value);
+            let value = self.core.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value);
             opened.insert(name.clone(), Opaque(value.map_err(|error| failed(chain(&error)))?.expose().to_vec()));
         }
         Ok(opened)

@@ -5,8 +5,10 @@ use std::time::Duration;
 use orca_cluster::id::NodeId;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::Errand;
-use orca_wire::message::volume::{SendPass, TransferErrand, TransferReply};
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::volume::SendPass;
+use orca_wire::message::volume::TransferRpc;
+use orca_wire::message::volume::TransferReply;
 use orca_wire::stream::{Item, Receiver, StreamError};
 use tokio::time::timeout;
 
@@ -27,9 +29,9 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    pub async fn open(core: &Core, node: NodeId, errand: TransferErrand) -> Result<Transfer, String> {
+    pub async fn open(core: &Core, node: NodeId, errand: TransferRpc) -> Result<Transfer, String> {
         let name = core.raft.state().node_name(node);
-        match core.call_agent(node, &Errand::Transfer(Box::new(errand))).await {
+        match core.call_agent(node, &AgentRpc::Transfer(Box::new(errand))).await {
             Ok(stream) => Ok(Transfer { node: name, stream }),
             Err(error) => Err(chain(&error)),
         }
@@ -37,7 +39,7 @@ impl Transfer {
 }
 
 /// Sends a request that has one response.
-pub async fn ask(core: &Core, node: NodeId, errand: TransferErrand) -> Result<TransferReply, String> {
+pub async fn ask(core: &Core, node: NodeId, errand: TransferRpc) -> Result<TransferReply, String> {
     let Transfer { node, mut stream } = Transfer::open(core, node, errand).await?;
     match timeout(SILENCE_MAX, next(&node, &mut stream.receiver)).await.map_err(|_| silent(&node, SILENCE_MAX))?? {
         Item::Message(reply) => Ok(reply),

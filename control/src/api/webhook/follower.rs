@@ -20,17 +20,26 @@ use orca_cluster::state::{Role, State};
 use orca_cluster::time::Timestamp;
 use orca_cluster::webhook::delivery::Commit;
 use orca_cluster::webhook::{Cause, Ending, Handled, POLLED, Pending, Relation, Target, Update, Webhook, is_due};
-use orca_files::{Fault, Rules, Written};
+use orca_files::ConfigLoadError;
+use orca_files::ReadOptions;
+use orca_files::LoadedConfig;
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::caller;
-use crate::api::{Answer, Core, deploy, service};
+use crate::api::ApiResult;
+use crate::api::Core;
+use crate::api::deploy;
+use crate::api::service;
 use crate::auth::Caller;
-use crate::git::{GitError, Mirror, Tree, Wanted};
-use crate::vault::{Place, Secret};
+use crate::git::GitError;
+use crate::git::Mirror;
+use crate::git::Tree;
+use crate::git::FetchRequest;
+use crate::vault::SealContext;
+use crate::vault::Secret;
 
 /// Before something that could not be written is proposed again.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
@@ -166,7 +175,7 @@ async fn redeploy(core: &Core, id: &TokenId, hook: &Webhook, name: &ServiceName,
 }
 
 /// Again for as long as the cluster cannot decide: a push that was taken is not lost for it.
-async fn patiently<F: Future<Output = Answer>>(attempt: impl Fn() -> F) -> Answer {
+async fn patiently<F: Future<Output = ApiResult>>(attempt: impl Fn() -> F) -> ApiResult {
     let until = Instant::now() + ROLLOUT_MAX;
     loop {
         match attempt().await {
@@ -320,12 +329,12 @@ impl Source {
         let rules = state.settings.gitops.clone().unwrap_or_default();
         let credential = self.hook.credential.as_ref().map(|name| opened(core, &state, name)).transpose()?;
         let (repo, branch) = (&self.hook.repo, &self.hook.branch);
-        let wanted = Wanted { repo, branch, credential: credential.as_ref(), rules: &rules };
+        let wanted = FetchRequest { repo, branch, credential: credential.as_ref(), rules: &rules };
         self.mirror.fetch(wanted, self.hook.progress.head.as_deref()).await
     }
 
     /// The projects of a commit, as `orca deploy` would read them there.
-    async fn read(&self, tree: Tree) -> Result<Written, String> {
+    async fn read(&self, tree: Tree) -> Result<LoadedConfig, String> {
         let path = self.path.clone();
         let reading = tokio::task::spawn_blocking(move || {
             let root = format!("{}/", tree.root.display());
@@ -335,7 +344,7 @@ impl Source {
     }
 
     /// What each project's deploy would do; or everything that stands in the way of one, and then none is deployed.
-    async fn plan(&self, core: &Core, caller: &Caller, written: &Written) -> Result<Vec<(Deploy, PutOutcome)>, String> {
+    async fn plan(&self, core: &Core, caller: &Caller, written: &LoadedConfig) -> Result<Vec<(Deploy, PutOutcome)>, String> {
         let is_admin = self.hook.role == Role::Admin && self.hook.project.is_none();
         let (mut planned, mut wrong) = (Vec::new(), Vec::new());
         for project in &written.projects {
@@ -403,13 +412,13 @@ fn opened(core: &Core, state: &State, name: &SecretName) -> Result<Secret, GitEr
     let lost = || GitError::Refused(format!("the secret {name}, which is the repository credential, does not exist"));
     let (name, record) = state.credential(name).ok_or_else(lost)?;
     let key = state.data_keys.get(&record.value.key).ok_or_else(lost)?;
-    let opened = core.vault.open_value(&key.key, &Place::secret(name, record.version), &record.value);
+    let opened = core.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value);
     opened.map_err(|error| GitError::Refused(chain(&error)))
 }
 
 /// What is in this directory of the repository, or in its root.
-fn read_files(tree: &Tree, path: Option<&str>) -> Result<Written, Fault> {
-    let fault = |message: String| Fault { message, ..Fault::default() };
+fn read_files(tree: &Tree, path: Option<&str>) -> Result<LoadedConfig, ConfigLoadError> {
+    let fault = |message: String| ConfigLoadError { message, ..ConfigLoadError::default() };
     let directory = path.map_or_else(|| tree.root.clone(), |path| tree.root.join(path));
     if let Some(path) = path.filter(|_| !directory.is_dir()) {
         return Err(fault(format!("the repository has no directory {path} (set by `path`); nothing was changed")));
@@ -429,11 +438,11 @@ fn read_files(tree: &Tree, path: Option<&str>) -> Result<Written, Fault> {
         let message = format!("{} is a symbolic link, which is not followed; commit the file itself", link.display());
         return Err(fault(message));
     }
-    orca_files::read(&found, Rules { within: Some(&tree.root), not_a_module })
+    orca_files::read(&found, ReadOptions { within: Some(&tree.root), not_a_module })
 }
 
 /// In one line.
-fn told(fault: &Fault) -> String {
+fn told(fault: &ConfigLoadError) -> String {
     let problems = fault.problems.iter().take(PROBLEMS_MAX);
     let problems = problems.map(|(problem, _)| format!("{}:{}: {}", problem.file, problem.line, problem.message));
     let why: Vec<String> = problems.chain(fault.why.iter().cloned()).collect();

@@ -11,9 +11,10 @@ use hyper::ext::ReasonPhrase;
 use orca_cluster::spec::Protocol;
 use orca_cluster::traffic::Fault;
 
-use super::forwarded::Ours;
-use super::outgoing::Outgoing;
-use super::{Passed, Way};
+use super::forwarded::ProxyHeaders;
+use super::outgoing::OutgoingRequest;
+use super::ProxyResponse;
+use super::ProxyRequest;
 use crate::header::strip;
 use crate::l7::backend::is_replica_failure;
 use crate::l7::body::{Body, BodyError};
@@ -22,15 +23,18 @@ use crate::l7::grpc::Call;
 use crate::l7::socket::End;
 use crate::l7::table::{Backend, Replica, Service};
 use crate::l7::target::Target;
-use crate::l7::turn::Turn;
+use crate::l7::turn::RequestContext;
 use crate::l7::upload::Upload;
 use crate::l7::upstream::h2::{self, Unprocessed};
 use crate::l7::upstream::stream::Destination;
-use crate::l7::upstream::{self, Answer, Ask, Link};
+use crate::l7::upstream;
+use crate::l7::upstream::UpstreamResponse;
+use crate::l7::upstream::ResponseOptions;
+use crate::l7::upstream::H1Connection;
 use crate::l7::wasm::{ModuleError, WhenBusy};
 
 /// Why an attempt gave no response.
-pub(super) enum Failed {
+pub(super) enum AttemptError {
     /// Nothing was sent: the replica takes no connection.
     Refused(io::Error),
     /// The same of a module that is busy, or not loaded.
@@ -50,14 +54,14 @@ pub(super) enum Failed {
     Module(ModuleError),
 }
 
-impl Way<'_> {
+impl ProxyRequest<'_> {
     pub(super) async fn attempt(
         &mut self,
         service: &Service,
         backend: &Backend,
         when_busy: WhenBusy,
-        outgoing: &mut Outgoing,
-    ) -> Result<Passed, Failed> {
+        outgoing: &mut OutgoingRequest,
+    ) -> Result<ProxyResponse, AttemptError> {
         self.exchange.attempted(backend);
         outgoing.rewrite(backend.data.rewrite.as_ref().filter(|_| self.turn.connection().callee.is_none()));
         let target = backend.target;
@@ -75,22 +79,22 @@ impl Way<'_> {
         let link = match kept {
             Some(link) => link,
             None => {
-                let connected = Link::connect(&self.destination(backend), worker.limits.connect_time_max).await;
+                let connected = H1Connection::connect(&self.destination(backend), worker.limits.connect_time_max).await;
                 // Tables have come that do not have it here any more: another container may have taken the connection.
                 if replica.target.get() != Some(target) {
-                    return Err(Failed::Stale);
+                    return Err(AttemptError::Stale);
                 }
                 connected.map_err(|error| {
                     if is_replica_failure(&error) {
                         replica.failed(worker.now());
                     }
-                    Failed::Refused(error)
+                    AttemptError::Refused(error)
                 })?
             }
         };
         self.hold.goes_on();
         let reused = link.reused;
-        let ask = Ask {
+        let ask = ResponseOptions {
             is_head: outgoing.method == Method::HEAD,
             head_bytes_max: service.response_head_max,
             bypass: self.turn.bypass(),
@@ -100,25 +104,25 @@ impl Way<'_> {
         let answered = self.turn.in_time(service.response_timeout, link.exchange(outgoing.upload(), ask)).await;
         self.turn.expect(false);
         match answered {
-            None => Err(Failed::Late),
+            None => Err(AttemptError::Late),
             Some(Ok(answer)) => {
                 if replica.succeeded() {
                     worker.reachable.notify_waiters();
                 }
                 pass_on(answer, outgoing.may_upgrade.then_some(self.turn), replica)
             }
-            Some(Err(upstream::Failed::Fault(fault))) => Err(Failed::Fault(fault)),
-            Some(Err(upstream::Failed::Client(error))) => Err(Failed::Client(error)),
-            Some(Err(upstream::Failed::Unsent(error) | upstream::Failed::Broken(error))) => {
+            Some(Err(upstream::H1Error::Fault(fault))) => Err(AttemptError::Fault(fault)),
+            Some(Err(upstream::H1Error::Client(error))) => Err(AttemptError::Client(error)),
+            Some(Err(upstream::H1Error::Unsent(error) | upstream::H1Error::Broken(error))) => {
                 // What else is kept for this replica was probably closed with it.
                 replica.pool.borrow_mut().clear();
                 if !reused {
                     replica.failed(worker.now());
                 }
                 match outgoing.upload {
-                    Some(Upload { has_begun: false, .. }) if reused => Err(Failed::Stale),
-                    Some(Upload { has_begun: false, .. }) => Err(Failed::Refused(error)),
-                    _ => Err(Failed::Broken { reused, error }),
+                    Some(Upload { has_begun: false, .. }) if reused => Err(AttemptError::Stale),
+                    Some(Upload { has_begun: false, .. }) => Err(AttemptError::Refused(error)),
+                    _ => Err(AttemptError::Broken { reused, error }),
                 }
             }
         }
@@ -130,59 +134,59 @@ impl Way<'_> {
     }
 
     /// Sends it over a connection that other requests use too, to a replica that speaks HTTP/2.
-    async fn share(&mut self, service: &Service, backend: &Backend, outgoing: &mut Outgoing) -> Result<Passed, Failed> {
+    async fn share(&mut self, service: &Service, backend: &Backend, outgoing: &mut OutgoingRequest) -> Result<ProxyResponse, AttemptError> {
         let (replica, worker) = (&backend.replica, self.turn.worker());
         let time_max = worker.limits.connect_time_max;
         let place = replica.shared.place(&self.destination(backend), service.response_head_max, time_max).await;
         if replica.target.get() != Some(backend.target) {
-            return Err(Failed::Stale);
+            return Err(AttemptError::Stale);
         }
         let place = place.map_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData {
-                return Failed::Fault(Fault::Syntax);
+                return AttemptError::Fault(Fault::Syntax);
             }
             // One that has all its places taken is well.
             if is_replica_failure(&error) && error.kind() != io::ErrorKind::QuotaExceeded {
                 replica.failed(worker.now());
             }
-            Failed::Refused(error)
+            AttemptError::Refused(error)
         })?;
         self.hold.goes_on();
         // Both sides of a call may be silent for long. Of others that is not accepted, whatever they say of themselves.
         self.turn.converse(Call::of(&outgoing.head.headers).is_some());
         let reused = place.is_reused();
-        let gone = || Failed::Broken { reused, error: io::ErrorKind::BrokenPipe.into() };
+        let gone = || AttemptError::Broken { reused, error: io::ErrorKind::BrokenPipe.into() };
         let body = outgoing.take_body().ok_or_else(gone)?;
-        let ours = outgoing.ours.iter().flat_map(Ours::fields);
+        let ours = outgoing.ours.iter().flat_map(ProxyHeaders::fields);
         let mut headers = outgoing.head.headers.clone();
         headers.extend(ours.map(|(name, value)| (name.clone(), value.clone())));
         let head = h2::head(outgoing.method.clone(), &outgoing.head.uri, headers);
         let aside = self.turn.aside().filter(|_| outgoing.takes_interim).map(|(aside, _)| aside);
         let exchanged = place.exchange(head, body, aside);
-        match self.turn.in_time(service.response_timeout, exchanged).await.ok_or(Failed::Late)? {
+        match self.turn.in_time(service.response_timeout, exchanged).await.ok_or(AttemptError::Late)? {
             Ok(mut response) => {
                 if replica.succeeded() {
                     worker.reachable.notify_waiters();
                 }
                 strip(response.headers_mut());
                 *response.version_mut() = Version::HTTP_11;
-                Ok(Passed::Response(response.map(|body| Content::Shared(Box::new(body)))))
+                Ok(ProxyResponse::Response(response.map(|body| Content::Shared(Box::new(body)))))
             }
-            Err(h2::Failed::Unprocessed(body, why)) => {
+            Err(h2::H2Error::Unprocessed(body, why)) => {
                 outgoing.body = body.ok_or_else(gone)?;
                 match why {
-                    Unprocessed::Stale => Err(Failed::Stale),
-                    Unprocessed::Refused => Err(Failed::Refused(io::ErrorKind::ConnectionRefused.into())),
+                    Unprocessed::Stale => Err(AttemptError::Stale),
+                    Unprocessed::Refused => Err(AttemptError::Refused(io::ErrorKind::ConnectionRefused.into())),
                 }
             }
-            Err(h2::Failed::Broken(error)) => {
+            Err(h2::H2Error::Broken(error)) => {
                 if !reused {
                     replica.failed(worker.now());
                 }
-                Err(Failed::Broken { reused, error })
+                Err(AttemptError::Broken { reused, error })
             }
-            Err(h2::Failed::Fault(fault)) => Err(Failed::Fault(fault)),
-            Err(h2::Failed::Client(error)) => Err(Failed::Client(error)),
+            Err(h2::H2Error::Fault(fault)) => Err(AttemptError::Fault(fault)),
+            Err(h2::H2Error::Client(error)) => Err(AttemptError::Client(error)),
         }
     }
 
@@ -191,35 +195,35 @@ impl Way<'_> {
         &mut self,
         service: &Service,
         backend: &Backend,
-        outgoing: &mut Outgoing,
+        outgoing: &mut OutgoingRequest,
         when_busy: WhenBusy,
-    ) -> Result<Passed, Failed> {
+    ) -> Result<ProxyResponse, AttemptError> {
         let is_head = outgoing.method == Method::HEAD;
-        let request = outgoing.request().ok_or(Failed::Module(ModuleError::Unavailable))?;
+        let request = outgoing.request().ok_or(AttemptError::Module(ModuleError::Unavailable))?;
         let called = self.turn.worker().modules.call(backend.replica.id, request, when_busy).map_err(|request| {
             outgoing.take_back(*request);
-            Failed::GivenBack
+            AttemptError::GivenBack
         })?;
         self.hold.goes_on();
         let answered = self.turn.in_time(service.response_timeout, called).await;
-        let mut response = answered.unwrap_or(Err(ModuleError::TimedOut)).map_err(Failed::Module)?;
+        let mut response = answered.unwrap_or(Err(ModuleError::TimedOut)).map_err(AttemptError::Module)?;
         if response.status().is_informational() {
-            return Err(Failed::Fault(Fault::Switch));
+            return Err(AttemptError::Fault(Fault::Switch));
         }
         strip(response.headers_mut());
         *response.version_mut() = Version::HTTP_11;
         if is_head {
             *response.body_mut() = Body::empty();
         }
-        Ok(Passed::Response(response.map(Content::Ours)))
+        Ok(ProxyResponse::Response(response.map(Content::Ours)))
     }
 }
 
 /// Makes a replica's response ours. An upgrade is given only if it was asked for.
-fn pass_on(answer: Answer, upgrading: Option<&Turn>, replica: &Rc<Replica>) -> Result<Passed, Failed> {
+fn pass_on(answer: UpstreamResponse, upgrading: Option<&RequestContext>, replica: &Rc<Replica>) -> Result<ProxyResponse, AttemptError> {
     match answer {
-        Answer::Switched(mut headers, stream, early) => {
-            let ours = upgrading.and_then(Turn::take_upgrade).ok_or(Failed::Fault(Fault::Switch))?;
+        UpstreamResponse::Switched(mut headers, stream, early) => {
+            let ours = upgrading.and_then(RequestContext::take_upgrade).ok_or(AttemptError::Fault(Fault::Switch))?;
             let protocol = headers.remove(header::UPGRADE);
             strip(&mut headers);
             headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
@@ -227,9 +231,9 @@ fn pass_on(answer: Answer, upgrading: Option<&Turn>, replica: &Rc<Replica>) -> R
                 headers.insert(header::UPGRADE, protocol);
             }
             let (replica, end) = (Rc::clone(replica), End { stream, early });
-            Ok(Passed::Upgrade { headers, replica, end, ours })
+            Ok(ProxyResponse::Upgrade { headers, replica, end, ours })
         }
-        Answer::Response(status, reason, mut headers, body) => {
+        UpstreamResponse::Response(status, reason, mut headers, body) => {
             strip(&mut headers);
             if body.is_unasked {
                 headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -240,7 +244,7 @@ fn pass_on(answer: Answer, upgrading: Option<&Turn>, replica: &Rc<Replica>) -> R
             if let Some(reason) = reason.and_then(|reason| ReasonPhrase::try_from(reason).ok()) {
                 response.extensions_mut().insert(reason);
             }
-            Ok(Passed::Response(response))
+            Ok(ProxyResponse::Response(response))
         }
     }
 }

@@ -10,40 +10,41 @@ use orca_cluster::id::{NodeId, ReplicaId};
 use orca_cluster::route::Absence;
 use orca_cluster::traffic::Fault;
 
-use super::attempt::Failed;
-use super::outgoing::Outgoing;
-use super::{Passed, Way};
+use super::attempt::AttemptError;
+use super::outgoing::OutgoingRequest;
+use super::ProxyResponse;
+use super::ProxyRequest;
 use crate::l7::body::BodyError;
 use crate::l7::page::Refusal;
 use crate::l7::retry::Attempts;
-use crate::l7::rules::Asker;
-use crate::l7::sticky::Wish;
+use crate::l7::rules::ClientInfo;
+use crate::l7::sticky::Affinity;
 use crate::l7::table::Service;
 use crate::l7::target::Target;
 use crate::l7::wasm::{ModuleError, WhenBusy};
 use crate::neighbours::RESTARTING;
 
 /// The replica and location of the last attempt.
-struct Tried {
+struct AttemptTarget {
     replica: ReplicaId,
     at: Target,
 }
 
-impl Way<'_> {
+impl ProxyRequest<'_> {
     /// Tries replicas until one answers or there is no sense in it any more.
     pub(super) async fn deliver(
         &mut self,
         mut service: Rc<Service>,
-        outgoing: &mut Outgoing,
-        asker: Option<&Asker>,
-    ) -> Result<Passed, Refusal> {
+        outgoing: &mut OutgoingRequest,
+        asker: Option<&ClientInfo>,
+    ) -> Result<ProxyResponse, Refusal> {
         let worker = Rc::clone(self.turn.worker());
         let mut retries = 0;
         let mut attempts = Attempts::default();
         loop {
             self.service = Some(Rc::clone(&service));
             let when_busy = if service.backends.len() == 1 { WhenBusy::Wait } else { attempts.when_busy() };
-            let wish = service.rules.as_ref().zip(asker).map_or(Wish::Any, |(rules, asker)| rules.wish(asker));
+            let wish = service.rules.as_ref().zip(asker).map_or(Affinity::Any, |(rules, asker)| rules.wish(asker));
             let chosen = service.choose(worker.now(), worker.random_pair(), attempts.avoided(), wish);
             let is_last = chosen.is_none_or(|backend| attempts.is_last(service.tries_max(backend.target)));
             let failed = match chosen {
@@ -51,13 +52,13 @@ impl Way<'_> {
                 None => None,
                 Some(backend) => match self.attempt(&service, backend, when_busy, outgoing).await {
                     Ok(passed) => return Ok(passed),
-                    Err(failed) => Some((Tried { replica: backend.replica.id, at: backend.target }, failed)),
+                    Err(failed) => Some((AttemptTarget { replica: backend.replica.id, at: backend.target }, failed)),
                 },
             };
             let is_held = match failed {
                 None => true,
-                Some((_, Failed::Stale)) => false,
-                Some((Tried { replica, at }, Failed::Refused(error))) => {
+                Some((_, AttemptError::Stale)) => false,
+                Some((AttemptTarget { replica, at }, AttemptError::Refused(error))) => {
                     tracing::debug!(%replica, %at, %error, "failed to connect to a replica");
                     attempts.avoid(replica);
                     self.hold.awaits_restart |= error.kind() == RESTARTING;
@@ -69,12 +70,12 @@ impl Way<'_> {
                     }
                     is_last
                 }
-                Some((Tried { replica, .. }, Failed::GivenBack)) => {
+                Some((AttemptTarget { replica, .. }, AttemptError::GivenBack)) => {
                     let all_busy = is_last && when_busy == WhenBusy::GiveBack;
                     attempts.given_back(replica, all_busy);
                     is_last && !all_busy
                 }
-                Some((Tried { replica, at }, Failed::Broken { reused, error })) => {
+                Some((AttemptTarget { replica, at }, AttemptError::Broken { reused, error })) => {
                     tracing::debug!(%replica, %at, reused, %error, "a replica closed the connection before it responded");
                     if !outgoing.is_repeatable || retries >= worker.limits.retries_max {
                         self.exchange.fault(Fault::NoResponse);
@@ -87,30 +88,30 @@ impl Way<'_> {
                     }
                     false
                 }
-                Some((Tried { replica, at }, Failed::Fault(fault))) => {
+                Some((AttemptTarget { replica, at }, AttemptError::Fault(fault))) => {
                     tracing::warn!(service = %service.name, %replica, %at, why = %fault, "a replica sent a response that cannot be forwarded");
                     self.exchange.fault(fault);
                     return Err(Refusal::Fault(fault));
                 }
-                Some((Tried { replica, at }, Failed::Late)) => {
+                Some((AttemptTarget { replica, at }, AttemptError::Late)) => {
                     self.exchange.fault(Fault::Late);
                     tracing::debug!(%replica, %at, "a replica did not respond within the timeout");
                     return Err(Refusal::Late(service.response_timeout));
                 }
-                Some((_, Failed::Client(BodyError::TooLarge))) => {
+                Some((_, AttemptError::Client(BodyError::TooLarge))) => {
                     let body_max = service.rules.as_ref().and_then(|rules| rules.body_max);
                     return Err(Refusal::TooLarge(body_max.unwrap_or_default()));
                 }
-                Some((_, Failed::Client(error))) => {
+                Some((_, AttemptError::Client(error))) => {
                     tracing::debug!(%error, "a client closed the connection before its request was complete");
                     return Err(Refusal::Incomplete);
                 }
                 // As when a connection is refused: it has just been stopped.
-                Some((Tried { replica, .. }, Failed::Module(ModuleError::Unavailable))) if outgoing.is_repeatable => {
+                Some((AttemptTarget { replica, .. }, AttemptError::Module(ModuleError::Unavailable))) if outgoing.is_repeatable => {
                     attempts.avoid(replica);
                     is_last
                 }
-                Some((_, Failed::Module(error))) => return Err(Refusal::Module(error)),
+                Some((_, AttemptError::Module(error))) => return Err(Refusal::Module(error)),
             };
             if is_held {
                 let is_absent = service.backends.is_empty();

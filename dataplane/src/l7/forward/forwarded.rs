@@ -7,7 +7,7 @@ use crate::header::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQU
 
 /// The headers that the proxy adds. They are merged into the header map only for a module; otherwise they are encoded
 /// directly.
-pub(super) struct Ours {
+pub(super) struct ProxyHeaders {
     pub(super) forwarded_for: HeaderValue,
     pub(super) proto: HeaderValue,
     pub(super) id: HeaderValue,
@@ -16,14 +16,14 @@ pub(super) struct Ours {
 
 /// The client information that a trusted proxy reports.
 #[derive(Default)]
-pub(super) struct Told {
+pub(super) struct ForwardedInfo {
     /// All that it has passed through, nearest last.
     path: Vec<u8>,
     pub(super) proto: Option<HeaderValue>,
     pub(super) host: Option<HeaderValue>,
 }
 
-impl Ours {
+impl ProxyHeaders {
     pub(super) fn fields(&self) -> impl Iterator<Item = (&HeaderName, &HeaderValue)> {
         let always =
             [(&X_FORWARDED_FOR, &self.forwarded_for), (&X_FORWARDED_PROTO, &self.proto), (&X_REQUEST_ID, &self.id)];
@@ -31,11 +31,11 @@ impl Ours {
     }
 }
 
-impl Told {
-    pub(super) fn by(headers: &HeaderMap) -> Told {
+impl ForwardedInfo {
+    pub(super) fn by(headers: &HeaderMap) -> ForwardedInfo {
         let paths: Vec<&[u8]> = headers.get_all(&X_FORWARDED_FOR).iter().map(HeaderValue::as_bytes).collect();
         let proto = headers.get(&X_FORWARDED_PROTO).filter(|proto| matches!(proto.as_bytes(), b"http" | b"https"));
-        Told { path: paths.join(&b", "[..]), proto: proto.cloned(), host: headers.get(&X_FORWARDED_HOST).cloned() }
+        ForwardedInfo { path: paths.join(&b", "[..]), proto: proto.cloned(), host: headers.get(&X_FORWARDED_HOST).cloned() }
     }
 
     /// The same with whoever told it at the end.

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::l7::count::Held;
+use crate::l7::count::HoldSlot;
 use crate::l7::pacing::Paced;
 use crate::l7::table::Service;
-use crate::l7::turn::Turn;
+use crate::l7::turn::RequestContext;
 use crate::neighbours::RESTART_WAIT_MAX;
 
 /// Between two rounds of trying a service's replicas: at first short beside the start of a process, then longer, since
@@ -20,12 +20,12 @@ const HOLD_PAUSE_MAX: Duration = Duration::from_millis(160);
 
 /// A request that waits until its service can be reached.
 pub(super) struct Hold<'a> {
-    turn: &'a Turn,
+    turn: &'a RequestContext,
     arrived: Instant,
     /// Since when it waits, or has waited before it was broken off.
     since: Option<Instant>,
     /// While it waits.
-    place: Option<Held>,
+    place: Option<HoldSlot>,
     /// While it goes on and has no response.
     paced: Option<Paced>,
     pause: Duration,
@@ -34,7 +34,7 @@ pub(super) struct Hold<'a> {
 }
 
 impl<'a> Hold<'a> {
-    pub(super) fn new(turn: &'a Turn, arrived: Instant) -> Hold<'a> {
+    pub(super) fn new(turn: &'a RequestContext, arrived: Instant) -> Hold<'a> {
         Hold { turn, arrived, since: None, place: None, paced: None, pause: HOLD_PAUSE_MIN, awaits_restart: false }
     }
 

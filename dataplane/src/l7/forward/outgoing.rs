@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use http::{Method, Request};
 
-use super::forwarded::Ours;
+use super::forwarded::ProxyHeaders;
 use crate::l7::body::Body;
 use crate::l7::rewrite::{Head, Rewrite};
 use crate::l7::upload::Upload;
@@ -13,11 +13,11 @@ use crate::l7::upload::Upload;
 const BODY_HELD: usize = 8 << 10;
 
 /// A request that is ready to be sent to a replica.
-pub(super) struct Outgoing {
+pub(super) struct OutgoingRequest {
     pub(super) method: Method,
     pub(super) head: Head,
     /// `None` for a call by name, and once they are among the others.
-    pub(super) ours: Option<Ours>,
+    pub(super) ours: Option<ProxyHeaders>,
     pub(super) body: Body,
     /// The client waits with the body until it is asked for.
     pub(super) expects: bool,
@@ -31,13 +31,13 @@ pub(super) struct Outgoing {
     pub(super) is_repeatable: bool,
 }
 
-impl Outgoing {
+impl OutgoingRequest {
     /// Gives it the form that the next replica expects.
     pub(super) fn rewrite(&mut self, rewrite: Option<&Rc<Rewrite>>) {
         if self.head.rewrite(rewrite)
             && let Some(upload) = &mut self.upload
         {
-            let ours = self.ours.iter().flat_map(Ours::fields);
+            let ours = self.ours.iter().flat_map(ProxyHeaders::fields);
             upload.replace_head(&self.method, self.head.target(), &self.head.headers, ours);
         }
     }
@@ -53,7 +53,7 @@ impl Outgoing {
             Some(upload) => upload.rewind(),
             None => {
                 let body = std::mem::take(&mut self.body);
-                let ours = self.ours.iter().flat_map(Ours::fields);
+                let ours = self.ours.iter().flat_map(ProxyHeaders::fields);
                 let (target, headers) = (self.head.target(), &self.head.headers);
                 self.upload = Some(Upload::new(&self.method, target, headers, ours, body, self.expects));
             }
@@ -91,7 +91,7 @@ impl Outgoing {
     /// What it takes while it waits: its head, and the piece of its body that may have come with that. No more of the
     /// body is read before a replica takes it.
     pub(super) fn bytes_here(&self) -> usize {
-        let ours = self.ours.iter().flat_map(Ours::fields);
+        let ours = self.ours.iter().flat_map(ProxyHeaders::fields);
         let fields = self.head.headers.iter().chain(ours).map(|(name, value)| name.as_str().len() + value.len());
         let target = self.head.uri.path_and_query().map_or(0, |target| target.as_str().len());
         target + fields.sum::<usize>() + if self.is_repeatable { 0 } else { BODY_HELD }

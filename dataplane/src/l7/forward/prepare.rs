@@ -13,24 +13,29 @@ use hyper::body::Incoming;
 use orca_cluster::id::ServiceName;
 use orca_cluster::path::{PathProblem, resolve, with_separators};
 
-use super::forwarded::{Ours, Told};
-use super::outgoing::Outgoing;
-use super::{Passed, Way};
+use super::forwarded::ProxyHeaders;
+use super::forwarded::ForwardedInfo;
+use super::outgoing::OutgoingRequest;
+use super::ProxyResponse;
+use super::ProxyRequest;
 use crate::header::{Hop, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID, strip_request};
 use crate::l7::body::Body;
 use crate::l7::connection::Security;
 use crate::l7::exchange::spoken_for;
 use crate::l7::grpc::Call;
-use crate::l7::https::{self, Arrival, Verdict, redirect};
+use crate::l7::https;
+use crate::l7::https::Arrival;
+use crate::l7::https::HttpsDecision;
+use crate::l7::https::redirect;
 use crate::l7::page::Refusal;
 use crate::l7::rewrite::Head;
 use crate::l7::route::host_name;
-use crate::l7::rules::Asker;
+use crate::l7::rules::ClientInfo;
 use crate::l7::table::Service;
 use crate::l7::uri::{escaped, in_origin_form, origin_form, split_query, with_path};
 
-impl Way<'_> {
-    pub(super) async fn go(&mut self, mut request: Request<Incoming>) -> Result<Passed, Refusal> {
+impl ProxyRequest<'_> {
+    pub(super) async fn go(&mut self, mut request: Request<Incoming>) -> Result<ProxyResponse, Refusal> {
         let (client, worker) = (self.turn.connection(), self.turn.worker());
         if request.method() == Method::CONNECT {
             return Err(Refusal::Method);
@@ -69,7 +74,7 @@ impl Way<'_> {
             let table = worker.table();
             if let (Security::None, Some(proof)) = (&client.security, table.proof(&path)) {
                 self.exchange.diverted("acme_challenge");
-                return Ok(Passed::ours(Response::new(Body::whole(proof.to_owned()))));
+                return Ok(ProxyResponse::ours(Response::new(Body::whole(proof.to_owned()))));
             }
             let found = |path: &[u8]| table.find(host.as_deref(), path);
             let service = found(&path);
@@ -81,9 +86,9 @@ impl Way<'_> {
             }
             Rc::clone(service.ok_or(Refusal::NoRoute)?)
         };
-        let told = if client.is_trusted { Told::by(&parts.headers) } else { Told::default() };
+        let told = if client.is_trusted { ForwardedInfo::by(&parts.headers) } else { ForwardedInfo::default() };
         let verdict = self.judge(&service, host.as_deref(), &told);
-        if verdict == Verdict::PassAndTell {
+        if verdict == HttpsDecision::PassAndTell {
             self.hsts = service.https.hsts.clone();
         }
         // Before it is sent to HTTPS: it gets where it belongs in one step.
@@ -92,23 +97,23 @@ impl Way<'_> {
             let query = target.map_or(&b""[..], |target| split_query(target).1);
             if let Some(response) = rules.redirect(host.as_deref(), &path, query) {
                 self.exchange.diverted("redirect");
-                return Ok(Passed::ours(response));
+                return Ok(ProxyResponse::ours(response));
             }
         }
         match verdict {
-            Verdict::Pass | Verdict::PassAndTell => {}
+            HttpsDecision::Pass | HttpsDecision::PassAndTell => {}
             // Its client could not follow it.
-            Verdict::Redirect if Call::of(&parts.headers).is_some() => return Err(Refusal::TlsNeeded),
-            Verdict::Redirect => {
+            HttpsDecision::Redirect if Call::of(&parts.headers).is_some() => return Err(Refusal::TlsNeeded),
+            HttpsDecision::Redirect => {
                 if let Some(response) =
                     self.url(host.as_deref(), &parts.uri, raw.as_deref()).and_then(|url| redirect(&url))
                 {
                     self.exchange.diverted("to_https");
-                    return Ok(Passed::ours(response));
+                    return Ok(ProxyResponse::ours(response));
                 }
             }
-            Verdict::Misdirected if client.secured().is_some() => return Err(Refusal::TlsOff),
-            Verdict::Misdirected => return Err(Refusal::TlsNeeded),
+            HttpsDecision::Misdirected if client.secured().is_some() => return Err(Refusal::TlsOff),
+            HttpsDecision::Misdirected => return Err(Refusal::TlsNeeded),
         }
         self.exchange.routed(&service);
 
@@ -154,7 +159,7 @@ impl Way<'_> {
         if let Some(host) = &service.host {
             headers.insert(header::HOST, host.clone());
         }
-        let ours = Ours {
+        let ours = ProxyHeaders {
             forwarded_for: told.before(&client.forwarded_for),
             proto: told.proto.unwrap_or(HeaderValue::from_static(if client.secured().is_some() {
                 "https"
@@ -182,7 +187,7 @@ impl Way<'_> {
 
     /// A call by name goes through the proxy only to be counted. It keeps the target and the fields that it would have on a
     /// direct connection, and no rule applies to it.
-    async fn go_by_name(&mut self, callee: &ServiceName, parts: Parts, body: Incoming) -> Result<Passed, Refusal> {
+    async fn go_by_name(&mut self, callee: &ServiceName, parts: Parts, body: Incoming) -> Result<ProxyResponse, Refusal> {
         self.exchange.named(self.id.to_str().unwrap_or_default(), None);
         let service = self.turn.worker().table().services.get(callee).cloned().ok_or(Refusal::NoRoute)?;
         self.exchange.routed(&service);
@@ -205,7 +210,7 @@ impl Way<'_> {
     }
 
     /// Adds the fields for the hop to the replica.
-    fn outgoing(&self, method: Method, version: Version, mut head: Head, hop: Hop, body: Body) -> Outgoing {
+    fn outgoing(&self, method: Method, version: Version, mut head: Head, hop: Hop, body: Body) -> OutgoingRequest {
         let headers = &mut head.headers;
         if hop.trailers {
             headers.insert(header::TE, HeaderValue::from_static("trailers"));
@@ -219,7 +224,7 @@ impl Way<'_> {
             headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             headers.insert(header::UPGRADE, protocol);
         }
-        Outgoing {
+        OutgoingRequest {
             is_repeatable: is_empty && method.is_idempotent(),
             method,
             head,
@@ -233,11 +238,11 @@ impl Way<'_> {
     }
 
     /// Does with a response what the service's file says.
-    fn under_rules(&self, passed: Passed, asker: &Asker) -> Passed {
+    fn under_rules(&self, passed: ProxyResponse, asker: &ClientInfo) -> ProxyResponse {
         let Some(rules) = self.service.as_ref().and_then(|service| service.rules.as_ref()) else { return passed };
         let replica = self.exchange.replica();
         match passed {
-            Passed::Response(response) => {
+            ProxyResponse::Response(response) => {
                 let (mut head, mut content) = response.into_parts();
                 rules.apply_to_response(&mut head.headers);
                 if let Some(replica) = replica {
@@ -247,17 +252,17 @@ impl Way<'_> {
                 if let Some(encoder) = rules.encoder(asker, head.status, &mut head.headers, length) {
                     content = content.encoded(encoder);
                 }
-                Passed::Response(Response::from_parts(head, content))
+                ProxyResponse::Response(Response::from_parts(head, content))
             }
-            Passed::Upgrade { mut headers, replica, end, ours } => {
+            ProxyResponse::Upgrade { mut headers, replica, end, ours } => {
                 rules.keep_session(asker, replica.id, &mut headers);
-                Passed::Upgrade { headers, replica, end, ours }
+                ProxyResponse::Upgrade { headers, replica, end, ours }
             }
         }
     }
 
     /// What follows from how it came.
-    fn judge(&self, service: &Service, host: Option<&str>, told: &Told) -> Verdict {
+    fn judge(&self, service: &Service, host: Option<&str>, told: &ForwardedInfo) -> HttpsDecision {
         let (client, worker) = (self.turn.connection(), self.turn.worker());
         let table = worker.table();
         let certificates = table.certificates.as_ref().zip(host);

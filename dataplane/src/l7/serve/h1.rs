@@ -22,15 +22,19 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 
 use crate::config::Limits;
-use crate::l7::access_log::Line;
-use crate::l7::aside::Aside;
+use crate::l7::access_log::LogEntry;
+use crate::l7::aside::SideChannel;
 use crate::l7::connection::{Connection, Security};
-use crate::l7::count::Chooser;
+use crate::l7::count::RequestSource;
 use crate::l7::framing::Framing;
-use crate::l7::gate::{Gate, socket_of};
-use crate::l7::pulse::{Overdue, Pulse};
+use crate::l7::gate::H1Io;
+use crate::l7::gate::socket_of;
+use crate::l7::pulse::TimeoutKind;
+use crate::l7::pulse::ActivityTracker;
 use crate::l7::socket::{self, Socket};
-use crate::l7::turn::{Carrier, Turn, Wire};
+use crate::l7::turn::RequestChannel;
+use crate::l7::turn::RequestContext;
+use crate::l7::turn::ChannelKind;
 use crate::l7::{forward, page};
 use crate::now;
 
@@ -49,27 +53,27 @@ enum End {
     Idle,
     /// The library is through with it, for better or worse.
     Finished,
-    Overdue(Overdue),
+    Overdue(TimeoutKind),
     /// The grace of a shutdown is over.
     Cut,
 }
 
 /// A connection that turned out to use HTTP/2, with the bytes already read from it.
-pub struct Other {
+pub struct H2Handoff {
     pub connection: Rc<Connection>,
     pub end: socket::End<Socket>,
-    pub chooser: Chooser,
+    pub chooser: RequestSource,
 }
 
 /// Serves one connection to its end, unless it is another's to serve.
-pub async fn serve(connection: Connection, stream: Socket, chooser: Chooser) -> Option<Other> {
+pub async fn serve(connection: Connection, stream: Socket, chooser: RequestSource) -> Option<H2Handoff> {
     let worker = Rc::clone(&connection.worker);
-    let pulse = Arc::new(Pulse::new(worker.clock()));
+    let pulse = Arc::new(ActivityTracker::new(worker.clock()));
     let bypass = matches!(stream, Socket::Plain(_)).then(|| Arc::new(worker.bypass()));
-    let aside = Arc::new(Aside::default());
+    let aside = Arc::new(SideChannel::default());
     let framing = Framing::new(worker.bounds());
-    let mut gate = Gate::new(stream, framing, Arc::clone(&pulse), bypass.clone(), Arc::clone(&aside));
-    let carrier = Rc::new(Carrier::new(Rc::new(connection), Arc::clone(&pulse), bypass, Wire::Http1(aside)));
+    let mut gate = H1Io::new(stream, framing, Arc::clone(&pulse), bypass.clone(), Arc::clone(&aside));
+    let carrier = Rc::new(RequestChannel::new(Rc::new(connection), Arc::clone(&pulse), bypass, ChannelKind::Http1(aside)));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let _watch = worker.watch(pulse, waker);
     let mut chooser = Some(chooser);
@@ -78,7 +82,7 @@ pub async fn serve(connection: Connection, stream: Socket, chooser: Chooser) -> 
     while wait(&carrier, &mut gate).await {
         if std::mem::take(&mut is_new) && gate.begins_http2() {
             let connection = Rc::clone(&carrier.connection);
-            return Some(Other { connection, end: gate.into_end(), chooser: chooser.take()? });
+            return Some(H2Handoff { connection, end: gate.into_end(), chooser: chooser.take()? });
         }
         match Box::pin(talk(Rc::clone(&carrier), gate, &mut chooser)).await {
             Some(idle) => gate = idle,
@@ -93,7 +97,7 @@ pub async fn serve(connection: Connection, stream: Socket, chooser: Chooser) -> 
 }
 
 /// Waits for a client to say something, with its socket and little else. Says whether it has; if not, it is time to close.
-async fn wait(carrier: &Carrier, gate: &mut Gate) -> bool {
+async fn wait(carrier: &RequestChannel, gate: &mut H1Io) -> bool {
     let worker = &carrier.connection.worker;
     poll_fn(|context| {
         if worker.is_cut() {
@@ -112,13 +116,13 @@ async fn wait(carrier: &Carrier, gate: &mut Gate) -> bool {
 }
 
 /// Serves requests until the connection is idle, and gives its socket back, or until it has ended.
-async fn talk(carrier: Rc<Carrier>, gate: Gate, chooser: &mut Option<Chooser>) -> Option<Gate> {
+async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<RequestSource>) -> Option<H1Io> {
     let (worker, pulse) = (Rc::clone(&carrier.connection.worker), Arc::clone(&carrier.pulse));
     let service = service_fn({
         let carrier = Rc::clone(&carrier);
         move |request| {
             let carrier = Rc::clone(&carrier);
-            async move { Ok::<_, Infallible>(forward::serve(Turn::begin(carrier), request).await) }
+            async move { Ok::<_, Infallible>(forward::serve(RequestContext::begin(carrier), request).await) }
         }
     });
     let served = worker.served();
@@ -173,7 +177,7 @@ async fn talk(carrier: Rc<Carrier>, gate: Gate, chooser: &mut Option<Chooser>) -
 
     // Before the connection is taken apart, which ends what is under way.
     let is_through = carrier.is_through();
-    let mut gate: Gate = match connection.into_parts() {
+    let mut gate: H1Io = match connection.into_parts() {
         Some(parts) if matches!(end, End::Idle) => {
             let mut gate = parts.io.into_inner();
             gate.rest();
@@ -194,7 +198,7 @@ async fn talk(carrier: Rc<Carrier>, gate: Gate, chooser: &mut Option<Chooser>) -
     let refused = match (&end, gate.violation) {
         (End::Finished, Some(violation)) if is_of_no_request => Some((violation.status(), violation.reason())),
         (End::Finished, None) if is_refused_by_library => Some((StatusCode::BAD_REQUEST, "bad_request")),
-        (End::Overdue(Overdue::Head), _) if gate.framing.is_in_head() => {
+        (End::Overdue(TimeoutKind::Head), _) if gate.framing.is_in_head() => {
             Some((StatusCode::REQUEST_TIMEOUT, "slow_head"))
         }
         (End::Idle | End::Finished | End::Overdue(_) | End::Cut, _) => None,
@@ -203,9 +207,9 @@ async fn talk(carrier: Rc<Carrier>, gate: Gate, chooser: &mut Option<Chooser>) -
         note_refused(&carrier.connection, gate.framing.request_line(), status, reason);
     }
     let answer = match (end, gate.violation) {
-        (End::Idle | End::Cut, _) | (End::Overdue(Overdue::Idle | Overdue::Body), _) => return None,
-        (End::Overdue(Overdue::Head), _) if gate.framing.is_in_head() => Some(page::timed_out()),
-        (End::Overdue(Overdue::Head), _) => return None,
+        (End::Idle | End::Cut, _) | (End::Overdue(TimeoutKind::Idle | TimeoutKind::Body), _) => return None,
+        (End::Overdue(TimeoutKind::Head), _) if gate.framing.is_in_head() => Some(page::timed_out()),
+        (End::Overdue(TimeoutKind::Head), _) => return None,
         // A page would be taken for more of a response that is under way, or for the response to a request that was whole
         // before the violation came: the break has to speak for itself.
         (End::Finished, Some(_)) if !is_through => return None,
@@ -241,8 +245,8 @@ fn note_refused(connection: &Connection, request_line: &[u8], status: StatusCode
     let mut words = request_line.split(|byte| *byte == b' ').map(|word| String::from_utf8_lossy(word).into_owned());
     let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let path = target.split('?').next().unwrap_or_default().to_owned();
-    let line = Line::begun(now(), connection.peer, Version::HTTP_11, method, path);
-    log.write(Box::new(Line { tls: connection.secured().cloned(), ..line }.refused(status, reason)));
+    let line = LogEntry::begun(now(), connection.peer, Version::HTTP_11, method, path);
+    log.write(Box::new(LogEntry { tls: connection.secured().cloned(), ..line }.refused(status, reason)));
 }
 
 async fn linger(stream: &mut Socket, answer: Option<Vec<u8>>) -> io::Result<()> {

@@ -32,15 +32,17 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::spawn_local;
 
 use crate::config::Limits;
-use crate::l7::aside::Outflow;
+use crate::l7::aside::OutputProgress;
 use crate::l7::body::BodyError;
 use crate::l7::connection::Connection;
-use crate::l7::count::Chooser;
-use crate::l7::exchange::Counted;
+use crate::l7::count::RequestSource;
+use crate::l7::exchange::CountedBody;
 use crate::l7::forward;
-use crate::l7::pulse::Pulse;
+use crate::l7::pulse::ActivityTracker;
 use crate::l7::socket::{End, Socket};
-use crate::l7::turn::{Carrier, Turn, Wire};
+use crate::l7::turn::RequestChannel;
+use crate::l7::turn::RequestContext;
+use crate::l7::turn::ChannelKind;
 use crate::l7::worker::{Permit, Watch, Worker};
 
 /// Requests at once on one connection: what browsers and load balancers expect, and no more than a page needs.
@@ -64,18 +66,18 @@ const DOOR_OPEN: Duration = Duration::from_secs(1);
 const LEAVING_MAX: Duration = Duration::from_secs(5);
 
 /// Serves one connection to its end.
-pub async fn serve(connection: Rc<Connection>, end: End<Socket>, chooser: Chooser) {
+pub async fn serve(connection: Rc<Connection>, end: End<Socket>, chooser: RequestSource) {
     let worker = Rc::clone(&connection.worker);
-    let (pulse, outflow) = (Arc::new(Pulse::new(worker.clock())), Rc::new(Outflow::default()));
+    let (pulse, outflow) = (Arc::new(ActivityTracker::new(worker.clock())), Rc::new(OutputProgress::default()));
     let window = worker.window();
     let streams = Streams::default();
     let is_shut = Rc::new(Cell::new(false));
     let service = service_fn({
         let (connection, outflow, streams, is_shut) =
             (Rc::clone(&connection), Rc::clone(&outflow), streams.clone(), Rc::clone(&is_shut));
-        let places = Places::default();
+        let places = StreamPermits::default();
         move |request| {
-            let pulse = Arc::new(Pulse::of_stream(connection.worker.clock()));
+            let pulse = Arc::new(ActivityTracker::of_stream(connection.worker.clock()));
             let new =
                 New { connection: Rc::clone(&connection), pulse, outflow: Rc::clone(&outflow), carrier: Rc::default() };
             let is_refused = is_shut.get() || !places.has_for(&connection);
@@ -141,19 +143,19 @@ fn http(limits: &Limits, window: u32, streams: Streams) -> http2::Builder<Stream
     http
 }
 
-fn watch_over(worker: &Rc<Worker>, pulse: &Arc<Pulse>, waker: &Waker) -> Watch {
+fn watch_over(worker: &Rc<Worker>, pulse: &Arc<ActivityTracker>, waker: &Waker) -> Watch {
     worker.watch(Arc::clone(pulse), waker.clone())
 }
 
 /// What a connection's requests count for, beside the connection itself.
 #[derive(Default)]
-struct Places {
+struct StreamPermits {
     permits: RefCell<Vec<Permit>>,
     /// Held by each request that was let in and has not begun: many may come at once.
     coming: Rc<()>,
 }
 
-impl Places {
+impl StreamPermits {
     /// Whether there is one for another request.
     fn has_for(&self, connection: &Connection) -> bool {
         let mut permits = self.permits.borrow_mut();
@@ -178,10 +180,10 @@ struct Streams {
 /// A stream that is not run yet.
 struct New {
     connection: Rc<Connection>,
-    pulse: Arc<Pulse>,
-    outflow: Rc<Outflow>,
+    pulse: Arc<ActivityTracker>,
+    outflow: Rc<OutputProgress>,
     /// For its request, as soon as it has a task.
-    carrier: Rc<RefCell<Option<Rc<Carrier>>>>,
+    carrier: Rc<RefCell<Option<Rc<RequestChannel>>>>,
 }
 
 impl<F: Future<Output = ()> + 'static> Executor<F> for Streams {
@@ -203,7 +205,7 @@ async fn run(new: New, stream: impl Future<Output = ()>) {
     let mut chooser = Some(worker.book.chooser());
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let _watch = watch_over(&worker, &pulse, &waker);
-    let carrier = Rc::new(Carrier::new(connection, pulse, None, Wire::Http2(outflow, waker)));
+    let carrier = Rc::new(RequestChannel::new(connection, pulse, None, ChannelKind::Http2(outflow, waker)));
     place.replace(Some(Rc::clone(&carrier)));
     let mut stream = pin!(stream);
     poll_fn(|context| {
@@ -226,12 +228,12 @@ async fn run(new: New, stream: impl Future<Output = ()>) {
 
 /// Answers the request of one stream.
 async fn answer(
-    carrier: Rc<RefCell<Option<Rc<Carrier>>>>,
+    carrier: Rc<RefCell<Option<Rc<RequestChannel>>>>,
     mut request: Request<Incoming>,
     is_refused: bool,
     coming: Rc<()>,
-    outflow: Rc<Outflow>,
-) -> Result<Response<Given>, h2::Error> {
+    outflow: Rc<OutputProgress>,
+) -> Result<Response<ResponseBody>, h2::Error> {
     let carrier = carrier.take().filter(|_| !is_refused);
     // Its client may send it again, over a new connection (RFC 9113, section 8.7).
     let Some(carrier) = carrier else { return Err(Reason::REFUSED_STREAM.into()) };
@@ -241,7 +243,7 @@ async fn answer(
         request.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
     }
     let upgrades = ask_to_upgrade(&mut request, carrier.connection.worker.random());
-    let turn = Turn::begin(carrier);
+    let turn = RequestContext::begin(carrier);
     drop(coming);
     let mut response = forward::serve(turn, request).await;
     if upgrades && response.status().is_success() {
@@ -253,7 +255,7 @@ async fn answer(
             response.headers_mut().remove(name);
         }
     }
-    Ok(response.map(|body| Given { body, pulse, outflow }))
+    Ok(response.map(|body| ResponseBody { body, pulse, outflow }))
 }
 
 /// Puts the pieces of a `Cookie` together that clients send apart to have them packed better (RFC 9113, section 8.2.3).
@@ -295,13 +297,13 @@ fn ask_to_upgrade(request: &mut Request<Incoming>, random: u64) -> bool {
 
 /// A response's body. The library asks for a piece only when the client has room for the one before.
 #[derive(Debug)]
-struct Given {
-    body: Counted,
-    pulse: Arc<Pulse>,
-    outflow: Rc<Outflow>,
+struct ResponseBody {
+    body: CountedBody,
+    pulse: Arc<ActivityTracker>,
+    outflow: Rc<OutputProgress>,
 }
 
-impl Body for Given {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -334,8 +336,8 @@ struct Outlet {
     end: End<Socket>,
     /// Until the client has begun.
     read: usize,
-    pulse: Arc<Pulse>,
-    outflow: Rc<Outflow>,
+    pulse: Arc<ActivityTracker>,
+    outflow: Rc<OutputProgress>,
 }
 
 impl Outlet {

@@ -28,7 +28,7 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use super::stream::{Destination, Stream};
 use crate::header::strip;
-use crate::l7::aside::Aside;
+use crate::l7::aside::SideChannel;
 use crate::l7::body::{Body, BodyError};
 use crate::l7::target::Target;
 use crate::neighbours::Lease;
@@ -51,11 +51,11 @@ const KEPT_BYTES_TOTAL: usize = 4 << 20;
 
 /// Connections to one replica.
 #[derive(Debug, Default)]
-pub struct SharedLinks(Rc<State>);
+pub struct H2Pool(Rc<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    links: RefCell<Vec<Rc<SharedLink>>>,
+    links: RefCell<Vec<Rc<H2Connection>>>,
     /// Requests that find no place wait for one connection, and not for one each.
     opening: RefCell<Option<Opening>>,
     kept_bytes: Cell<usize>,
@@ -68,17 +68,17 @@ struct Opening {
 }
 
 /// Nothing as long as it is being made; then why there is none, if there is none.
-type Outcome = Option<Result<(), NoLink>>;
+type Outcome = Option<Result<(), ConnectError>>;
 
 #[derive(Debug, Clone)]
-struct NoLink {
+struct ConnectError {
     kind: io::ErrorKind,
     /// The system's number for it.
     errno: Option<i32>,
 }
 
 #[derive(Debug)]
-struct SharedLink {
+struct H2Connection {
     target: Target,
     lease: Option<Lease>,
     requests: SendRequest<Bytes>,
@@ -92,14 +92,14 @@ struct SharedLink {
 
 /// A stream slot on a connection, reserved from before the request is sent until its response is complete.
 #[derive(Debug)]
-pub struct Place {
-    link: Rc<SharedLink>,
+pub struct StreamSlot {
+    link: Rc<H2Connection>,
     links: Rc<State>,
 }
 
 /// Why there was no response.
 #[derive(Debug)]
-pub enum Failed {
+pub enum H2Error {
     /// The replica has not processed it. This is its body as it was, unless too much had been sent.
     Unprocessed(Option<Body>, Unprocessed),
     /// It was sent, and there is no response.
@@ -117,9 +117,9 @@ pub enum Unprocessed {
     Refused,
 }
 
-impl SharedLinks {
+impl H2Pool {
     /// A place on a connection that is there or on a new one.
-    pub async fn place(&self, to: &Destination, head_bytes_max: usize, time_max: Duration) -> io::Result<Place> {
+    pub async fn place(&self, to: &Destination, head_bytes_max: usize, time_max: Duration) -> io::Result<StreamSlot> {
         if let Some(place) = self.free(to.target) {
             return Ok(place);
         }
@@ -127,7 +127,7 @@ impl SharedLinks {
             loop {
                 let mut outcome = self.opening(to, head_bytes_max, time_max)?;
                 match outcome.wait_for(Option::is_some).await.as_deref() {
-                    Ok(Some(Err(NoLink { kind, errno }))) => {
+                    Ok(Some(Err(ConnectError { kind, errno }))) => {
                         return Err(errno.map_or_else(|| (*kind).into(), io::Error::from_raw_os_error));
                     }
                     Ok(Some(Ok(()))) => {}
@@ -143,7 +143,7 @@ impl SharedLinks {
     }
 
     /// A place on the first connection that has one, so that surplus ones become idle and go.
-    fn free(&self, target: Target) -> Option<Place> {
+    fn free(&self, target: Target) -> Option<StreamSlot> {
         let mut links = self.0.links.borrow_mut();
         loop {
             let index = links.iter().position(|link| link.has_room())?;
@@ -151,7 +151,7 @@ impl SharedLinks {
             if link.target == target && link.is_open() {
                 link.streams.set(link.streams.get() + 1);
                 link.idle_since.set(None);
-                return Some(Place { link: Rc::clone(link), links: Rc::clone(&self.0) });
+                return Some(StreamSlot { link: Rc::clone(link), links: Rc::clone(&self.0) });
             }
             // It ends when the requests on it have.
             links.remove(index);
@@ -192,7 +192,7 @@ impl SharedLinks {
                     }
                 }
                 Err(error) => {
-                    let no_link = NoLink { kind: error.kind(), errno: error.raw_os_error() };
+                    let no_link = ConnectError { kind: error.kind(), errno: error.raw_os_error() };
                     said.send_replace(Some(Err(no_link)));
                 }
             }
@@ -224,12 +224,12 @@ impl SharedLinks {
 
 impl State {
     /// Says whether there is still somebody to use it.
-    fn add(state: &Weak<State>, link: SharedLink) -> bool {
+    fn add(state: &Weak<State>, link: H2Connection) -> bool {
         state.upgrade().map(|state| state.links.borrow_mut().push(Rc::new(link))).is_some()
     }
 }
 
-impl SharedLink {
+impl H2Connection {
     fn has_room(&self) -> bool {
         let streams = self.streams.get();
         streams < STREAMS_MAX && streams < self.requests.current_max_send_streams()
@@ -244,7 +244,7 @@ impl SharedLink {
 
 type Connection = client::Connection<Stream, Bytes>;
 
-async fn open(to: &Destination, head_bytes_max: usize) -> io::Result<(SharedLink, Connection)> {
+async fn open(to: &Destination, head_bytes_max: usize) -> io::Result<(H2Connection, Connection)> {
     let (target, lease) = (to.target, to.lease());
     let stream = to.connect().await?;
     if let Stream::Socket(socket) = &stream {
@@ -273,7 +273,7 @@ async fn open(to: &Destination, head_bytes_max: usize) -> io::Result<(SharedLink
     })
     .await?;
     let (streams, has_answered, idle_since) = Default::default();
-    Ok((SharedLink { target, lease, requests, streams, has_answered, idle_since }, connection))
+    Ok((H2Connection { target, lease, requests, streams, has_answered, idle_since }, connection))
 }
 
 fn io_error(error: h2::Error) -> io::Error {
@@ -283,13 +283,13 @@ fn io_error(error: h2::Error) -> io::Error {
     }
 }
 
-impl Drop for Place {
+impl Drop for StreamSlot {
     fn drop(&mut self) {
         self.link.streams.set(self.link.streams.get() - 1);
     }
 }
 
-impl Place {
+impl StreamSlot {
     /// Whether a request was answered on the same connection before.
     pub fn is_reused(&self) -> bool {
         self.link.has_answered.get()
@@ -301,19 +301,19 @@ impl Place {
         self,
         head: Request<()>,
         body: Body,
-        aside: Option<&Aside>,
-    ) -> Result<Response<Incoming>, Failed> {
+        aside: Option<&SideChannel>,
+    ) -> Result<Response<Incoming>, H2Error> {
         let is_whole = body.is_end_stream();
         let is_head = head.method() == Method::HEAD;
         let (mut answer, to) = match self.link.requests.clone().send_request(head, is_whole) {
             Ok(sent) => sent,
             Err(error) if error.is_io() || error.is_go_away() => {
-                return Err(Failed::Unprocessed(Some(body), Unprocessed::Stale));
+                return Err(H2Error::Unprocessed(Some(body), Unprocessed::Stale));
             }
             // It would fail again on any connection.
-            Err(error) => return Err(Failed::Broken(io_error(error))),
+            Err(error) => return Err(H2Error::Broken(io_error(error))),
         };
-        let mut upload = Some(Upload { body: Kept::new(body, &self.links), to }).filter(|_| !is_whole);
+        let mut upload = Some(Upload { body: ReplayBuffer::new(body, &self.links), to }).filter(|_| !is_whole);
         let mut said = None;
         let answered = poll_fn(|context| {
             let sent = upload.as_mut().map_or(Poll::Pending, |upload| upload.poll(context));
@@ -334,7 +334,7 @@ impl Place {
         .await;
         let response = match answered {
             Ok(response) => response,
-            Err(Err(error)) => return Err(Failed::Client(error)),
+            Err(Err(error)) => return Err(H2Error::Client(error)),
             Err(Ok(error)) => {
                 let body = upload.map_or_else(|| Some(Body::empty()), |upload| upload.body.again());
                 return Err(self.failed(error, body));
@@ -357,7 +357,7 @@ impl Place {
         }))
     }
 
-    fn failed(&self, error: h2::Error, body: Option<Body>) -> Failed {
+    fn failed(&self, error: h2::Error, body: Option<Body>) -> H2Error {
         let unprocessed = if error.is_go_away() && error.is_remote() {
             // One that never serves is like one that takes no connection, or there would be no end to it.
             Some(if self.link.has_answered.get() { Unprocessed::Stale } else { Unprocessed::Refused })
@@ -365,9 +365,9 @@ impl Place {
             (error.is_remote() && error.reason() == Some(Reason::REFUSED_STREAM)).then_some(Unprocessed::Refused)
         };
         match unprocessed {
-            Some(why) => Failed::Unprocessed(body, why),
-            None if error.is_library() => Failed::Fault(Fault::Syntax),
-            None => Failed::Broken(io_error(error)),
+            Some(why) => H2Error::Unprocessed(body, why),
+            None if error.is_library() => H2Error::Fault(Fault::Syntax),
+            None => H2Error::Broken(io_error(error)),
         }
     }
 }
@@ -405,7 +405,7 @@ pub fn head(method: Method, uri: &Uri, mut headers: HeaderMap) -> Request<()> {
 /// A request's body on its way. It is read only as fast as the replica takes it.
 #[derive(Debug)]
 struct Upload {
-    body: Kept,
+    body: ReplayBuffer,
     to: SendStream<Bytes>,
 }
 
@@ -448,7 +448,7 @@ impl Upload {
 
 /// A body, and what was taken of it as long as that is little.
 #[derive(Debug)]
-struct Kept {
+struct ReplayBuffer {
     body: Body,
     is_over: bool,
     taken: Option<VecDeque<Piece>>,
@@ -462,9 +462,9 @@ enum Piece {
     Trailers(HeaderMap),
 }
 
-impl Kept {
-    fn new(body: Body, links: &Rc<State>) -> Kept {
-        Kept { body, is_over: false, taken: Some(VecDeque::new()), bytes: 0, links: Rc::clone(links) }
+impl ReplayBuffer {
+    fn new(body: Body, links: &Rc<State>) -> ReplayBuffer {
+        ReplayBuffer { body, is_over: false, taken: Some(VecDeque::new()), bytes: 0, links: Rc::clone(links) }
     }
 
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
@@ -507,23 +507,23 @@ impl Kept {
     /// The body from its beginning, if all of that is here.
     fn again(mut self) -> Option<Body> {
         let (taken, rest) = (self.taken.take()?, std::mem::take(&mut self.body));
-        Some(if taken.is_empty() { rest } else { Body::stream(Again { taken, rest }) })
+        Some(if taken.is_empty() { rest } else { Body::stream(ReplayBody { taken, rest }) })
     }
 }
 
-impl Drop for Kept {
+impl Drop for ReplayBuffer {
     fn drop(&mut self) {
         self.forget();
     }
 }
 
 /// What was taken of a body, and then the rest.
-struct Again {
+struct ReplayBody {
     taken: VecDeque<Piece>,
     rest: Body,
 }
 
-impl http_body::Body for Again {
+impl http_body::Body for ReplayBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -562,7 +562,7 @@ pub struct Incoming {
     /// Trailers may come behind it.
     has_data: bool,
     _rest: Option<Rest>,
-    _place: Place,
+    _place: StreamSlot,
 }
 
 impl http_body::Body for Incoming {

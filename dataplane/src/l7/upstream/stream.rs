@@ -17,7 +17,10 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::l7::target::Target;
-use crate::neighbours::{Channel, Duplex, Lease, Neighbours};
+use crate::neighbours::Channel;
+use crate::neighbours::Duplex;
+use crate::neighbours::Lease;
+use crate::neighbours::MeshConnector;
 
 /// Notices a replica's host that vanished under a long answer.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
@@ -27,7 +30,7 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 pub struct Destination {
     pub replica: ReplicaId,
     pub target: Target,
-    pub neighbours: Arc<dyn Neighbours>,
+    pub neighbours: Arc<dyn MeshConnector>,
 }
 
 pub enum Stream {

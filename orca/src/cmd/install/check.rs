@@ -4,7 +4,8 @@ use orca_cluster::doctor::Finding;
 use rustix::process::geteuid;
 
 use super::firewall::{self, Gap, Purpose, Verdict};
-use super::installed::{self, Installed};
+use super::installed;
+use super::installed::InstalledUnit;
 use super::unit::{self, Unit};
 use super::{settings, syntax};
 use crate::cmd::server_arguments::ServerArgs;
@@ -16,15 +17,15 @@ const FIREWALL: &str = "firewall";
 
 /// The node that is installed on this machine.
 #[derive(Debug, Default)]
-pub struct Checked {
+pub struct InstallFindings {
     pub findings: Vec<Finding>,
     pub is_running: bool,
     pub is_agent: bool,
 }
 
-pub fn machine() -> Checked {
+pub fn machine() -> InstallFindings {
     let read = || {
-        let Some(installed) = Installed::find()? else { return Ok(hand_started()) };
+        let Some(installed) = InstalledUnit::find()? else { return Ok(hand_started()) };
         let (program, server) = installed.command()?;
         let data = server.data_dir.clone().unwrap_or_else(|| super::DATA.into());
         let (name, arguments) = (installed.name, settings::arguments(&server));
@@ -32,26 +33,26 @@ pub fn machine() -> Checked {
         let process = installed.process();
         let mut findings = vec![unit_finding(&installed, &expected, &server, process.as_ref())];
         findings.extend(firewall_findings(&server, &expected.data, true));
-        Ok::<_, Failure>(Checked { findings, is_running: process.is_some(), is_agent: name == unit::AGENT })
+        Ok::<_, Failure>(InstallFindings { findings, is_running: process.is_some(), is_agent: name == unit::AGENT })
     };
-    read().unwrap_or_else(|failure| Checked { findings: vec![unchecked(UNIT, &failure)], ..Checked::default() })
+    read().unwrap_or_else(|failure| InstallFindings { findings: vec![unchecked(UNIT, &failure)], ..InstallFindings::default() })
 }
 
 /// Without a unit, the flags of a server are unknown, but it has recorded its address.
-fn hand_started() -> Checked {
+fn hand_started() -> InstallFindings {
     let data = std::path::Path::new(super::DATA);
     let (Some(address), Ok(server)) = (place::written_address(data), settings::parse(&[])) else {
-        return Checked::default();
+        return InstallFindings::default();
     };
     let findings = firewall_findings(&ServerArgs { listen: Some(address), ..server }, data, false);
-    Checked { findings, ..Checked::default() }
+    InstallFindings { findings, ..InstallFindings::default() }
 }
 
 fn unit_finding(
-    installed: &Installed,
+    installed: &InstalledUnit,
     expected: &Unit,
     server: &ServerArgs,
-    process: Option<&installed::Process>,
+    process: Option<&installed::UnitProcess>,
 ) -> Finding {
     let (name, file) = (installed.name, installed::file(installed.name));
     let (file, restart) = (file.display(), format!("systemctl restart {name}"));

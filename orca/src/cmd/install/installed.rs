@@ -11,14 +11,14 @@ use crate::exit::Failure;
 const UNITS: &str = "/etc/systemd/system";
 
 #[derive(Debug)]
-pub struct Installed {
+pub struct InstalledUnit {
     pub name: &'static str,
     pub text: String,
 }
 
 /// The main process of an active unit.
 #[derive(Debug)]
-pub struct Process {
+pub struct UnitProcess {
     directory: PathBuf,
 }
 
@@ -26,15 +26,15 @@ pub fn file(name: &str) -> PathBuf {
     Path::new(UNITS).join(format!("{name}.service"))
 }
 
-impl Installed {
-    pub fn find() -> Result<Option<Installed>, Failure> {
+impl InstalledUnit {
+    pub fn find() -> Result<Option<InstalledUnit>, Failure> {
         // The other name is a symbolic link.
         let is_unit = |name: &&str| fs::symlink_metadata(file(name)).is_ok_and(|found| found.is_file());
         let Some(name) = unit::NAMES.into_iter().find(is_unit) else { return Ok(None) };
         let text = fs::read_to_string(file(name)).map_err(|error| {
             Failure::general(format!("cannot read {}", file(name).display())).why(error.to_string())
         })?;
-        Ok(Some(Installed { name, text }))
+        Ok(Some(InstalledUnit { name, text }))
     }
 
     /// The program and the settings in the `ExecStart=` line.
@@ -60,10 +60,10 @@ impl Installed {
             .collect()
     }
 
-    pub fn process(&self) -> Option<Process> {
+    pub fn process(&self) -> Option<UnitProcess> {
         let id = system::run(&["systemctl", "show", "--property=MainPID", "--value", self.name]).ok()?;
         let id = id.trim().parse::<u32>().ok().filter(|id| *id != 0)?;
-        Some(Process { directory: format!("/proc/{id}").into() })
+        Some(UnitProcess { directory: format!("/proc/{id}").into() })
     }
 
     /// The drop-in files that replace the command or the user of the unit.
@@ -78,7 +78,7 @@ impl Installed {
     }
 }
 
-impl Process {
+impl UnitProcess {
     /// Whether it was started by an earlier unit: as another user than root, or with other settings.
     pub fn differs_from(&self, server: &ServerArgs) -> bool {
         let is_other_user = fs::metadata(&self.directory).is_ok_and(|found| found.uid() != 0);

@@ -20,14 +20,14 @@ const LOCATIONS: [&str; 2] = ["--data-dir", "--unseal-key"];
 type Setting = (&'static str, String);
 
 #[derive(Debug)]
-pub struct Merged {
+pub struct MergedSettings {
     pub server: ServerArgs,
     /// The arguments that were taken from the installed unit.
     pub kept: Vec<String>,
 }
 
 /// Applies the given flags to the earlier settings. `has_log_format` tells `--log-format text` from the flag's default.
-pub fn merge(earlier: Option<&ServerArgs>, args: &InstallArgs, has_log_format: bool) -> Result<Merged, Failure> {
+pub fn merge(earlier: Option<&ServerArgs>, args: &InstallArgs, has_log_format: bool) -> Result<MergedSettings, Failure> {
     let mut kept = earlier.map(settings).unwrap_or_default();
     let labels = args.remove_labels.iter().map(|key| (LABEL, key.clone()));
     let proxies = args.remove_trusted_proxies.iter().map(|network| (TRUSTED_PROXY, network.to_string()));
@@ -48,7 +48,7 @@ pub fn merge(earlier: Option<&ServerArgs>, args: &InstallArgs, has_log_format: b
     let kept = flatten(kept);
     let server = parse(&[kept.clone(), flatten(given)].concat())
         .map_err(|why| Failure::input("the given flags conflict with the settings of the installed unit").why(why))?;
-    Ok(Merged { server, kept })
+    Ok(MergedSettings { server, kept })
 }
 
 /// Two settings with the same key replace each other.

@@ -6,7 +6,8 @@ use std::process::{Command, ExitCode, Stdio};
 
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
-use crate::output::text::{Ink, Text};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 
 /// Runs this command line, followed by `extra`, as root, and returns its exit code. The join token goes to standard
 /// input, because sudo writes its arguments to the system log.
@@ -16,7 +17,7 @@ pub fn repeat(extra: &[OsString], token: Option<&str>, output: &Output) -> Resul
             .why(error.to_string())
             .fix("run it as root")
     };
-    output.notice(&Text::of(Ink::Dim, "This requires root; running it with sudo."));
+    output.notice(&Text::of(TextStyle::Dim, "This requires root; running it with sudo."));
     let mut sudo = Command::new("sudo");
     sudo.arg("--").arg(std::env::current_exe().map_err(failed)?);
     sudo.args(without_token(std::env::args_os().skip(1))).args(extra);

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use orca_agent::Switch;
+use orca_agent::EbpfSwitch;
 use orca_cluster::network::SERVICE_CIDR;
 use orca_cluster::time::Timestamp;
 use orca_control::{Layout, UnsealSource};
@@ -14,7 +14,8 @@ use orca_wire::identity::{Identity, SealingKey};
 use rustix::process::geteuid;
 use serde::Serialize;
 
-use super::installed::{self, Installed};
+use super::installed;
+use super::installed::InstalledUnit;
 use super::{firewall, migrate, settings, sudo, system};
 use crate::cmd::install_arguments::UninstallArgs;
 use crate::cmd::server_arguments::ServerArgs;
@@ -24,7 +25,7 @@ use crate::exit::{Exit, Failure};
 use crate::output::Output;
 
 #[derive(Serialize)]
-struct Report {
+struct UninstallReport {
     /// The unit that was removed.
     unit: Option<&'static str>,
     /// The arguments of `orca server` that it had.
@@ -41,8 +42,8 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     if !geteuid().is_root() {
         return sudo::repeat(&[], None, output);
     }
-    let installed = Installed::find()?;
-    let mut server = match installed.as_ref().map(Installed::command) {
+    let installed = InstalledUnit::find()?;
+    let mut server = match installed.as_ref().map(InstalledUnit::command) {
         Some(Ok((_, server))) => server,
         Some(Err(failure)) if args.data_dir.is_none() => return Err(failure.fix("or specify --data-dir DIR")),
         Some(Err(_)) | None => settings::parse(&[]).map_err(Failure::general)?,
@@ -55,7 +56,7 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     }
     server.data_dir = server.data_dir.or_else(|| args.data_dir.clone());
     let data = server.data_dir.clone().unwrap_or_else(|| super::DATA.into());
-    let switch = Switch::of(data.join("agent"));
+    let switch = EbpfSwitch::of(data.join("agent"));
     let cluster =
         Identity::load(&Layout::new(&data).node(), None, Timestamp(0)).ok().map(|node| node.cluster().to_string());
     if installed.is_none() && cluster.is_none() && !switch.has_node() && !firewall::has_rules() {
@@ -89,7 +90,7 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
         system::run(&["systemctl", "daemon-reload"])?;
     }
     let (unit, arguments) = (installed.map(|installed| installed.name), settings::arguments(&server));
-    show(&Report { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id: cluster }, output);
+    show(&UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id: cluster }, output);
     done()
 }
 
@@ -134,11 +135,11 @@ fn purge(server: &ServerArgs, data: &Path, cluster: &str) -> Result<Option<PathB
     Ok(renamed)
 }
 
-fn show(report: &Report, output: &Output) {
+fn show(report: &UninstallReport, output: &Output) {
     if output.json {
         return output.object("uninstalled", report);
     }
-    let Report { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id } = report;
+    let UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id } = report;
     let mut lines: Vec<String> = unit.iter().map(|unit| format!("Stopped and removed the unit {unit}.")).collect();
     lines.push(format!("Removed the service route, the eBPF programs and {firewall_rules_removed} firewall rules."));
     lines.push(match purged {

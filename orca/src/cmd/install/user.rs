@@ -12,7 +12,7 @@ use orca_cluster::state::Role;
 use orca_wire::message::client::{CreateToken, Request, Response};
 
 use super::system;
-use crate::context::Chosen;
+use crate::context::ClusterTarget;
 use crate::exit::Failure;
 use crate::session::{Session, unexpected};
 
@@ -36,7 +36,7 @@ impl User {
     }
 
     /// Saves a context for the cluster of the local server, unless the user has a working one. Returns its name.
-    pub async fn save_context(&self, program: &Path, server: Chosen) -> Result<String, Failure> {
+    pub async fn save_context(&self, program: &Path, server: ClusterTarget) -> Result<String, Failure> {
         let address = server.addresses.first().cloned().unwrap_or_default();
         let session = Session::open(server, None).await?;
         let context = match session.ask(&Request::Whoami).await? {

@@ -13,7 +13,10 @@ use orca_wire::stream::Item;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::run::{Abandoned, Outcome, POLL_INTERVAL, Run};
+use super::run::AbandonReason;
+use super::run::AttemptOutcome;
+use super::run::POLL_INTERVAL;
+use super::run::Run;
 use crate::moment;
 
 /// How long the node keeps the output for a client that resumes.
@@ -42,7 +45,7 @@ enum StreamEnd {
     Disconnected(String),
 }
 
-pub async fn follow(run: &Run<'_>, number: u64) -> Result<Outcome, Abandoned> {
+pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, AbandonReason> {
     let position = Cell::new(None);
     let receiver = Receiver {
         run,
@@ -57,12 +60,12 @@ pub async fn follow(run: &Run<'_>, number: u64) -> Result<Outcome, Abandoned> {
     let result = tokio::select! {
         loss = &mut receiving => {
             let loss = loss?;
-            return Ok(Outcome { result: finishing.await?, loss });
+            return Ok(AttemptOutcome { result: finishing.await?, loss });
         }
         result = &mut finishing => result?,
     };
     if matches!(result, AttemptResult::NotBegun { .. }) {
-        return Ok(Outcome { result, loss: None });
+        return Ok(AttemptOutcome { result, loss: None });
     }
     // The stream of a container that has never run may not end.
     let has_run = || position.get().is_some_and(|position| position.offset > 0 || result.exit_code().is_some());
@@ -71,10 +74,10 @@ pub async fn follow(run: &Run<'_>, number: u64) -> Result<Outcome, Abandoned> {
         Err(_late) if has_run() => receiving.await?,
         Err(_late) => never_connected(&result).inspect(|loss| warn(run, loss)),
     };
-    Ok(Outcome { result, loss })
+    Ok(AttemptOutcome { result, loss })
 }
 
-async fn result(run: &Run<'_>, number: u64) -> Result<AttemptResult, Abandoned> {
+async fn result(run: &Run<'_>, number: u64) -> Result<AttemptResult, AbandonReason> {
     loop {
         sleep(POLL_INTERVAL).await;
         if let Some(result) = run.attempt(number).await?.result {
@@ -94,7 +97,7 @@ fn warn(run: &Run<'_>, loss: &str) {
 
 impl Receiver<'_> {
     /// Shows all output, and returns why it may be incomplete.
-    async fn receive_all(mut self) -> Result<Option<String>, Abandoned> {
+    async fn receive_all(mut self) -> Result<Option<String>, AbandonReason> {
         let loss = loop {
             if self.position.get().is_none() {
                 let status = self.run.attempt(self.number).await?;
@@ -106,7 +109,7 @@ impl Receiver<'_> {
                     continue;
                 }
             }
-            match self.receive().await.map_err(Abandoned::Unwritable)? {
+            match self.receive().await.map_err(AbandonReason::Unwritable)? {
                 StreamEnd::Complete => break None,
                 StreamEnd::Incomplete(reason) => break Some(reason),
                 StreamEnd::Disconnected(reason) => {

@@ -9,10 +9,13 @@ use orca_wire::message::agent::{LogLine, LogStream};
 use orca_wire::message::client::{LogsQuery, Request};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::run::{Outcome, POLL_INTERVAL, Run};
+use super::run::AttemptOutcome;
+use super::run::POLL_INTERVAL;
+use super::run::Run;
 use crate::exit::{Exit, Failure};
-use crate::output::text::{Ink, Text};
-use crate::session::Following;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+use crate::session::ResponseStream;
 
 /// As often its log is asked for after its end.
 const LOOKS_MAX: u32 = 25;
@@ -25,23 +28,23 @@ struct LogReader<'a> {
 
 /// The last line that was shown, and how many of that moment: what is read again begins with them.
 #[derive(Debug, Default)]
-struct Shown {
+struct LogPosition {
     last: Option<Timestamp>,
     of_last: usize,
     /// Why the output is incomplete.
     loss: Option<String>,
 }
 
-pub async fn follow(run: &Run<'_>, number: u64) -> Result<Outcome, Failure> {
+pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, Failure> {
     let notice = "Until the cluster is upgraded, this output is read from the log and is not byte-exact";
-    run.output.notice(&Text::of(Ink::Dim, notice));
+    run.output.notice(&Text::of(TextStyle::Dim, notice));
     LogReader { run }.follow(number).await
 }
 
 impl LogReader<'_> {
-    async fn follow(&self, number: u64) -> Result<Outcome, Failure> {
-        let mut shown = Shown::default();
-        let mut following: Option<Following> = None;
+    async fn follow(&self, number: u64) -> Result<AttemptOutcome, Failure> {
+        let mut shown = LogPosition::default();
+        let mut following: Option<ResponseStream> = None;
         let mut look = interval(POLL_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -64,7 +67,7 @@ impl LogReader<'_> {
                             if let Some(replica) = replica {
                                 self.show_rest(replica, following, &mut shown).await?;
                             }
-                            return Ok(Outcome { result, loss: shown.loss });
+                            return Ok(AttemptOutcome { result, loss: shown.loss });
                         }
                         (None, Some(replica)) if following.is_none() && shown.last.is_none() => {
                             following = self.run.session.follow(&self.logs(replica, None, true)).await.ok();
@@ -86,8 +89,8 @@ impl LogReader<'_> {
     async fn show_rest(
         &self,
         replica: ReplicaId,
-        mut following: Option<Following>,
-        shown: &mut Shown,
+        mut following: Option<ResponseStream>,
+        shown: &mut LogPosition,
     ) -> Result<(), Failure> {
         let mut looks = 1;
         while let Err(failure) = self.read_rest(replica, &mut following, shown).await {
@@ -106,8 +109,8 @@ impl LogReader<'_> {
     async fn read_rest(
         &self,
         replica: ReplicaId,
-        following: &mut Option<Following>,
-        shown: &mut Shown,
+        following: &mut Option<ResponseStream>,
+        shown: &mut LogPosition,
     ) -> Result<(), Failure> {
         'request: loop {
             let (mut known, last) = (shown.of_last, shown.last);
@@ -136,7 +139,7 @@ impl LogReader<'_> {
     }
 
     /// Shows the followed log until it is past a gap in the stored log: its reader on the node keeps deleted files open.
-    async fn catch_up(&self, following: &mut Option<Following>, gap: Timestamp, shown: &mut Shown) {
+    async fn catch_up(&self, following: &mut Option<ResponseStream>, gap: Timestamp, shown: &mut LogPosition) {
         while let Some(lines) = following {
             match timeout(CATCH_UP_IDLE_MAX, lines.next::<LogLine>()).await {
                 Ok(Ok(Some(line))) => self.show(&line, shown),
@@ -148,7 +151,7 @@ impl LogReader<'_> {
         }
     }
 
-    fn show(&self, line: &LogLine, shown: &mut Shown) {
+    fn show(&self, line: &LogLine, shown: &mut LogPosition) {
         if line.text.contains(char::REPLACEMENT_CHARACTER) {
             shown.loss =
                 Some("the log has replaced bytes that are not UTF-8; use `orca exec` for binary output".to_owned());

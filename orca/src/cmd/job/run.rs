@@ -23,19 +23,19 @@ pub struct Run<'a> {
     pub session: &'a Session,
     pub output: &'a Output,
     pub service: ServiceName,
-    pub kind: Kind,
+    pub kind: RunKind,
     pub timeout: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum RunKind {
     Job,
     Command,
 }
 
 /// An attempt that has finished.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct AttemptOutcome {
     pub result: AttemptResult,
     /// Why the output may be incomplete.
     pub loss: Option<String>,
@@ -43,16 +43,16 @@ pub struct Outcome {
 
 /// Why the wait ended before the attempt did.
 #[derive(Debug)]
-pub enum Abandoned {
+pub enum AbandonReason {
     Signal,
     Timeout,
     Unwritable(io::Error),
     Cluster(Failure),
 }
 
-impl From<Failure> for Abandoned {
-    fn from(failure: Failure) -> Abandoned {
-        Abandoned::Cluster(failure)
+impl From<Failure> for AbandonReason {
+    fn from(failure: Failure) -> AbandonReason {
+        AbandonReason::Cluster(failure)
     }
 }
 

@@ -10,18 +10,24 @@ use orca_wire::message::client::Request;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
-use super::run::{Abandoned, Kind, Outcome, POLL_INTERVAL, Run};
+use super::run::AbandonReason;
+use super::run::RunKind;
+use super::run::AttemptOutcome;
+use super::run::POLL_INTERVAL;
+use super::run::Run;
 use super::{attached, logged};
-use crate::cmd::wait::{GaveUp, Limit};
+use crate::cmd::wait::StopReason;
+use crate::cmd::wait::WaitLimit;
 use crate::exit::{Exit, Failure};
-use crate::output::text::{Ink, Text};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 
 /// For the request that stops an interrupted command; enough for a leader change.
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The result for `--json`.
 #[derive(Debug, Serialize)]
-struct Ended<'a> {
+struct RunResult<'a> {
     service: &'a ServiceName,
     attempt: u64,
     outcome: &'static str,
@@ -34,19 +40,19 @@ struct Ended<'a> {
 impl Run<'_> {
     /// The caller starts `limit` before it requests the run, so that no signal leaves a command running unnoticed. The
     /// timeout counts from this call.
-    pub async fn wait(&self, number: u64, mut limit: Limit) -> Result<ExitCode, Failure> {
+    pub async fn wait(&self, number: u64, mut limit: WaitLimit) -> Result<ExitCode, Failure> {
         limit.restart_timeout();
         let abandoned = match limit.run(Box::pin(self.follow(number))).await {
             Ok(Ok((last, outcome))) => return self.end(last, &outcome),
             Ok(Err(abandoned)) => abandoned,
-            Err(GaveUp::Interrupted) => Abandoned::Signal,
-            Err(GaveUp::TimedOut(_)) => Abandoned::Timeout,
+            Err(StopReason::Interrupted) => AbandonReason::Signal,
+            Err(StopReason::TimedOut(_)) => AbandonReason::Timeout,
         };
         Err(self.abandon(number, abandoned).await)
     }
 
     /// Follows a run to its last try, and returns the number of that attempt.
-    async fn follow(&self, mut number: u64) -> Result<(u64, Outcome), Abandoned> {
+    async fn follow(&self, mut number: u64) -> Result<(u64, AttemptOutcome), AbandonReason> {
         let mut earlier_loss = None;
         loop {
             let status = self.attempt(number).await?;
@@ -57,15 +63,15 @@ impl Run<'_> {
                     self.service.service
                 ));
             }
-            let Outcome { result, loss } = match status.attached {
+            let AttemptOutcome { result, loss } = match status.attached {
                 true => Box::pin(attached::follow(self, number)).await?,
                 false => Box::pin(logged::follow(self, number)).await?,
             };
             let loss = loss.or(earlier_loss);
-            let may_retry = self.kind == Kind::Job && result.exit_code() != Some(0);
+            let may_retry = self.kind == RunKind::Job && result.exit_code() != Some(0);
             let next = if may_retry { self.next_try(number).await? } else { None };
-            let Some(next) = next else { return Ok((number, Outcome { result, loss })) };
-            self.output.notice(&Text::of(Ink::Yellow, format!("Attempt {number} {result}; trying again")));
+            let Some(next) = next else { return Ok((number, AttemptOutcome { result, loss })) };
+            self.output.notice(&Text::of(TextStyle::Yellow, format!("Attempt {number} {result}; trying again")));
             (number, earlier_loss) = (next, loss);
         }
     }
@@ -82,13 +88,13 @@ impl Run<'_> {
         }
     }
 
-    fn end(&self, attempt: u64, outcome: &Outcome) -> Result<ExitCode, Failure> {
-        let Outcome { result, loss } = outcome;
+    fn end(&self, attempt: u64, outcome: &AttemptOutcome) -> Result<ExitCode, Failure> {
+        let AttemptOutcome { result, loss } = outcome;
         let (service, exit_code) = (&self.service, exit_code(outcome));
         if self.output.json {
             let outcome = if exit_code == 0 { "done" } else { "failed" };
             let output_incomplete = loss.as_deref();
-            self.output.object("result", &Ended { service, attempt, outcome, exit_code, result, output_incomplete });
+            self.output.object("result", &RunResult { service, attempt, outcome, exit_code, result, output_incomplete });
             return Ok(ExitCode::from(exit_code));
         }
         match (result.exit_code(), loss) {
@@ -101,24 +107,24 @@ impl Run<'_> {
                     .why(loss)
                     .fix(format!("read its log: orca job logs {service} --attempt {attempt}")));
             }
-            (Some(_), _) => self.output.notice(&Text::of(Ink::Red, format!("{service} {result}"))),
+            (Some(_), _) => self.output.notice(&Text::of(TextStyle::Red, format!("{service} {result}"))),
         }
         Ok(ExitCode::from(exit_code))
     }
 
     /// Reports whether the work continues. A command is stopped if its user has interrupted it or closed its output.
-    async fn abandon(&self, number: u64, abandoned: Abandoned) -> Failure {
-        let is_command = self.kind == Kind::Command;
-        let should_stop = is_command && matches!(abandoned, Abandoned::Signal | Abandoned::Unwritable(_));
-        let is_unknown = matches!(abandoned, Abandoned::Cluster(_));
+    async fn abandon(&self, number: u64, abandoned: AbandonReason) -> Failure {
+        let is_command = self.kind == RunKind::Command;
+        let should_stop = is_command && matches!(abandoned, AbandonReason::Signal | AbandonReason::Unwritable(_));
+        let is_unknown = matches!(abandoned, AbandonReason::Cluster(_));
         let mut failure = match abandoned {
-            Abandoned::Signal if is_command => Failure::new(Exit::Interrupted, "interrupted"),
-            Abandoned::Signal => Failure::new(Exit::TimedOut, "detached"),
-            Abandoned::Timeout => {
+            AbandonReason::Signal if is_command => Failure::new(Exit::Interrupted, "interrupted"),
+            AbandonReason::Signal => Failure::new(Exit::TimedOut, "detached"),
+            AbandonReason::Timeout => {
                 Failure::new(Exit::TimedOut, format!("stopped waiting after {}", age(self.timeout.unwrap_or_default())))
             }
-            Abandoned::Unwritable(error) => Failure::general("the output cannot be written").why(error.to_string()),
-            Abandoned::Cluster(failure) => failure,
+            AbandonReason::Unwritable(error) => Failure::general("the output cannot be written").why(error.to_string()),
+            AbandonReason::Cluster(failure) => failure,
         };
         if should_stop && self.stop(number).await {
             failure.message.push_str("; the command is being stopped");
@@ -129,8 +135,8 @@ impl Run<'_> {
         failure.message = format!("{}; the {subject} {state}", failure.message);
         let service = &self.service;
         match self.kind {
-            Kind::Command => failure.fix(format!("follow it: orca job logs {service} --attempt {number} -f")),
-            Kind::Job => failure
+            RunKind::Command => failure.fix(format!("follow it: orca job logs {service} --attempt {number} -f")),
+            RunKind::Job => failure
                 .fix(format!("follow it: orca job logs {service} -f"))
                 .fix(format!("stop it: orca stop {service}")),
         }
@@ -144,7 +150,7 @@ impl Run<'_> {
 }
 
 /// The container's exit code, or 1 if it has none that fits a byte, or if it is 0 and output may be missing.
-fn exit_code(outcome: &Outcome) -> u8 {
+fn exit_code(outcome: &AttemptOutcome) -> u8 {
     let code = outcome.result.exit_code().and_then(|code| u8::try_from(code).ok());
     code.filter(|code| *code != 0 || outcome.loss.is_none()).unwrap_or(Exit::General.code())
 }
@@ -157,7 +163,7 @@ mod tests {
     fn incomplete_output_is_never_a_success() {
         let exited = |code, loss: Option<&str>| {
             let result = AttemptResult::Exited { code, out_of_memory: false, last_lines: Vec::new() };
-            exit_code(&Outcome { result, loss: loss.map(str::to_owned) })
+            exit_code(&AttemptOutcome { result, loss: loss.map(str::to_owned) })
         };
         assert_eq!([exited(0, None), exited(0, Some("cut")), exited(4, Some("cut")), exited(256, None)], [0, 1, 4, 1]);
     }

@@ -7,7 +7,9 @@ use orca_cluster::goal::Goal;
 use orca_cluster::id::Label;
 use orca_cluster::time::Timestamp;
 use orca_control::found::untold;
-use orca_control::{Control, Founded, Front};
+use orca_control::Control;
+use orca_control::BootstrapInfo;
+use orca_control::ApiListener;
 use orca_wire::Peer;
 use orca_wire::identity::Identity;
 use tokio::sync::watch;
@@ -15,7 +17,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::addresses::{advertised, api_address, host_name, names, reachable};
-use super::keeper::{Keeper, Standing, not_started};
+use super::keeper::Supervisor;
+use super::keeper::ControlPlaneState;
+use super::keeper::not_started;
 use super::place::{self, unseal_source};
 use crate::cmd::server_arguments::ServerArgs;
 use crate::exit::Failure;
@@ -24,29 +28,29 @@ use crate::exit::Failure;
 const ACME_ROOT: &str = "ORCA_ACME_ROOT";
 
 /// The handles to the control plane that the rest of the process uses.
-pub struct Plane {
+pub struct ControlPlaneHandle {
     /// The identity of this node, updated on each renewal.
     pub identity: watch::Sender<Identity>,
     /// The local address of the control plane; `None` on an agent.
     pub listens: Option<SocketAddr>,
-    pub founded: Option<Founded>,
+    pub founded: Option<BootstrapInfo>,
     pub control: JoinHandle<Result<(), Failure>>,
 }
 
-impl Plane {
+impl ControlPlaneHandle {
     /// Opens the control plane: in the background if there are services to serve meanwhile, otherwise before returning.
     pub async fn here(
         config: orca_control::Config,
         goal: Option<&Goal>,
-        standing: watch::Sender<Standing>,
+        standing: watch::Sender<ControlPlaneState>,
         ending: &CancellationToken,
-    ) -> Result<Plane, Failure> {
+    ) -> Result<ControlPlaneHandle, Failure> {
         // A node without replicas of its own still routes requests to those of other nodes.
         let routes = |goal: &Goal| goal.tables.services.values().any(|service| !service.backends.is_empty());
         let (front, opened, founded) = match goal.is_some_and(|goal| !goal.replicas.is_empty() || routes(goal)) {
             true => {
                 let founded = untold(&orca_control::Layout::new(&config.data_dir));
-                (Front::open(&config).await.map_err(not_started)?, None, founded)
+                (ApiListener::open(&config).await.map_err(not_started)?, None, founded)
             }
             false => {
                 let (mut control, handle) = Control::start(config.clone()).await.map_err(not_started)?;
@@ -56,19 +60,19 @@ impl Plane {
         };
         let (quic, identity) = (front.quic_address(), front.identities());
         let listens = Some(SocketAddr::new(reachable(quic.ip()), quic.port()));
-        let keeper = Keeper { config, front, standing, ending: ending.clone() };
-        Ok(Plane { identity, listens, founded, control: tokio::spawn(keeper.keep(opened)) })
+        let keeper = Supervisor { config, front, standing, ending: ending.clone() };
+        Ok(ControlPlaneHandle { identity, listens, founded, control: tokio::spawn(keeper.keep(opened)) })
     }
 
     /// An agent has no control plane, so its state is always `Open`.
-    pub fn elsewhere(identity: Identity, standing: &watch::Sender<Standing>, ending: &CancellationToken) -> Plane {
-        standing.send_replace(Standing::Open);
+    pub fn elsewhere(identity: Identity, standing: &watch::Sender<ControlPlaneState>, ending: &CancellationToken) -> ControlPlaneHandle {
+        standing.send_replace(ControlPlaneState::Open);
         let ended = ending.clone().cancelled_owned();
         let control = tokio::spawn(async move {
             ended.await;
             Ok(())
         });
-        Plane { identity: watch::Sender::new(identity), listens: None, founded: None, control }
+        ControlPlaneHandle { identity: watch::Sender::new(identity), listens: None, founded: None, control }
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::io::{self, IsTerminal as _};
 
-use orca_control::{Founded, Layout};
+use orca_control::BootstrapInfo;
+use orca_control::Layout;
 use orca_wire::identity::file as private;
 use zeroize::Zeroizing;
 
@@ -11,7 +12,7 @@ use crate::context::{Credential, write_founded};
 use crate::output::Output;
 
 /// Shows the admin token once, and names the key file to back up.
-pub fn introduce(server: &Server, founded: &Founded, output: &Output) {
+pub fn introduce(server: &Server, founded: &BootstrapInfo, output: &Output) {
     let is_said = say(server, founded, output);
     // Else the next start says it again.
     if is_said && let Err(error) = founded.told() {
@@ -20,7 +21,7 @@ pub fn introduce(server: &Server, founded: &Founded, output: &Output) {
 }
 
 /// Returns whether the operator now has access to the cluster.
-fn say(server: &Server, founded: &Founded, output: &Output) -> bool {
+fn say(server: &Server, founded: &BootstrapInfo, output: &Output) -> bool {
     let name = founded.name.as_str();
     let how = if founded.is_restored { "restored" } else { "bootstrapped" };
     output.complain(&format!("cluster `{name}` {how} in {}\n", server.data.display()));

@@ -2,7 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use orca_control::{Control, Front, Handle, RunError, StartError};
+use orca_control::Control;
+use orca_control::ApiListener;
+use orca_control::Handle;
+use orca_control::RunError;
+use orca_control::StartError;
 use orca_wire::cause::chain;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -17,7 +21,7 @@ const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// The state of this node's control plane.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Standing {
+pub enum ControlPlaneState {
     Opening,
     Open,
     Failed { why: String },
@@ -26,14 +30,14 @@ pub enum Standing {
 /// Runs the control plane behind the API ports. A control plane that fails is reopened indefinitely, because the cause
 /// (a full disk, a missing key) may be fixed. Meanwhile services keep running and requests use the existing routes;
 /// changes are refused, and clients receive the reason.
-pub struct Keeper {
+pub struct Supervisor {
     pub config: orca_control::Config,
-    pub front: Front,
-    pub standing: watch::Sender<Standing>,
+    pub front: ApiListener,
+    pub standing: watch::Sender<ControlPlaneState>,
     pub ending: CancellationToken,
 }
 
-impl Keeper {
+impl Supervisor {
     /// Until it is told to end; or the key turns out at the start to be another cluster's, which only a person can
     /// have given, and had better see at once.
     pub async fn keep(self, mut opened: Option<(Control, Handle)>) -> Result<(), Failure> {
@@ -55,7 +59,7 @@ impl Keeper {
                     if !said.is_empty() {
                         info!("the control plane has started");
                     }
-                    self.standing.send_replace(Standing::Open);
+                    self.standing.send_replace(ControlPlaneState::Open);
                     let begun = Instant::now();
                     let Err(fault) = Box::pin(self.run(control, handle)).await else { return Ok(()) };
                     if matches!(fault, RunError::Endpoint(_)) {
@@ -68,7 +72,7 @@ impl Keeper {
                     }
                     chain(&fault)
                 }
-                Err(fault) if fault.is_wrong_key() && *self.standing.borrow() == Standing::Opening => {
+                Err(fault) if fault.is_wrong_key() && *self.standing.borrow() == ControlPlaneState::Opening => {
                     return Err(not_started(fault));
                 }
                 Err(fault) => chain(&fault),
@@ -82,7 +86,7 @@ impl Keeper {
                 said.clone_from(&why);
             }
             self.front.say(why.clone());
-            self.standing.send_replace(Standing::Failed { why });
+            self.standing.send_replace(ControlPlaneState::Failed { why });
             self.rest(pause).await;
             if self.ending.is_cancelled() {
                 self.front.close().await;
@@ -127,11 +131,11 @@ pub fn not_started(error: StartError) -> Failure {
 /// Until it is known whether the control plane opens; an error if this process must not go on.
 pub async fn decided(
     control: &mut JoinHandle<Result<(), Failure>>,
-    standing: &mut watch::Receiver<Standing>,
+    standing: &mut watch::Receiver<ControlPlaneState>,
 ) -> Result<(), Failure> {
     tokio::select! {
         // Without its sender it has ended, which the other branch knows more about.
-        Ok(_) = standing.wait_for(|standing| *standing != Standing::Opening) => Ok(()),
+        Ok(_) = standing.wait_for(|standing| *standing != ControlPlaneState::Opening) => Ok(()),
         ended = control => ended.map_err(|panicked| Failure::from_error(Exit::General, &panicked))?,
     }
 }

@@ -15,12 +15,12 @@ const GROWTH_BYTES: u64 = 8 << 20;
 
 /// Decides when to trim the heap.
 #[derive(Debug, Default)]
-struct Trimming {
+struct TrimSchedule {
     /// The least that was resident since the last time, or right after it.
     least: Option<u64>,
 }
 
-impl Trimming {
+impl TrimSchedule {
     /// Whether this is the time. At first it is: much is needed for a start and never again.
     fn is_due(&mut self, resident: u64) -> bool {
         let is_due = self.least.is_none_or(|least| resident >= least.saturating_add(GROWTH_BYTES));
@@ -35,7 +35,7 @@ impl Trimming {
 
 /// Looks now and then, for ever.
 pub async fn trim_periodically() {
-    let mut trimming = Trimming::default();
+    let mut trimming = TrimSchedule::default();
     loop {
         sleep(LOOK_EVERY).await;
         let Some(before) = resident() else { return };
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn what_is_free_is_given_back_at_first_and_after_growth_and_else_not() {
-        let mut trimming = Trimming::default();
+        let mut trimming = TrimSchedule::default();
         let mib = |count: u64| count << 20;
         assert!(trimming.is_due(mib(60)));
         trimming.done(mib(40));

@@ -19,11 +19,11 @@ use clap::{Args as _, FromArgMatches as _};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use super::addresses::check_mesh_port;
-use super::keeper::Standing;
+use super::keeper::ControlPlaneState;
 use super::place;
 use crate::cmd::server_arguments::ServerArgs;
-use crate::options::Global;
-use crate::cmd::handover::Door;
+use crate::options::GlobalOptions;
+use crate::cmd::handover::HandoverListener;
 use crate::exit::{Exit, Failure};
 use crate::notify;
 use crate::output::Output;
@@ -40,7 +40,7 @@ const TAKE_OVER_MAX: Duration = Duration::from_secs(80);
 const POLL: Duration = Duration::from_millis(10);
 
 /// The unit's main process.
-struct Main {
+struct MainProcess {
     /// Its directory in `/proc`.
     proc: PathBuf,
     /// The command line of a successor, beginning with the program's name.
@@ -54,7 +54,7 @@ pub fn run() -> ExitCode {
     match reload(&env::args_os().skip(2).collect::<Vec<_>>()) {
         Ok(()) => Exit::Done.into(),
         Err(failure) => {
-            Output::new(&Global::default()).fail(&failure);
+            Output::new(&GlobalOptions::default()).fail(&failure);
             failure.exit.into()
         }
     }
@@ -69,12 +69,12 @@ pub(super) fn name_process() {
 }
 
 /// A new binary that cannot open the control plane must not replace the running one.
-pub(super) fn check_control(standing: &Standing) -> Result<(), Failure> {
+pub(super) fn check_control(standing: &ControlPlaneState) -> Result<(), Failure> {
     match standing {
-        Standing::Failed { why } if env::var_os(ROLE).is_some_and(|role| role == NEW) => {
+        ControlPlaneState::Failed { why } if env::var_os(ROLE).is_some_and(|role| role == NEW) => {
             Err(Failure::general("the new binary cannot open the control plane").why(why))
         }
-        Standing::Opening | Standing::Open | Standing::Failed { .. } => Ok(()),
+        ControlPlaneState::Opening | ControlPlaneState::Open | ControlPlaneState::Failed { .. } => Ok(()),
     }
 }
 
@@ -82,7 +82,7 @@ fn reload(arguments: &[OsString]) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::from_error(Exit::General, &error);
     let usage = || Failure::input(format!("{ARGUMENT} is for the systemd unit")).fix("run `systemctl reload orca`");
     let [pid, marker] = arguments else { return Err(usage()) };
-    let main = Main::inspect(pid.to_str().and_then(|pid| pid.parse().ok()).ok_or_else(usage)?)?;
+    let main = MainProcess::inspect(pid.to_str().and_then(|pid| pid.parse().ok()).ok_or_else(usage)?)?;
     let Err(error) = main.replace(&env::current_exe().map_err(failed)?, NEW) else {
         return fs::write(marker, "").map_err(failed);
     };
@@ -95,9 +95,9 @@ fn reload(arguments: &[OsString]) -> Result<(), Failure> {
     })
 }
 
-impl Main {
+impl MainProcess {
     /// The successor gets the arguments of the running process: a drop-in may have replaced those of the unit file.
-    fn inspect(pid: u32) -> Result<Main, Failure> {
+    fn inspect(pid: u32) -> Result<MainProcess, Failure> {
         let proc = PathBuf::from(format!("/proc/{pid}"));
         let read = |file| {
             let unreadable =
@@ -120,7 +120,7 @@ impl Main {
         let value =
             |pair: &OsString| Some(OsStr::from_bytes(pair.as_bytes().strip_prefix(prefix.as_bytes())?).to_owned());
         let watchdog = read("environ")?.iter().find_map(value);
-        Ok(Main { proc, words, watchdog, handover_socket: Door::path(&data) })
+        Ok(MainProcess { proc, words, watchdog, handover_socket: HandoverListener::path(&data) })
     }
 
     /// Starts a successor and waits until it serves. Every release replaces the handover socket at that moment.
@@ -159,7 +159,7 @@ fn split(bytes: &[u8]) -> Vec<OsString> {
 
 fn server_args(words: &[OsString]) -> Option<ServerArgs> {
     let server = ServerArgs::augment_args(clap::Command::new("server"));
-    let orca = Global::augment_args(clap::Command::new("orca")).subcommand(server);
+    let orca = GlobalOptions::augment_args(clap::Command::new("orca")).subcommand(server);
     let matches = orca.try_get_matches_from(words).ok()?;
     ServerArgs::from_arg_matches(matches.subcommand_matches("server")?).ok()
 }

@@ -13,15 +13,15 @@ use crate::cmd::server_arguments::ServerArgs;
 use crate::exit::{Exit, Failure};
 
 /// A runtime that can be dropped in an async context, because it does not wait for its threads.
-pub struct Background(Option<tokio::runtime::Runtime>);
+pub struct BackgroundRuntime(Option<tokio::runtime::Runtime>);
 
-impl Background {
+impl BackgroundRuntime {
     fn handle(&self) -> tokio::runtime::Handle {
         self.0.as_ref().map(|runtime| runtime.handle().clone()).expect("taken only when it is dropped")
     }
 }
 
-impl Drop for Background {
+impl Drop for BackgroundRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -48,9 +48,9 @@ fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
 }
 
 /// The Wasm engine, and the runtime on which modules run.
-pub fn start_modules(args: &ServerArgs, directory: &Path, machine: &Machine) -> Result<(Background, Modules), Failure> {
+pub fn start_modules(args: &ServerArgs, directory: &Path, machine: &Machine) -> Result<(BackgroundRuntime, Modules), Failure> {
     let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
-    let runtime = Background(Some(wasm::runtime(machine.threads()).map_err(|error| failed(&error))?));
+    let runtime = BackgroundRuntime(Some(wasm::runtime(machine.threads()).map_err(|error| failed(&error))?));
     // The binary of this process, even if the file on disk has been replaced.
     let compiler = wasm::Compiler::Apart { program: PathBuf::from("/proc/self/exe"), threads: machine.threads().get(), available_memory: || Machine::now().memory_available };
     let modules = Agent::modules(directory, runtime.handle(), module_memory(args, machine), compiler);

@@ -21,15 +21,19 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::addresses::{api_address, check_mesh_port, mesh_config};
-use super::control_plane::{Plane, agent_identity, control_config};
-use super::keeper::{Standing, decided};
+use super::control_plane::ControlPlaneHandle;
+use super::control_plane::agent_identity;
+use super::control_plane::control_config;
+use super::keeper::ControlPlaneState;
+use super::keeper::decided;
 use super::limits::{check_files_max, connections_max, disable_core_dumps, raise_files_max};
 use super::place::{self, default_data_dir, lock};
 use super::runtime::start_modules;
 use super::stop::stop_control;
 use super::{Server, listeners, memory, reload, sealing};
 use crate::cmd::server_arguments::ServerArgs;
-use crate::cmd::handover::{self, Inheritance};
+use crate::cmd::handover;
+use crate::cmd::handover::HandedOverSockets;
 use crate::exit::{Exit, Failure};
 use crate::notify;
 
@@ -75,7 +79,7 @@ impl Server {
             prepared.map_or_else(|| start_modules(args, &agent_directory, &machine), Ok)?;
         let mesh = modules.mesh.clone();
         // The proxy's port comes before the control plane: it is the likeliest to be taken, and nothing has been made yet.
-        let (listeners, predecessor) = inheritance.map(Inheritance::into_parts).unzip();
+        let (listeners, predecessor) = inheritance.map(HandedOverSockets::into_parts).unzip();
         let workers = machine.threads().get();
         let dataplane = listeners::open(args.into(), listeners, stored, workers)
             .and_then(|listeners| start_proxy(args, listen, listeners, &modules, workers))
@@ -84,12 +88,12 @@ impl Server {
             })?;
 
         let goal = Agent::recall(&agent_directory);
-        let (ending, standing) = (CancellationToken::new(), watch::Sender::new(Standing::Opening));
+        let (ending, standing) = (CancellationToken::new(), watch::Sender::new(ControlPlaneState::Opening));
         let mut stands = standing.subscribe();
         let advertise = config.advertise.clone();
-        let Plane { identity, listens, founded, mut control } = match agent_identity(&config.data_dir) {
-            Some(identity) => Plane::elsewhere(identity, &standing, &ending),
-            None => Plane::here(config, goal.as_ref(), standing, &ending).await?,
+        let ControlPlaneHandle { identity, listens, founded, mut control } = match agent_identity(&config.data_dir) {
+            Some(identity) => ControlPlaneHandle::elsewhere(identity, &standing, &ending),
+            None => ControlPlaneHandle::here(config, goal.as_ref(), standing, &ending).await?,
         };
         let own = match identity.borrow().peer() {
             Peer::Node { node, .. } => listens.map(|address| (*node, address)),
@@ -127,7 +131,7 @@ impl Server {
             .unzip();
             let config = orca_agent::Config { legacy: legacy.clone(), ..config };
             let mut agent = Agent::start(config, modules, dataplane.clone()).await.map_err(|error| failed(&error))?;
-            let predecessor = ancestor.as_ref().and_then(handover::Ancestor::process);
+            let predecessor = ancestor.as_ref().and_then(handover::PredecessorConnection::process);
             if let Some(ancestor) = ancestor {
                 let names_opened = agent.names_opened();
                 tokio::select! {

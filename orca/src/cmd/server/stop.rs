@@ -21,7 +21,7 @@ use tracing::{info, warn};
 
 use super::signals::Signals;
 use super::{Server, place};
-use crate::cmd::handover::Process;
+use crate::cmd::handover::PredecessorProcess;
 use crate::exit::Failure;
 use crate::notify;
 
@@ -45,7 +45,7 @@ const CLOSED_FILE: &str = "closed-streams";
 pub struct Drain<'a> {
     pub dataplane: &'a DataPlane,
     pub mesh: &'a Mesh,
-    pub predecessor: Option<&'a Process>,
+    pub predecessor: Option<&'a PredecessorProcess>,
     pub data: &'a Path,
 }
 

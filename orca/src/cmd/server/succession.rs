@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use orca_agent::{Forwarded, Mesh};
+use orca_agent::ForwardedConnections;
+use orca_agent::Mesh;
 use orca_cluster::traffic::Legacy;
 use orca_dataplane::DataPlane;
 use tokio::sync::watch;
@@ -15,7 +16,9 @@ use super::Server;
 use super::place::lock;
 use super::signals::Signals;
 use super::stop::{Drain, STOP_MAX, stop_control, stop_within};
-use crate::cmd::handover::{Door, Heir, Successor};
+use crate::cmd::handover::HandoverListener;
+use crate::cmd::handover::SuccessorConnection;
+use crate::cmd::handover::Successor;
 use crate::notify;
 
 /// How long both processes answer names: the successor begins when it has its first tables.
@@ -27,7 +30,7 @@ const MESH_POLL: Duration = Duration::from_millis(250);
 impl Server {
     /// Lets a successor take over. The agent and the control plane stop first; the proxy stops accepting when the successor
     /// serves. A signal stops this process as it stops any other.
-    pub(super) async fn hand_over(self, door: Door, mut successor: Successor) {
+    pub(super) async fn hand_over(self, door: HandoverListener, mut successor: Successor) {
         info!("handing over to a successor");
         let Server {
             dataplane,
@@ -48,7 +51,7 @@ impl Server {
         let forwarded = resolver.forwarded();
         stop_control(&ending, control).await;
         let mut held = Some(held);
-        let mut estate = Estate { dataplane: dataplane.clone(), forwarded: forwarded.clone(), before, lost: 0 };
+        let mut estate = HandoverState { dataplane: dataplane.clone(), forwarded: forwarded.clone(), before, lost: 0 };
         let mut telling = None;
         let handed_over = async {
             let heir = loop {
@@ -128,16 +131,16 @@ async fn close_when_unused(mesh: &Mesh, dataplane: &DataPlane) {
 }
 
 /// The traffic counts that this server passes to its successor.
-struct Estate {
+struct HandoverState {
     dataplane: DataPlane,
-    forwarded: Forwarded,
+    forwarded: ForwardedConnections,
     /// The counts received from the predecessor.
     before: Option<watch::Receiver<Legacy>>,
     /// Successors that went on and died: what they counted, and may have reported, is lost.
     lost: u64,
 }
 
-impl Estate {
+impl HandoverState {
     fn left(&self) -> Legacy {
         let mut legacy = self.dataplane.legacy(orca_wire::clock::steady());
         self.forwarded.add_to(&mut legacy);
@@ -149,7 +152,7 @@ impl Estate {
     }
 }
 
-async fn tell(heir: Heir, estate: Estate) {
+async fn tell(heir: SuccessorConnection, estate: HandoverState) {
     if let Err(error) = heir.follow(|| estate.left()).await {
         warn!(%error, "failed to report in-flight requests to the successor");
     }

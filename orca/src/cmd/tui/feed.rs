@@ -11,7 +11,16 @@ use orca_cluster::state::Receipt;
 use orca_cluster::status::certificate::CertificateStatus;
 use orca_cluster::time::Timestamp;
 use orca_cluster::webhook::Ending;
-use orca_tui::{CertificateRow, Change, Fact, Load, LogRow, LogsOf, Me, SecretRow, Stream, WebhookRow};
+use orca_tui::CertificateRow;
+use orca_tui::Change;
+use orca_tui::ModelUpdate;
+use orca_tui::Load;
+use orca_tui::LogRow;
+use orca_tui::LogSelector;
+use orca_tui::CurrentUser;
+use orca_tui::SecretRow;
+use orca_tui::Stream;
+use orca_tui::WebhookRow;
 use orca_wire::message::agent::{LogLine, LogStream};
 use orca_wire::message::client::{EventsQuery, LogsQuery, Progress, Request, Response, RevisionInfo, WebhookInfo};
 use orca_wire::stream::StreamError;
@@ -23,7 +32,10 @@ use super::page;
 use crate::cmd::certs;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
-use crate::session::{Broken, Following, Session, unexpected};
+use crate::session::ResponseStreamError;
+use crate::session::ResponseStream;
+use crate::session::Session;
+use crate::session::unexpected;
 
 /// Between attempts to get back a connection that was lost.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -39,8 +51,8 @@ const LINES_FIRST: u32 = 500;
 const LINES_PAST: u32 = 2_000;
 
 /// A message from a feed to the dashboard.
-pub enum News {
-    Fact(Fact),
+pub enum FeedMessage {
+    Fact(ModelUpdate),
     History(ServiceName, Vec<RevisionInfo>, Vec<Receipt>),
     Spec(ServiceName, Revision, Box<Service>),
     /// Why neither is to be had.
@@ -49,35 +61,35 @@ pub enum News {
     Over(Failure),
 }
 
-type Sender = mpsc::Sender<News>;
+type Sender = mpsc::Sender<FeedMessage>;
 
 /// The connection that all feeds share.
-pub struct Link {
+pub struct FeedConnection {
     session: Session,
     /// Changes when the server in use does not answer any more: whoever follows something begins anew.
     silent: watch::Sender<()>,
 }
 
-impl Link {
-    pub fn new(session: Session) -> Link {
-        Link { session, silent: watch::Sender::new(()) }
+impl FeedConnection {
+    pub fn new(session: Session) -> FeedConnection {
+        FeedConnection { session, silent: watch::Sender::new(()) }
     }
 }
 
 /// The next message, as long as the server is there.
 async fn next<T: DeserializeOwned>(
-    following: &mut Following,
+    following: &mut ResponseStream,
     silent: &mut watch::Receiver<()>,
-) -> Result<Option<T>, Broken> {
+) -> Result<Option<T>, ResponseStreamError> {
     tokio::select! {
         next = following.next() => next,
-        _ = silent.changed() => Err(Broken::Lost(StreamError::Ended)),
+        _ = silent.changed() => Err(ResponseStreamError::Lost(StreamError::Ended)),
     }
 }
 
 /// Nobody listens any more only when the dashboard ends, and the feeds with it.
-async fn tell(news: &Sender, fact: Fact) {
-    drop(news.send(News::Fact(fact)).await);
+async fn tell(news: &Sender, fact: ModelUpdate) {
+    drop(news.send(FeedMessage::Fact(fact)).await);
 }
 
 /// A failure on one line.
@@ -88,29 +100,29 @@ fn told(failure: &Failure) -> String {
 }
 
 /// All services as they change.
-pub async fn cluster(link: Arc<Link>, news: Sender) {
+pub async fn cluster(link: Arc<FeedConnection>, news: Sender) {
     loop {
         let Err(failure) = follow(&link, &news).await else { return };
         if failure.exit == Exit::Unauthorised {
-            return drop(news.send(News::Over(failure)).await);
+            return drop(news.send(FeedMessage::Over(failure)).await);
         }
         let why = failure.why.first().unwrap_or(&failure.message).clone();
-        tell(&news, Fact::Lost(why)).await;
+        tell(&news, ModelUpdate::Lost(why)).await;
         sleep(PAUSE).await;
     }
 }
 
-async fn follow(link: &Link, news: &Sender) -> Result<(), Failure> {
+async fn follow(link: &FeedConnection, news: &Sender) -> Result<(), Failure> {
     let (session, mut silent) = (&link.session, link.silent.subscribe());
     // Says at once that nobody is there.
     session.connect().await?;
     match session.ask(&Request::Whoami).await? {
-        Response::Whoami { name, role, project, .. } => tell(news, Fact::Me(Me { name, role, project })).await,
+        Response::Whoami { name, role, project, .. } => tell(news, ModelUpdate::Me(CurrentUser { name, role, project })).await,
         other => return Err(unexpected(&other)),
     }
     // First what will change, then what there is: nothing is missed in between.
     let mut following = session.follow(&Request::Watch { services: Vec::new(), changes: true }).await?;
-    tell(news, Fact::Status(Box::new(session.status(None).await?))).await;
+    tell(news, ModelUpdate::Status(Box::new(session.status(None).await?))).await;
     // Their view can be reached once there is something to show.
     if let Ok(Some(webhooks)) = ask(session, &Load::Webhooks).await {
         tell(news, webhooks).await;
@@ -119,16 +131,16 @@ async fn follow(link: &Link, news: &Sender) -> Result<(), Failure> {
         match next::<Progress>(&mut following, &mut silent).await {
             Ok(Some(Progress { generation, services, gone, .. })) => {
                 let gone = gone.unwrap_or_default();
-                tell(news, Fact::Changed { generation, services, gone }).await;
+                tell(news, ModelUpdate::Changed { generation, services, gone }).await;
             }
             Ok(None) => return Err(Failure::new(Exit::Unreachable, "the server closed the connection")),
-            Err(Broken::Refused(failure)) => return Err(failure),
-            Err(Broken::Lost(_)) => return Err(Failure::new(Exit::Unreachable, SILENT)),
+            Err(ResponseStreamError::Refused(failure)) => return Err(failure),
+            Err(ResponseStreamError::Lost(_)) => return Err(Failure::new(Exit::Unreachable, SILENT)),
         }
     }
 }
 
-pub async fn events(link: Arc<Link>, news: Sender) {
+pub async fn events(link: Arc<FeedConnection>, news: Sender) {
     let mut last: Option<Timestamp> = None;
     loop {
         // The last one comes again, and is known by its index.
@@ -138,23 +150,23 @@ pub async fn events(link: Arc<Link>, news: Sender) {
         if let Ok(mut following) = link.session.follow(&Request::Events(query)).await {
             while let Ok(Some(event)) = next::<Event>(&mut following, &mut silent).await {
                 last = Some(event.at);
-                tell(&news, Fact::Events(vec![event])).await;
+                tell(&news, ModelUpdate::Events(vec![event])).await;
             }
         }
         sleep(PAUSE).await;
     }
 }
 
-pub async fn nodes(link: Arc<Link>, news: Sender) {
+pub async fn nodes(link: Arc<FeedConnection>, news: Sender) {
     loop {
         sleep(NODES_EVERY).await;
         match timeout(NODES_MAX, link.session.ask(&Request::Nodes)).await {
-            Ok(Ok(Response::Nodes { nodes })) => tell(&news, Fact::Nodes(nodes)).await,
+            Ok(Ok(Response::Nodes { nodes })) => tell(&news, ModelUpdate::Nodes(nodes)).await,
             // Why there is no answer is told by those that try to get back.
             Ok(_) => {}
             Err(_) => {
                 link.session.leave_server();
-                tell(&news, Fact::Lost(SILENT.to_owned())).await;
+                tell(&news, ModelUpdate::Lost(SILENT.to_owned())).await;
                 link.silent.send_replace(());
             }
         }
@@ -162,28 +174,28 @@ pub async fn nodes(link: Arc<Link>, news: Sender) {
 }
 
 /// What a page is written from.
-pub async fn page(link: Arc<Link>, news: Sender, request: Request) {
+pub async fn page(link: Arc<FeedConnection>, news: Sender, request: Request) {
     let brought = match link.session.ask(&request).await {
-        Ok(Response::History { service, revisions, receipts }) => News::History(service, revisions, receipts),
-        Ok(Response::Spec { service, revision, spec }) => News::Spec(service, revision, spec),
-        Ok(other) => News::NoPage(told(&unexpected(&other))),
-        Err(failure) => News::NoPage(told(&failure)),
+        Ok(Response::History { service, revisions, receipts }) => FeedMessage::History(service, revisions, receipts),
+        Ok(Response::Spec { service, revision, spec }) => FeedMessage::Spec(service, revision, spec),
+        Ok(other) => FeedMessage::NoPage(told(&unexpected(&other))),
+        Err(failure) => FeedMessage::NoPage(told(&failure)),
     };
     drop(news.send(brought).await);
 }
 
 /// What is not pushed, once.
-pub async fn load(link: Arc<Link>, news: Sender, what: Load) {
+pub async fn load(link: Arc<FeedConnection>, news: Sender, what: Load) {
     let fact = match ask(&link.session, &what).await {
         Ok(fact) => fact,
-        Err(failure) => Some(Fact::Refused(what, told(&failure))),
+        Err(failure) => Some(ModelUpdate::Refused(what, told(&failure))),
     };
     if let Some(fact) = fact {
         tell(&news, fact).await;
     }
 }
 
-async fn ask(session: &Session, what: &Load) -> Result<Option<Fact>, Failure> {
+async fn ask(session: &Session, what: &Load) -> Result<Option<ModelUpdate>, Failure> {
     Ok(Some(match what {
         Load::Secrets => match session.ask(&Request::ListSecrets { project: None }).await? {
             Response::Secrets { mut secrets, settings_secrets } => {
@@ -196,7 +208,7 @@ async fn ask(session: &Session, what: &Load) -> Result<Option<Fact>, Failure> {
                     used_by: secret.used_by,
                     settings: secret.settings,
                 };
-                Fact::Secrets(secrets.into_iter().map(row).collect())
+                ModelUpdate::Secrets(secrets.into_iter().map(row).collect())
             }
             other => return Err(unexpected(&other)),
         },
@@ -204,12 +216,12 @@ async fn ask(session: &Session, what: &Load) -> Result<Option<Fact>, Failure> {
             Response::Certificates { certificates, .. } => {
                 let now = crate::moment::now();
                 let screen = Screen { width: 0, colour: true, now, zone: jiff::tz::TimeZone::system() };
-                Fact::Certificates(certificates.into_iter().map(|one| certificate(&screen, one)).collect())
+                ModelUpdate::Certificates(certificates.into_iter().map(|one| certificate(&screen, one)).collect())
             }
             other => return Err(unexpected(&other)),
         },
         Load::Webhooks => match session.ask(&Request::ListWebhooks).await? {
-            Response::Webhooks { webhooks } => Fact::Webhooks(webhooks.into_iter().map(webhook).collect()),
+            Response::Webhooks { webhooks } => ModelUpdate::Webhooks(webhooks.into_iter().map(webhook).collect()),
             other => return Err(unexpected(&other)),
         },
         // Pages are written outside the model.
@@ -247,7 +259,7 @@ fn webhook(webhook: WebhookInfo) -> WebhookRow {
 }
 
 /// Lines as they come, or with `past` all that there are.
-pub async fn logs(link: Arc<Link>, news: Sender, of: LogsOf) {
+pub async fn logs(link: Arc<FeedConnection>, news: Sender, of: LogSelector) {
     let mut last: Option<Timestamp> = None;
     loop {
         let tail = if of.past { LINES_PAST } else { LINES_FIRST };
@@ -267,16 +279,16 @@ pub async fn logs(link: Arc<Link>, news: Sender, of: LogsOf) {
                 match next::<LogLine>(&mut following, &mut silent).await {
                     Ok(Some(line)) => {
                         last = Some(line.at);
-                        tell(&news, Fact::Lines(of.clone(), vec![row(line)])).await;
+                        tell(&news, ModelUpdate::Lines(of.clone(), vec![row(line)])).await;
                     }
                     Ok(None) => break Some("no more lines".to_owned()),
-                    Err(Broken::Refused(failure)) => break Some(told(&failure)),
-                    Err(Broken::Lost(_)) => break None,
+                    Err(ResponseStreamError::Refused(failure)) => break Some(told(&failure)),
+                    Err(ResponseStreamError::Lost(_)) => break None,
                 }
             },
         };
         if let Some(why) = ended {
-            return tell(&news, Fact::LinesEnded(of, why)).await;
+            return tell(&news, ModelUpdate::LinesEnded(of, why)).await;
         }
         sleep(PAUSE).await;
     }
@@ -291,7 +303,7 @@ fn row(line: LogLine) -> LogRow {
 }
 
 /// Asks for a change. How it goes is seen in what the cluster pushes.
-pub async fn change(link: Arc<Link>, news: Sender, service: ServiceName, change: Change) {
+pub async fn change(link: Arc<FeedConnection>, news: Sender, service: ServiceName, change: Change) {
     let name = service.clone();
     let (request, done) = match change {
         Change::Restart => (Request::Restart { service }, format!("{name} is being restarted")),
@@ -306,10 +318,10 @@ pub async fn change(link: Arc<Link>, news: Sender, service: ServiceName, change:
         Change::Remove => (Request::Remove { service, volumes: false }, format!("{name} is being removed")),
     };
     let fact = match link.session.ask(&request).await {
-        Ok(Response::Unchanged { .. }) => Fact::Done(format!("nothing to change: {name} is already in that state")),
-        Ok(Response::Done { .. } | Response::Revised { .. }) => Fact::Done(done),
-        Ok(other) => Fact::Failed(told(&unexpected(&other))),
-        Err(failure) => Fact::Failed(told(&failure)),
+        Ok(Response::Unchanged { .. }) => ModelUpdate::Done(format!("nothing to change: {name} is already in that state")),
+        Ok(Response::Done { .. } | Response::Revised { .. }) => ModelUpdate::Done(done),
+        Ok(other) => ModelUpdate::Failed(told(&unexpected(&other))),
+        Err(failure) => ModelUpdate::Failed(told(&failure)),
     };
     tell(&news, fact).await;
 }

@@ -15,7 +15,8 @@ use ratatui::text::{Line, Span};
 use serde_json::Value;
 
 use crate::moment;
-use crate::output::text::{Ink, Text};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
 use crate::output::{Screen, history, status, why};
 
 #[derive(Debug, Default)]
@@ -43,7 +44,7 @@ impl Pages {
                 let mut text = status::service(screen, model.nodes(), service, &[]);
                 if let Some((_, revisions, receipts)) = self.history.as_ref().filter(|(of, _, _)| of == name) {
                     text.push(Text::new());
-                    text.push(Text::of(Ink::Dim, "revisions and rollout statistics"));
+                    text.push(Text::of(TextStyle::Dim, "revisions and rollout statistics"));
                     text.extend(history::revisions(screen, revisions, receipts));
                 } else {
                     text.extend([Text::new(), self.trouble()]);
@@ -59,8 +60,8 @@ impl Pages {
     /// What stands where something is missing.
     fn trouble(&self) -> Text {
         match &self.trouble {
-            Some(why) => Text::of(Ink::Yellow, why),
-            None => Text::of(Ink::Dim, "loading"),
+            Some(why) => Text::of(TextStyle::Yellow, why),
+            None => Text::of(TextStyle::Dim, "loading"),
         }
     }
 }
@@ -70,7 +71,7 @@ const FIRST: [&str; 6] = ["source", "command", "port", "replicas", "routes", "en
 
 /// What was said in the file, and what was decided where it said nothing.
 fn specification(revision: Revision, spec: &Service) -> Vec<Text> {
-    let mut text = vec![Text::of(Ink::Dim, format!("revision {revision}"))];
+    let mut text = vec![Text::of(TextStyle::Dim, format!("revision {revision}"))];
     match serde_json::to_value(spec) {
         Ok(Value::Object(mut all)) => {
             all.remove("name");
@@ -80,7 +81,7 @@ fn specification(revision: Revision, spec: &Service) -> Vec<Text> {
             entries(&Value::Object(all), 0, &mut text);
         }
         Ok(_) => {}
-        Err(error) => text.push(Text::of(Ink::Red, error.to_string())),
+        Err(error) => text.push(Text::of(TextStyle::Red, error.to_string())),
     }
     text
 }
@@ -88,10 +89,10 @@ fn specification(revision: Revision, spec: &Service) -> Vec<Text> {
 fn entries(value: &Value, depth: usize, text: &mut Vec<Text>) {
     let indent = "  ".repeat(depth);
     let mut entry = |label: &str, key: Option<&str>, value: &Value| {
-        let begin = Text::of(Ink::Cyan, format!("{indent}{label}"));
+        let begin = Text::of(TextStyle::Cyan, format!("{indent}{label}"));
         match short(key, value) {
             Some(short) if short.is_empty() => {}
-            Some(short) => text.push(begin.and(Ink::Plain, format!(" {short}"))),
+            Some(short) => text.push(begin.and(TextStyle::Plain, format!(" {short}"))),
             None => {
                 text.push(begin);
                 entries(value, depth + 1, text);
@@ -136,17 +137,17 @@ pub fn line(text: &Text) -> Line<'static> {
     text.spans().map(|(ink, text)| Span::styled(text.to_owned(), style(ink))).collect()
 }
 
-pub fn style(ink: Ink) -> Style {
+pub fn style(ink: TextStyle) -> Style {
     match ink {
-        Ink::Plain => PLAIN,
-        Ink::Bold => BOLD,
-        Ink::Dim => DIM,
-        Ink::Red => RED,
-        Ink::Green => GREEN,
-        Ink::Yellow => YELLOW,
-        Ink::Blue => BLUE,
-        Ink::Magenta => MAGENTA,
-        Ink::Cyan => CYAN,
+        TextStyle::Plain => PLAIN,
+        TextStyle::Bold => BOLD,
+        TextStyle::Dim => DIM,
+        TextStyle::Red => RED,
+        TextStyle::Green => GREEN,
+        TextStyle::Yellow => YELLOW,
+        TextStyle::Blue => BLUE,
+        TextStyle::Magenta => MAGENTA,
+        TextStyle::Cyan => CYAN,
     }
 }
 
@@ -157,7 +158,9 @@ mod tests {
     use orca_cluster::replica::Phase;
     use orca_cluster::state::Outcome;
     use orca_cluster::status::ServiceState;
-    use orca_tui::{Fact, Setup, words};
+    use orca_tui::ModelUpdate;
+    use orca_tui::DisplayOptions;
+    use orca_tui::words;
 
     #[test]
     fn the_dashboard_says_what_the_command_line_says() {
@@ -193,8 +196,8 @@ mod tests {
 
     fn written(page: &Page, pages: &Pages) -> String {
         let date = |at: orca_cluster::time::Timestamp| moment::date(at, &jiff::tz::TimeZone::UTC);
-        let mut model = Model::new(Setup { colour: false, date }, NOW);
-        model.learn(Fact::Status(Box::new(sample::status())));
+        let mut model = Model::new(DisplayOptions { colour: false, date }, NOW);
+        model.learn(ModelUpdate::Status(Box::new(sample::status())));
         let lines = pages.write(&Screen { width: 80, ..screen() }, &model, page);
         lines.iter().map(|line| line.to_string().trim_end().to_owned() + "\n").collect()
     }

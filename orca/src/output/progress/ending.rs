@@ -7,9 +7,11 @@ use orca_cluster::status::ServiceState;
 use orca_cluster::status::verdict::{Awaited, Verdict};
 use orca_cluster::why::Code;
 
-use super::super::text::{Ink, Text};
+use super::super::text::TextStyle;
+use super::super::text::Text;
 use super::super::{Screen, history};
-use super::{Track, Tracker};
+use super::TrackedRollout;
+use super::Tracker;
 use crate::exit::{Exit, Failure};
 use crate::moment;
 
@@ -58,7 +60,7 @@ impl Tracker {
                     };
                     let spent = moment::took(screen.now.since(self.started));
                     lines.push(
-                        Text::plain(front.clone()).and(Ink::Green, word).and(Ink::Plain, format!(" in {spent}.")),
+                        Text::plain(front.clone()).and(TextStyle::Green, word).and(TextStyle::Plain, format!(" in {spent}.")),
                     );
                 }
                 (Verdict::Canary, _) => lines.extend(canary_lines(name, &front, track)),
@@ -66,7 +68,7 @@ impl Tracker {
             }
             if track.verdict == Verdict::Done && track.stays_stopped() {
                 let text = format!("{front}The service is stopped: nothing runs until `orca start {name}`.");
-                lines.push(Text::of(Ink::Yellow, text));
+                lines.push(Text::of(TextStyle::Yellow, text));
             }
         }
         lines
@@ -83,7 +85,7 @@ impl Tracker {
 
     /// Those that others wait for come before these: what is said first is what the rest follows from.
     fn failures(&self) -> Vec<Failure> {
-        let mut left: Vec<(&ServiceName, &Track)> =
+        let mut left: Vec<(&ServiceName, &TrackedRollout)> =
             self.tracks.iter().filter(|(_, track)| track.verdict.is_failure()).collect();
         let mut failures = Vec::new();
         while !left.is_empty() {
@@ -100,7 +102,7 @@ impl Tracker {
     }
 }
 
-impl Track {
+impl TrackedRollout {
     fn receipt(&self) -> Option<&Receipt> {
         self.latest.as_ref()?.receipt_of(self.awaited.revision()?)
     }
@@ -119,7 +121,7 @@ impl Track {
             Verdict::Overtaken => "superseded",
             Verdict::Going | Verdict::Done | Verdict::Canary | Verdict::Degraded => "failed",
         };
-        Text::of(Ink::Red, word).and(Ink::Plain, format!(": {cause}"))
+        Text::of(TextStyle::Red, word).and(TextStyle::Plain, format!(": {cause}"))
     }
 
     fn failure(&self, name: &ServiceName) -> Option<Failure> {
@@ -199,8 +201,8 @@ fn receipt_lines(name: &ServiceName, front: &str, receipt: &Receipt) -> Vec<Text
         (Some(now), None) => format!("  p99 {}.", latency(now)),
         (None, _) => String::new(),
     };
-    let errors = if during.errors > 0 { Ink::Red } else { Ink::Plain };
-    let cut = if during.cut > 0 { Ink::Red } else { Ink::Plain };
+    let errors = if during.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
+    let cut = if during.cut > 0 { TextStyle::Red } else { TextStyle::Plain };
     let moved = match during.moved {
         0 => String::new(),
         moved => format!("  WebSockets moved: {}.", grouped(moved)),
@@ -211,9 +213,9 @@ fn receipt_lines(name: &ServiceName, front: &str, receipt: &Receipt) -> Vec<Text
     }
     vec![
         Text::plain(front)
-            .and(Ink::Green, "Done")
+            .and(TextStyle::Green, "Done")
             .and(
-                Ink::Plain,
+                TextStyle::Plain,
                 format!(
                     " in {span}.  Requests during deploy: {}{}.",
                     history::at_least(during),
@@ -221,14 +223,14 @@ fn receipt_lines(name: &ServiceName, front: &str, receipt: &Receipt) -> Vec<Text
                 ),
             )
             .and(errors, format!("  5xx: {} (before: {}).", grouped(during.errors), grouped(before.errors)))
-            .and(Ink::Plain, p99)
+            .and(TextStyle::Plain, p99)
             .and(cut, format!("  Cut connections: {}.", grouped(during.cut)))
-            .and(Ink::Plain, moved),
-        Text::of(Ink::Dim, last),
+            .and(TextStyle::Plain, moved),
+        Text::of(TextStyle::Dim, last),
     ]
 }
 
-fn canary_lines(name: &ServiceName, front: &str, track: &Track) -> Vec<Text> {
+fn canary_lines(name: &ServiceName, front: &str, track: &TrackedRollout) -> Vec<Text> {
     let revision = track.latest.as_ref().and_then(|service| service.rollout.as_ref()).map(|rollout| rollout.to);
     let revision = revision.map(|revision| format!("{revision} ")).unwrap_or_default();
     if track.latest.as_ref().is_some_and(|service| service.state == ServiceState::Updating) {
@@ -236,10 +238,10 @@ fn canary_lines(name: &ServiceName, front: &str, track: &Track) -> Vec<Text> {
     }
     vec![
         Text::plain(front)
-            .and(Ink::Magenta, "Canary")
-            .and(Ink::Plain, format!(" {revision}is ready and is receiving its share of the requests.")),
+            .and(TextStyle::Magenta, "Canary")
+            .and(TextStyle::Plain, format!(" {revision}is ready and is receiving its share of the requests.")),
         Text::of(
-            Ink::Dim,
+            TextStyle::Dim,
             format!("Accept: orca promote {name}.  Undo: orca rollback {name}.  Inspect: orca status {name}"),
         ),
     ]
@@ -251,7 +253,7 @@ mod tests {
 
     use super::super::super::failed;
     use super::super::super::sample::{self, at, name, screen, show};
-    use super::super::Needs;
+    use super::super::ServiceDependencies;
     use super::super::tests::tracker;
     use super::*;
     use expect_test::expect;
@@ -309,7 +311,7 @@ mod tests {
     #[test]
     fn a_finished_service_stays_done_while_the_command_waits_for_another() {
         let awaited = ["shop/api", "shop/db"].map(|text| (name(text), Awaited::Revision(Revision(5))));
-        let mut tracker = Tracker::new(awaited, Needs::new(), at(4));
+        let mut tracker = Tracker::new(awaited, ServiceDependencies::new(), at(4));
         let mut db = sample::service("shop/db", "myorg/db:1", 5);
         db.rollout = Some(sample::rollout(5, 4));
         tracker.take(&report(vec![sample::api(), db.clone()]));
@@ -324,7 +326,7 @@ mod tests {
     fn failed_shop() -> (Tracker, Progress) {
         let [api, db, worker] = ["shop/api", "shop/db", "shop/worker"].map(name);
         let needs =
-            Needs::from([(api.clone(), BTreeSet::from([db.clone()])), (worker.clone(), BTreeSet::from([api.clone()]))]);
+            ServiceDependencies::from([(api.clone(), BTreeSet::from([db.clone()])), (worker.clone(), BTreeSet::from([api.clone()]))]);
         let tracker = Tracker::new([api, db, worker].map(|name| (name, Awaited::Revision(Revision(1)))), needs, at(4));
         let failed = |text: &str, cause: &str| {
             let mut service = sample::service(text, "myorg/a:1", 1);

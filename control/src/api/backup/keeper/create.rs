@@ -12,10 +12,23 @@ use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
 use tracing::warn;
 
-use super::{
-    Tell, UNSAID, access, announce, ask, batches, check, host, name_work, note, remember, say, set_password, settings,
-    state, storable, turn,
-};
+use super::ProgressSender;
+use super::UNSAID;
+use super::access;
+use super::announce;
+use super::ask;
+use super::batches;
+use super::check;
+use super::host;
+use super::name_work;
+use super::note;
+use super::remember;
+use super::say;
+use super::set_password;
+use super::settings;
+use super::state;
+use super::storable;
+use super::turn;
 use crate::api::{Core, invalid};
 
 /// The volumes of a run.
@@ -29,7 +42,7 @@ pub struct Run<'a> {
     pub is_retry: bool,
 }
 
-pub async fn create(core: &Core, run: Run<'_>, tell: &Tell) -> Result<(), Refused> {
+pub async fn create(core: &Core, run: Run<'_>, tell: &ProgressSender) -> Result<(), Refused> {
     check(core, run.only).await?;
     let _turn = turn(core, "the backup of all volumes", tell).await?;
     let state = core.read().await?;
@@ -124,13 +137,13 @@ fn refusal(state: &State, service: &ServiceName, volume: &VolumeName, run: Run<'
     })
 }
 
-async fn fail(core: &Core, volume: VolumeName, why: String, tell: &Tell) {
+async fn fail(core: &Core, volume: VolumeName, why: String, tell: &ProgressSender) {
     note(core, Update::Failed { volume: volume.clone(), why: why.clone() }).await;
     say(tell, BackupStep::Failed { volume: Some(volume), why }).await;
 }
 
 /// Returns whether a snapshot was stored.
-async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, tell: &Tell) -> bool {
+async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, tell: &ProgressSender) -> bool {
     let (mut left, mut has_stored) = (batch.volumes.clone(), false);
     name_work(core, doing(&batch));
     let done = match task(state, &batch) {
@@ -162,7 +175,7 @@ async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, tell
     has_stored
 }
 
-async fn forget(core: &Core, settings: &BackupSettings, access: &Access, nodes: BTreeSet<NodeId>, tell: &Tell) {
+async fn forget(core: &Core, settings: &BackupSettings, access: &Access, nodes: BTreeSet<NodeId>, tell: &ProgressSender) {
     if settings.keep.is_all() {
         return;
     }

@@ -9,12 +9,23 @@ use orca_cluster::state::State;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
 
-use super::{Tell, UNSAID, access, ask, batches, check, host, note, say, snapshots_on, state, turn};
+use super::ProgressSender;
+use super::UNSAID;
+use super::access;
+use super::ask;
+use super::batches;
+use super::check;
+use super::host;
+use super::note;
+use super::say;
+use super::snapshots_on;
+use super::state;
+use super::turn;
 use crate::api::Core;
 use crate::clock::now;
 
 /// Restores the newest backups on trial.
-pub async fn drill(core: &Core, only: Option<&ServiceName>, tell: &Tell) -> Result<(), Refused> {
+pub async fn drill(core: &Core, only: Option<&ServiceName>, tell: &ProgressSender) -> Result<(), Refused> {
     check(core, only).await?;
     let _turn = turn(core, "a drill, which runs a test restore and reads the whole repository", tell).await?;
     let state = core.read().await?;

@@ -18,7 +18,19 @@ use orca_wire::message::client::Refused;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::{PAUSE, Tell, access, announce, ask, host, name_work, note, obstacle, say, snapshots_on, storable, turn};
+use super::PAUSE;
+use super::ProgressSender;
+use super::access;
+use super::announce;
+use super::ask;
+use super::host;
+use super::name_work;
+use super::note;
+use super::obstacle;
+use super::say;
+use super::snapshots_on;
+use super::storable;
+use super::turn;
 use crate::api::{Core, failed, invalid, not_found};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
@@ -75,7 +87,7 @@ pub async fn restore(
     service: &ServiceName,
     id: Option<String>,
     node: Option<NodeId>,
-    tell: &Tell,
+    tell: &ProgressSender,
 ) -> Result<(), Refused> {
     if let Some(id) = id.as_ref().filter(|id| !Snapshot::is_id(id)) {
         let hint = Some("`orca backup list` lists the backups; without `--snapshot`, the newest is used");
@@ -194,7 +206,7 @@ fn unchanged(why: String) -> Refused {
     Refused { hint: Some("nothing was changed; `orca backup list` shows other backups".to_owned()), ..failed(why) }
 }
 
-async fn stage(core: &Core, access: &Access, plan: &Restore, task: BackupTask, tell: &Tell) -> Result<Staged, Refused> {
+async fn stage(core: &Core, access: &Access, plan: &Restore, task: BackupTask, tell: &ProgressSender) -> Result<Staged, Refused> {
     let (mut staged, mut why) = (Staged::default(), None);
     let mut asked = ask(core, plan.node, access, task).await;
     while let Some(step) = asked.next().await {
@@ -278,7 +290,7 @@ async fn switch(
 }
 
 /// Stops the services, and waits until the volumes are free.
-async fn free(core: &Core, caller: &Caller, plan: &Restore, stops: &[ServiceName], tell: &Tell) -> Result<(), String> {
+async fn free(core: &Core, caller: &Caller, plan: &Restore, stops: &[ServiceName], tell: &ProgressSender) -> Result<(), String> {
     // If this leader is lost before it starts them again, the next one does.
     if !note(core, Update::Stopping(stops.iter().cloned().collect())).await {
         return Err("the cluster state could not be updated, so no service was stopped".to_owned());

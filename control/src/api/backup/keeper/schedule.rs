@@ -14,7 +14,10 @@ use tracing::warn;
 use super::create::{Run, create};
 use super::drill::drill;
 use super::restore::resume;
-use super::{PAUSE, Tell, batches, note};
+use super::PAUSE;
+use super::ProgressSender;
+use super::batches;
+use super::note;
 use crate::api::Core;
 use crate::clock::now;
 
@@ -66,7 +69,7 @@ async fn lead(core: &Core) {
 
 async fn run(core: &Core, due: Schedulable, is_retry: bool) {
     // The run has no client, and is cancelled if its channel closes.
-    let (tell, mut unread): (Tell, _) = mpsc::channel(1);
+    let (tell, mut unread): (ProgressSender, _) = mpsc::channel(1);
     tokio::spawn(async move { while unread.recv().await.is_some() {} });
     let done = match due {
         Schedulable::Backup => Box::pin(create(core, Run { is_retry, ..Run::default() }, &tell)).await,

@@ -18,14 +18,24 @@ use orca_wire::stream::Item;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{Asked, SILENCE_MAX, Tell, access, ask, host, list, note, remember, say, snapshots_on};
+use super::BackupCall;
+use super::SILENCE_MAX;
+use super::ProgressSender;
+use super::access;
+use super::ask;
+use super::host;
+use super::list;
+use super::note;
+use super::remember;
+use super::say;
+use super::snapshots_on;
 use crate::api::{Core, conflict, failed, not_found, volume};
 use crate::archive::{self, Archive, Exported};
 use crate::clock::now;
 use crate::vault::Origin;
 
 /// Backs the state up. Returns the nodes whose repository has it now.
-pub async fn create(core: &Core, access: &Access, tell: &Tell) -> BTreeSet<NodeId> {
+pub async fn create(core: &Core, access: &Access, tell: &ProgressSender) -> BTreeSet<NodeId> {
     let state = core.raft.state();
     let (at, mut made, mut failures) = (now(), Vec::<(NodeId, StateBackup)>::new(), Vec::new());
     let mut incomplete = Vec::new();
@@ -68,7 +78,7 @@ pub async fn create(core: &Core, access: &Access, tell: &Tell) -> BTreeSet<NodeI
     made.into_iter().map(|(node, _)| node).collect()
 }
 
-pub async fn fail(core: &Core, why: String, tell: &Tell) {
+pub async fn fail(core: &Core, why: String, tell: &ProgressSender) {
     warn!(why, "the cluster's state was not backed up");
     note(core, Update::StateFailed { why: why.clone() }).await;
     say(tell, BackupStep::StateFailed { why }).await;
@@ -119,7 +129,7 @@ async fn write(
     backup.map(Some).ok_or_else(|| "the server reported no result for the state backup".to_owned())
 }
 
-impl Asked {
+impl BackupCall {
     /// Sends a file after the errand. What goes wrong with it shows in the answer.
     async fn give(&mut self, bytes: &[u8]) {
         let Some(stream) = &mut self.stream else { return };
@@ -169,7 +179,7 @@ async fn read(core: &Core, access: &Access, node: NodeId, backup: &StateBackup) 
 }
 
 /// Reads the newest backup back, in each repository that has one.
-pub async fn drill(core: &Core, access: &Access, tell: &Tell) -> Result<(), Refused> {
+pub async fn drill(core: &Core, access: &Access, tell: &ProgressSender) -> Result<(), Refused> {
     let state = core.read().await?;
     let own = host(&state);
     let mut newest = std::collections::BTreeMap::<NodeId, StateBackup>::new();
