@@ -2,7 +2,7 @@
 # The CPU time and peak memory of `orca backup create`, beside Debian's restic, for a first backup, for a backup after 1 % has
 # changed, and for many small files. Exits with 1 if Orca needs more than 1.5 times restic's CPU time or more than 150 MB.
 #
-#   ORCA=target/release/orca bench/backup.sh [MIB [FILES]]      1024 MiB, half of which compresses; 100000 files
+#   ORCA=target/dist/orca bench/backup.sh [MIB [FILES]]      1024 MiB, half of which compresses; 100000 files
 #
 # Needs root, Docker and the image orca-test/app:1. The services run during their backups, so Orca makes point-in-time copies.
 # Its CPU time is that of the client, the server and the server's workers; its memory is that of the largest worker.
@@ -11,7 +11,7 @@ set -euo pipefail
 size=${1:-1024}
 files=${2:-100000}
 here=$(cd "$(dirname "$0")/.." && pwd)
-orca=${ORCA:-$here/target/release/orca}
+orca=${ORCA:-$here/target/dist/orca}
 for tool in restic docker:docker.io python3; do
     if ! command -v "${tool%%:*}" >/dev/null && ! apt-get install -qq -y "${tool##*:}" >/dev/null; then
         echo "${tool%%:*} is missing; install it with: apt-get install ${tool##*:}" >&2

@@ -4,9 +4,12 @@
 # measured twice, which says how much equal things differ here. Needs root.
 #
 #   bench/direct.sh [COUNT]       20,000 connections of each kind
+#
+# Builds with the `dist` profile, or with CARGO_PROFILE. Set PROGRAM to measure an existing build of the `direct` example.
 set -euo pipefail
 export LC_ALL=C
 
+profile=${CARGO_PROFILE:-dist}
 count=${1:-20000}
 repository=$(cd "$(dirname "$0")/.." && pwd)
 caller=orca-bench-$$-caller
@@ -15,8 +18,8 @@ replica=orca-bench-$$-replica
 cd "$repository"
 program=${PROGRAM:-}
 if [ -z "$program" ]; then
-    cargo build --quiet --release -p orca-dataplane --example direct
-    program=${CARGO_TARGET_DIR:-$repository/target}/release/examples/direct
+    cargo build --quiet --profile "$profile" -p orca-dataplane --example direct
+    program=${CARGO_TARGET_DIR:-$repository/target}/$profile/examples/direct
 fi
 
 finish() {

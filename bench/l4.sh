@@ -6,9 +6,12 @@
 # machine does falls on all of them; read the ratios before the figures.
 #
 #   bench/l4.sh [ROUNDS] [SECONDS]      5 rounds of 3 seconds for each way and each of connections and bulk
+#
+# Builds with the `dist` profile, or with CARGO_PROFILE. Set EXPOSE to measure an existing build of the `expose` example.
 set -euo pipefail
 export LC_ALL=C
 
+profile=${CARGO_PROFILE:-dist}
 rounds=${1:-5}
 seconds=${2:-3}
 ways=(orca nftables iptables direct)
@@ -28,8 +31,8 @@ for tool in nginx:nginx-light wrk:wrk nft:nftables iptables:iptables; do
 done
 cd "$repository"
 if [ -z "${EXPOSE:-}" ]; then
-    cargo build --quiet --release -p orca-dataplane --example expose
-    EXPOSE=${CARGO_TARGET_DIR:-$repository/target}/release/examples/expose
+    cargo build --quiet --profile "$profile" -p orca-dataplane --example expose
+    EXPOSE=${CARGO_TARGET_DIR:-$repository/target}/$profile/examples/expose
 fi
 
 scratch=$(mktemp -d)

@@ -5,9 +5,12 @@
 #
 #   bench/mesh.sh [ROUNDS] [SECONDS]      3 rounds of 5 seconds for each
 #   CONNECTIONS="1 16 64" bench/mesh.sh   requests at once
+#
+# Builds with the `dist` profile, or with CARGO_PROFILE. Set PROGRAM to measure an existing build of the `mesh` example.
 set -euo pipefail
 export LC_ALL=C
 
+profile=${CARGO_PROFILE:-dist}
 rounds=${1:-3}
 seconds=${2:-5}
 repository=$(cd "$(dirname "$0")/.." && pwd)
@@ -25,8 +28,8 @@ done
 cd "$repository"
 program=${PROGRAM:-}
 if [ -z "$program" ]; then
-    cargo build --quiet --release -p orca-agent --example mesh
-    program=${CARGO_TARGET_DIR:-$repository/target}/release/examples/mesh
+    cargo build --quiet --profile "$profile" -p orca-agent --example mesh
+    program=${CARGO_TARGET_DIR:-$repository/target}/$profile/examples/mesh
 fi
 
 scratch=$(mktemp -d)

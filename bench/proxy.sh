@@ -13,9 +13,12 @@
 #                                          h2-100k; idle is the memory of connections on
 #                                          which nothing happens
 #   PROXIES="orca haproxy" bench/proxy.sh  only these (the ratio is to the best of the others)
+#
+# Builds with the `dist` profile, or with CARGO_PROFILE. Set FORWARD to measure an existing build of the `forward` example.
 set -euo pipefail
 export LC_ALL=C
 
+profile=${CARGO_PROFILE:-dist}
 rounds=${1:-3}
 seconds=${2:-5}
 scenarios=${SCENARIOS:-idle empty 1k fields many 100k 1m post1k post100k churn ws ws16k \
@@ -45,10 +48,10 @@ fi
 
 cd "$repository"
 if [ -z "${SKIP_BUILD:-}" ]; then
-    cargo build --quiet --release -p orca-dataplane --example forward
-    cargo build --quiet --release -p orca-bench --bin websocket --bin idle --bin handshakes
+    [ -n "${FORWARD:-}" ] || cargo build --quiet --profile "$profile" -p orca-dataplane --example forward
+    cargo build --quiet --profile "$profile" -p orca-bench --bin websocket --bin idle --bin handshakes
 fi
-built=${CARGO_TARGET_DIR:-$repository/target}/release
+built=${CARGO_TARGET_DIR:-$repository/target}/$profile
 
 scratch=$(mktemp -d)
 started=()
@@ -214,7 +217,7 @@ start_orca() {
 address=([orca]=127.0.0.1:18000 [nginx]=127.0.0.1:18001 [haproxy]=127.0.0.1:18002)
 for proxy in $proxies; do
     case $proxy in
-    orca) start_orca orca "$built/examples/forward" ;;
+    orca) start_orca orca "${FORWARD:-$built/examples/forward}" ;;
     nginx)
         start $proxy_core nginx -p "$scratch" -c "$scratch/nginx.conf"
         process[nginx]=$last tls_address[nginx]=127.0.0.1:18011
