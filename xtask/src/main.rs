@@ -12,6 +12,7 @@ mod faults;
 mod image;
 mod lint;
 mod long;
+mod metadata;
 mod qemu;
 mod sim;
 mod test;

@@ -12,6 +12,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
+use crate::metadata;
+
 /// Something that is against a rule.
 #[derive(Debug)]
 struct Finding {
@@ -34,13 +36,14 @@ impl fmt::Display for Finding {
 pub fn run(root: &Path) -> Result<()> {
     let files = files(root)?;
     let mut findings = edges::check(root)?;
-    findings.extend(cycles::check(root, &files)?);
+    let packages = metadata::packages(root)?;
+    findings.extend(cycles::check(root, &packages)?);
     findings.extend(source::check(root, &files)?);
     findings.extend(map::check(root, &files));
+    findings.extend(licences::check(&packages));
     for finding in &findings {
         eprintln!("{finding}");
     }
-    licences::check(root)?;
     match findings.len() {
         0 => Ok(()),
         1 => bail!("1 place breaks the rules of this repository"),

@@ -1,6 +1,5 @@
-//! ARCHITECTURE.md is a map: what is not on it cannot be found by it.
+//! Checks that ARCHITECTURE.md mentions every crate at the top level and in `crates/`.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -11,19 +10,33 @@ const MAP: &str = "ARCHITECTURE.md";
 pub fn check(root: &Path, files: &[PathBuf]) -> Vec<Finding> {
     let finding = |why| Finding { file: MAP.into(), line: 0, why };
     let Ok(map) = fs::read_to_string(root.join(MAP)) else {
-        return vec![finding("is missing, and should name every crate".to_owned())];
+        return vec![finding("the file is missing; it must describe every crate".to_owned())];
     };
-    let crates: BTreeSet<String> = files
+    let missing = undocumented(&map, files).into_iter();
+    missing.map(|name| finding(format!("the crate `{name}` is not mentioned; describe its purpose"))).collect()
+}
+
+fn undocumented<'a>(map: &str, files: &'a [PathBuf]) -> Vec<&'a str> {
+    let is_mentioned = |name: &str| {
+        [format!("`{name}`"), format!("`crates/{name}`"), format!("{name}/")].iter().any(|form| map.contains(form))
+    };
+    files
         .iter()
-        .filter(|file| file.file_name().is_some_and(|name| name == "Cargo.toml"))
-        .filter_map(|file| file.parent())
-        // The examples and fixtures are no parts of orca.
-        .filter(|directory| directory.components().count() == 1)
-        .map(|directory| directory.display().to_string())
-        .collect();
-    crates
-        .into_iter()
-        .filter(|name| !map.contains(&format!("`{name}`")) && !map.contains(&format!("{name}/")))
-        .map(|name| finding(format!("does not name `{name}`: say what it is for")))
+        .filter_map(|file| file.to_str()?.strip_suffix("/Cargo.toml"))
+        .map(|directory| directory.strip_prefix("crates/").unwrap_or(directory))
+        // Crates in other directories are examples, fixtures and test support.
+        .filter(|name| !name.contains('/') && !is_mentioned(name))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn crates_at_the_top_level_and_in_the_crates_directory_must_be_mentioned() {
+        let directories = ["", "agent", "control", "crates/model", "crates/tui", "crates/wire", "examples/hello"];
+        let files = directories.map(|directory| Path::new(directory).join("Cargo.toml"));
+        assert_eq!(undocumented("`agent`, `crates/model` and `tui`", &files), ["control", "wire"]);
+    }
 }

@@ -45,7 +45,7 @@ fn faults(file: &str, text: &str) -> Vec<(usize, &'static str)> {
     let mut faults = Vec::new();
     let lines: Vec<&str> = text.lines().collect();
     for (at, line) in lines.iter().enumerate() {
-        is_test |= tests_begin(&lines, at);
+        is_test |= starts_tests(&lines, at);
         let code = line.split("//").next().unwrap_or_default();
         let mut fault = |why| faults.push((at + 1, why));
 
@@ -72,7 +72,7 @@ fn faults(file: &str, text: &str) -> Vec<(usize, &'static str)> {
 }
 
 /// Whether the tests of a file begin at this of its lines: ours come last.
-pub fn tests_begin(lines: &[&str], at: usize) -> bool {
+fn starts_tests(lines: &[&str], at: usize) -> bool {
     let begins = |line: &&str| line.trim() == "#[cfg(test)]";
     lines.get(at).is_some_and(begins) && lines.get(at + 1).is_some_and(|next| next.ends_with('{'))
 }
@@ -109,6 +109,8 @@ mod tests {
         let text = "fn a() { sleep(PAUSE) }\n#[cfg(test)]\nmod tests {\n    fn b() { sleep(PAUSE) }\n}\n";
         assert_eq!(lines("agent/src/driver.rs", text), [4]);
         assert_eq!(lines("tests/it/deploy.rs", text), [1, 4]);
+        assert_eq!(lines("crates/wire/src/frame.rs", text), [4]);
+        assert_eq!(lines("crates/wire/tests/loopback.rs", text), [1, 4]);
         assert!(lines("tests/app/src/main.rs", text).is_empty());
     }
 
