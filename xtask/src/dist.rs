@@ -1,5 +1,11 @@
-//! A release: the program with what belongs to it in one archive, its checksum, a signed list of releases, and the script
-//! that installs it. docs/release.md says how they are used. All that a web server has to do is to serve the directory.
+//! Builds a release: the archive, its checksum, a signed release index and the install script. The output directory can
+//! be served by any static web server. See docs/release.md.
+//!
+//! Packaging runs the binary, so each archive is built on its own architecture. `--archive` then combines the archives
+//! into one release.
+
+mod glibc;
+mod notices;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,82 +17,117 @@ use minisign::{KeyPair, PublicKey, SecretKey, SecretKeyBox};
 
 use crate::cargo::{cargo, run};
 use crate::docker::{renew, run_for_text};
+use crate::metadata;
 use crate::test::target;
+
+/// The release index, which `orca update` and install.sh read.
+const INDEX: &str = "releases.txt";
+const CHECKSUMS: &str = "SHA256SUMS";
+const NOTICES: &str = "THIRD-PARTY-NOTICES.txt";
+/// Files of the repository that are included in the archive.
+const DOCUMENTS: [&str; 4] = ["README.md", "CHANGELOG.md", "LICENSE-APACHE", "LICENSE-MIT"];
+/// Each shell, and the name that it expects for the completion file.
+const COMPLETIONS: [(&str, &str); 3] = [("bash", "orca.bash"), ("zsh", "_orca"), ("fish", "orca.fish")];
+/// The version in RHEL 9. Ubuntu 22.04 and Debian 12 have newer ones.
+const GLIBC_MAX: &str = "2.34";
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// Package this program instead of building one; it runs on this kind of machine
+    /// Package this binary instead of building one; it must run on this machine
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// The directory for the files; an earlier release in it is replaced [default: target/dist]
+    /// Sign and index these archives from earlier runs, one per architecture, instead of building one
+    #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with_all = ["binary", "glibc_max"])]
+    archive: Vec<PathBuf>,
+    /// Output directory; an earlier release in it is replaced [default: target/artifacts]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// The secret key of minisign that signs the release; $MINISIGN_PASSWORD opens it, else you are asked.
-    /// Without it, a key is made and thrown away
+    /// Minisign secret key that signs the release. Its password is read from $MINISIGN_PASSWORD or a prompt.
+    /// Without this option, a temporary key is used
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
-    /// Where the files will be served: install.sh looks there, and `orca update` of a program that is built here
+    /// URL from which the files will be served; the default for install.sh and for `orca update` in the built binary
     #[arg(long, value_name = "URL")]
     url: Option<String>,
+    /// Fail if the binary requires a glibc newer than this version
+    #[arg(long, value_name = "VERSION", default_value = GLIBC_MAX)]
+    glibc_max: glibc::Version,
 }
 
-/// What `orca update` and install.sh read; `cluster/src/release.rs` has its form.
-const LIST: &str = "releases.txt";
-const CHECKSUMS: &str = "SHA256SUMS";
-/// Of the repository, beside the program.
-const DOCUMENTS: [&str; 4] = ["README.md", "CHANGELOG.md", "LICENSE-APACHE", "LICENSE-MIT"];
-/// Each shell with the file it looks for.
-const COMPLETIONS: [(&str, &str); 3] = [("bash", "orca.bash"), ("zsh", "_orca"), ("fish", "orca.fish")];
+/// A release archive, identified by its file name.
+#[derive(Debug, PartialEq, Eq)]
+struct Archive {
+    version: String,
+    /// For example, `x86_64-linux`.
+    platform: String,
+}
+
+impl Archive {
+    fn parse(name: &str) -> Option<Archive> {
+        let rest = name.strip_prefix("orca-")?.strip_suffix("-linux.tar.gz")?;
+        let (version, architecture) = rest.rsplit_once('-').filter(|_| !rest.contains(char::is_whitespace))?;
+        Some(Archive { version: version.to_owned(), platform: format!("{architecture}-linux") })
+    }
+
+    fn directory(&self) -> String {
+        format!("orca-{}-{}", self.version, self.platform)
+    }
+
+    fn file(&self) -> String {
+        format!("{}.tar.gz", self.directory())
+    }
+}
 
 pub fn make(root: &Path, arguments: &Arguments) -> Result<()> {
-    let Arguments { binary, out, key, url } = arguments;
+    let Arguments { binary, archive: inputs, out, key, url, glibc_max } = arguments;
     let url = url.as_deref().map(|url| url.trim_end_matches('/'));
-    let out = out.clone().unwrap_or_else(|| target(root).join("dist"));
+    // Not `target/dist`, which holds cargo's output for the profile.
+    let out = out.clone().unwrap_or_else(|| target(root).join("artifacts"));
+    // The directory is cleared, so it must not contain anything but an earlier release.
+    let is_ours =
+        !out.exists() || out.join(INDEX).exists() || out.read_dir().is_ok_and(|mut files| files.next().is_none());
+    ensure!(is_ours, "{} contains other files; specify an empty directory with --out", out.display());
     let key = match key {
         Some(file) => secret_key(file)?,
-        None => KeyPair::generate_unencrypted_keypair().context("cannot make a key")?.sk,
+        None => KeyPair::generate_unencrypted_keypair().context("cannot generate a key")?.sk,
     };
-    let public = PublicKey::from_secret_key(&key).context("the key has no public half")?;
-    let binary = match binary {
-        Some(binary) => binary.clone(),
-        None => build(root, &public, url)?,
+    let public = PublicKey::from_secret_key(&key).context("cannot derive the public key")?;
+
+    let archives = if inputs.is_empty() {
+        let binary = binary.clone().map_or_else(|| build(root, &public, url), Ok)?;
+        glibc::check(&read(&binary)?, glibc_max).with_context(|| format!("cannot release {}", binary.display()))?;
+        vec![pack(root, &binary, &out)?]
+    } else {
+        collect(inputs, &out)?
     };
 
-    // Nobody's other files: only what this has made is replaced.
-    let is_ours =
-        !out.exists() || out.join(LIST).exists() || out.read_dir().is_ok_and(|mut files| files.next().is_none());
-    ensure!(is_ours, "{} has other files in it; name an empty directory with --out", out.display());
-    renew(&out)?;
-    // What it says of itself, whatever this checkout is.
-    let said = run_for_text(Command::new(&binary).arg("--version"))?;
-    let version = said.trim().strip_prefix("orca ").with_context(|| format!("{} is not orca", binary.display()))?;
-    let machine = format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS);
-    let name = format!("orca-{version}-{machine}");
-    let archive = format!("{name}.tar.gz");
-    pack(root, &binary, &out, &name, &archive)?;
-
-    let sums = run_for_text(Command::new("sha256sum").arg(&archive).current_dir(&out))?;
-    let sum = sums.split_whitespace().next().context("sha256sum printed nothing")?;
-    write(&out.join(CHECKSUMS), &sums)?;
-    write(&out.join(LIST), &format!("orca-releases 1\n{version} {machine} {sum} {archive}\n"))?;
-    for file in [archive.as_str(), LIST] {
-        sign(&key, &public, &out.join(file))?;
+    let (mut sums, mut index) = (String::new(), "orca-releases 1\n".to_owned());
+    for archive in &archives {
+        let file = archive.file();
+        let line = run_for_text(Command::new("sha256sum").arg(&file).current_dir(&out))?;
+        let sum = line.split_whitespace().next().context("sha256sum produced no output")?;
+        index.push_str(&format!("{} {} {sum} {file}\n", archive.version, archive.platform));
+        sums.push_str(&line);
+        sign(&key, &public, &out.join(&file))?;
+        eprintln!("{}", out.join(&file).display());
     }
-    write(&out.join("orca.pub"), &public.to_box().context("the public key cannot be written")?.to_string())?;
+    write(&out.join(CHECKSUMS), sums)?;
+    write(&out.join(INDEX), index)?;
+    sign(&key, &public, &out.join(INDEX))?;
+    write(&out.join("orca.pub"), public.to_box().context("cannot encode the public key")?.to_string())?;
     install_script(root, &out, &public, url)?;
 
-    eprintln!("{}", out.join(&archive).display());
     eprintln!("public key: {}", public.to_base64());
     if arguments.key.is_none() {
         eprintln!(
-            "\nNOT FOR PUBLICATION: this release is signed with a throw-away key that nobody can ever use again.\n\
-             Make a key once with `minisign -G`, and give it with --key."
+            "\nNOT FOR PUBLICATION: this release is signed with a temporary key that has been discarded.\n\
+             Generate a permanent key with `minisign -G`, and pass it with --key."
         );
     }
     Ok(())
 }
 
-/// Opens the file of a secret key.
+/// Reads a secret key, and decrypts it if necessary.
 fn secret_key(file: &Path) -> Result<SecretKey> {
     let text = fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     let boxed = || SecretKeyBox::from_string(&text).with_context(|| format!("{} is not a secret key", file.display()));
@@ -94,73 +135,128 @@ fn secret_key(file: &Path) -> Result<SecretKey> {
         return Ok(key);
     }
     let password = std::env::var("MINISIGN_PASSWORD").ok();
-    boxed()?.into_secret_key(password).with_context(|| format!("{} cannot be opened", file.display()))
+    boxed()?.into_secret_key(password).with_context(|| format!("cannot decrypt {}", file.display()))
 }
 
-/// With the key and the address compiled in that `orca update` uses when it is told no others.
+/// Builds the binary, with the default key and index URL for `orca update` compiled in.
 fn build(root: &Path, key: &PublicKey, url: Option<&str>) -> Result<PathBuf> {
-    let mut build = cargo(root, &["build", "--release", "--locked", "--package", "orca"]);
+    let mut build = cargo(root, &["build", "--profile", "dist", "--locked", "--package", "orca"]);
     build.env("ORCA_RELEASE_KEY", key.to_base64());
     if let Some(url) = url {
-        build.env("ORCA_RELEASE_INDEX", format!("{url}/{LIST}"));
+        build.env("ORCA_RELEASE_INDEX", format!("{url}/{INDEX}"));
     }
     run(&mut build)?;
-    Ok(target(root).join("release/orca"))
+    Ok(target(root).join("dist/orca"))
 }
 
-/// The same bytes from the same program and commit.
-fn pack(root: &Path, binary: &Path, out: &Path, name: &str, archive: &str) -> Result<()> {
-    let files = out.join(name);
-    fs::create_dir(&files).with_context(|| format!("cannot make {}", files.display()))?;
-    let program = files.join("orca");
-    // A program that was built for tests has more for debuggers than for anybody else.
-    run(Command::new("strip").arg("-o").arg(&program).arg(binary))?;
+/// Replaces the contents of `out` with the archive of the binary. The same binary and commit produce the same bytes.
+fn pack(root: &Path, binary: &Path, out: &Path) -> Result<Archive> {
+    // With --binary, the version can differ from that of this checkout.
+    let output = run_for_text(Command::new(binary).arg("--version"))?;
+    let version = output.trim().strip_prefix("orca ");
+    let version = version.with_context(|| format!("{} is not an Orca binary", binary.display()))?.to_owned();
+    let archive = Archive { version, platform: format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS) };
+    let notices = notices::render(&metadata::closure(&metadata::packages(root)?, "orca"))?;
+
+    clear(out)?;
+    let files = out.join(archive.directory());
+    let (orca, completions, man) = (files.join("orca"), files.join("completions"), files.join("man/man1"));
+    for directory in [&completions, &man] {
+        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    }
+    // A binary given with --binary may have symbols and debug information.
+    run(Command::new("strip").arg("-o").arg(&orca).arg(binary))?;
     for document in DOCUMENTS {
-        copy(&root.join(document), &files.join(document))?;
+        write(&files.join(document), read(&root.join(document))?)?;
     }
-    let completions = files.join("completions");
-    fs::create_dir(&completions).with_context(|| format!("cannot make {}", completions.display()))?;
+    write(&files.join(NOTICES), notices)?;
     for (shell, file) in COMPLETIONS {
-        write(&completions.join(file), &run_for_text(Command::new(&program).args(["completions", shell]))?)?;
+        write(&completions.join(file), run_for_text(Command::new(&orca).args(["completions", shell]))?)?;
     }
+    run_for_text(Command::new(&orca).arg("man").arg(&man))?;
+    ensure!(man.join("orca.1").is_file(), "`orca man` did not write orca.1");
+
     let mut log = Command::new("git");
-    // Outside a repository there is no commit, and no time is as good as any.
+    // Outside a Git repository, the files get the time 0.
     let committed = run_for_text(log.current_dir(root).args(["log", "-1", "--format=%ct"])).unwrap_or_default();
     let time = committed.trim().parse::<u64>().unwrap_or_default();
     let mut tar = Command::new("tar");
-    tar.current_dir(out).args(["--create", "--file", archive, "--use-compress-program", "gzip --no-name"]);
+    tar.current_dir(out).args(["--create", "--file", &archive.file(), "--use-compress-program", "gzip --no-name"]);
     tar.args(["--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--mode=go-w"])
         .arg(format!("--mtime=@{time}"));
-    run(tar.arg(name))?;
-    fs::remove_dir_all(&files).with_context(|| format!("cannot remove {}", files.display()))
+    run(tar.arg(archive.directory()))?;
+    fs::remove_dir_all(&files).with_context(|| format!("cannot remove {}", files.display()))?;
+    Ok(archive)
+}
+
+/// Replaces the contents of `out` with existing archives. They are read first, because they may be in `out`.
+fn collect(files: &[PathBuf], out: &Path) -> Result<Vec<Archive>> {
+    let (mut archives, mut contents) = (Vec::new(), Vec::new());
+    for file in files {
+        let archive = Archive::parse(&file.file_name().unwrap_or_default().to_string_lossy())
+            .with_context(|| format!("{} is not named orca-VERSION-ARCHITECTURE-linux.tar.gz", file.display()))?;
+        ensure!(!archives.contains(&archive), "{} is specified more than once", archive.file());
+        archives.push(archive);
+        contents.push(read(file)?);
+    }
+    clear(out)?;
+    for (archive, bytes) in archives.iter().zip(contents) {
+        write(&out.join(archive.file()), bytes)?;
+    }
+    Ok(archives)
+}
+
+/// Leaves only an empty index in the directory, which allows the next run to replace an incomplete release.
+fn clear(out: &Path) -> Result<()> {
+    renew(out)?;
+    write(&out.join(INDEX), "")
 }
 
 fn sign(key: &SecretKey, public: &PublicKey, file: &Path) -> Result<()> {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let data = fs::File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
     let comment = format!("file:{name}");
-    let signature = minisign::sign(Some(public), key, data, Some(&comment), None).context("cannot sign")?;
-    write(&file.with_file_name(format!("{name}.minisig")), &signature.into_string())
+    let signature = minisign::sign(Some(public), key, data, Some(&comment), None).context("cannot sign the release")?;
+    write(&file.with_file_name(format!("{name}.minisig")), signature.into_string())
 }
 
-/// The script of this repository, which knows the key and, if it was said, the address.
+/// Writes install.sh with the public key and the URL, if any, filled in.
 fn install_script(root: &Path, out: &Path, key: &PublicKey, url: Option<&str>) -> Result<()> {
     let file = root.join("install.sh");
     let mut text = fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
     for (name, value) in [("FROM", url.unwrap_or_default()), ("KEY", &key.to_base64())] {
-        // It ends up in a shell's double quotes.
-        ensure!(!value.contains(['"', '$', '`', '\\', '\n']), "`{value}` has characters that an address never has");
+        // The value is inserted between double quotes in a shell script.
+        ensure!(
+            !value.contains(['"', '$', '`', '\\', '\n']),
+            "`{value}` contains characters that are not valid in a URL"
+        );
         let empty = format!("\n{name}=\"\"\n");
         ensure!(text.contains(&empty), "install.sh has no line `{name}=\"\"` to fill in");
         text = text.replacen(&empty, &format!("\n{name}=\"{value}\"\n"), 1);
     }
-    write(&out.join("install.sh"), &text)
+    write(&out.join("install.sh"), text)
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
-    fs::copy(from, to).map(drop).with_context(|| format!("cannot copy {}", from.display()))
+fn read(file: &Path) -> Result<Vec<u8>> {
+    fs::read(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
-fn write(file: &Path, text: &str) -> Result<()> {
-    fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
+fn write(file: &Path, contents: impl AsRef<[u8]>) -> Result<()> {
+    fs::write(file, contents).with_context(|| format!("cannot write {}", file.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_an_archive_contains_its_version_and_platform() {
+        let name = "orca-1.2.0-rc.1-x86_64-linux.tar.gz";
+        let archive = Archive::parse(name).unwrap();
+        assert_eq!((archive.version.as_str(), archive.platform.as_str()), ("1.2.0-rc.1", "x86_64-linux"));
+        assert_eq!(archive.file(), name);
+        for name in ["orca.tar.gz", "orca-1.2.0-linux.tar.gz", "orca-1 2-x86_64-linux.tar.gz"] {
+            assert_eq!(Archive::parse(name), None, "{name}");
+        }
+    }
 }
