@@ -10,7 +10,7 @@ use clap::Subcommand;
 
 use crate::cargo::{cargo, run};
 use crate::test::{ORCA, target};
-use crate::{docker, image};
+use crate::{docker, image, workflows};
 
 /// The commit of the release from which the upgrade is tested.
 const RELEASE: &str = "2177392";
@@ -30,6 +30,8 @@ pub enum Task {
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(9..))]
         operations: u32,
     },
+    /// Check the GitHub workflows with actionlint, which is installed with micromamba if it is missing
+    Workflows,
 }
 
 pub fn run_task(root: &Path, task: Task) -> Result<()> {
@@ -37,6 +39,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Upgrade => upgrade(root),
         Task::Stream => stream(root),
         Task::Data { seed, operations } => data(root, seed, operations),
+        Task::Workflows => workflows::check(root),
     }
 }
 

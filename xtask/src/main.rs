@@ -18,6 +18,7 @@ mod sim;
 mod test;
 mod tidy;
 mod wasm;
+mod workflows;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -1,0 +1,39 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+
+      - name: Free disk space for the build and the test images
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+
+      # The tests need root on Debian 12 and start their own Docker engine. A job container would have the socket of
+      # the runner's engine mounted in its place. The anonymous volumes keep the nested engines off overlayfs.
+      - name: Run .ci/run on Debian 12
+        run: |
+          docker run --rm --interactive --init --privileged --cgroupns=host \
+            --volume /var/lib/docker --volume /tmp --volume /lib/modules:/lib/modules:ro \
+            --volume "$GITHUB_WORKSPACE:/orca" --workdir /orca \
+            rust:1-bookworm bash -euo pipefail <<'SCRIPT'
+          git config --global --add safe.directory /orca
+          rustup toolchain install
+          curl -fsSL https://get.nexte.st/0.9.143/linux | tar -xz -C "$CARGO_HOME/bin"
+          .ci/run
+          SCRIPT
