@@ -1,16 +1,16 @@
-//! Running cargo: the one that runs us, in the repository.
+//! Runs commands in the repository, using the cargo that started xtask.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 
-/// A command of cargo's.
+/// Creates a cargo command that runs in the repository root.
 pub fn cargo(root: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root).args(arguments).stdin(Stdio::null());
     if in_ci() {
-        // Nothing is built twice there, so what a second build could use is only written.
+        // CI builds only once, so the incremental cache would never be read.
         command.env("CARGO_INCREMENTAL", "0");
     }
     command
@@ -23,7 +23,7 @@ pub fn has(name: &str) -> bool {
     command.status().is_ok_and(|status| status.success())
 }
 
-/// Runs a command with our output; what it printed is explanation enough if it fails.
+/// Runs a command with inherited output, which also explains any failure.
 pub fn run(command: &mut Command) -> Result<()> {
     let mut line = vec![command.get_program().to_string_lossy().into_owned()];
     line.extend(command.get_args().map(|argument| argument.to_string_lossy().into_owned()));

@@ -1,4 +1,4 @@
-//! Everything a change must pass, cheapest first, with the time each part took.
+//! Runs all required checks, cheapest first, and reports the duration of each.
 
 use std::path::Path;
 use std::time::Instant;
@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use crate::cargo::{cargo, run};
 use crate::{ebpf, lint, test, tidy, wasm};
 
-/// A part: its name, and what is run.
+/// The name of a check and the function that runs it.
 type Part = (&'static str, fn(&Path) -> Result<()>);
 
 const PARTS: [Part; 7] = [
@@ -17,7 +17,7 @@ const PARTS: [Part; 7] = [
     ("scripts", lint::scripts),
     ("lints", clippy),
     ("components", |root| wasm::verify(root).map(drop)),
-    ("kernel programs", ebpf::check),
+    ("eBPF programs", ebpf::check),
     ("tests", |root| test::all(root, &test::Arguments::default())),
 ];
 
@@ -40,15 +40,15 @@ fn clippy(root: &Path) -> Result<()> {
         .try_for_each(|targets| run(&mut cargo(root, &["clippy", "--workspace", targets, "--", "--deny", "warnings"])))
 }
 
-/// How to see it at a desk.
+/// How to reproduce or fix a failure locally.
 fn again(name: &str) -> &'static str {
     match name {
-        "format" => "`cargo fmt --all` fixes it",
-        "tidy" => "`cargo xtask tidy` shows it again",
-        "scripts" => "`cargo xtask lint` shows it again",
-        "lints" => "`cargo clippy --workspace --all-targets` shows it again",
-        "components" => "`cargo xtask wasm build` builds them again",
-        "kernel programs" => "`cargo xtask ebpf` builds them again",
-        _ => "`cargo xtask test` runs them again",
+        "format" => "run `cargo fmt --all` to fix it",
+        "tidy" => "run `cargo xtask tidy` to reproduce it",
+        "scripts" => "run `cargo xtask lint` to reproduce it",
+        "lints" => "run `cargo clippy --workspace --all-targets` to reproduce it",
+        "components" => "run `cargo xtask wasm build` to rebuild them",
+        "eBPF programs" => "run `cargo xtask ebpf` to rebuild them",
+        _ => "run `cargo xtask test` to repeat them",
     }
 }

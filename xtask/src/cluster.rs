@@ -1,4 +1,4 @@
-//! A cluster of several machines on this one. It outlives the command that makes it: each command finds it again.
+//! A local multi-node cluster. It keeps running after `up` exits, and later commands locate it by its slot.
 
 use std::fs;
 use std::io::Write as _;
@@ -24,42 +24,43 @@ const CONTEXT: &str = "cluster";
 
 #[derive(Debug, Subcommand)]
 pub enum Task {
-    /// Make the machines, found a cluster on the first and join the others to it
+    /// Create the machines, bootstrap a cluster on the first and join the others to it
     Up(Up),
-    /// Remove the machines and all they had, whatever is left of them
+    /// Remove the machines and their data, including any incomplete set-up
     Down,
-    /// SIGKILL for everything on a machine, as if its power were cut
+    /// Send SIGKILL to all processes on a machine to simulate a power failure
     Kill(Hit),
-    /// Switch a killed machine on again, or start what was killed on it
+    /// Restart a killed machine, or the killed processes on it
     Start { machine: u8 },
-    /// SIGSTOP for everything on a machine
+    /// Send SIGSTOP to all processes on a machine
     Pause(Hit),
-    /// End a pause
+    /// Resume a paused machine
     Resume(Hit),
-    /// Cut a machine off from the others; this one still reaches it
+    /// Partition a machine from the others; it remains reachable from the host
     Cut {
         machine: u8,
-        /// Only from these machines
+        /// Partition it from these machines only
         #[arg(long, value_delimiter = ',')]
         from: Vec<u8>,
-        /// Lose only what the machine sends
+        /// Drop only the machine's outgoing packets
         #[arg(long)]
         one_way: bool,
     },
-    /// End all cuts of a machine, or of all
+    /// Remove the partitions of one machine, or of all machines
     Heal { machine: Option<u8> },
-    /// Lose a share of all UDP between machines, in hundredths; 0 ends it
+    /// Drop a percentage of the UDP packets between machines; 0 disables packet loss
     Lose { percent: u8 },
-    /// Show what Orca on a machine said
+    /// Show the Orca log of a machine
     Logs {
         machine: u8,
-        /// What its Docker engine said
+        /// Show the log of its Docker engine instead
         #[arg(long)]
         engine: bool,
+        /// Follow the log
         #[arg(short, long)]
         follow: bool,
     },
-    /// A shell on a machine, or one command
+    /// Open a shell or run a command on a machine
     Sh {
         machine: u8,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -69,14 +70,16 @@ pub enum Task {
 
 #[derive(Debug, Args)]
 pub struct Up {
+    /// Number of servers
     #[arg(long, default_value_t = 3)]
     servers: u8,
+    /// Number of agents
     #[arg(long, default_value_t = 2)]
     agents: u8,
-    /// Machines with systemd, on which Orca is installed as a service
+    /// Run systemd on the machines and install Orca as a service
     #[arg(long)]
     systemd: bool,
-    /// Machines with Docker and `orca`, and no cluster on them
+    /// Install Docker and `orca` on the machines without creating a cluster
     #[arg(long)]
     bare: bool,
 }
@@ -84,7 +87,7 @@ pub struct Up {
 #[derive(Debug, Args)]
 pub struct Hit {
     machine: u8,
-    /// Only this part of it
+    /// Affect only this process
     #[arg(long, value_enum)]
     only: Option<Only>,
 }
@@ -112,7 +115,10 @@ pub fn run(root: &Path, task: Task) -> Result<()> {
     let bed = Bed::at(slot, &root.join("target/cluster"));
     let machine = |number: u8| -> Result<Machine<'_>> {
         let machine = bed.machine(number);
-        ensure!(machine.directory().exists(), "there is no machine {number}; `cargo xtask cluster up` makes some");
+        ensure!(
+            machine.directory().exists(),
+            "machine {number} does not exist; create the machines with `cargo xtask cluster up`"
+        );
         Ok(machine)
     };
     match task {
@@ -143,13 +149,13 @@ pub fn run(root: &Path, task: Task) -> Result<()> {
 }
 
 fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
-    ensure!(args.servers > 0, "a cluster has at least one server");
-    ensure!(bed.machines().is_empty(), "there are machines already; `cargo xtask cluster down` removes them");
-    // Of a command that was ended half way.
+    ensure!(args.servers > 0, "a cluster needs at least one server");
+    ensure!(bed.machines().is_empty(), "the machines already exist; remove them with `cargo xtask cluster down`");
+    // Clean up after an interrupted command.
     bed.down()?;
     docker::ensure_engine()?;
     let orca = match std::env::var_os(ORCA) {
-        // Whoever brings a program need not wait for a build.
+        // No build is needed if a binary is given and the images exist.
         Some(orca) if docker::image_inputs(IMAGES[0]).is_some() => orca.into(),
         orca => {
             docker::build_app(root)?;
@@ -169,7 +175,7 @@ fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
     if args.bare {
         bed.equip(&plan)?;
         return tell(&format!(
-            "{} machines with Docker and `orca`: `cargo xtask cluster sh 1` opens a shell on the first, {}\n",
+            "Created {} machines with Docker and `orca`. Run `cargo xtask cluster sh 1` for a shell on the first ({}).\n",
             plan.servers + plan.agents,
             bed.machine(1).address()
         ));
@@ -183,7 +189,7 @@ fn build(root: &Path) -> Result<PathBuf> {
     Ok(root.join("target/debug/orca"))
 }
 
-/// Gives this machine a context, and says how to go on.
+/// Creates a CLI context on the host and prints example commands.
 fn introduce(bed: &Bed, plan: &Plan, orca: &Path) -> Result<()> {
     let first = bed.machine(1);
     let token = first.orca(&["--quiet", "token", "create", "host", "--role", "admin"])?;
@@ -199,15 +205,15 @@ fn introduce(bed: &Bed, plan: &Plan, orca: &Path) -> Result<()> {
     let (servers, agents) = (names(1, plan.servers), names(plan.servers + 1, plan.servers + plan.agents));
     tell(&format!(
         "\nservers  {}\nagents   {}\n
-The command line, from here:
+Use the CLI from the host:
   export ORCA_CONTEXT={file}
   {orca} nodes
-Requests, at any machine:
+Send a request to any machine:
   curl -H 'Host: web.test' http://{}/
-On a machine, as its root:
+Run commands as root on a machine:
   cargo xtask cluster sh 1
   cargo xtask cluster sh 1 orca nodes
-Faults:
+Inject faults:
   cargo xtask cluster kill 2; cargo xtask cluster start 2
   cargo xtask cluster cut 3; cargo xtask cluster heal 3\n",
         servers.join(", "),
@@ -234,6 +240,6 @@ fn logs(machine: &Machine<'_>, engine: bool, follow: bool) -> Result<()> {
         tail
     };
     let status = show.args(more).stdin(Stdio::null()).status()?;
-    ensure!(status.success(), "the log cannot be shown: {status}");
+    ensure!(status.success(), "cannot show the log: {status}");
     Ok(())
 }

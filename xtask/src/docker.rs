@@ -1,5 +1,5 @@
-//! A Docker engine for the tests, and the images they run. No registry is asked for anything: images are made here,
-//! from scratch, of programs that need nothing else. What is there already is left as it is.
+//! Sets up a Docker engine and the images for the tests. No registry is contacted: images are built from scratch with
+//! self-contained binaries. An existing engine and up-to-date images are reused.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -25,7 +25,7 @@ pub fn ensure_engine() -> Result<()> {
         return ensure_programs();
     }
     let host = std::env::var("DOCKER_HOST").unwrap_or_default();
-    ensure!(host.is_empty(), "no Docker engine answers at DOCKER_HOST={host}; start it, or unset the variable");
+    ensure!(host.is_empty(), "no Docker engine responds at DOCKER_HOST={host}; start it, or unset the variable");
     ensure!(is_root(), "{}", advice());
     if !is_installed("dockerd") {
         install("docker.io")?;
@@ -34,10 +34,7 @@ pub fn ensure_engine() -> Result<()> {
     start_engine()?;
     let deadline = Instant::now() + ENGINE_START_MAX;
     while !engine_answers() {
-        ensure!(
-            Instant::now() < deadline,
-            "dockerd does not answer after {ENGINE_START_MAX:?}; its log is {ENGINE_LOG}"
-        );
+        ensure!(Instant::now() < deadline, "dockerd did not respond within {ENGINE_START_MAX:?}; see {ENGINE_LOG}");
         thread::sleep(Duration::from_millis(100));
     }
     Ok(())
@@ -61,7 +58,7 @@ pub fn ensure_programs() -> Result<()> {
 
 /// What machines on this machine are made with: Debian's packages, by a program of each.
 pub fn ensure_bed_programs() -> Result<()> {
-    ensure!(is_root(), "machines on this machine need root: sudo -E cargo xtask cluster …");
+    ensure!(is_root(), "creating test machines requires root: sudo -E cargo xtask cluster …");
     for (program, package) in [
         ("ip", "iproute2"),
         ("nft", "nftables"),
@@ -119,7 +116,7 @@ fn advice() -> &'static str {
 }
 
 fn install(package: &str) -> Result<()> {
-    ensure!(is_installed("apt-get"), "{package} is missing and this is not Debian: install it by hand");
+    ensure!(is_installed("apt-get"), "{package} is missing and apt-get is not available; install it manually");
     let mut install = Command::new("apt-get");
     install.args(["install", "--yes", "--no-install-recommends", package]).env("DEBIAN_FRONTEND", "noninteractive");
     if run(&mut install).is_err() {
@@ -211,7 +208,7 @@ fn load_foreign(files: &Path, tag: &str, inputs: u64, built: &Path) -> Result<()
     let layer = saved.join("layer.tar");
     run(tar(files).stdout(File::create(&layer)?))?;
     let sum = run_for_text(Command::new("sha256sum").arg(&layer))?;
-    let digest = sum.split(' ').next().context("sha256sum printed nothing")?;
+    let digest = sum.split(' ').next().context("sha256sum produced no output")?;
     let architecture = if std::env::consts::ARCH == "aarch64" { "amd64" } else { "arm64" };
     let config = format!(
         r#"{{"architecture":"{architecture}","os":"linux","config":{{"Entrypoint":["/orca-test-app"],"Labels":{{"{INPUTS_LABEL}":"{inputs}"}}}},"rootfs":{{"type":"layers","diff_ids":["sha256:{digest}"]}}}}"#

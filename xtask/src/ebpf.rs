@@ -1,11 +1,11 @@
-//! Builds the programs that run in the kernel (`ebpf/src/kernel`) into the objects that `dataplane` embeds.
+//! Builds the eBPF programs (`ebpf/src/kernel`) into the objects that `dataplane` embeds.
 //!
-//! They are committed, so that building orca takes no more than stable Rust. A text beside them names the compiler, the
-//! linker and the sources. The sources can be compared anywhere; the objects only where compiler and linker are the same, as
-//! others write other bytes.
+//! The objects are committed, so that building Orca requires only stable Rust. A text file next to them records the
+//! compiler, the linker and a hash of the sources. The hash can be checked anywhere. The objects can be compared only
+//! with the same compiler and linker, because other versions produce different bytes.
 //!
-//! The linker works on the compiler's output before it is machine code, so both must have the same LLVM. We build the
-//! linker with the LLVM that comes with the compiler.
+//! The linker reads LLVM bitcode, so it must use the same LLVM version as the compiler. It is therefore built against
+//! the compiler's own LLVM library.
 
 use std::fs;
 use std::io::Write as _;
@@ -40,49 +40,49 @@ pub fn build(root: &Path) -> Result<()> {
     if linker(root).is_none() {
         install_linker(root, &compiler)?;
     }
-    let linker = linker(root).context("the linker was installed and does not run")?;
+    let linker = linker(root).context("the linker was installed but fails to run")?;
     for (program, path) in OBJECTS {
         let object = compile(root, &linker, program)?;
         ensure_no_calls(&object).with_context(|| format!("{path} was not written"))?;
-        fs::write(root.join(path), &object).with_context(|| format!("could not write {path}"))?;
+        fs::write(root.join(path), &object).with_context(|| format!("cannot write {path}"))?;
         eprintln!("{path} ({} KB)", object.len().div_ceil(1000));
     }
     let record = record(root, &compiler, &linker)?;
-    fs::write(root.join(RECORD), record).with_context(|| format!("could not write {RECORD}"))
+    fs::write(root.join(RECORD), record).with_context(|| format!("cannot write {RECORD}"))
 }
 
-/// Fails if the objects are not what the sources say, as far as that can be known here.
+/// Fails if the objects do not match the sources, as far as the installed tools can verify that.
 pub fn check(root: &Path) -> Result<()> {
     let committed = fs::read_to_string(root.join(RECORD))
-        .with_context(|| format!("could not read {RECORD}; run `cargo xtask ebpf`"))?;
+        .with_context(|| format!("cannot read {RECORD}; run `cargo xtask ebpf`"))?;
     let sources = sources(root)?;
     ensure!(
         committed.lines().any(|line| line == sources),
-        "the kernel's programs were built from other sources; run `cargo xtask ebpf`"
+        "the eBPF objects were built from different sources; run `cargo xtask ebpf`"
     );
     for (_, path) in OBJECTS {
-        let object = fs::read(root.join(path)).with_context(|| format!("could not read {path}"))?;
+        let object = fs::read(root.join(path)).with_context(|| format!("cannot read {path}"))?;
         ensure_no_calls(&object).context(path)?;
     }
     let here = compiler().and_then(|compiler| {
-        let linker = linker(root).context("there is no linker for it; `cargo xtask ebpf` installs one")?;
+        let linker = linker(root).context("bpf-linker is not installed; `cargo xtask ebpf` installs it")?;
         Ok((record(root, &compiler, &linker)?, linker))
     });
     match here {
         Ok((record, linker)) if record == committed => {
             for (program, path) in OBJECTS {
-                let object = fs::read(root.join(path)).with_context(|| format!("could not read {path}"))?;
+                let object = fs::read(root.join(path)).with_context(|| format!("cannot read {path}"))?;
                 let built = compile(root, &linker, program)?;
-                ensure!(built == object, "{path} is not what its sources say; run `cargo xtask ebpf`");
-                eprintln!("{path}: as committed");
+                ensure!(built == object, "{path} does not match its sources; run `cargo xtask ebpf`");
+                eprintln!("{path}: up to date");
             }
         }
         Ok(_) => eprintln!(
-            "the kernel's programs: their sources are the same; they were not built again, as other tools built them:\n\
+            "the eBPF sources are unchanged; the objects were not compared, because different tools built them:\n\
              {committed}"
         ),
         Err(error) => {
-            eprintln!("the kernel's programs: their sources are the same; they were not built again: {error:#}");
+            eprintln!("the eBPF sources are unchanged; the objects were not compared: {error:#}");
         }
     }
     Ok(())
@@ -135,7 +135,7 @@ fn sources(root: &Path) -> Result<String> {
     let mut files = vec![root.join("ebpf/Cargo.toml")];
     let mut directories = vec![root.join("ebpf/src")];
     while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(&directory).with_context(|| format!("could not read {}", directory.display()))? {
+        for entry in fs::read_dir(&directory).with_context(|| format!("cannot read {}", directory.display()))? {
             let path = entry?.path();
             if path.is_dir() { directories.push(path) } else { files.push(path) }
         }
@@ -143,11 +143,11 @@ fn sources(root: &Path) -> Result<String> {
     files.sort();
     let mut text = Vec::new();
     for file in files {
-        text.extend(fs::read(&file).with_context(|| format!("could not read {}", file.display()))?);
+        text.extend(fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?);
     }
     let mut git = Command::new("git");
     let mut git = git.args(["hash-object", "--stdin"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    git.stdin.take().context("git has an input")?.write_all(&text)?;
+    git.stdin.take().context("cannot open the standard input of git")?.write_all(&text)?;
     let output = git.wait_with_output()?;
     ensure!(output.status.success(), "git hash-object failed");
     Ok(format!("sources: {}", String::from_utf8_lossy(&output.stdout).trim()))
@@ -162,7 +162,7 @@ fn compiler() -> Result<Compiler> {
     let version = run_for_text(Command::new("rustc").arg("--version"))?.trim().to_owned();
     let sysroot = PathBuf::from(run_for_text(Command::new("rustc").args(["--print", "sysroot"]))?.trim());
     if !sysroot.join("lib/rustlib/src/rust/library/core").is_dir() {
-        bail!("{version} has no source of its library: run `rustup component add rust-src`");
+        bail!("the standard library source for {version} is missing; run `rustup component add rust-src`");
     }
     Ok(Compiler { version, sysroot })
 }
@@ -192,8 +192,8 @@ fn install_linker(root: &Path, compiler: &Compiler) -> Result<()> {
             symlink(entry.path(), &link)?;
         }
     }
-    let major = major.with_context(|| format!("{} does not come with LLVM as a library", compiler.version))?;
-    eprintln!("installing {LINKER} {LINKER_VERSION}, which takes some minutes");
+    let major = major.with_context(|| format!("{} does not include a shared LLVM library", compiler.version))?;
+    eprintln!("installing {LINKER} {LINKER_VERSION}, which takes several minutes");
     let mut install =
         cargo(root, &["install", LINKER, "--version", LINKER_VERSION, "--locked", "--no-default-features"]);
     install.args(["--features", &format!("llvm-{major}"), "--root"]).arg(tools(root));
@@ -212,7 +212,7 @@ fn compile(root: &Path, linker: &Path, program: &str) -> Result<Vec<u8>> {
         .env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", linker);
     run(&mut build)?;
     let object = target.join(TARGET).join("ebpf").join(program);
-    fs::read(&object).with_context(|| format!("could not read {}", object.display()))
+    fs::read(&object).with_context(|| format!("cannot read {}", object.display()))
 }
 
 fn tools(root: &Path) -> PathBuf {

@@ -1,4 +1,4 @@
-//! The faults of machines, many times. The test run has one round of each.
+//! Runs the fault-injection tests for many rounds. The normal suite runs one round of each.
 
 use std::path::Path;
 
@@ -10,20 +10,20 @@ use crate::{docker, test};
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// How often each fault happens
+    /// Number of times to inject each fault
     #[arg(long, default_value_t = 10)]
     rounds: u32,
-    /// Only faults whose name has this in it, such as `leader` or `leader-killed`
+    /// Inject only the faults whose name contains this text, such as `leader` or `leader-killed`
     #[arg(long, default_value = "")]
     only: String,
 }
 
 #[derive(Debug, Args)]
 pub struct Churn {
-    /// How often there is a rolling update, a kill and a handover
+    /// Number of rounds, each with a rolling update, a kill and a handover
     #[arg(long, default_value_t = 20)]
     rounds: u32,
-    /// Connections that last from the beginning to the end
+    /// Number of connections to keep open for the whole test
     #[arg(long, default_value_t = 1000)]
     connections: u32,
 }

@@ -1,4 +1,4 @@
-//! Every image of the tests and the examples.
+//! Builds the container images for the tests and examples.
 
 mod debian;
 

@@ -1,4 +1,4 @@
-//! Linters and type checkers for the source that is not Rust.
+//! Runs linters and type checkers on the shell and Python scripts.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

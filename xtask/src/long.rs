@@ -1,5 +1,5 @@
-//! Tests that take too long for the normal suite. Each is a test target with `test = false`, which the suite neither builds
-//! nor lists, or a longer form of a test in the suite.
+//! Checks that are too slow for the normal suite or need extra tools. A test here is either a target with
+//! `test = false`, which the suite neither builds nor lists, or a longer form of a test in the suite.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,14 +19,16 @@ const RELEASED_ORCA: &str = "ORCA_TEST_RELEASED_BINARY";
 
 #[derive(Debug, Clone, Copy, Subcommand)]
 pub enum Task {
-    /// Upgrade a cluster of the last release node by node. Builds that release, unless ORCA_TEST_RELEASED_BINARY names it
+    /// Upgrade a cluster from the last release, node by node. Builds that release unless ORCA_TEST_RELEASED_BINARY is set
     Upgrade,
     /// Send 1 GiB through `orca run`, compare every byte, and check that no Orca process grows by more than 32 MB
     Stream,
     /// Apply random operations to PostgreSQL and SQLite under writes, then check every row and every backup
     Data {
+        /// Seed for the random operations
         #[arg(long, default_value_t = 1)]
         seed: u32,
+        /// Number of operations
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(9..))]
         operations: u32,
     },
@@ -89,7 +91,7 @@ fn build_release(root: &Path) -> Result<PathBuf> {
     )?;
     run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
     run(cargo(&source, &["build", "--locked", "--package", "orca"]).env("CARGO_TARGET_DIR", source.join("target")))?;
-    fs::rename(source.join("target/debug/orca"), &binary).context("cannot keep the binary of the release")?;
+    fs::rename(source.join("target/debug/orca"), &binary).context("cannot save the release binary")?;
     fs::remove_dir_all(&source).with_context(|| format!("cannot remove {}", source.display()))?;
     Ok(binary)
 }

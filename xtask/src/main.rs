@@ -1,6 +1,6 @@
-//! What is done to this repository: set-up, tests, checks, simulation. `cargo xtask help` lists it.
+//! Development tasks for this repository: set-up, tests, checks, simulation and releases. See `cargo xtask help`.
 //!
-//! Continuous integration calls `ci` and nothing else, so whatever it finds can be found at a desk.
+//! Continuous integration runs only the `ci` task, so every failure can be reproduced locally.
 
 mod cargo;
 mod ci;
@@ -26,7 +26,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
-/// What is done to this repository.
+/// Development tasks for the Orca repository.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 struct Arguments {
@@ -36,41 +36,41 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Set up what the tests need and run them all
+    /// Install the test prerequisites and run all tests
     Test(test::Arguments),
-    /// Everything a change must pass: format, lints, tidy, components, tests
+    /// Run all required checks: formatting, tidy, lints, committed binaries and tests
     Ci,
-    /// The rules of this repository that no compiler knows
+    /// Check crate dependencies, import cycles, licences and source conventions
     Tidy,
-    /// Lint the shell and Python source, and check its types
+    /// Lint the shell and Python scripts, and type-check the Python scripts
     Lint,
     /// Run the simulator
     Sim(sim::Arguments),
-    /// Tests that take too long for the normal suite
+    /// Run a check that is too slow for the normal suite or needs extra tools
     Long {
         #[command(subcommand)]
         task: long::Task,
     },
-    /// A cluster of several machines on this one, to try things out on and to break
+    /// Manage a local multi-node cluster for manual testing and fault injection
     Cluster {
         #[command(subcommand)]
         task: cluster::Task,
     },
-    /// Break machines of a cluster under load, and print what it costs
+    /// Inject machine failures into a cluster under load, and report their impact
     Faults(faults::Arguments),
-    /// Replace all that is behind an exposed port under long connections, and print what clients notice
+    /// Replace the backends of an exposed port during long-lived connections, and report the impact on clients
     Churn(faults::Churn),
-    /// Make a release: archive, checksum, signature, install script
+    /// Build a release: archive, checksum, signatures and install script
     Dist(dist::Arguments),
-    /// Build the images of the tests and the examples
+    /// Build the container images for the tests and examples
     Images,
-    /// Build the programs that run in the kernel, which are committed
+    /// Rebuild the committed eBPF objects
     Ebpf {
-        /// Build nothing; fail if they are not what their sources say
+        /// Check that the objects match their sources, without changing them
         #[arg(long)]
         check: bool,
     },
-    /// The Wasm components that are committed beside their sources
+    /// Rebuild or verify the committed Wasm components
     Wasm {
         #[command(subcommand)]
         task: Wasm,
@@ -79,9 +79,9 @@ enum Task {
 
 #[derive(Debug, Subcommand)]
 enum Wasm {
-    /// Build them all from their sources
+    /// Rebuild all components from their sources
     Build,
-    /// Fail if one is not what its source says
+    /// Check that each component matches its source
     Verify,
 }
 
@@ -89,7 +89,7 @@ fn main() -> ExitCode {
     match run(Arguments::parse().task, &root()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Not by returning it: whoever asked for backtraces meant those of panics.
+            // Returning the error would print a backtrace with RUST_BACKTRACE, which is only useful for panics.
             eprintln!("error: {error:#}");
             ExitCode::FAILURE
         }
@@ -116,7 +116,7 @@ fn run(task: Task, root: &Path) -> Result<()> {
     }
 }
 
-/// The repository, wherever the command was given.
+/// The repository root, regardless of the working directory.
 fn root() -> PathBuf {
     // Cargo also sets the variable at run time, which stays correct when a checkout is moved or copied.
     let here = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());

@@ -22,7 +22,10 @@ const KERNEL_PREFIX: &str = "linux-image-6.1.";
 pub fn ensure_guest(target: &Path) -> Result<()> {
     // The test creates network namespaces, as the tests of several machines do.
     ensure_bed_programs()?;
-    ensure!(std::env::consts::ARCH == "x86_64", "the guest runs this machine's binaries, and its kernel is for x86-64");
+    ensure!(
+        std::env::consts::ARCH == "x86_64",
+        "the qemu test requires an x86-64 host, because the guest runs the host's binaries"
+    );
     for (program, package) in PROGRAMS {
         ensure_package(program, package)?;
     }
@@ -47,6 +50,7 @@ pub fn ensure_guest(target: &Path) -> Result<()> {
 fn download(to: &Path) -> Result<()> {
     let dependencies = run_for_text(Command::new("apt-cache").args(["depends", METAPACKAGE]))?;
     let package = dependencies.split_whitespace().find(|word| word.starts_with(KERNEL_PREFIX));
-    let package = package.with_context(|| format!("{METAPACKAGE} is not Linux 6.1 here; the test needs Debian 12"))?;
+    let package =
+        package.with_context(|| format!("{METAPACKAGE} does not provide Linux 6.1; the test needs Debian 12"))?;
     run(Command::new("apt-get").args(["download", package]).current_dir(to))
 }

@@ -1,4 +1,4 @@
-//! The simulator, many seeds or one again.
+//! Runs the simulator on a range of seeds, or replays a single seed.
 
 use std::path::Path;
 
@@ -7,22 +7,22 @@ use clap::Args;
 
 use crate::cargo::{cargo, run};
 
-/// Which seeds.
+/// The workload and the seeds to run.
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// `general`: random commands and faults; `rollouts`: one disturbed rollout, much shorter
+    /// `general`: random commands and faults; `rollouts`: a single rollout with faults, which is much shorter
     #[arg(long, default_value = "general", value_parser = ["general", "rollouts"])]
     workload: String,
-    /// How many seeds
+    /// Number of seeds
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]
     seeds: u64,
-    /// The first of them
+    /// First seed
     #[arg(long, default_value_t = 0, conflicts_with = "seed")]
     from: u64,
-    /// This one only, decimal or 0x…
+    /// Run only this seed, in decimal or hexadecimal (0x2a)
     #[arg(long)]
     seed: Option<String>,
-    /// Tell what happened in it
+    /// Print the events of that seed
     #[arg(long, requires = "seed")]
     story: bool,
 }

@@ -1,7 +1,7 @@
-//! Every test of the repository, and all the set-up for it.
+//! Installs the test prerequisites and runs all tests.
 //!
-//! Some tests need a Docker engine or root. As root on Debian everything is installed and started; elsewhere those tests
-//! are skipped and counted. In continuous integration a skipped test is a failure.
+//! Some tests need a Docker engine or root. When run as root on Debian, the task installs and starts all prerequisites.
+//! Otherwise those tests are skipped and counted. In continuous integration, a skipped test is a failure.
 
 mod failures;
 
@@ -28,13 +28,13 @@ const SEEDS: u64 = 200;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// Skip the tests that need Docker or create machines, and the slowest others
+    /// Skip the tests that need Docker or create machines, and the slowest remaining tests
     #[arg(long)]
     quick: bool,
-    /// Simulator seeds; those after the first 200 run in an optimized build
+    /// Number of simulator seeds; those after the first 200 run in an optimized build
     #[arg(long, default_value_t = SEEDS, value_parser = clap::value_parser!(u64).range(SEEDS..))]
     seeds: u64,
-    /// For the test runner: a filter, `--no-capture`, …
+    /// Arguments for the test runner, such as a filter or `--no-capture`
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     runner: Vec<String>,
 }
@@ -51,7 +51,10 @@ pub fn all(root: &Path, arguments: &Arguments) -> Result<()> {
     let mut reasons = Vec::new();
     let mut set_up = |variable: &str, need: &str, prepare: &dyn Fn() -> Result<()>| -> Result<()> {
         let Err(error) = (if *quick { Err(anyhow!("--quick")) } else { prepare() }) else { return Ok(()) };
-        ensure!(*quick || !in_ci(), "the tests that need {need} cannot run, and none may be skipped here: {error:#}");
+        ensure!(
+            *quick || !in_ci(),
+            "the tests that need {need} cannot run, and CI does not allow skipping them: {error:#}"
+        );
         let reason = format!("tests that need {need}: {error:#}");
         eprintln!("skipping {reason}");
         tests.env(variable, &reason);

@@ -1,4 +1,4 @@
-//! The rules of this repository that no compiler knows. Every finding names a place and what is wrong there.
+//! Checks the repository conventions that the compiler and clippy do not enforce.
 
 mod cycles;
 mod edges;
@@ -14,11 +14,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::metadata;
 
-/// Something that is against a rule.
+/// A violation of a convention, with its location.
 #[derive(Debug)]
 struct Finding {
     file: PathBuf,
-    /// From 1; 0 for the whole file.
+    /// Starts at 1; 0 refers to the whole file.
     line: usize,
     why: String,
 }
@@ -46,18 +46,18 @@ pub fn run(root: &Path) -> Result<()> {
     }
     match findings.len() {
         0 => Ok(()),
-        1 => bail!("1 place breaks the rules of this repository"),
-        count => bail!("{count} places break the rules of this repository"),
+        1 => bail!("tidy found 1 problem"),
+        count => bail!("tidy found {count} problems"),
     }
 }
 
-/// What is, or would be, committed; from the root.
+/// Tracked files and untracked files that are not ignored, relative to the root.
 pub fn files(root: &Path) -> Result<Vec<PathBuf>> {
     let mut git = Command::new("git");
     git.current_dir(root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     let output = git.output().context("cannot run git")?;
     ensure!(output.status.success(), "git ls-files failed: {}", String::from_utf8_lossy(&output.stderr).trim());
-    let text = String::from_utf8(output.stdout).context("a file's name is not UTF-8")?;
+    let text = String::from_utf8(output.stdout).context("a file name is not valid UTF-8")?;
     let mut files: Vec<PathBuf> = text.split_terminator('\0').map(PathBuf::from).collect();
     // One that was deleted and not yet committed is still listed.
     files.retain(|file| root.join(file).is_file());

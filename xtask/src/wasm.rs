@@ -1,12 +1,12 @@
-//! Builds the Wasm components that are committed beside their sources: the examples people start from, and the
-//! fixtures the tests call.
+//! Builds the committed Wasm components: the examples and the test fixtures.
 //!
-//! They are committed so that a clone runs without a compiler for wasm32, and rebuilt in CI so that what is
-//! committed is what the source says. There are two ways to build one, the first that is there is taken:
-//! `rustup target add wasm32-wasip2`; or a compiler that came with the source of its standard library (Debian:
-//! `rustc-web`, `rust-web-src`), for `wasm32-unknown-unknown`, whose output is then wrapped as a component.
-//! Two compilers do not write the same bytes. Each component therefore names its compiler, in its standard
-//! `producers` section, and is compared only by the same one.
+//! They are committed so that a clone works without a wasm32 compiler, and CI rebuilds them to check that they match
+//! their sources. The first available of two methods is used: the `wasm32-wasip2` target from rustup, or a compiler that
+//! includes the standard library source (Debian: `rustc-web`, `rust-web-src`). The latter builds for
+//! `wasm32-unknown-unknown`, and its output is wrapped as a component.
+//!
+//! Different compilers produce different bytes. Each component therefore records its compiler in the standard
+//! `producers` section, and is compared only with the output of the same compiler.
 
 use std::env;
 use std::ffi::OsString;
@@ -18,7 +18,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use wasm_metadata::{AddMetadata, Producers};
 use wit_component::ComponentEncoder;
 
-/// A component: the crate it is built from and where it is committed, both from the root of the repository.
+/// The source crate and the committed file of a component, relative to the repository root.
 struct Guest {
     crate_dir: &'static str,
     crate_name: &'static str,
@@ -35,17 +35,16 @@ const GUESTS: [Guest; 4] = [
 /// Builds every component and writes it where it is committed.
 pub fn build(root: &Path) -> Result<()> {
     let compiler = Compiler::find()?;
-    eprintln!("components are built by {}", compiler.label);
+    eprintln!("building components with {}", compiler.label);
     for guest in &GUESTS {
         let bytes = compiler.build(root, guest)?;
-        fs::write(root.join(guest.committed), &bytes)
-            .with_context(|| format!("could not write {}", guest.committed))?;
+        fs::write(root.join(guest.committed), &bytes).with_context(|| format!("cannot write {}", guest.committed))?;
         eprintln!("  {} ({} KB)", guest.committed, bytes.len().div_ceil(1000));
     }
     Ok(())
 }
 
-/// What [`verify`] found out about the committed components.
+/// The result of [`verify`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Verified {
     /// Rebuilt, and the same to the byte.
@@ -61,8 +60,8 @@ pub fn verify(root: &Path) -> Result<Verified> {
     let mut stale = Vec::new();
     for guest in &GUESTS {
         let committed = fs::read(root.join(guest.committed))
-            .with_context(|| format!("could not read {}; run `cargo xtask wasm build`", guest.committed))?;
-        let built_by = built_by(&committed).unwrap_or_else(|| "an unnamed compiler".to_owned());
+            .with_context(|| format!("cannot read {}; run `cargo xtask wasm build`", guest.committed))?;
+        let built_by = built_by(&committed).unwrap_or_else(|| "an unknown compiler".to_owned());
         match &compiler {
             Ok(compiler) if compiler.label == built_by => {
                 if compiler.build(root, guest)? == committed {
@@ -73,7 +72,7 @@ pub fn verify(root: &Path) -> Result<Verified> {
             }
             Ok(compiler) => {
                 verified.not_compared += 1;
-                eprintln!("{} was built by {built_by}; here is {}", guest.committed, compiler.label);
+                eprintln!("{} was built by {built_by}; the installed compiler is {}", guest.committed, compiler.label);
             }
             Err(none) => {
                 verified.not_compared += 1;
@@ -82,7 +81,7 @@ pub fn verify(root: &Path) -> Result<Verified> {
         }
     }
     let Verified { same, not_compared } = verified;
-    eprintln!("components: {same} as committed, {not_compared} not compared");
+    eprintln!("components: {same} up to date, {not_compared} not compared");
     ensure!(stale.is_empty(), "{} no longer match their sources; run `cargo xtask wasm build`", stale.join(", "));
     Ok(verified)
 }
@@ -125,13 +124,13 @@ impl Compiler {
             }
         }
         bail!(
-            "there is no compiler for wasm32: run `rustup target add {COMPONENT_TARGET}`, or on Debian `apt-get \
+            "no wasm32 compiler is installed; run `rustup target add {COMPONENT_TARGET}`, or on Debian `apt-get \
              install rustc-web rust-web-src`"
         )
     }
 
     fn new(rustc: &Path, sysroot: &Path, way: Way, target: &str) -> Result<Compiler> {
-        let version = output(rustc, &["--version"]).with_context(|| format!("{} does not run", rustc.display()))?;
+        let version = output(rustc, &["--version"]).with_context(|| format!("cannot run {}", rustc.display()))?;
         let label = format!("{version} for {target}");
         Ok(Compiler { rustc: rustc.to_owned(), sysroot: sysroot.to_owned(), way, label })
     }
@@ -158,11 +157,11 @@ impl Compiler {
                 CORE_TARGET
             }
         };
-        let status = cargo.status().context("cargo does not run")?;
-        ensure!(status.success(), "{} does not build", guest.crate_dir);
+        let status = cargo.status().context("cannot run cargo")?;
+        ensure!(status.success(), "cannot build {}", guest.crate_dir);
 
         let file = target_dir.join(target).join("release").join(guest.crate_name).with_extension("wasm");
-        let mut bytes = fs::read(&file).with_context(|| format!("could not read {}", file.display()))?;
+        let mut bytes = fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
         if let Way::WithStandardLibrary { .. } = self.way {
             bytes = ComponentEncoder::default()
                 .module(&bytes)
@@ -171,7 +170,7 @@ impl Compiler {
         }
         let mut metadata = AddMetadata::default();
         metadata.processed_by = vec![(PRODUCER.to_owned(), self.label.clone())];
-        metadata.to_wasm(&bytes).with_context(|| format!("could not name the compiler in {}", guest.crate_name))
+        metadata.to_wasm(&bytes).with_context(|| format!("cannot record the compiler in {}", guest.crate_name))
     }
 
     /// Flags that take the paths of this machine out of panic messages: they are nobody's business, and would make

@@ -1,5 +1,5 @@
-//! Images of real programs, assembled from Debian's packages. The packages are unpacked, not installed, and an image gets
-//! only the listed files and the shared libraries that they need.
+//! Builds images of third-party software from Debian packages. The packages are unpacked, not installed, and an image
+//! contains only the listed files and the shared libraries that they need.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -124,7 +124,11 @@ struct Image {
 
 impl Image {
     fn unpack(directory: &Path, packages: &[&str]) -> Result<Image> {
-        ensure!(is_installed("apt-get"), "an image is built from Debian's {}, but this is not Debian", packages[0]);
+        ensure!(
+            is_installed("apt-get"),
+            "an image needs the Debian package {}, but apt-get is not available",
+            packages[0]
+        );
         renew(directory)?;
         let [downloads, unpacked, files] = ["packages", "unpacked", "files"].map(|name| directory.join(name));
         download(packages, &downloads)?;
@@ -181,7 +185,7 @@ fn download(packages: &[&str], to: &Path) -> Result<()> {
 
 /// Copies a file, or the target of a link under the link's name.
 fn copy(from: &Path, to: &Path) -> Result<()> {
-    fs::create_dir_all(to.parent().context("a file has a directory")?)?;
+    fs::create_dir_all(to.parent().context("the destination has no parent directory")?)?;
     fs::copy(from, to).with_context(|| format!("cannot copy {}", from.display()))?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Rules for lines of Rust. They look at text, not at syntax: simple enough to be right about our own code, and the
-//! few places that are right all the same are listed here.
+//! Line-based checks of Rust source. They match text and do not parse syntax, which is sufficient for this repository.
+//! The few legitimate exceptions are listed here.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result};
 
 use super::Finding;
 
-/// Code that may sleep although it is for tests: the program that misbehaves on command does so when told to, a load
-/// keeps its pace, and the rest look again until a condition holds or a deadline passes.
+/// Test code that may sleep: the test application simulates delays, the load generator paces its requests, and the
+/// rest poll until a condition holds or a deadline passes.
 const MAY_SLEEP: [&str; 7] = [
     "tests/app/src/",
     "tests/bed/src/",
@@ -50,22 +50,22 @@ fn faults(file: &str, text: &str) -> Vec<(usize, &'static str)> {
         let mut fault = |why| faults.push((at + 1, why));
 
         if has_word(line, "TODO") || has_word(line, "XXX") {
-            fault("unfinished: do it, or open an issue and name it");
+            fault("unfinished work: complete it, or open an issue and refer to it");
         }
         if code.contains("todo!(") || code.contains("unimplemented!(") {
-            fault("unfinished: a missing path must return an error that says so");
+            fault("unfinished code: return an error for the unsupported case");
         }
         if code.contains("#[ignore") {
-            fault("a test that never runs: assert today's answer with a FIXME, or skip with a printed reason");
+            fault("ignored test: assert the current behaviour with a FIXME, or skip the test with a printed reason");
         }
         if is_test && code.contains("sleep(") && !within(&MAY_SLEEP) {
-            fault("a test that sleeps: wait for the condition with a deadline, or move the clock");
+            fault("sleep in a test: wait for the condition with a deadline, or advance the clock");
         }
         if code.contains("openraft::") && !within(&MAY_NAME_OPENRAFT) {
             fault("keep openraft's types in control/src/raft: they change from release to release");
         }
         if has_word(code, "unsafe") && !code.contains("unsafe_") && !is_explained(&lines[..at]) {
-            fault("`unsafe` without a paragraph `// SAFETY: …` above that says why it is sound");
+            fault("`unsafe` needs a preceding `// SAFETY:` comment that explains why it is sound");
         }
     }
     faults
