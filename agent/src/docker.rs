@@ -6,24 +6,22 @@
 //! policies are not used: only the reconciler decides when to restart a container.
 
 mod attach;
-mod check;
+mod healthcheck;
 mod create;
-mod drill;
 mod error;
 mod events;
 mod exec;
-mod life;
+mod lifecycle;
 pub mod listening;
 mod logs;
 mod mounts;
 mod network;
 mod pause;
 mod pull;
-mod scan;
 pub(crate) mod secrets;
 mod stats;
-mod transfer;
 mod volume;
+pub(crate) mod storage;
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -64,7 +62,7 @@ pub use pause::GUARD_ARGUMENT;
 pub use pause::Paused;
 pub use pause::ResumeGuard;
 pub use pause::guard;
-pub use scan::AnonymousVolumes;
+pub use self::storage::scan::AnonymousVolumes;
 pub use secrets::Open;
 pub use secrets::UnsealError;
 pub use secrets::arguments;
@@ -215,7 +213,7 @@ impl Docker {
             | ContainerStateStatusEnum::STOPPING => Condition::Running {
                 address: address(inspected),
                 since: state.started_at.as_deref().and_then(timestamp).unwrap_or_default(),
-                has_check: check::is_in(inspected),
+                has_check: healthcheck::is_in(inspected),
             },
             ContainerStateStatusEnum::EXITED | ContainerStateStatusEnum::DEAD => Condition::Exited(Exited {
                 code: state.exit_code.unwrap_or_default(),

@@ -22,11 +22,11 @@ use crate::clock::{now, steady, until};
 use crate::docker::Events;
 use crate::docker::Measurements;
 use crate::docker::ContainerEvent;
-use crate::expose::PortsStatus;
-use crate::facts;
+use crate::network::expose::PortsStatus;
+use crate::host::facts;
 use crate::fence::{Fence, empty_goal};
-use crate::hands::Executor;
-use crate::ledger::Checkpoint;
+use crate::executor::Executor;
+use crate::checkpoint::Checkpoint;
 use crate::mesh::Mesh;
 use crate::wasm::module_files;
 
@@ -199,12 +199,12 @@ mod tests {
 
     use super::*;
     use crate::docker::{self, Docker};
-    use crate::expose::ExposedPorts;
-    use crate::hands::ExecutorConfig;
+    use crate::network::expose::ExposedPorts;
+    use crate::executor::ExecutorConfig;
     use crate::module_log::Logs;
-    use crate::names::Discovery;
-    use crate::once::RunOnceMarkers;
-    use crate::secret_sets::SecretSets;
+    use crate::network::discovery::Discovery;
+    use crate::executor::run_once::RunOnceMarkers;
+    use crate::executor::secret_sets::SecretSets;
     use crate::session::Session;
     use crate::testing::control_and_agent;
     use crate::wasm;

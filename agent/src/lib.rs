@@ -9,48 +9,37 @@
 //! The agent also runs the [`mesh`], over which proxies reach replicas on other nodes.
 
 pub mod clock;
-pub mod config;
+pub mod startup;
 
 pub mod driver;
-pub mod hands;
-pub mod ledger;
-pub mod once;
-pub mod secret_sets;
+pub mod executor;
+pub mod checkpoint;
 
-pub mod attach;
-pub mod backup;
-pub mod errand;
+pub mod rpc;
 pub mod fence;
-mod renames;
 pub mod session;
-mod transfer;
 
 pub mod mesh;
 
-pub mod callers;
 pub mod docker;
-pub mod expose;
-pub mod facts;
-mod forward;
-pub mod names;
-pub mod probe;
-mod resolv;
-mod routes;
-mod socket;
+pub mod health;
 
 pub mod module_log;
-pub mod ship;
+pub mod logs;
 pub mod wasm;
 
 #[cfg(test)]
 mod testing;
+pub mod host;
+pub mod network;
+pub mod volumes;
 
-pub use config::Agent;
-pub use config::AgentStopped;
-pub use config::Config;
-pub use config::Resolver;
-pub use config::StartError;
-pub use expose::EbpfSwitch;
-pub use forward::ForwardedConnections;
+pub use self::startup::Agent;
+pub use self::startup::AgentStopped;
+pub use self::startup::Config;
+pub use self::startup::Resolver;
+pub use self::startup::StartError;
+pub use self::network::expose::EbpfSwitch;
+pub use self::network::forward::ForwardedConnections;
 pub use mesh::{Mesh, MeshConfig};
 pub use session::Servers;

@@ -16,12 +16,12 @@ use orca_cluster::id::{NodeId, ReplicaId};
 use orca_cluster::route::{Reach, Tables};
 use orca_dataplane::Services;
 use orca_dataplane::drain::Stage;
-use orca_dataplane::neighbours::Channel;
-use orca_dataplane::neighbours::Connecting;
-use orca_dataplane::neighbours::Duplex;
-use orca_dataplane::neighbours::Lease;
-use orca_dataplane::neighbours::MeshConnector;
-use orca_dataplane::neighbours::RESTARTING;
+use orca_dataplane::mesh::Channel;
+use orca_dataplane::mesh::Connecting;
+use orca_dataplane::mesh::Duplex;
+use orca_dataplane::mesh::Lease;
+use orca_dataplane::mesh::MeshConnector;
+use orca_dataplane::mesh::RESTARTING;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::{Caller, LocalError};
 use orca_wire::identity::{Identity, Peer, ResetKey};
@@ -31,10 +31,10 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{debug, error, info};
 
-use self::neighbour::MeshPeer;
+use self::peer::MeshPeer;
 
-mod carry;
-mod neighbour;
+mod inbound;
+mod peer;
 
 /// What a node is told that the tables do not name any more.
 const NO_MEMBER: &str = "the connecting node is not a member of the cluster, or was removed or declared dead";
@@ -372,7 +372,7 @@ async fn serve_one(connection: Connection, services: Services, shared: Weak<Shar
                 // Without a response, the other node also knows that nothing was sent.
                 let _ = stream.answer(&Connected::Refused { why: RESTARTS.to_owned() }).await;
             } else {
-                carry::carry(services, connect, stream, active).await;
+                inbound::carry(services, connect, stream, active).await;
             }
         }
     };

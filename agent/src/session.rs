@@ -37,7 +37,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{debug, info, warn};
 
-use crate::errand::RpcHandler;
+use crate::rpc::RpcHandler;
 use crate::fence::Fence;
 
 /// How long to wait for any server before it is said that there is none.

@@ -4,6 +4,9 @@
 //! trusts the index, and writes the snapshot before a caller can check anything. Here the snapshot file is written last, under
 //! a lock, and only if every pack that it needs exists.
 
+pub(crate) mod index;
+pub(crate) mod pack;
+
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -21,9 +24,9 @@ use serde::Deserialize;
 
 use crate::chunker::Chunker;
 use crate::codec::{Encoder, hash, unencodable};
-use crate::index::Index;
+use self::index::Index;
 use crate::lock::{Lock, Mode};
-use crate::pack::Packer;
+use self::pack::Packer;
 use crate::repository::BackupError;
 use crate::repository::OpenRepository;
 use crate::repository::Result;

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::Archiver;
 use crate::frozen::{self, Captured, Copies};
-use crate::known::FirstPassFiles;
+use crate::first_pass::FirstPassFiles;
 use crate::progress::tell;
 use crate::repository::BackupError;
 use crate::repository::OpenRepository;

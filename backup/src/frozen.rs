@@ -17,7 +17,7 @@ use rustic_core::repofile::Node;
 use rustic_core::{ErrorKind, ReadSource, ReadSourceEntry, ReadSourceOpen, RusticError, RusticResult};
 use rustix::io::Errno;
 
-use crate::known::FirstPassFiles;
+use crate::first_pass::FirstPassFiles;
 use crate::source::ReadSummary;
 use crate::source::Volume;
 use crate::store::{brief, reserve};

@@ -22,11 +22,12 @@ use tokio::runtime::Handle;
 use crate::Access;
 use crate::chunker::SIZE_MIN;
 use crate::codec::{self, Cipher};
-use crate::directory::Directory;
+use crate::store::directory::Directory;
 use crate::frozen;
 use crate::lock::{Lock, LockError, Mode};
 use crate::progress::Bars;
-use crate::s3::{self, S3};
+use crate::store::s3;
+use crate::store::s3::S3;
 use crate::store::{PARTS, Store, brief, millis, reserve};
 use crate::tags::TAG;
 

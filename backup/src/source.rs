@@ -18,7 +18,7 @@ use rustic_core::{
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::known::FirstPassFiles;
+use crate::first_pass::FirstPassFiles;
 use crate::store::brief;
 
 /// Go's bit for a directory, in which restic writes modes.

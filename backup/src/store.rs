@@ -1,5 +1,8 @@
 //! The storage backend of a repository. Directories and buckets both use restic's default layout.
 
+pub(crate) mod directory;
+pub(crate) mod s3;
+
 use bytes::Bytes;
 use rustic_core::{ErrorKind, FileType, Id, RusticError, RusticResult, WriteBackend};
 

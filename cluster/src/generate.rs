@@ -4,13 +4,14 @@
 
 mod number;
 pub mod templates;
-mod when;
-mod words;
+mod schedule;
+mod description;
 
 use crate::id::Label;
 use crate::spec::Project;
 use crate::spec::toml::{self, SourceFile};
-use words::{Kind, Part};
+use self::description::Kind;
+use self::description::Part;
 
 /// The result of applying the templates to a description.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -22,7 +23,7 @@ pub struct Draft {
 }
 
 pub fn draft(wanted: &str, project: &Label) -> Draft {
-    let (parts, unknown) = words::read(wanted);
+    let (parts, unknown) = description::read(wanted);
     let mut notes = Vec::new();
     let text = compose(&parts, &mut notes);
     if !unknown.is_empty() {
@@ -461,7 +462,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn whatever_is_wanted_the_parser_accepts_what_is_given(
-            wanted in proptest::collection::vec(proptest::sample::select(words::SOME.to_vec()), 0..12)
+            wanted in proptest::collection::vec(proptest::sample::select(description::SOME.to_vec()), 0..12)
         ) {
             let wanted = wanted.join(" ");
             let draft = draft(&wanted, &Label::new("shop").unwrap());

@@ -4,29 +4,26 @@
 //! [`Refused`] error.
 
 pub mod ask;
-pub mod attach;
 pub mod backup;
 pub mod certificate;
 pub mod deploy;
 pub mod doctor;
-pub mod events;
 pub mod exec;
 pub mod forward;
 pub mod logs;
-pub mod modules;
 pub mod node;
 pub mod notify;
 pub mod preview;
-pub mod rebalance;
 pub mod secret;
 pub mod service;
-pub mod snapshot;
 pub mod status;
 pub mod token;
 pub mod version;
 pub mod volume;
 pub mod webhook;
 
+use orca_cluster::generate;
+use orca_cluster::why;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -59,12 +56,13 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
 use crate::auth::{self, Caller, Object, Refusals, Verb};
-use crate::blob::{BlobError, Blobs};
+use crate::store::blob::BlobError;
+use crate::store::blob::Blobs;
 use crate::clock::{now, steady};
-use crate::disk::Disk;
-use crate::driver::Overview;
-use crate::inbox::Inbox;
-use crate::peer::Peers;
+use crate::store::disk::Disk;
+use crate::leader::Overview;
+use crate::session::inbox::Inbox;
+use crate::raft::peers::Peers;
 use crate::raft::UnknownOutcome;
 use crate::raft::Fatal;
 use crate::raft::LeaderLocation;
@@ -73,7 +71,8 @@ use crate::raft::Raft;
 use crate::raft::ReadError;
 use crate::session::AgentRpcError;
 use crate::session::Sessions;
-use crate::vault::{Origin, Vault};
+use crate::pki::vault::Origin;
+use crate::pki::vault::Vault;
 
 /// How long a request waits for this node to lead: the time right after a start, or an election.
 const LEADER_DEADLINE: Duration = Duration::from_secs(3);
@@ -384,16 +383,16 @@ async fn answer(
         Request::PutModule { digest, size } => return receive_module(core, caller, &digest, size, stream).await,
         Request::PlanSettings(settings) => service::plan_settings(core, caller, settings).await,
         Request::SetSettings(settings) => service::set_settings(core, caller, settings).await,
-        Request::Status { service } => status::status(core, caller, service).await,
+        Request::Status { service } => orca_cluster::status(core, caller, service).await,
         Request::Watch { services, changes } => {
             let progress = status::watch(core, caller, services, changes).await;
             return follow_mapped(stream, progress, move |progress| progress.for_client(client_version)).await;
         }
-        Request::Why { service } => status::why(core, caller, service).await,
+        Request::Why { service } => why(core, caller, service).await,
         Request::History { service } => status::history(core, caller, service).await,
         Request::Nodes => status::nodes(core, caller).await,
         Request::Events(query) => {
-            let events = events::events(core, caller, query).await;
+            let events = status::events::events(core, caller, query).await;
             return follow_mapped(stream, events, move |event| event.for_client(client_version)).await;
         }
         Request::Logs(query) => return follow(stream, logs::logs(core, caller, query).await).await,
@@ -409,7 +408,7 @@ async fn answer(
             service::run_once(core, caller, service, command, attach).await
         }
         Request::Attach { service, attempt, resume } => {
-            return attach::attach(core, caller, &service, attempt, resume, stream).await;
+            return exec::attach::attach(core, caller, &service, attempt, resume, stream).await;
         }
         Request::StopAttempt { service, attempt } => service::stop_attempt(core, caller, service, attempt).await,
         Request::Attempts { service } => status::attempts(core, caller, service).await,
@@ -426,13 +425,13 @@ async fn answer(
         Request::Join(_) => Err(invalid("joining a machine requires a join token".to_owned(), None)),
         Request::CreateJoinToken { role, expires } => node::create_join_token(core, caller, role, expires).await,
         Request::SetNodeDuty { node, duty } => node::set_duty(core, caller, &node, duty).await,
-        Request::PlanRebalance => rebalance::plan(core, caller).await,
-        Request::Rebalance { targets } => rebalance::start(core, caller, targets).await,
-        Request::Moves => rebalance::progress(core, caller).await,
+        Request::PlanRebalance => node::rebalance::plan(core, caller).await,
+        Request::Rebalance { targets } => node::rebalance::start(core, caller, targets).await,
+        Request::Moves => node::rebalance::progress(core, caller).await,
         Request::TurnDataPlane { node, on } => node::turn_dataplane(core, caller, &node, on).await,
         Request::RemoveNode { node } => node::remove(core, caller, &node).await,
-        Request::SaveSnapshot => return snapshot::save(core, caller, stream).await,
-        Request::ReadStateBackup { backup } => return snapshot::read_backup(core, caller, backup, stream).await,
+        Request::SaveSnapshot => return backup::snapshot::save(core, caller, stream).await,
+        Request::ReadStateBackup { backup } => return backup::snapshot::read_backup(core, caller, backup, stream).await,
         Request::Certificates => certificate::list(core, caller).await,
         Request::RetryCertificates { host } => certificate::retry(core, caller, host).await,
         Request::AddWebhook(new) => webhook::add(core, caller, *new).await,
@@ -445,10 +444,10 @@ async fn answer(
         Request::RemovePreview { project } => preview::remove(core, caller, project).await,
         Request::TestNotify => notify::test(core, caller).await,
         Request::Whoami => token::whoami(core, caller),
-        Request::Doctor => doctor::doctor(core, caller).await,
+        Request::Doctor => orca_cluster::doctor(core, caller).await,
         Request::Spec { service } => status::spec(core, caller, service).await,
-        Request::Ask(question) => ask::ask(core, caller, *question).await,
-        Request::Generate(wanted) => ask::generate(core, caller, wanted).await,
+        Request::Ask(question) => orca_cluster::ask(core, caller, *question).await,
+        Request::Generate(wanted) => generate(core, caller, wanted).await,
         Request::Volume(VolumeRequest::List) => volume::list(core, caller).await,
         Request::Volume(VolumeRequest::Remove(deletion)) => volume::remove(core, caller, deletion).await,
         Request::Volume(VolumeRequest::PlanMove { volume, to }) => {

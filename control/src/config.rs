@@ -35,7 +35,7 @@ pub struct Config {
 pub enum UnsealSource {
     /// A file outside the data directory; made when the cluster is founded, unless it is there already.
     File(PathBuf),
-    /// The value of [`UNSEAL_KEY_VARIABLE`](crate::vault::UNSEAL_KEY_VARIABLE).
+    /// The value of [`UNSEAL_KEY_VARIABLE`](crate::pki::vault::UNSEAL_KEY_VARIABLE).
     Variable(Zeroizing<String>),
 }
 

@@ -10,11 +10,11 @@ use orca_wire::endpoint::LocalError;
 use orca_wire::identity::{IdentityError, SealError};
 use orca_wire::message::agent::CLONED;
 
-use crate::blob::BlobError;
-use crate::cluster_ca::CaError;
-use crate::found::BootstrapError;
+use crate::store::blob::BlobError;
+use crate::pki::cluster_ca::CaError;
+use crate::bootstrap::BootstrapError;
 use crate::raft::{self, Fatal};
-use crate::vault::VaultError;
+use crate::pki::vault::VaultError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {

@@ -7,13 +7,12 @@
 //! token has been validated.
 
 mod body;
-mod document;
 mod forward;
 mod handler;
 mod problem;
 mod route;
-mod schema;
 mod webhook;
+pub mod metrics;
 
 use std::convert::Infallible;
 use std::io;
@@ -39,14 +38,14 @@ use tokio_rustls::server::TlsStream;
 use tracing::{debug, error, warn};
 
 use crate::api::Core;
-use crate::front::ApiListener;
-use crate::front::HttpPorts;
-use crate::slots::ConnectionLimits;
-use crate::slots::Slot;
-use crate::slots::Slots;
+use crate::listener::ApiListener;
+use crate::listener::HttpPorts;
+use crate::listener::limits::ConnectionLimits;
+use crate::listener::limits::Slot;
+use crate::listener::limits::Slots;
 use problem::Problem;
 
-pub use document::document;
+pub use self::route::document::document;
 pub use forward::Forwarded;
 
 /// Heads are method, path and a token.

@@ -17,42 +17,25 @@ mod server;
 
 pub mod raft;
 pub mod store;
-pub mod vault;
 
-pub mod archive;
-pub mod blob;
-pub mod found;
-pub mod restore;
+pub mod bootstrap;
 
-pub mod acme;
-pub mod driver;
-pub mod inbox;
-pub mod members;
+pub mod leader;
 pub mod notify;
-pub mod peer;
-pub mod peer_plane;
 pub mod session;
 
-pub mod ai;
 pub mod api;
 pub mod auth;
-pub mod front;
+pub mod listener;
 pub mod http;
-pub mod metrics;
-pub mod slots;
 
-mod certificate;
 mod clock;
-mod cluster_ca;
-mod disk;
-mod edge_authority;
-mod git;
-mod gitops;
-mod local_admin;
+pub mod pki;
+pub mod tasks;
 
-pub use cluster_ca::CaError;
+pub use self::pki::cluster_ca::CaError;
 pub use config::{Config, Layout, UnsealSource};
 pub use error::{RunError, StartError};
-pub use found::BootstrapInfo;
-pub use front::ApiListener;
+pub use self::bootstrap::BootstrapInfo;
+pub use self::listener::ApiListener;
 pub use server::{Control, Handle};

@@ -1,7 +1,6 @@
 //! Formats events and sends them to a notification target: a webhook, an e-mail recipient, or an OTLP or Loki
 //! collector.
 
-mod dispatch;
 mod mail;
 
 use std::sync::Arc;
@@ -27,10 +26,10 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::clock::now;
-use crate::driver::Overview;
+use crate::leader::Overview;
 use crate::raft::Raft;
-use crate::vault::SealContext;
-use crate::vault::Vault;
+use crate::pki::vault::SealContext;
+use crate::pki::vault::Vault;
 use mail::MailMessage;
 
 const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 64 << 10 };

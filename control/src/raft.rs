@@ -15,6 +15,8 @@ mod machine;
 pub mod network;
 #[cfg(test)]
 mod suite;
+pub mod archive;
+pub mod peers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

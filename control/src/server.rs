@@ -4,6 +4,7 @@ mod accept;
 mod renewal;
 mod start;
 mod unseal;
+pub mod peer_plane;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -24,19 +25,23 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 
-use crate::acme::AcmeIssuer;
-use crate::api::backup::keeper::schedule;
+use crate::tasks::acme::AcmeIssuer;
+use crate::tasks::backup;
 use crate::api::{self, Core};
 use crate::auth::Refusal;
 use crate::config::Layout;
-use crate::driver::{Driver, Overview};
+use crate::leader::Driver;
+use crate::leader::Overview;
 use crate::error::RunError;
-use crate::found::BootstrapInfo;
-use crate::front::ApiListener;
+use crate::bootstrap::BootstrapInfo;
+use crate::listener::ApiListener;
 use crate::notify::Notifier;
 use crate::raft::Fatal;
 use crate::session::AgentPlane;
-use crate::{clock, gitops, http, members};
+use crate::clock;
+use crate::tasks::gitops;
+use crate::http;
+use crate::tasks::membership;
 use accept::accept;
 use renewal::keep_certified;
 
@@ -108,13 +113,13 @@ impl Control {
             () = &mut connections => Err(RunError::Endpoint(front.quic_address())),
             () = &mut http => Err(RunError::Endpoint(front.http_address())),
             never = certifier.run() => match never {},
-            never = schedule::keep(core.clone()) => match never {},
+            never = backup::keep(core.clone()) => match never {},
             never = api::volume::recover(core.clone()) => match never {},
             () = marked_as_clone(layout.node().join(CLONE_MARKER)) => Err(RunError::Cloned),
             never = notifier.run() => match never {},
             never = announce(core.clone(), refused) => match never {},
-            never = members::look_after(raft.clone()) => match never {},
-            never = api::modules::complete(core.clone()) => match never {},
+            never = membership::look_after(raft.clone()) => match never {},
+            never = api::deploy::replication::complete(core.clone()) => match never {},
             never = gitops::carry_out(core.clone()) => match never {},
             never = keep_certified(core.clone(), front.clone(), layout, names) => match never {},
         };

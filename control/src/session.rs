@@ -3,6 +3,7 @@
 //! ones. There is no queue, because only the newest desired state and the newest report matter.
 
 mod clones;
+pub mod inbox;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,12 +35,12 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tracing::{debug, error, info, warn};
 
-use crate::blob::Blobs;
+use crate::store::blob::Blobs;
 use crate::clock::{now, steady};
-use crate::cluster_ca::open_authority;
-use crate::inbox::Inbox;
+use crate::pki::cluster_ca::open_authority;
+use self::inbox::Inbox;
 use crate::raft::Raft;
-use crate::vault::Vault;
+use crate::pki::vault::Vault;
 
 /// Bytes of a module read from disk at a time.
 const CHUNK_LENGTH: usize = 64 * 1024;

@@ -14,6 +14,8 @@
 
 pub mod frame;
 mod writer;
+pub mod blob;
+pub(crate) mod disk;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};

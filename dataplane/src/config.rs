@@ -12,7 +12,7 @@ use orca_cluster::certificate::KeyName;
 use orca_cluster::secret::SecretName;
 use zeroize::Zeroizing;
 
-use crate::neighbours::MeshConnector;
+use crate::mesh::MeshConnector;
 
 #[derive(Debug, Default)]
 pub struct Config {

@@ -7,20 +7,21 @@
 mod config;
 pub mod drain;
 mod handle;
-mod header;
 pub mod l4;
-mod l7;
+mod proxy;
 mod listeners;
-pub mod neighbours;
+pub mod mesh;
 mod services;
 
 /// Internals that are exported only for `bench/benches/edge.rs`.
 #[doc(hidden)]
 pub mod measured {
-    pub use crate::header::strip_request;
-    pub use crate::l7::fields::FieldRules;
-    pub use crate::l7::limit::{Limiter, Quota};
-    pub use crate::l7::route::{Routes, host_name};
+    pub use crate::proxy::protocol::header::strip_request;
+    pub use crate::proxy::middleware::headers::FieldRules;
+    pub use crate::proxy::middleware::rate_limit::Limiter;
+    pub use crate::proxy::middleware::rate_limit::Quota;
+    pub use crate::proxy::routing::route::Routes;
+    pub use crate::proxy::routing::route::host_name;
 }
 
 use std::time::SystemTime;
@@ -32,17 +33,18 @@ pub use config::Config;
 pub use config::Limits;
 pub use config::DecryptedSecrets;
 pub use handle::{DataPlane, FILES_PER_WORKER};
-pub use header::strip as strip_hop_fields;
-pub use l7::body::{Body, BodyError};
-pub use l7::count::InFlightGuard;
-pub use l7::listen::Families;
-pub use l7::retry::Attempts;
-pub use l7::wasm::ModuleError;
-pub use l7::wasm::ModuleResponse;
-pub use l7::wasm::Modules;
-pub use l7::wasm::NoModules;
-pub use l7::wasm::CallResult;
-pub use l7::wasm::WhenBusy;
+pub use self::proxy::protocol::header::strip as strip_hop_fields;
+pub use self::proxy::protocol::body::Body;
+pub use self::proxy::protocol::body::BodyError;
+pub use self::proxy::telemetry::metrics::InFlightGuard;
+pub use self::proxy::server::listen::Families;
+pub use self::proxy::routing::retry::Attempts;
+pub use self::proxy::upstream::wasm::ModuleError;
+pub use self::proxy::upstream::wasm::ModuleResponse;
+pub use self::proxy::upstream::wasm::Modules;
+pub use self::proxy::upstream::wasm::NoModules;
+pub use self::proxy::upstream::wasm::CallResult;
+pub use self::proxy::upstream::wasm::WhenBusy;
 pub use listeners::{Listeners, StartError, listen_on};
 pub use services::LocalTarget;
 pub use services::SelectedReplica;

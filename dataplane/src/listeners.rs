@@ -3,7 +3,8 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 
-use crate::l7::listen::{self, Families};
+use crate::proxy::server::listen;
+use crate::proxy::server::listen::Families;
 
 /// Sockets to accept clients' connections from.
 #[derive(Debug, Default)]

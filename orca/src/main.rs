@@ -1,21 +1,24 @@
 //! The `orca` binary. Parses the command line, sets up logging, runs one command and returns its exit code.
 
 mod cli;
-mod cmd;
+mod commands;
 mod context;
 mod exit;
 mod files;
 mod log;
 mod moment;
-mod notify;
 mod options;
 mod output;
 mod session;
+pub mod daemon;
 
 use std::process::ExitCode;
 
 use clap::FromArgMatches as _;
-use cli::{Cli, Command, dispatch, mistake};
+use cli::Cli;
+use cli::Command;
+use cli::dispatch;
+use self::cli::hints;
 use exit::{Exit, Failure};
 use options::GlobalOptions;
 use output::Output;
@@ -35,8 +38,8 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_agent::docker::GUARD_ARGUMENT) {
         return orca_agent::docker::guard();
     }
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == cmd::server::reload::ARGUMENT) {
-        return cmd::server::reload::run();
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == daemon::reload::ARGUMENT) {
+        return daemon::reload::run();
     }
     let mut tree = cli::command();
     let matches = match tree.try_get_matches_from_mut(std::env::args_os()) {
@@ -62,7 +65,7 @@ fn main() -> ExitCode {
 /// Reports a usage error, with a specific hint if there is one and with clap's message otherwise.
 fn misunderstood(error: &clap::Error, tree: &clap::Command) -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-    let Some(failure) = mistake::explain(error, &arguments, tree) else { error.exit() };
+    let Some(failure) = hints::explain(error, &arguments, tree) else { error.exit() };
     let before_command = arguments.iter().take_while(|word| *word != "--");
     let global = GlobalOptions { json: before_command.into_iter().any(|word| word == "--json"), ..GlobalOptions::default() };
     Output::new(&global).fail(&failure);

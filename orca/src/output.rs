@@ -2,21 +2,14 @@
 //! one line of JSON that includes its schema version. Text is rendered by pure functions from a [`Screen`] and the
 //! data.
 
-pub mod ask;
 pub mod backup;
 pub mod board;
-pub mod event;
 pub mod history;
-pub mod job;
-pub mod plan;
 pub mod progress;
-pub mod rebalance;
 #[cfg(test)]
 pub mod sample;
-pub mod schedule;
 pub mod status;
 pub mod text;
-pub mod volume;
 pub mod why;
 
 use std::io::{self, IsTerminal as _, Write as _};

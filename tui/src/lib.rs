@@ -11,7 +11,7 @@ mod page;
 pub mod paint;
 mod rows;
 mod view;
-pub mod words;
+pub mod labels;
 
 pub use log::LogRow;
 pub use log::LogSelector;

@@ -7,7 +7,7 @@ use orca_cluster::time::Timestamp;
 use ratatui::text::{Line, Span};
 
 use crate::paint::{DIM, PLAIN, RED, clean, wrap};
-use crate::words;
+use crate::labels;
 
 /// The oldest goes when one more comes; `orca logs` has all.
 const LINES_MAX: usize = 5_000;
@@ -152,7 +152,7 @@ impl Log {
             spans.push(Span::styled(format!("{} ", date(row.at)), DIM));
         }
         spans
-            .push(Span::styled(format!("{:<1$} ", row.replica.to_string(), self.label), words::replica(row.replica.0)));
+            .push(Span::styled(format!("{:<1$} ", row.replica.to_string(), self.label), labels::replica(row.replica.0)));
         spans.push(Span::styled("| ", if row.stream == Stream::Err { RED } else { DIM }));
         spans.push(Span::styled(row.text.clone(), PLAIN));
         Line::from(spans)

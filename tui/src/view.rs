@@ -14,7 +14,7 @@ use crate::log::LogSelector;
 use crate::page::Page;
 use crate::paint::contains;
 use crate::rows::{CertificateRow, SecretRow, WebhookRow};
-use crate::words;
+use crate::labels;
 
 /// A screen of the dashboard.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,13 +135,13 @@ impl Item<'_> {
         let any = |texts: &[&str]| texts.iter().any(|text| contains(text, filter));
         match self {
             Item::Service(service) | Item::Rollout(service) => {
-                contains_name(&service.name, filter) || any(&[words::state(service.state).2, &service.source])
+                contains_name(&service.name, filter) || any(&[labels::state(service.state).2, &service.source])
             }
             Item::Replica(service, replica) => {
                 contains_name(&service.name, filter)
-                    || any(&[&replica.node_name, &replica.id.to_string(), &words::phase(replica).1])
+                    || any(&[&replica.node_name, &replica.id.to_string(), &labels::phase(replica).1])
             }
-            Item::Node(node) => any(&[&node.name, &node.address, words::role(node)]),
+            Item::Node(node) => any(&[&node.name, &node.address, labels::role(node)]),
             Item::Event(event) => {
                 event.service.as_ref().is_some_and(|service| contains_name(service, filter))
                     || any(&[&event.text, &event.kind.to_string(), &event.actor.to_string()])
@@ -159,7 +159,7 @@ impl Item<'_> {
         match self {
             Item::Service(service) | Item::Rollout(service) => match sort {
                 Sort::Name => 0,
-                Sort::State => words::urgency(service.state),
+                Sort::State => labels::urgency(service.state),
                 Sort::Requests => service.recent.requests,
                 Sort::Latency => service.recent.p99_us.unwrap_or(0),
                 Sort::Errors => service.recent.errors,

@@ -35,12 +35,12 @@ use crate::version::Incompatible;
 use crate::version::Opening;
 use crate::version::PresentedToken;
 
-pub use gate::network;
-use gate::Entry;
-use gate::HandshakeLimiter;
+pub use self::handshake_limit::network;
+use self::handshake_limit::Entry;
+use self::handshake_limit::HandshakeLimiter;
 use runtime::WatchedRuntime;
 
-mod gate;
+mod handshake_limit;
 mod mesh;
 mod runtime;
 mod tls;
@@ -571,7 +571,7 @@ fn server_config(identity: &Identity, planes: &[Plane]) -> Result<quinn::ServerC
         // The dialer's shorter idle time counts, see above.
         false => transport(CALM_IDLE, None),
     }));
-    config.max_incoming(gate::HANDSHAKES_MAX);
+    config.max_incoming(handshake_limit::HANDSHAKES_MAX);
     config.incoming_buffer_size_total(UNKNOWN_BYTES_MAX);
     Ok(config)
 }

@@ -23,13 +23,17 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 use zeroize::Zeroizing;
 
-pub mod authority;
+pub mod ca;
 pub mod file;
 mod reset;
 pub mod seal;
 pub mod token;
 
-pub use authority::{Authority, AuthorityError, Issued, NODE_CERTIFICATE_LIFE, ServerCertificate};
+pub use self::ca::Authority;
+pub use self::ca::AuthorityError;
+pub use self::ca::Issued;
+pub use self::ca::NODE_CERTIFICATE_LIFE;
+pub use self::ca::ServerCertificate;
 pub use reset::ResetKey;
 pub use seal::{SealError, SealingKey, goal_context, key_context, seal};
 pub use token::{Fingerprint, Token, TokenError, TokenSecret};
@@ -216,10 +220,10 @@ impl Identity {
         let pair = PrivatePkcs8KeyDer::from(key.as_slice());
         let pair =
             KeyPair::from_pkcs8_der_and_sign_algo(&pair, &PKCS_ECDSA_P256_SHA256).map_err(|_| IdentityFault::Form)?;
-        if authority::fingerprint(&certificate) != Some(authority::fingerprint_of_key(&pair)) {
+        if ca::fingerprint(&certificate) != Some(ca::fingerprint_of_key(&pair)) {
             return Err(IdentityFault::Mismatch);
         }
-        if authorities.is_empty() || !authorities.iter().all(|one| authority::fingerprint(one).is_some()) {
+        if authorities.is_empty() || !authorities.iter().all(|one| ca::fingerprint(one).is_some()) {
             return Err(IdentityFault::Authority);
         }
         Ok(Identity { named, key: Arc::new(key), certificate, authorities })
@@ -276,7 +280,7 @@ impl Identity {
 
     /// Whether this authority, which its cluster's tokens name, is one that it trusts.
     pub fn trusts(&self, authority: Fingerprint) -> bool {
-        self.authorities.iter().any(|one| authority::fingerprint(one) == Some(authority))
+        self.authorities.iter().any(|one| ca::fingerprint(one) == Some(authority))
     }
 
     /// Who its holder is.
@@ -416,14 +420,14 @@ mod tests {
         #[test]
         fn only_a_key_that_is_proven_is_certified(request in damaged(&REQUEST)) {
             if let Ok(issued) = AUTHORITY.issue_node(&request, NodeId(1), Some(1), NOW) {
-                prop_assert_eq!(authority::fingerprint(&issued.certificate.0), authority::fingerprint(&ISSUED.certificate.0));
+                prop_assert_eq!(ca::fingerprint(&issued.certificate.0), ca::fingerprint(&ISSUED.certificate.0));
             }
         }
 
         #[test]
         fn no_bytes_panic_as_a_certificate(certificate in damaged(&ISSUED.certificate.0)) {
             let _ = named(&certificate);
-            let _ = authority::fingerprint(&certificate);
+            let _ = ca::fingerprint(&certificate);
             let _ = Authority::open(&certificate, &AUTHORITY.key());
         }
     }

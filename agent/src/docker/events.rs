@@ -22,7 +22,16 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, check, error, is_running, now, timestamp};
+use super::Docker;
+use super::Identity;
+use super::LABEL_CLUSTER;
+use super::LABEL_REPLICA;
+use super::address;
+use super::healthcheck;
+use super::error;
+use super::is_running;
+use super::now;
+use super::timestamp;
 
 /// Notices that wait to be read; when it is full, reading the engine's stream waits as well.
 const WAITING_MAX: usize = 256;
@@ -306,7 +315,7 @@ impl Watch {
         match self.look(&id).await? {
             Inspection::Here(inspected) if is_running(&inspected) => {
                 self.unreadable.remove(&id);
-                let has_check = check::is_in(&inspected);
+                let has_check = healthcheck::is_in(&inspected);
                 self.see(Seen::Running { replica, address: address(&inspected), has_check }).await
             }
             // What became of it is another event.

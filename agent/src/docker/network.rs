@@ -20,7 +20,8 @@ use orca_cluster::replica::Cause;
 use tokio::time::timeout;
 
 use super::{Docker, Identity, LABEL_CLUSTER, LABEL_PORT, LABEL_RESOLVER, error};
-use crate::resolv::{Config, SEARCH_DOMAIN};
+use crate::host::resolv_conf::Config;
+use crate::host::resolv_conf::SEARCH_DOMAIN;
 
 /// How long a container that is to be made waits for what its names are to be answered by.
 const NAMING_TIME_MAX: Duration = Duration::from_secs(10);

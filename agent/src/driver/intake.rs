@@ -10,9 +10,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, sleep_until};
 use tracing::{error, info};
 
-use crate::ledger::Checkpoint;
-use crate::ledger::CheckpointError;
-use crate::ledger::CheckpointWriter;
+use crate::checkpoint::Checkpoint;
+use crate::checkpoint::CheckpointError;
+use crate::checkpoint::CheckpointWriter;
 
 /// Between two tries to write a goal into the ledger.
 const LEDGER_PAUSE: Duration = Duration::from_secs(1);

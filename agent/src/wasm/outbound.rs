@@ -28,7 +28,7 @@ use ipnet::IpNet;
 use orca_cluster::id::{Label, ServiceName};
 use orca_cluster::path::{self, PathProblem};
 use orca_cluster::spec::outbound::is_permitted;
-use orca_dataplane::neighbours::Duplex;
+use orca_dataplane::mesh::Duplex;
 use orca_dataplane::Attempts;
 use orca_dataplane::Body;
 use orca_dataplane::BodyError;

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use orca_agent::docker::Docker;
 use orca_agent::docker::ContainerEvent;
-use orca_agent::probe::Get;
-use orca_agent::probe::ProbeRequest;
-use orca_agent::probe::probe;
+use orca_agent::health::Get;
+use orca_agent::health::ProbeRequest;
+use orca_agent::health::probe;
 use orca_cluster::goal::Workload;
 use orca_cluster::id::{Label, ReplicaId};
 use orca_cluster::node::{Condition, Exited, Finished, Seen};

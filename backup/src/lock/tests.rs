@@ -2,7 +2,7 @@ use rustic_core::repofile::MasterKey;
 use tempfile::TempDir;
 
 use super::*;
-use crate::directory::Directory;
+use crate::store::directory::Directory;
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// Above the kernel's limit, so no process has it.

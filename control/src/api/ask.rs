@@ -1,6 +1,8 @@
 //! Natural-language questions. [`orca_cluster::ask`] computes findings from the data that the caller may read. If a
 //! language model is configured, it summarizes them.
 
+pub mod llm;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +24,9 @@ use super::Core;
 use super::doctor;
 use super::invalid;
 use super::logs;
-use crate::ai::{Message, Model, ModelError};
+use self::llm::Message;
+use self::llm::Model;
+use self::llm::ModelError;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
 
@@ -84,7 +88,7 @@ async fn look(core: &Arc<Core>, caller: &Caller, question: &str) -> Result<Found
     let read = join_all(wanted.into_iter().map(|service| lines(core, caller, service)));
     facts.lines = read.await.into_iter().collect();
     if caller.project.is_none()
-        && let Ok(Response::Doctor { findings }) = doctor::doctor(core, caller).await
+        && let Ok(Response::Doctor { findings }) = orca_cluster::doctor(core, caller).await
     {
         facts.findings = findings;
     }

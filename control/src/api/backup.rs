@@ -1,7 +1,8 @@
 //! Backup requests. Creating a backup requires permission to operate the service, and restoring one requires permission
 //! to remove it. Only administrators can access the repository key.
 
-pub(crate) mod keeper;
+pub(crate) mod coordinator;
+pub mod snapshot;
 
 use std::sync::Arc;
 
@@ -24,16 +25,17 @@ use super::STREAM_QUEUE;
 use super::conflict;
 use super::invalid;
 use crate::auth::{Caller, Object, Verb};
-pub use keeper::state::{fetch as state, unseal_key};
-use keeper::RepositoryListing;
-use keeper::ProgressSender;
+pub use self::coordinator::state::fetch as state;
+pub use self::coordinator::state::unseal_key;
+use self::coordinator::RepositoryListing;
+use self::coordinator::ProgressSender;
 
 /// A password that somebody could guess is none.
 const KEY_LENGTH_MIN: usize = 8;
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, Object::from(caller.project.as_ref()))?;
-    let RepositoryListing { snapshots, states, unread } = match keeper::list(core).await {
+    let RepositoryListing { snapshots, states, unread } = match coordinator::list(core).await {
         Ok(listed) => listed,
         // What the state knows is worth seeing all the same.
         Err(refused) => RepositoryListing { unread: vec![refused.message], ..RepositoryListing::default() },
@@ -65,8 +67,8 @@ pub fn create(
     core.authorise(caller, Verb::Operate, object(service.as_ref()))?;
     let ((tell, items), core) = (mpsc::channel(STREAM_QUEUE), core.clone());
     tokio::spawn(async move {
-        let run = keeper::create::Run { only: service.as_ref(), exclude: &exclude, is_retry: false };
-        end(&tell, keeper::create::create(&core, run, &tell).await).await;
+        let run = coordinator::create::Run { only: service.as_ref(), exclude: &exclude, is_retry: false };
+        end(&tell, coordinator::create::create(&core, run, &tell).await).await;
     });
     Ok(items)
 }
@@ -74,7 +76,7 @@ pub fn create(
 pub fn drill(core: &Arc<Core>, caller: &Caller, service: Option<ServiceName>) -> Result<Items<BackupStep>, Refused> {
     core.authorise(caller, Verb::Operate, object(service.as_ref()))?;
     let ((tell, items), core) = (mpsc::channel(STREAM_QUEUE), core.clone());
-    tokio::spawn(async move { end(&tell, keeper::drill::drill(&core, service.as_ref(), &tell).await).await });
+    tokio::spawn(async move { end(&tell, coordinator::drill::drill(&core, service.as_ref(), &tell).await).await });
     Ok(items)
 }
 
@@ -95,9 +97,9 @@ pub fn restore(
             }
             let node = match target {
                 Some(_) => super::volume::restore_node(&core, &service, target).await?,
-                None => keeper::state::recovery_node(&core, &service, snapshot.as_deref()).await?,
+                None => coordinator::state::recovery_node(&core, &service, snapshot.as_deref()).await?,
             };
-            keeper::restore::restore(&core, &caller, &service, snapshot, node, &tell).await
+            coordinator::restore::restore(&core, &caller, &service, snapshot, node, &tell).await
         };
         end(&tell, restored.await).await;
     });
@@ -110,7 +112,7 @@ async fn check_newest(core: &Core, service: &ServiceName) -> Result<(), Refused>
     if state.has_volume_records() || state.history_start(&service.project).is_none() {
         return Ok(());
     }
-    let snapshots = keeper::list(core).await?.snapshots;
+    let snapshots = coordinator::list(core).await?.snapshots;
     let newest = |volume: VolumeName| snapshots.iter().filter(|one| one.volume == volume).max_by_key(|one| one.at);
     let is_own = |volume: VolumeName| newest(volume).is_some_and(|one| state.is_own_backup(one));
     if state.volumes_of(service).into_iter().all(is_own) {
@@ -143,12 +145,12 @@ pub async fn key(core: &Core, caller: &Caller, set: Option<Opaque>) -> ApiResult
         let hint = "try again when it has finished";
         let busy = |_| conflict("the key was not changed: a backup, drill or restore is in progress".to_owned(), hint);
         let _turn = core.backups.try_lock().map_err(busy)?;
-        keeper::name_work(core, "a change of the repository key".to_owned());
-        keeper::check_password(core, &key).await?;
-        keeper::set_password(core, Some(key)).await?;
+        coordinator::name_work(core, "a change of the repository key".to_owned());
+        coordinator::check_password(core, &key).await?;
+        coordinator::set_password(core, Some(key)).await?;
     }
     let state = core.read().await?;
-    let Some(key) = keeper::password(core, &state)? else {
+    let Some(key) = coordinator::password(core, &state)? else {
         return Ok(Response::BackupKey { repository: None, key: None });
     };
     let text = format!("key of the backup repository {did}");

@@ -21,9 +21,10 @@ use super::conflict;
 use super::invalid;
 use super::not_found;
 use crate::auth::{Caller, Object, Verb};
-use crate::certificate::{Chain, ChainError};
+use crate::pki::chain::Chain;
+use crate::pki::chain::ChainError;
 use crate::clock::now;
-use crate::vault::SealContext;
+use crate::pki::vault::SealContext;
 
 /// Secrets that are about to be set.
 pub type PendingSecrets<'a> = BTreeMap<&'a SecretName, &'a str>;

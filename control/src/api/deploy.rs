@@ -1,6 +1,8 @@
 //! Plans and applies deploys; a plan is a dry run of the same request. Also receives the module uploads that precede a
 //! deploy.
 
+pub mod replication;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -31,7 +33,8 @@ use super::refused;
 use super::secret;
 use super::version;
 use crate::auth::{Caller, Object, Verb};
-use crate::blob::{Upload, referenced_modules};
+use crate::store::blob::Upload;
+use crate::store::blob::referenced_modules;
 use crate::clock::steady;
 
 /// Digests one may ask about at once: more than any project has modules.
@@ -91,7 +94,7 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
         let named = put.services.values().filter_map(|service| service.source.module_digest());
         named.filter(|digest| !kept.contains(digest)).map(str::to_owned).collect()
     };
-    super::modules::spread(core, &new_modules).await?;
+    replication::spread(core, &new_modules).await?;
     let mut looks = 0;
     let (outcome, changed) = loop {
         looks += 1;

@@ -13,7 +13,7 @@ use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
 use crate::raft::LeaderLocation;
 use crate::store;
-use crate::vault::Origin;
+use crate::pki::vault::Origin;
 
 pub async fn doctor(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::Diagnose, Object::Cluster)?;

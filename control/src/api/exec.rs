@@ -1,6 +1,8 @@
 //! Runs a command in a replica and relays its input and output. The invocation is recorded as an event; input and
 //! output are not stored.
 
+pub mod attach;
+
 use std::sync::Arc;
 
 use orca_cluster::command::{Announcement, Command};

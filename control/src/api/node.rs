@@ -1,5 +1,7 @@
 //! Joins, configures and removes nodes.
 
+pub mod rebalance;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
@@ -25,7 +27,7 @@ use super::not_found;
 use super::plain;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
-use crate::cluster_ca::open_authority;
+use crate::pki::cluster_ca::open_authority;
 use crate::session::servers_of;
 
 /// The most that the clock of a machine may differ from ours: certificates and schedules go by it.

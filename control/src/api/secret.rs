@@ -23,10 +23,10 @@ use super::refused;
 use super::version;
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
-use crate::vault::SealContext;
-use crate::vault::Secret;
-use crate::vault::Vault;
-use crate::vault::VaultError;
+use crate::pki::vault::SealContext;
+use crate::pki::vault::Secret;
+use crate::pki::vault::Vault;
+use crate::pki::vault::VaultError;
 
 /// Secrets set in one request; `import` of a large file is several.
 const SECRETS_MAX: usize = 500;

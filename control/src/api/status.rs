@@ -1,5 +1,7 @@
 //! Read-only requests: status, diagnoses, history, nodes and live progress.
 
+pub mod events;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +26,7 @@ use super::invalid;
 use super::no_service;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
-use crate::driver::Overview;
+use crate::leader::Overview;
 use crate::raft::RaftId;
 
 /// For each service of a watch, the pause between two looks at all of them: where hundreds are rolled out, something is

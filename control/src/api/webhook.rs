@@ -1,7 +1,8 @@
 //! Creates, lists, removes and tests webhooks, and accepts deliveries from Git hosts. A delivery is authenticated by
 //! its signature, which requires the webhook's secret.
 
-pub(crate) mod follower;
+pub(crate) mod sync;
+pub(crate) mod git;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -26,9 +27,9 @@ use super::refused;
 use crate::auth::{Caller, Verb};
 use crate::clock::now;
 use crate::session::servers_of;
-use crate::vault::SealContext;
-use crate::vault::Secret;
-use crate::vault::VaultError;
+use crate::pki::vault::SealContext;
+use crate::pki::vault::Secret;
+use crate::pki::vault::VaultError;
 
 /// Characters of a secret that is made here: 160 bits.
 const SECRET_LENGTH: usize = 32;
@@ -171,7 +172,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
         last: webhook.progress.last.clone(),
     };
     let polled = state.polled().filter(|polled| sees(caller, polled));
-    let polled = polled.map(|polled| info(follower::polled_id(), None, &polled));
+    let polled = polled.map(|polled| info(sync::polled_id(), None, &polled));
     let webhooks =
         polled.into_iter().chain(visible.map(|(id, webhook)| info(id.clone(), Some(url(&state, id)), webhook)));
     Ok(Response::Webhooks { webhooks: webhooks.collect() })
@@ -184,7 +185,7 @@ fn sees(caller: &Caller, webhook: &Webhook) -> bool {
 /// By its name or id; one that is hidden from the caller is not there.
 fn find(state: &State, caller: &Caller, named: &str) -> Result<(TokenId, Webhook), Refused> {
     let found = state.webhooks.find(named).map(|(id, webhook)| (id.clone(), webhook.clone()));
-    let polled = || Some((follower::polled_id(), state.polled().filter(|_| named == POLLED)?));
+    let polled = || Some((sync::polled_id(), state.polled().filter(|_| named == POLLED)?));
     let found = found.or_else(polled).filter(|(_, webhook)| sees(caller, webhook));
     found.ok_or_else(|| refused(Refusal::NoWebhook(named.to_owned())))
 }
@@ -192,7 +193,7 @@ fn find(state: &State, caller: &Caller, named: &str) -> Result<(TokenId, Webhook
 pub async fn remove(core: &Core, caller: &Caller, named: &str) -> ApiResult {
     core.authorise(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
     let (id, _) = find(&*core.read().await?, caller, named)?;
-    if id == follower::polled_id() {
+    if id == sync::polled_id() {
         let hint = "remove `repo` from [gitops] in cluster.toml, and deploy that file";
         return Err(invalid(
             format!("{POLLED} is not a webhook; it is the repository configured in cluster.toml"),
@@ -209,7 +210,7 @@ pub async fn test(core: &Core, caller: &Caller, named: &str, deploy: bool) -> Ap
     let state = core.read().await?;
     let (id, webhook) = find(&state, caller, named)?;
     if deploy {
-        let id = Some(id).filter(|id| *id != follower::polled_id());
+        let id = Some(id).filter(|id| *id != sync::polled_id());
         put(core, caller, Update::Ask { id }).await?;
         let would = vec!["started; `orca webhooks list` shows the result".to_owned()];
         return Ok(Response::WebhookTested { commit: None, would });
@@ -222,7 +223,7 @@ pub async fn test(core: &Core, caller: &Caller, named: &str, deploy: bool) -> Ap
         Target::Redeploy(service) => Err(refused(Refusal::NoService(service.clone()))),
         Target::Infra { .. } => {
             let (commit, would) =
-                Box::pin(follower::rehearse(core, &id, &webhook)).await.map_err(|why| invalid(why, None))?;
+                Box::pin(sync::rehearse(core, &id, &webhook)).await.map_err(|why| invalid(why, None))?;
             Ok(Response::WebhookTested { commit: Some(commit), would })
         }
     }

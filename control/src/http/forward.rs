@@ -35,7 +35,7 @@ use crate::api::forward::{lost, unreachable};
 use crate::api::version::older_leader;
 use crate::raft::LeaderLocation;
 use crate::raft::Member;
-use crate::slots::Slots;
+use crate::listener::limits::Slots;
 
 /// Answered by any server: they are about itself, or for everybody.
 const LOCAL: [&str; 4] = ["/api/v1/health", "/api/v1/openapi.json", "/api/v1/whoami", "/api/v1/doctor"];

@@ -1,5 +1,7 @@
 //! Route handlers. Each parses the request, calls the API operation and encodes the response.
 
+use orca_cluster::generate;
+use orca_cluster::why;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -38,12 +40,25 @@ use super::problem::PathParams;
 use super::problem::Authenticated;
 use super::problem::Problem;
 use super::problem::json;
-use crate::api::{
-    self, Core, Items, ask, certificate, deploy, doctor, events, invalid, logs, notify, preview, secret, service,
-    status, token, webhook,
-};
+use crate::api;
+use crate::api::Core;
+use crate::api::Items;
+use crate::api::ask;
+use crate::api::certificate;
+use crate::api::deploy;
+use crate::api::doctor;
+use crate::api::status::events;
+use crate::api::invalid;
+use crate::api::logs;
+use crate::api::notify;
+use crate::api::preview;
+use crate::api::secret;
+use crate::api::service;
+use crate::api::status;
+use crate::api::token;
+use crate::api::webhook;
 use crate::auth::{Object as Subject, Verb};
-use crate::metrics;
+use crate::http::metrics;
 
 type JsonResult = Result<Json<Value>, Problem>;
 
@@ -133,11 +148,11 @@ pub async fn whoami(State(core): State<Arc<Core>>, Authenticated(caller): Authen
 }
 
 pub async fn all_status(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(status::status(&core, &caller, None).await)
+    content(orca_cluster::status(&core, &caller, None).await)
 }
 
 pub async fn services(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    let Json(mut status) = content(status::status(&core, &caller, None).await)?;
+    let Json(mut status) = content(orca_cluster::status(&core, &caller, None).await)?;
     Ok(Json(status["services"].take()))
 }
 
@@ -148,7 +163,7 @@ fn name(PathParams((project, service)): Name) -> ServiceName {
 }
 
 pub async fn one_service(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    let Json(mut status) = content(status::status(&core, &caller, Some(name(at))).await)?;
+    let Json(mut status) = content(orca_cluster::status(&core, &caller, Some(name(at))).await)?;
     Ok(Json(status["services"][0].take()))
 }
 
@@ -169,7 +184,7 @@ pub async fn remove(
 }
 
 pub async fn why(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    content(status::why(&core, &caller, name(at)).await)
+    content(why(&core, &caller, name(at)).await)
 }
 
 pub async fn history(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
@@ -187,7 +202,7 @@ pub async fn progress(
 ) -> Result<Response, Problem> {
     let service = name(at);
     // Over QUIC one may wait for a service to come; here its absence is an answer.
-    status::status(&core, &caller, Some(service.clone())).await?;
+    orca_cluster::status(&core, &caller, Some(service.clone())).await?;
     lines::<Progress>(core.clone(), caller.token.clone(), status::watch(&core, &caller, vec![service], false).await)
 }
 
@@ -606,7 +621,7 @@ pub async fn test_webhook(
 }
 
 pub async fn examine(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(doctor::doctor(&core, &caller).await)
+    content(orca_cluster::doctor(&core, &caller).await)
 }
 
 pub async fn ask(
@@ -614,7 +629,7 @@ pub async fn ask(
     Authenticated(caller): Authenticated,
     JsonBody(question): JsonBody<Ask>,
 ) -> JsonResult {
-    content(ask::ask(&core, &caller, question).await)
+    content(orca_cluster::ask(&core, &caller, question).await)
 }
 
 pub async fn generate(
@@ -622,7 +637,7 @@ pub async fn generate(
     Authenticated(caller): Authenticated,
     JsonBody(wanted): JsonBody<Generate>,
 ) -> JsonResult {
-    content(ask::generate(&core, &caller, wanted).await)
+    content(generate(&core, &caller, wanted).await)
 }
 pub async fn test_notify(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(notify::test(&core, &caller).await)

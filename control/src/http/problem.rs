@@ -23,8 +23,8 @@ use super::Origin;
 use crate::api::{Core, invalid, unauthenticated};
 use crate::auth::{self, Caller, Unauthenticated};
 use crate::clock::now;
-use crate::front::ApiListener;
-use crate::slots::LimitExceeded;
+use crate::listener::ApiListener;
+use crate::listener::limits::LimitExceeded;
 
 /// When there may be room again.
 const RETRY_SECS: u32 = 1;

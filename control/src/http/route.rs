@@ -1,5 +1,11 @@
 //! The route table, including the OpenAPI description of each route.
 
+pub(crate) mod document;
+pub(crate) mod schema;
+
+use orca_cluster::generate;
+use orca_cluster::why;
+use crate::api::ask;
 use std::sync::Arc;
 
 use axum::handler::Handler;
@@ -7,7 +13,7 @@ use axum::routing::{self, MethodRouter};
 use utoipa::openapi::HttpMethod;
 
 use super::body::{JSON, LINES, TEXT};
-use super::document::openapi;
+use self::document::openapi;
 use super::{handler, webhook};
 use crate::api::Core;
 
@@ -111,7 +117,7 @@ pub fn routes() -> Vec<Route> {
             "boolean",
             "remove its volumes too, with all their data",
         )]),
-        Route::get("/api/v1/services/{project}/{service}/why", "Diagnose a service and suggest a fix.", handler::why)
+        Route::get("/api/v1/services/{project}/{service}/why", "Diagnose a service and suggest a fix.", why)
             .answers("Why"),
         Route::get(
             "/api/v1/services/{project}/{service}/history",
@@ -274,13 +280,13 @@ pub fn routes() -> Vec<Route> {
         Route::post("/api/v1/notify/test", "Send a test message to all notification channels.", handler::test_notify)
             .answers("Findings"),
         Route::get("/api/v1/doctor", "Run the server's health checks.", handler::examine).answers("Findings"),
-        Route::post("/api/v1/ask", "Diagnose a problem from a natural-language question.", handler::ask)
+        Route::post("/api/v1/ask", "Diagnose a problem from a natural-language question.", ask)
             .takes(
                 "`{\"question\": \"why is api down\"}`; without a question, reports the current problems",
                 &[(JSON, "Question")],
             )
             .answers("Answered"),
-        Route::post("/api/v1/generate", "Generate a service.toml from a description.", handler::generate)
+        Route::post("/api/v1/generate", "Generate a service.toml from a description.", generate)
             .takes(
                 "`{\"wanted\": \"postgres and a web app on example.com\", \"project\": \"shop\"}`",
                 &[(JSON, "Wanted")],

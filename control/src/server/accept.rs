@@ -10,9 +10,10 @@ use tracing::{debug, error, warn};
 
 use crate::api::{self, Core};
 use crate::session::AgentPlane;
-use crate::slots::ConnectionLimits;
-use crate::slots::Slots;
-use crate::{http, peer_plane};
+use crate::listener::limits::ConnectionLimits;
+use crate::listener::limits::Slots;
+use crate::http;
+use crate::server::peer_plane;
 
 /// Connections of people and programs that are served at the same time. All have shown who they are at the handshake.
 const CLIENTS: ConnectionLimits = ConnectionLimits { strangers: 0, holders: 800, each: 200, bodies: 0, bodies_each: 0 };

@@ -11,10 +11,11 @@ use tracing::{info, warn};
 
 use crate::api::Core;
 use crate::clock::now;
-use crate::cluster_ca::{CaError, open_authority};
+use crate::pki::cluster_ca::CaError;
+use crate::pki::cluster_ca::open_authority;
 use crate::config::Layout;
 use crate::error::StartError;
-use crate::front::ApiListener;
+use crate::listener::ApiListener;
 
 /// A certificate that could not be renewed is tried again after this; a third of its life is left then.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(60);

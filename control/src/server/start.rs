@@ -17,21 +17,24 @@ use tracing::info;
 use super::unseal::Unsealed;
 use super::unseal::unsealed;
 use super::{Control, Handle};
-use crate::acme::AcmeIssuer;
+use crate::tasks::acme::AcmeIssuer;
 use crate::api::Core;
 use crate::auth::Refusals;
 use crate::clock::{self, now};
 use crate::config::{Config, Layout};
-use crate::driver::Driver;
+use crate::leader::Driver;
 use crate::error::StartError;
-use crate::front::ApiListener;
-use crate::front::HttpPorts;
-use crate::inbox::Inbox;
+use crate::listener::ApiListener;
+use crate::listener::HttpPorts;
+use crate::session::inbox::Inbox;
 use crate::notify::Notifier;
-use crate::peer::Peers;
+use crate::raft::peers::Peers;
 use crate::raft::{Raft, RaftConfig, RaftId};
 use crate::session::{AgentPlane, Sessions};
-use crate::{disk, found, peer_plane, store};
+use crate::store::disk;
+use crate::bootstrap;
+use crate::server::peer_plane;
+use crate::store;
 
 /// How long a start waits for the state of a cluster whose store this node has: replaying takes milliseconds, and
 /// with several control nodes, an election.
@@ -45,12 +48,12 @@ impl Control {
         // One that cannot be looked at is not absent: founding anew would write over its node's identity.
         let exists = layout.raft().try_exists().map(|exists| exists || layout.joining().exists());
         let founded = match exists.map_err(|source| StartError::Store { path: layout.raft(), source })? {
-            true => found::untold(&layout),
+            true => bootstrap::untold(&layout),
             false => {
                 // A port that is taken is better known before there is a cluster. Those who listen need its identity.
                 let taken = |source| StartError::Quic { address: config.listen_quic, source: LocalError::Bind(source) };
                 std::net::UdpSocket::bind(config.listen_quic).map_err(taken)?;
-                Some(found::found(&config, &layout, now()).await?)
+                Some(bootstrap::found(&config, &layout, now()).await?)
             }
         };
         let front = ApiListener::with(&config, http)?;

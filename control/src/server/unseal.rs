@@ -7,14 +7,18 @@ use orca_wire::{Endpoint, Peer};
 use tracing::warn;
 
 use super::renewal::renewed;
-use crate::blob::{Blobs, referenced_modules};
+use crate::store::blob::Blobs;
+use crate::store::blob::referenced_modules;
 use crate::clock::now;
-use crate::cluster_ca::open_authority;
+use crate::pki::cluster_ca::open_authority;
 use crate::config::{Config, Layout};
 use crate::error::StartError;
-use crate::local_admin;
+use crate::bootstrap::local_admin;
 use crate::raft::Raft;
-use crate::vault::{Origin, UnsealKey, Vault, VaultError};
+use crate::pki::vault::Origin;
+use crate::pki::vault::UnsealKey;
+use crate::pki::vault::Vault;
+use crate::pki::vault::VaultError;
 
 /// The resources that need both the cluster state and the unseal key.
 pub(super) struct Unsealed {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use orca_cluster::state::{Role, State};
-use orca_control::found::BootstrapError;
-use orca_control::vault::VaultError;
+use orca_control::bootstrap::BootstrapError;
+use orca_control::pki::vault::VaultError;
 use orca_control::Config;
 use orca_control::Control;
 use orca_control::ApiListener;
@@ -64,7 +64,7 @@ async fn another_unseal_key_is_refused_with_its_place_and_the_right_one_still_op
     let refused = Control::start(config).await.err().unwrap();
     assert!(matches!(refused, StartError::Vault(VaultError::WrongUnsealKey { .. })), "{refused}");
 
-    orca_control::vault::UnsealKey::create(&path, &root.path().join("data")).unwrap();
+    orca_control::pki::vault::UnsealKey::create(&path, &root.path().join("data")).unwrap();
     let refused = Node::open(root.clone()).await.err().unwrap().to_string();
     assert!(refused.contains(path.to_str().unwrap()), "{refused}");
     std::fs::rename(&kept, &path).unwrap();
@@ -75,7 +75,7 @@ async fn another_unseal_key_is_refused_with_its_place_and_the_right_one_still_op
 async fn a_key_without_its_data_is_of_another_cluster_unless_a_founding_was_interrupted() {
     let root = Arc::new(tempfile::tempdir().unwrap());
     let (data, key) = (root.path().join("data"), root.path().join("unseal.key"));
-    orca_control::vault::UnsealKey::create(&key, &data).unwrap();
+    orca_control::pki::vault::UnsealKey::create(&key, &data).unwrap();
     let refused = Control::start(config(root.path())).await.err().unwrap();
     let StartError::Found(BootstrapError::OlderKey { data: named, key: of }) = &refused else { panic!("{refused}") };
     assert_eq!((named, of), (&data, &key));

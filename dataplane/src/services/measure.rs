@@ -12,7 +12,7 @@ use tokio::sync::mpsc::WeakUnboundedSender;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::l7::accept::WorkerCommand;
+use crate::proxy::server::accept::WorkerCommand;
 
 /// How long a caller has for its first line. Protocols in which the server speaks first, such as MySQL's, are delayed by it.
 const FIRST_LINE_TIME_MAX: Duration = Duration::from_millis(200);

@@ -11,14 +11,15 @@ use hyper_util::rt::TokioIo;
 use orca_cluster::id::ReplicaId;
 
 use super::Services;
-use crate::header::X_REQUEST_ID;
-use crate::l7::body::Body;
-use crate::l7::grpc::Call;
-use crate::l7::page::PageFormat;
-use crate::l7::page::Refusal;
-use crate::l7::page::page;
-use crate::l7::wasm::{ModuleError, WhenBusy};
-use crate::neighbours::Duplex;
+use crate::proxy::protocol::header::X_REQUEST_ID;
+use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::grpc::Call;
+use crate::proxy::middleware::error_page::PageFormat;
+use crate::proxy::middleware::error_page::Refusal;
+use crate::proxy::middleware::error_page::page;
+use crate::proxy::upstream::wasm::ModuleError;
+use crate::proxy::upstream::wasm::WhenBusy;
+use crate::mesh::Duplex;
 
 pub async fn serve(services: Services, replica: ReplicaId, stream: impl Duplex + 'static) -> Result<(), hyper::Error> {
     let answer = |request: Request<Incoming>| {

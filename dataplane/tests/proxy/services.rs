@@ -8,7 +8,7 @@ use std::time::Duration;
 use orca_cluster::id::{NodeId, ReplicaId};
 use orca_cluster::route::{Reach, Upstream};
 use orca_cluster::traffic::InFlight;
-use orca_dataplane::neighbours::Channel;
+use orca_dataplane::mesh::Channel;
 
 use crate::world::*;
 

@@ -3,14 +3,42 @@
 use std::process::ExitCode;
 
 use super::{ClientCommand, ServerCommand};
-use crate::cmd::import::Imports;
-use crate::cmd::node::Nodes;
-use crate::cmd::snapshot::Snapshots;
-use crate::cmd::{
-    ask, backup, certs, change, complete, context, dataplane, deploy, doctor, env, exec, import, init, install, job,
-    join, logs, node, notifications, project, proxy, rebalance, secrets, server, snapshot, status, token, tui, up,
-    update, version, volume, webhooks,
-};
+use crate::commands::project::import::Imports;
+use crate::commands::node::Nodes;
+use crate::commands::storage::snapshot::Snapshots;
+use crate::commands::diagnostics::ask;
+use crate::commands::storage::backup;
+use crate::commands::security::certs;
+use crate::commands::service::change;
+use crate::commands::client::completions;
+use crate::commands::client::context;
+use crate::commands::node::dataplane;
+use crate::commands::project::deploy;
+use crate::commands::diagnostics::doctor;
+use crate::commands::project::preview;
+use crate::commands::service::exec;
+use crate::commands::project::import;
+use crate::commands::project::init;
+use crate::commands::install;
+use crate::commands::service::job;
+use crate::commands::node::join;
+use crate::commands::service::logs;
+use crate::commands::node;
+use crate::commands::integrations::notifications;
+use crate::commands::project;
+use crate::commands::service::proxy;
+use crate::commands::node::rebalance;
+use crate::commands::security::secrets;
+use crate::daemon;
+use crate::commands::storage::snapshot;
+use crate::commands::service::status;
+use crate::commands::security::token;
+use crate::commands::tui;
+use crate::commands::project::up;
+use crate::commands::client::update;
+use crate::commands::client::version;
+use crate::commands::storage::volume;
+use crate::commands::integrations::webhooks;
 use crate::exit::Failure;
 use crate::options::GlobalOptions;
 use crate::output::Output;
@@ -18,7 +46,7 @@ use crate::output::Output;
 /// Runs a command that starts a server. These commands create their own runtime.
 pub fn serve(command: ServerCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        ServerCommand::Server(args) => server::run(&args, output),
+        ServerCommand::Server(args) => daemon::run(&args, output),
         ServerCommand::Join(args) => join::run(&args, output),
         ServerCommand::Up(args) => up::run(args, global, output),
     }
@@ -64,7 +92,7 @@ pub async fn run(command: ClientCommand, global: &GlobalOptions, output: &Output
         ClientCommand::Down(args) => project::down(args, global, output).await,
         ClientCommand::Job { command } => job::run(command, global, output).await,
         ClientCommand::Run(args) => job::run_command(args, global, output).await,
-        ClientCommand::Env { command } => env::run(command, global, output).await,
+        ClientCommand::Env { command } => preview::run(command, global, output).await,
         ClientCommand::Secrets { command } => secrets::run(command, global, output).await,
         ClientCommand::Token { command } => token::run(command, global, output).await,
         ClientCommand::Certs { command } => certs::run(command, global, output).await,
@@ -74,7 +102,7 @@ pub async fn run(command: ClientCommand, global: &GlobalOptions, output: &Output
         ClientCommand::Context { command } => context::run(command, output).await,
         ClientCommand::InstallService(args) => install::run(*args, output).await,
         ClientCommand::Uninstall(args) => install::uninstall::run(&args, output),
-        ClientCommand::Completions(args) => complete::run(&args, super::command(), output),
+        ClientCommand::Completions(args) => completions::run(&args, super::command(), output),
         ClientCommand::Version => version::run(global, output).await,
         ClientCommand::Tui => tui::run(global, output).await,
         ClientCommand::Update(args) => update::run(&args, global, output).await,

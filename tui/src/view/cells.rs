@@ -16,7 +16,8 @@ use ratatui::text::{Line, Span};
 
 use super::Item;
 use crate::paint::{BOLD, CYAN, DIM, GREEN, PLAIN, RED, YELLOW, clean};
-use crate::words::{self, brief_age as age};
+use crate::labels;
+use crate::labels::brief_age as age;
 
 /// A certificate with less left is worth a look: it should have been renewed.
 const LEFT_LOW: Duration = Duration::from_secs(7 * 86_400);
@@ -58,11 +59,11 @@ impl<'a> Item<'a> {
             Item::Replica(service, replica) => replica_cells(service, replica, now),
             Item::Rollout(service) => rollout_cells(service, now),
             Item::Node(node) => {
-                let (style, word) = words::condition(node, node.last_heard.map(|at| now.since(at)));
+                let (style, word) = labels::condition(node, node.last_heard.map(|at| now.since(at)));
                 let mut cells = vec![
                     text(PLAIN, clean(&node.name)),
                     text(style, word),
-                    text(PLAIN, words::role(node)),
+                    text(PLAIN, labels::role(node)),
                     text(PLAIN, grouped(node.replicas.into())),
                 ];
                 let Some(facts) = &node.facts else {
@@ -148,7 +149,7 @@ fn digits(number: u64) -> usize {
 fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     let (style, symbol, word) = match service.state {
         ServiceState::Running if service.job => (DIM, "○", "job"),
-        state => words::state(state),
+        state => labels::state(state),
     };
     let recent = &service.recent;
     let was_asked = recent.requests > 0;
@@ -198,7 +199,7 @@ pub fn changed(service: &ServiceStatus) -> Option<Timestamp> {
 }
 
 fn replica_cells<'a>(service: &'a ServiceStatus, replica: &'a ReplicaStatus, now: Timestamp) -> Vec<Line<'a>> {
-    let (style, word) = words::phase(replica);
+    let (style, word) = labels::phase(replica);
     let busy = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
     let is_measured = replica.usage.memory.0 > 0;
     let some = |number: u64, style: Style| if number == 0 { Line::default() } else { text(style, grouped(number)) };
@@ -216,7 +217,7 @@ fn replica_cells<'a>(service: &'a ServiceStatus, replica: &'a ReplicaStatus, now
     vec![
         Line::from(vec![
             Span::styled(format!("{}/", service.name), DIM),
-            Span::styled(replica.id.to_string(), words::replica(replica.id.0)),
+            Span::styled(replica.id.to_string(), labels::replica(replica.id.0)),
         ]),
         text(PLAIN, clean(&replica.node_name)),
         text(DIM, replica.revision.to_string()),

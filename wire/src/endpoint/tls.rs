@@ -17,7 +17,10 @@ use super::Access;
 use super::UntrustedPeer;
 use super::ExpectedPeer;
 use crate::Plane;
-use crate::identity::{Identity, Peer, authority, named};
+use crate::identity::Identity;
+use crate::identity::Peer;
+use crate::identity::ca;
+use crate::identity::named;
 
 const VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
@@ -100,7 +103,7 @@ impl Verifier {
         let roots = match &self.access {
             Access::Certificate(identity) => roots(identity.trusted())?,
             Access::Token(token) => {
-                let pinned = |der: &&CertificateDer<'_>| authority::fingerprint(der) == Some(token.authority);
+                let pinned = |der: &&CertificateDer<'_>| ca::fingerprint(der) == Some(token.authority);
                 let Some(root) = others.iter().find(pinned) else {
                     return Err(refuse(UntrustedPeer::OtherAuthority));
                 };

@@ -14,8 +14,8 @@ use zeroize::Zeroizing;
 use crate::api::secret::{data_key, vault};
 use crate::api::{Core, conflict, invalid};
 use crate::auth::Caller;
-use crate::vault::SealContext;
-use crate::vault::Secret;
+use crate::pki::vault::SealContext;
+use crate::pki::vault::Secret;
 
 /// Seals the values that differ from those that the preview has.
 pub async fn seal(

@@ -33,7 +33,7 @@ use super::relay::{self, Transfer};
 use crate::api::{Core, conflict, failed, no_quorum};
 use crate::auth::Caller;
 use crate::clock::steady;
-use crate::vault::SealContext;
+use crate::pki::vault::SealContext;
 
 /// Passes while the services run. More would not shorten the final one for a service that writes continuously.
 const LIVE_PASSES_MAX: u32 = 3;

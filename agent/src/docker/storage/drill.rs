@@ -1,0 +1,132 @@
+//! Docker volumes for restored data, and the temporary container in which a drill checks them.
+
+use crate::docker;
+use std::collections::{BTreeMap, HashMap};
+
+use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions, VolumeCreateRequest};
+use bollard::query_parameters::{
+    CreateContainerOptions, ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, RemoveVolumeOptions,
+    StartContainerOptions, WaitContainerOptions,
+};
+use futures_util::StreamExt as _;
+use orca_cluster::backup::VolumeName;
+use orca_cluster::plan::backup::restore::Check;
+use orca_cluster::replica::Cause;
+use orca_cluster::volume::Location;
+use tokio::time::timeout;
+
+use crate::docker::create::PIDS_MAX;
+use crate::docker::volume::LABEL_COPY;
+use crate::docker::volume::name;
+use crate::docker::Docker;
+use crate::docker::LABEL_CLUSTER;
+use crate::docker::error;
+use crate::docker::words;
+use crate::clock::now;
+
+/// Marks a check container, which is not a replica. Its value is the cluster's ID.
+const LABEL_CHECK: &str = "orca.backup-check";
+
+impl Docker {
+    /// Creates an empty Docker volume under a new name. Under the name of a missing volume, it would count as that volume
+    /// before it has the data.
+    pub async fn create_spare(&self, volume: &VolumeName) -> Result<Location, Cause> {
+        let name = format!("{}.restore{}", name(&volume.project, &volume.volume), now().0);
+        let labels = HashMap::from([
+            (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
+            (LABEL_COPY.to_owned(), volume.to_string()),
+        ]);
+        let request = VolumeCreateRequest { name: Some(name.clone()), labels: Some(labels), ..Default::default() };
+        self.client()?.create_volume(request).await.map_err(|error| self.cause(error))?;
+        Ok(Location::Docker(name))
+    }
+
+    pub async fn remove_spare(&self, name: &str) -> Result<(), Cause> {
+        self.client()?.remove_volume(name, None::<RemoveVolumeOptions>).await.map_err(|error| self.cause(error))
+    }
+
+    /// Runs the command with the restored copies in place of the volumes. The caller [removes](Docker::remove_checks) the
+    /// container, which may still be running.
+    pub async fn check_restored(&self, check: &Check, copies: &BTreeMap<VolumeName, Location>) -> Result<(), String> {
+        let not_run = |cause: Cause| format!("the check command did not run: {}", words(&cause));
+        let id = self.start_check(check, copies).await.map_err(not_run)?;
+        let client = self.client_within(check.timeout * 2).map_err(not_run)?;
+        let mut exits = std::pin::pin!(client.wait_container(&id, None::<WaitContainerOptions>));
+        // The exit code is read from the container, because the client reports a failed command as an error.
+        let has_ended = timeout(check.timeout, exits.next()).await.is_ok();
+        if !has_ended {
+            return Err(format!("the check command did not finish within {:?}", check.timeout));
+        }
+        let inspected = self.inspect(&id).await.map_err(not_run)?.ok_or_else(|| not_run(Cause::Vanished))?;
+        let state = inspected.state.as_ref().filter(|state| state.running == Some(false));
+        match state.and_then(|state| state.exit_code) {
+            Some(0) => Ok(()),
+            Some(code) => {
+                let output = docker::ending(&self.last_lines(&inspected, None).await.join("\n"));
+                Err(format!("the check command exited with {code}: {output}"))
+            }
+            None => Err("Docker did not report the result of the check command".to_owned()),
+        }
+    }
+
+    async fn start_check(&self, check: &Check, copies: &BTreeMap<VolumeName, Location>) -> Result<String, Cause> {
+        let missing = || Cause::Refused { reason: format!("the image {} is not on this node", check.container.image) };
+        let image = self.local_id(&check.container).await?.ok_or_else(missing)?;
+        let mount = |(path, volume): (&String, &VolumeName)| match copies.get(volume)? {
+            Location::Docker(name) => Some(Mount {
+                target: Some(path.clone()),
+                source: Some(name.clone()),
+                typ: Some(MountType::VOLUME),
+                volume_options: Some(MountVolumeOptions { no_copy: Some(true), ..Default::default() }),
+                ..Default::default()
+            }),
+            Location::Host(_) => None,
+        };
+        let options = &check.container.options;
+        let limit = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
+        let memory = check.resources.memory.map(|memory| limit(memory.0));
+        let body = ContainerCreateBody {
+            image: Some(image),
+            entrypoint: Some(check.command.clone()),
+            user: options.user.clone(),
+            working_dir: options.working_dir.clone(),
+            env: Some(check.env.clone()),
+            labels: Some(HashMap::from([(LABEL_CHECK.to_owned(), self.config().cluster.clone())])),
+            host_config: Some(HostConfig {
+                init: Some(true),
+                network_mode: Some("none".to_owned()),
+                mounts: Some(check.mounts.iter().filter_map(mount).collect()),
+                memory,
+                memory_swap: memory,
+                nano_cpus: check.resources.cpu.map(|cpu| i64::from(cpu.0) * 1_000_000),
+                pids_limit: Some(PIDS_MAX),
+                shm_size: options.shm_size.map(|size| limit(size.0)),
+                cap_drop: Some(options.cap_drop.iter().cloned().collect()),
+                security_opt: Some(vec!["no-new-privileges:true".to_owned()]),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let client = self.client()?;
+        let created = client.create_container(None::<CreateContainerOptions>, body).await;
+        let id = created.map_err(|error| self.cause(error))?.id;
+        client.start_container(&id, None::<StartContainerOptions>).await.map_err(|error| self.cause(error))?;
+        Ok(id)
+    }
+
+    /// Removes this cluster's check containers, running or not.
+    pub async fn remove_checks(&self) -> Result<(), Cause> {
+        let filters = HashMap::from([("label", vec![format!("{LABEL_CHECK}={}", self.config().cluster)])]);
+        let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
+        let client = self.client()?;
+        let found = client.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+        for id in found.into_iter().filter_map(|container| container.id) {
+            let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
+            match client.remove_container(&id, Some(options)).await {
+                Err(error) if error::status(&error) != Some(404) => return Err(self.cause(error)),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+}

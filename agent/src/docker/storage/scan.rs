@@ -1,0 +1,284 @@
+//! Scans the node's volumes for the leader, deletes the copies listed in the desired state, and retains the anonymous
+//! volumes of removed containers.
+//!
+//! An anonymous volume has no labels, so a note on disk records its service and path before its container is removed.
+//! The note is deleted when a cluster record refers to the volume.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use bollard::models::{MountPoint, Volume};
+use bollard::query_parameters::ListVolumesOptions;
+use orca_cluster::backup::VolumeName;
+use orca_cluster::goal::{Container, ReplicaGoal};
+use orca_cluster::id::{ReplicaId, ServiceName};
+use orca_cluster::node::Finished;
+use orca_cluster::replica::Cause;
+use orca_cluster::volume::Location;
+use orca_cluster::volume::scan::{Content, CopyGoal, DataPath, Leftover, Presence, VolumeGoal, VolumeReport};
+use orca_wire::cause::chain;
+use orca_wire::identity::file;
+use tracing::warn;
+
+use crate::docker::create::container;
+use crate::docker::volume::LABEL_COPY;
+use crate::docker::volume::is_anonymous;
+use crate::docker::Docker;
+use crate::docker::LABEL_CLUSTER;
+use crate::docker::LABEL_REPLICA;
+use crate::docker::LABEL_SERVICE;
+use crate::docker::words;
+
+/// The notes about anonymous volumes: one file for each, named after the volume.
+#[derive(Debug, Clone)]
+pub struct AnonymousVolumes {
+    directory: PathBuf,
+}
+
+impl AnonymousVolumes {
+    pub fn in_directory(directory: PathBuf) -> AnonymousVolumes {
+        AnonymousVolumes { directory }
+    }
+
+    fn note(&self, volume: &str, leftover: &Leftover) -> Result<(), Cause> {
+        let path = self.directory.join(volume);
+        let failed = |error: &(dyn std::error::Error + 'static)| Cause::DiskFull {
+            reason: format!("{}: {}", path.display(), chain(error)),
+        };
+        fs::create_dir_all(&self.directory).map_err(|error| failed(&error))?;
+        let text = serde_json::to_vec(leftover).map_err(|error| failed(&error))?;
+        file::replace(&path, &text).map_err(|error| failed(&error))
+    }
+
+    /// The notes by the names of their volumes.
+    fn read(&self) -> BTreeMap<String, Leftover> {
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| is_anonymous(name));
+        let notes = names.filter_map(|name| {
+            let text = fs::read(self.directory.join(&name)).ok()?;
+            Some((name, serde_json::from_slice(&text).ok()?))
+        });
+        notes.collect()
+    }
+
+    fn forget(&self, volume: &str) {
+        if let Err(error) = fs::remove_file(self.directory.join(volume)) {
+            warn!(volume, %error, "cannot remove the record of an anonymous volume");
+        }
+    }
+}
+
+impl Docker {
+    /// Deletes the copies that the goal marks for deletion, then reports the node's volumes.
+    pub async fn scan_volumes(&self, goal: VolumeGoal, leftovers: &AnonymousVolumes) -> Result<VolumeReport, Cause> {
+        let mut undeletable = BTreeMap::new();
+        for copy in goal.copies.iter().filter(|copy| copy.delete) {
+            if let Location::Docker(name) = &copy.location
+                && let Err(cause) = self.erase_volume(name).await
+            {
+                undeletable.insert(name.clone(), words(&cause));
+            }
+        }
+        // In this order, each volume of a note or of a container is in the list of volumes unless it was deleted.
+        let notes = leftovers.read();
+        let containers = self.list(&[]).await?;
+        let listed =
+            self.client()?.list_volumes(None::<ListVolumesOptions>).await.map_err(|error| self.cause(error))?;
+        let owned = listed.volumes.into_iter().flatten().filter(|volume| self.owns(volume));
+        let volumes: HashMap<String, Volume> = owned.map(|volume| (volume.name.clone(), volume)).collect();
+        let mounts = containers.into_iter().filter_map(|container| {
+            let labels = container.labels?;
+            let replica: ReplicaId = labels.get(LABEL_REPLICA)?.parse().ok()?;
+            let service: ServiceName = labels.get(LABEL_SERVICE)?.parse().ok()?;
+            Some((replica, (service, container.mounts.unwrap_or_default())))
+        });
+        let scan = Scan { goal, undeletable, notes, mounts: mounts.collect(), volumes };
+        let leftovers = leftovers.clone();
+        // A host directory may be on a network file system that does not respond.
+        let reading = tokio::task::spawn_blocking(move || scan.report(&leftovers));
+        reading.await.map_err(|error| Cause::Refused { reason: error.to_string() })
+    }
+
+    /// Removes a replica's container and those of its anonymous volumes that hold no data. With `erase`, all go.
+    pub async fn retire(
+        &self,
+        (replica, service): (ReplicaId, &ServiceName),
+        goal: Option<&ReplicaGoal>,
+        erase: bool,
+        leftovers: &AnonymousVolumes,
+    ) -> Finished {
+        let mut disposable = Vec::new();
+        if !erase {
+            match self.set_volumes_aside((replica, service), goal.and_then(|it| container(it).ok()), leftovers).await {
+                Ok(volumes) => disposable = volumes,
+                Err(cause) => return Finished::Failed(cause),
+            }
+        }
+        let removed = match goal {
+            Some(goal) => self.remove(replica, goal, erase).await,
+            None => self.remove_found(replica, service).await,
+        };
+        for volume in disposable.iter().filter(|_| removed == Finished::Removed) {
+            if let Err(cause) = self.erase_volume(volume).await {
+                warn!(%replica, volume, error = words(&cause), "cannot delete an empty anonymous volume");
+            }
+        }
+        removed
+    }
+
+    /// Notes the anonymous volumes of a replica's stopped container that hold data. Returns the others, which may be
+    /// deleted after the container.
+    async fn set_volumes_aside(
+        &self,
+        (replica, service): (ReplicaId, &ServiceName),
+        goal: Option<&Container>,
+        leftovers: &AnonymousVolumes,
+    ) -> Result<Vec<String>, Cause> {
+        let Some(id) = self.find(replica).await? else { return Ok(Vec::new()) };
+        let mounts = self.inspect(&id).await?.and_then(|inspected| inspected.mounts).unwrap_or_default();
+        let mut disposable = Vec::new();
+        for MountPoint { name, source, destination, .. } in mounts {
+            let (Some(name), Some(path)) = (name.filter(|name| is_anonymous(name)), destination) else { continue };
+            let location = Location::Docker(name.clone());
+            if goal.is_some_and(|goal| goal.mounts.values().any(|mount| mount.location == location)) {
+                continue;
+            }
+            let is_ephemeral = goal.is_some_and(|goal| goal.options.ephemeral_paths.contains(&path));
+            if is_ephemeral || source.is_some_and(|source| content(Path::new(&source)) == Content::Empty) {
+                disposable.push(name);
+            } else {
+                leftovers.note(&name, &Leftover { replica, service: service.clone(), path, location })?;
+            }
+        }
+        Ok(disposable)
+    }
+}
+
+/// The engine's part of a scan.
+struct Scan {
+    goal: VolumeGoal,
+    undeletable: BTreeMap<String, String>,
+    notes: BTreeMap<String, Leftover>,
+    mounts: BTreeMap<ReplicaId, (ServiceName, Vec<MountPoint>)>,
+    volumes: HashMap<String, Volume>,
+}
+
+impl Scan {
+    fn report(&self, leftovers: &AnonymousVolumes) -> VolumeReport {
+        let recorded: BTreeSet<&Location> = self.goal.copies.iter().map(|copy| &copy.location).collect();
+        let mut report = VolumeReport { rescan: self.goal.rescan.clone(), ..VolumeReport::default() };
+        report.copies = self.goal.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
+        for (replica, (service, mounts)) in &self.mounts {
+            let paths: BTreeMap<_, _> = mounts.iter().filter_map(|mount| self.data_path(service, mount)).collect();
+            if !paths.is_empty() {
+                report.paths.insert(*replica, paths);
+            }
+        }
+        for (name, leftover) in &self.notes {
+            if recorded.contains(&leftover.location) || !self.volumes.contains_key(name) {
+                leftovers.forget(name);
+            } else if !self.mounts.contains_key(&leftover.replica) {
+                report.leftovers.push(leftover.clone());
+            }
+        }
+        let unrecorded = self.volumes.values().filter_map(|volume| {
+            let name = plain_name(volume).filter(|name| !recorded.contains(&Location::named(name)))?;
+            (content(Path::new(&volume.mountpoint)) == Content::Data).then_some(name)
+        });
+        report.unrecorded = unrecorded.collect();
+        report
+    }
+
+    fn presence(&self, copy: &CopyGoal) -> Presence {
+        match &copy.location {
+            Location::Docker(name) if !self.volumes.contains_key(name) => Presence::Absent,
+            Location::Docker(name) => {
+                let failure = self.undeletable.get(name).filter(|_| copy.delete);
+                failure.map_or(Presence::Present, |reason| Presence::Undeletable(reason.clone()))
+            }
+            Location::Host(path) => match fs::metadata(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Presence::Absent,
+                Ok(_) | Err(_) => Presence::Present,
+            },
+        }
+    }
+
+    fn data_path(&self, service: &ServiceName, mount: &MountPoint) -> Option<(String, DataPath)> {
+        let path = mount.destination.clone().filter(|_| mount.rw != Some(false))?;
+        // A move or a restore has given this image volume a name.
+        let is_image_copy = |name: &String| {
+            let label = self.volumes.get(name).and_then(|volume| volume.labels.get(LABEL_COPY));
+            label.and_then(|label| label.parse::<VolumeName>().ok()) == Some(VolumeName::of_image(service, &path))
+        };
+        let found = match mount.name.as_ref().filter(|name| !name.is_empty()) {
+            Some(name) if is_anonymous(name) || is_image_copy(name) => {
+                let content = content(Path::new(&self.volumes.get(name)?.mountpoint));
+                DataPath { location: Location::Docker(name.clone()), content }
+            }
+            Some(_) => return None,
+            None => {
+                let source = mount.source.clone().filter(|source| source.starts_with('/'))?;
+                let content = match fs::metadata(&source) {
+                    Ok(metadata) if !metadata.is_dir() => Content::NotDirectory,
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+                    Ok(_) | Err(_) => Content::Data,
+                };
+                DataPath { location: Location::Host(source), content }
+            }
+        };
+        Some((path, found))
+    }
+}
+
+/// A directory that cannot be read may hold anything.
+fn content(directory: &Path) -> Content {
+    match fs::read_dir(directory).map(|mut entries| entries.next().is_none()) {
+        Ok(true) => Content::Empty,
+        Ok(false) | Err(_) => Content::Data,
+    }
+}
+
+/// The name of the named volume that a container's creation has made this Docker volume for.
+fn plain_name(volume: &Volume) -> Option<VolumeName> {
+    if !volume.labels.contains_key(LABEL_CLUSTER) || volume.labels.contains_key(LABEL_COPY) {
+        return None;
+    }
+    let (project, name) = volume.name.strip_prefix("orca-")?.split_once('.')?;
+    Some(VolumeName { project: project.parse().ok()?, volume: name.parse().ok()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moved_image_volume_is_reported_as_a_data_path_and_a_moved_named_volume_is_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let service: ServiceName = "shop/db".parse().unwrap();
+        let (mut volumes, mut mounts) = (HashMap::new(), Vec::new());
+        for (name, path, copy_of) in [
+            ("image", "/image", VolumeName::of_image(&service, "/image").to_string()),
+            ("named", "/named", "shop/data".to_owned()),
+        ] {
+            let labels = HashMap::from([(LABEL_COPY.to_owned(), copy_of)]);
+            let mountpoint = directory.path().display().to_string();
+            volumes.insert(name.to_owned(), Volume { name: name.to_owned(), mountpoint, labels, ..Volume::default() });
+            mounts.push(MountPoint {
+                name: Some(name.to_owned()),
+                destination: Some(path.to_owned()),
+                ..MountPoint::default()
+            });
+        }
+        let scan = Scan {
+            goal: VolumeGoal::default(),
+            undeletable: BTreeMap::new(),
+            notes: BTreeMap::new(),
+            mounts: BTreeMap::from([(ReplicaId(1), (service, mounts))]),
+            volumes,
+        };
+        let report = scan.report(&AnonymousVolumes::in_directory(directory.path().to_owned()));
+        let paths: Vec<&str> = report.paths_of(ReplicaId(1)).map(|(path, _)| path.as_str()).collect();
+        assert_eq!(paths, ["/image"]);
+    }
+}

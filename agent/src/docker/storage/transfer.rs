@@ -1,0 +1,93 @@
+//! The Docker volumes at both ends of a move.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
+
+use bollard::models::VolumeCreateRequest;
+use bollard::query_parameters::ListContainersOptionsBuilder;
+use orca_cluster::backup::VolumeName;
+use orca_cluster::goal::ReplicaGoal;
+use orca_cluster::volume::Location;
+
+use crate::docker::create::container;
+use crate::docker::volume::LABEL_COPY;
+use crate::docker::volume::name;
+use crate::docker::Docker;
+use crate::docker::Error;
+use crate::docker::LABEL_CLUSTER;
+
+/// Each copy of a volume that a node retains takes one name.
+const NAMES_MAX: u32 = 1_000;
+
+impl Docker {
+    /// A name for a copy of the volume that is neither `taken` nor in use on this node.
+    pub async fn unused_location(&self, volume: &VolumeName, taken: &BTreeSet<Location>) -> Result<Location, Error> {
+        let plain = name(&volume.project, &volume.volume);
+        for number in 1..=NAMES_MAX {
+            let name = if number == 1 { plain.clone() } else { format!("{plain}.copy{number}") };
+            let location = Location::Docker(name.clone());
+            if !taken.contains(&location) && self.inspect_volume(&name).await?.is_none() {
+                return Ok(location);
+            }
+        }
+        Err(Error::Refused(format!("this node has too many copies of {volume}; delete some with `orca volume rm`")))
+    }
+
+    /// Creates an empty volume, and returns its directory. An existing one is never reused.
+    pub async fn create_location(&self, volume: &VolumeName, location: &Location) -> Result<PathBuf, Error> {
+        if self.inspect_volume(docker_name(location)?).await?.is_some() {
+            return Err(Error::Refused(format!("the {location} already exists")));
+        }
+        let request = VolumeCreateRequest {
+            name: Some(docker_name(location)?.to_owned()),
+            labels: Some(HashMap::from([
+                (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
+                (LABEL_COPY.to_owned(), volume.to_string()),
+            ])),
+            ..Default::default()
+        };
+        let created = self.client()?.create_volume(request).await.map_err(|error| self.cause(error))?;
+        Ok(PathBuf::from(created.mountpoint))
+    }
+
+    pub async fn source_directory(&self, location: &Location) -> Result<PathBuf, Error> {
+        let found = self.client()?.inspect_volume(docker_name(location)?).await.map_err(|error| self.cause(error))?;
+        // The directory of such a volume is empty unless a container has it mounted.
+        if found.driver != "local" || found.options.contains_key("device") {
+            return Err(Error::Refused(format!(
+                "the {location} is stored by a volume driver, not on this node's disk"
+            )));
+        }
+        Ok(PathBuf::from(found.mountpoint))
+    }
+
+    /// Fails if any container runs with the volume, also one that Orca did not create.
+    pub async fn check_unmounted(&self, location: &Location) -> Result<(), Error> {
+        let filters = HashMap::from([("volume", vec![docker_name(location)?])]);
+        let options = ListContainersOptionsBuilder::default().filters(&filters).build();
+        let running = self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+        let Some(user) = running.into_iter().next() else { return Ok(()) };
+        let name = user.names.into_iter().flatten().next().or(user.id).unwrap_or_default();
+        Err(Error::Refused(format!("the container {} still uses the {location}", name.trim_start_matches('/'))))
+    }
+
+    /// Fails if a host path that the replica mounts is missing or forbidden on this node.
+    pub fn check_host_paths(&self, replica: &ReplicaGoal) -> Result<(), Error> {
+        Ok(self.check_mounts(container(replica)?)?)
+    }
+
+    /// The directory in which the engine creates volumes.
+    pub async fn volumes_root(&self) -> Result<PathBuf, Error> {
+        let info = self.client()?.info().await.map_err(|error| self.cause(error))?;
+        let root =
+            info.docker_root_dir.ok_or_else(|| Error::Refused("Docker did not report its data directory".to_owned()));
+        Ok(PathBuf::from(root?).join("volumes"))
+    }
+}
+
+fn docker_name(location: &Location) -> Result<&str, Error> {
+    match location {
+        Location::Docker(name) => Ok(name),
+        Location::Host(_) => Err(Error::Refused(format!("the {location} cannot be moved"))),
+    }
+}

@@ -1,0 +1,788 @@
+//! Executes the reconciler's actions, each in its own task. Every action produces exactly one result, even on failure,
+//! so none stays pending forever.
+
+pub mod run_once;
+pub mod secret_sets;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use http::{HeaderName, HeaderValue};
+use orca_cluster::certificate::KeyName;
+use orca_cluster::goal::{Duty, Forwarding, Goal, ModuleGoal, ReplicaGoal, Workload};
+use orca_cluster::id::{ClusterId, NodeId, ReplicaId, ServiceName};
+use orca_cluster::module_memory::ModuleMemoryUse;
+use orca_cluster::node::{Action, ActionId, Finished, Keys, Secrets, Task};
+use orca_cluster::replica::{Cause, Pulling, RunState, Saw};
+use orca_cluster::route::Tables;
+use orca_cluster::secret::{Sealed, SecretName};
+use orca_cluster::spec::template::Template;
+use orca_cluster::spec::{Check, HttpRequest, Probe};
+use orca_cluster::time::Timestamp;
+use orca_cluster::volume::scan::{VolumeGoal, VolumeReport};
+use orca_dataplane::DataPlane;
+use orca_dataplane::DecryptedSecrets;
+use orca_wire::cause::chain;
+use orca_wire::identity::{SealingKey, goal_context, key_context};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
+use tracing::{debug, error, info, warn};
+use zeroize::Zeroizing;
+
+use crate::clock::steady;
+use crate::docker;
+use crate::docker::Docker;
+use crate::docker::LogRequest;
+use crate::docker::UnsealError;
+use crate::docker::arguments;
+use crate::docker::concealed;
+use crate::docker::resolve;
+use crate::network::expose::ExposedPorts;
+use crate::mesh::Mesh;
+use crate::module_log::Line;
+use crate::module_log::Logs;
+use crate::module_log::LogTail;
+use crate::module_log::PAST_LINES_MAX;
+use crate::module_log::Source;
+use crate::network::discovery::Discovery;
+use self::run_once::RunOnceMarkers;
+use crate::health::Get;
+use crate::health::ProbeRequest;
+use crate::health::probe;
+use self::secret_sets::SecretSets;
+use crate::session::Session;
+use crate::logs::LogExporter;
+use crate::wasm;
+use crate::wasm::KeyedLock;
+use crate::wasm::LoadError;
+use crate::wasm::module_files;
+
+/// A file with a module's bytes is its digest and this.
+const MODULE_SUFFIX: &str = ".wasm";
+/// Containers whose lines are taken in at once before they are removed: each may have megabytes.
+const KEEPING_MAX: usize = 4;
+/// Longest that a removal waits for its container's lines to be kept.
+/// The replica that takes its place may wait for that, and requests for both.
+const KEEPING_TIME_MAX: Duration = Duration::from_secs(3);
+/// Modules that are fetched at once.
+const TRANSFERS_MAX: usize = 2;
+
+/// The executor's dependencies.
+#[expect(missing_debug_implementations, reason = "most of it is handles, and keys are among them")]
+pub struct ExecutorConfig {
+    pub docker: Docker,
+    pub wasm: wasm::Engine,
+    pub replicas: Arc<wasm::Replicas>,
+    pub mesh: Arc<Mesh>,
+    pub logs: Logs,
+    pub dataplane: DataPlane,
+    pub names: Discovery,
+    pub exposed: ExposedPorts,
+    pub session: Session,
+    pub cluster: ClusterId,
+    pub node: NodeId,
+    pub sealing_key: SealingKey,
+    /// Where the bytes of modules are kept, by digest.
+    pub modules: PathBuf,
+    pub once: RunOnceMarkers,
+    pub secret_sets: SecretSets,
+    pub leftovers: docker::AnonymousVolumes,
+    pub shipper: LogExporter,
+}
+
+/// Runs actions and reports their results.
+pub struct Executor {
+    tools: ExecutorConfig,
+    /// What is compiled, by digest, as long as a replica of it is wanted.
+    components: Mutex<BTreeMap<ReplicaId, wasm::Component>>,
+    /// Replicas of one module ask for it at the same moment: one fetches, the others find it here.
+    fetching: KeyedLock,
+    /// Modules that are on their way: each is in memory as a whole.
+    transfers: Semaphore,
+    /// How far each pull is that goes on.
+    pulls: Mutex<BTreeMap<ActionId, Pulling>>,
+    /// Why the bytes of the last module that was fetched could not be kept.
+    modules_fault: Mutex<Option<String>>,
+    /// Who may hold a container's lines in memory.
+    keeping: Semaphore,
+    finished: mpsc::UnboundedSender<(ActionId, Finished)>,
+}
+
+impl std::fmt::Debug for Executor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Executor").field("node", &self.tools.node).finish_non_exhaustive()
+    }
+}
+
+impl Executor {
+    /// Results come out of the receiver. At most a few actions for each replica are under way, so it needs no bound
+    /// of its own.
+    pub fn new(tools: ExecutorConfig) -> (Arc<Executor>, mpsc::UnboundedReceiver<(ActionId, Finished)>) {
+        let (finished, results) = mpsc::unbounded_channel();
+        let (components, fetching, pulls) = Default::default();
+        (
+            Arc::new(Executor {
+                tools,
+                components,
+                fetching,
+                transfers: Semaphore::new(TRANSFERS_MAX),
+                pulls,
+                modules_fault: Mutex::default(),
+                keeping: Semaphore::new(KEEPING_MAX),
+                finished,
+            }),
+            results,
+        )
+    }
+
+    /// What cannot be written here at the moment, each in words. What runs goes on without.
+    pub fn unwritten(&self) -> Vec<String> {
+        let ExecutorConfig { dataplane, logs, wasm, .. } = &self.tools;
+        let modules = self.modules_fault.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        [dataplane.access_log_fault(), logs.fault(), wasm.cache_fault(), modules].into_iter().flatten().collect()
+    }
+
+    pub fn exposed(&self) -> &ExposedPorts {
+        &self.tools.exposed
+    }
+
+    pub fn shipper(&self) -> &LogExporter {
+        &self.tools.shipper
+    }
+
+    /// Applies the settings in a goal that are not specific to a replica.
+    pub fn configure(&self, goal: &Goal) {
+        self.tools.wasm.allow_outbound(&goal.allow_outbound);
+        self.forward(goal);
+    }
+
+    /// Has log lines sent where the goal says.
+    fn forward(&self, goal: &Goal) {
+        let Forwarding { to, secrets, .. } = &goal.forwarding;
+        let header = |(name, value): (&String, &Template)| {
+            let open = |name: &str| Some(self.open_text(&goal.secrets, secrets.get(name)?).ok()?.to_string());
+            let value = value.resolve(open).map_err(|missing| {
+                format!(
+                    "secret {missing} is required by the collector's headers but is not set: `orca secrets set \
+                     {missing} --settings`"
+                )
+            })?;
+            let name = HeaderName::from_bytes(name.as_bytes()).map_err(|error| error.to_string())?;
+            let mut value =
+                HeaderValue::from_str(&value).map_err(|_| format!("the header {name} has an invalid value"))?;
+            value.set_sensitive(true);
+            Ok((name, value))
+        };
+        self.tools.shipper.apply(goal, to.headers.iter().map(header).collect());
+    }
+
+    pub fn names(&self) -> &Discovery {
+        &self.tools.names
+    }
+
+    /// How far each pull is that goes on.
+    pub fn pulls(&self) -> BTreeMap<ActionId, Pulling> {
+        self.pulls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// What modules share of the node's memory; nothing on a node that runs none.
+    pub fn module_memory(&self) -> Option<ModuleMemoryUse> {
+        let runs_any = !self.components.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
+        runs_any.then(|| self.tools.wasm.memory())
+    }
+
+    /// Scans the node's volumes; nothing if that fails.
+    pub async fn scan_volumes(self: Arc<Executor>, goal: VolumeGoal) -> Option<VolumeReport> {
+        let scanned = self.tools.docker.scan_volumes(goal, &self.tools.leftovers).await;
+        // The node reports an engine that does not respond.
+        scanned.inspect_err(|cause| debug!(error = docker::words(cause), "cannot scan volumes")).ok()
+    }
+
+    pub fn start(self: &Arc<Executor>, action: Action) {
+        let Action { id, task } = action;
+        let (hands, worker) = (Arc::clone(self), Arc::clone(self));
+        let after_panic = after_panic(&task);
+        tokio::spawn(async move {
+            let finished = match tokio::spawn(async move { worker.carry_out(id, task).await }).await {
+                Ok(finished) => finished,
+                Err(failed) => {
+                    error!(%failed, "an action panicked");
+                    after_panic
+                }
+            };
+            hands.pulls.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+            // Else the driver has ended, and with it everyone who would want to know.
+            let _ = hands.finished.send((id, finished));
+        });
+    }
+
+    async fn carry_out(&self, action: ActionId, task: Task) -> Finished {
+        match task {
+            Task::Fetch { replica, goal, secrets } => match &goal.workload {
+                Workload::Container(_) => {
+                    let open = |name: &SecretName| self.open(&secrets, name);
+                    let progress = |pulling| {
+                        self.pulls.lock().unwrap_or_else(PoisonError::into_inner).insert(action, pulling);
+                    };
+                    self.tools.docker.fetch(&goal, &open, progress).await
+                }
+                Workload::Module(module) => self.fetch_module(replica, module).await,
+            },
+            Task::Create { replica, goal, image, secrets } => match &goal.workload {
+                Workload::Container(_) => {
+                    let claimed = match goal.duty {
+                        Duty::Once => self.tools.once.claim(&self.tools.docker, replica).await,
+                        Duty::Run | Duty::Prepare | Duty::Stop | Duty::StopAndErase => Ok(false),
+                    };
+                    let is_new = match claimed {
+                        Ok(is_new) => is_new,
+                        Err(cause) => return Finished::Failed(cause),
+                    };
+                    let created = self.create_container(replica, &goal, &image, &secrets).await;
+                    if is_new && matches!(created, Finished::Failed(_)) {
+                        // Nothing has been started of it. If it is there after all, it is found by its name.
+                        self.tools.once.forget(replica);
+                    }
+                    created
+                }
+                Workload::Module(_) => Finished::Created,
+            },
+            Task::Start { replica, goal, secrets } => {
+                let started = match &goal.workload {
+                    Workload::Container(_) => {
+                        let own = self.tools.secret_sets.read(replica, &goal);
+                        let open = |name: &SecretName| self.open_own(&own, &secrets, name);
+                        self.tools.docker.start(replica, &goal, &open).await
+                    }
+                    Workload::Module(module) => {
+                        self.start_module(replica, &goal, module, &secrets).unwrap_or_else(Finished::Failed)
+                    }
+                };
+                self.tools.shipper.started();
+                started
+            }
+            Task::Probe { replica, purpose: _, probe, address, goal, secrets } => {
+                self.probe(replica, &probe, address, &goal, &secrets).await
+            }
+            Task::Inspect { replica } => Finished::Listening(self.tools.docker.listening(replica).await),
+            Task::Stop { replica, grace } => match self.tools.replicas.remove(replica) {
+                Some(module) => {
+                    module.stop();
+                    Finished::Stopped
+                }
+                None => self.tools.docker.stop(replica, grace).await,
+            },
+            Task::Remove { replica, service, goal, erase } => {
+                let removed = self.remove(replica, &service, goal.as_deref(), erase).await;
+                if removed == Finished::Removed {
+                    self.tools.secret_sets.remove(replica);
+                }
+                removed
+            }
+            Task::Apply { tables, generation, secrets, keys } => {
+                let opened = Arc::new(self.open_for_tables(&tables, &secrets, &keys));
+                // First: by the new tables, requests may go to a node that is new.
+                self.tools.mesh.apply(&tables);
+                self.tools.dataplane.apply_with(Arc::clone(&tables), opened).await;
+                self.tools.names.apply(Arc::clone(&tables)).await;
+                self.tools.exposed.apply(Arc::clone(&tables)).await;
+                Finished::Applied { number: tables.number, generation }
+            }
+            Task::Run { replica, cron, due, until } => self.run_scheduled(replica, &cron, due, until).await,
+        }
+    }
+
+    /// The set of secrets is stored first, so that no container exists without it.
+    async fn create_container(
+        &self,
+        replica: ReplicaId,
+        goal: &ReplicaGoal,
+        image: &str,
+        secrets: &Secrets,
+    ) -> Finished {
+        let ExecutorConfig { docker, secret_sets, .. } = &self.tools;
+        let own = secret_sets.read(replica, goal);
+        if own.is_empty()
+            && let Err(cause) = secret_sets.write(replica, goal, secrets)
+        {
+            return Finished::Failed(cause);
+        }
+        let open = |name: &SecretName| self.open_own(&own, secrets, name);
+        let created = docker.create(replica, goal, image, &[], &open).await;
+        if own.is_empty() && matches!(created, Finished::Failed(_)) && matches!(docker.has(replica).await, Ok(false)) {
+            // A value may be the cause, and the next attempt must see its correction.
+            secret_sets.remove(replica);
+        }
+        created
+    }
+
+    async fn probe(
+        &self,
+        replica: ReplicaId,
+        asked: &Probe,
+        address: Option<SocketAddr>,
+        goal: &ReplicaGoal,
+        secrets: &Secrets,
+    ) -> Finished {
+        let has_secrets = asked.secrets().next().is_some();
+        let own = if has_secrets { self.tools.secret_sets.read(replica, goal) } else { Secrets::new() };
+        let open = |name: &SecretName| self.open_own(&own, secrets, name);
+        let question = match &asked.check {
+            Check::OfImage => {
+                let said = self.tools.docker.own_check(replica).await;
+                return said.map_or(Finished::Unprobed, Finished::Probed);
+            }
+            Check::Tcp => Ok(ProbeRequest::Tcp),
+            Check::Grpc => Ok(ProbeRequest::Grpc),
+            Check::Exec(command) => arguments(command, goal, &open).map(ProbeRequest::Exec),
+            Check::Http(path) => {
+                let HttpRequest { host, headers, scheme, protocol } = &asked.http;
+                let header = |(name, value): (&String, &Template)| Ok((name.clone(), resolve(value, goal, &open)?));
+                let headers = headers.iter().map(header).collect::<Result<_, Cause>>();
+                let (path, host, scheme, protocol) = (path.clone(), host.clone(), *scheme, *protocol);
+                headers.map(|headers| ProbeRequest::Http(Get { path, host, headers, scheme, protocol }))
+            }
+        };
+        let question = match question {
+            Ok(question) => question,
+            Err(Cause::SecretMissing { name }) => {
+                return Finished::Probed(Err(Saw::Error(format!("the required secret {name} is not set"))));
+            }
+            Err(cause) => return Finished::Probed(Err(Saw::Error(docker::words(&cause)))),
+        };
+        let mut pauses = self.tools.docker.standing();
+        let result = loop {
+            let before = pauses.begin();
+            let exec = async |argv: Vec<String>, longest| self.tools.docker.run(replica, &argv, longest).await;
+            let result = probe(&question, address, asked.timeout, exec).await;
+            // That it does not answer while a backup has it stand still says nothing about it.
+            if result.is_ok() || !pauses.disturbed(before).await {
+                break result;
+            }
+        };
+        // An error quotes the command, and a command may print what it was given.
+        let opened = |name: &str| Some((name.to_owned(), open(goal.secrets.get(name)?).ok()?));
+        let named: Vec<_> = asked.secrets().filter_map(opened).collect();
+        Finished::Probed(result.map_err(|saw| match saw {
+            Saw::Exit { code, output } => Saw::Exit { code, output: docker::ending(&concealed(output, &named)) },
+            Saw::Error(reason) => Saw::Error(concealed(reason, &named)),
+            Saw::Refused | Saw::TimedOut | Saw::Status(_) => saw,
+        }))
+    }
+
+    /// A secret of the goal, by the node's own key.
+    fn open(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
+        let sealed = secrets.get(name).ok_or(UnsealError::Absent)?;
+        let context = goal_context(self.tools.cluster, self.tools.node, name);
+        let opened = self.tools.sealing_key.open(context.as_bytes(), sealed);
+        opened.map_err(|error| UnsealError::Damaged(format!("secret {name}: {error}")))
+    }
+
+    /// A secret from a replica's own set, else its current value. The scope is ignored: since the replica was created, a
+    /// project's secret may have replaced a global one.
+    fn open_own(&self, own: &Secrets, current: &Secrets, name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
+        match own.keys().find(|stored| stored.name() == name.name()) {
+            Some(stored) => self.open(own, stored),
+            None => self.open(current, name),
+        }
+    }
+
+    fn open_text(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, UnsealError> {
+        let bytes = self.open(secrets, name)?;
+        let text =
+            std::str::from_utf8(&bytes).map_err(|_| UnsealError::Damaged(format!("secret {name} is not valid UTF-8")))?;
+        Ok(Zeroizing::new(text.to_owned()))
+    }
+
+    /// What the tables refer to. What cannot be opened is left out: the proxy does without the certificate, or refuses the
+    /// request, and says so.
+    fn open_for_tables(&self, tables: &Tables, secrets: &Secrets, keys: &Keys) -> DecryptedSecrets {
+        let names = tables.services.values().flat_map(|upstream| upstream.secrets.values());
+        let secret = |name: &SecretName| match self.open_text(secrets, name) {
+            Ok(value) => Some((name.clone(), value)),
+            Err(why) => {
+                warn!(secret = %name, ?why, "cannot decrypt a secret that the proxy needs");
+                None
+            }
+        };
+        let key = |(name, sealed): (&KeyName, &Sealed)| {
+            let context = key_context(self.tools.cluster, self.tools.node, name);
+            match self.tools.sealing_key.open(context.as_bytes(), sealed) {
+                Ok(key) => Some((name.clone(), key)),
+                Err(error) => {
+                    warn!(key = %name, error = chain(&error), "cannot decrypt a private key that the proxy needs");
+                    None
+                }
+            }
+        };
+        DecryptedSecrets { secrets: names.filter_map(secret).collect(), keys: keys.iter().filter_map(key).collect() }
+    }
+
+    /// Has the module's bytes here and compiled.
+    async fn fetch_module(&self, replica: ReplicaId, module: &ModuleGoal) -> Finished {
+        let digest = &module.digest;
+        match self.component(digest).await {
+            Ok(component) => {
+                self.components.lock().unwrap_or_else(PoisonError::into_inner).insert(replica, component);
+                let digest = Some(format!("sha256:{digest}"));
+                Finished::Fetched { image: module.digest.clone(), digest, pulled: None }
+            }
+            Err(cause) => Finished::Failed(cause),
+        }
+    }
+
+    async fn component(&self, digest: &str) -> Result<wasm::Component, Cause> {
+        // A digest is hex, so it cannot lead out of the directory; one that is not has no module.
+        if digest.is_empty() || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(Cause::ModuleMissing { digest: digest.to_owned() });
+        }
+        let path = self.tools.modules.join(format!("{digest}{MODULE_SUFFIX}"));
+        if let Some(loaded) = self.load_kept(digest, &path).await {
+            return loaded;
+        }
+        // What is here waits for no transfer. Behind the lock it may have come meanwhile.
+        let _alone = self.fetching.lock(digest).await;
+        if let Some(loaded) = self.load_kept(digest, &path).await {
+            return loaded;
+        }
+        let transfer = self.transfers.acquire().await.expect("the semaphore is never closed");
+        let (bytes, is_kept) = self.fetch_bytes(digest, path.clone()).await?;
+        if is_kept {
+            // Until it is their turn to be compiled they need not be in memory, and others need not wait for that.
+            drop((bytes, transfer));
+            let loaded = self.load_kept(digest, &path).await;
+            return loaded.unwrap_or_else(|| Err(Cause::ModuleMissing { digest: digest.to_owned() }));
+        }
+        let loading = self.tools.wasm.load(digest, || std::future::ready(Ok(bytes.clone())));
+        loading.await.map_err(|error| invalid(&error))
+    }
+
+    /// From the file that is kept; nothing if there is none, or it is not what was kept.
+    async fn load_kept(&self, digest: &str, path: &Path) -> Option<Result<wasm::Component, Cause>> {
+        let bytes = || async { tokio::fs::read(path).await.map(Bytes::from) };
+        match self.tools.wasm.load(digest, bytes).await {
+            Err(LoadError::Read(error)) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error @ (LoadError::Read(_) | LoadError::Digest { .. } | LoadError::TooLarge { .. })) => {
+                warn!(
+                    path = %path.display(), error = chain(&error),
+                    "the local copy of a module does not match the deployed digest; fetching it again"
+                );
+                None
+            }
+            loaded => Some(loaded.map_err(|error| invalid(&error))),
+        }
+    }
+
+    /// From a control node, and whether they are kept from now on.
+    async fn fetch_bytes(&self, digest: &str, path: PathBuf) -> Result<(Bytes, bool), Cause> {
+        let missing = || Cause::ModuleMissing { digest: digest.to_owned() };
+        let bytes = self.tools.session.module(digest).await.map_err(|error| {
+            warn!(digest, error = chain(&error), "a module could not be fetched");
+            missing()
+        })?;
+        let bytes = bytes.ok_or_else(missing)?;
+        let (received, wanted) = (bytes.clone(), digest.to_owned());
+        let keeping = tokio::task::spawn_blocking(move || {
+            let found = wasm::module_digest(&received);
+            if found != wanted {
+                return Err(LoadError::Digest { wanted, found });
+            }
+            let kept = orca_wire::identity::file::replace(&path, &received);
+            let fault = kept.err().map(|error| format!("the module {}: {}", path.display(), chain(&error)));
+            if let Some(fault) = &fault {
+                // It runs all the same; after a restart it is fetched again.
+                warn!(fault, "a module's file could not be saved");
+            }
+            Ok(fault)
+        });
+        let fault = keeping.await.expect("keeping neither panics nor is cancelled").map_err(|error| invalid(&error))?;
+        let is_kept = fault.is_none();
+        *self.modules_fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+        Ok((bytes, is_kept))
+    }
+
+    /// Lets go of the files of modules that are not named by the goal any more.
+    pub fn sweep_modules(self: &Arc<Executor>, named: BTreeSet<String>) {
+        let hands = Arc::clone(self);
+        tokio::task::spawn_blocking(move || {
+            let swept = module_files::sweep(&hands.tools.modules, MODULE_SUFFIX, &named);
+            if let Err(error) = swept.and_then(|()| hands.tools.wasm.sweep(&named)) {
+                warn!(%error, "old modules could not be removed");
+            }
+        });
+    }
+
+    fn start_module(
+        &self,
+        replica: ReplicaId,
+        goal: &ReplicaGoal,
+        module: &ModuleGoal,
+        secrets: &Secrets,
+    ) -> Result<Finished, Cause> {
+        let component = self.components.lock().unwrap_or_else(PoisonError::into_inner).get(&replica).cloned();
+        let component = component.ok_or_else(|| Cause::ModuleMissing { digest: module.digest.clone() })?;
+        let own = self.tools.secret_sets.read(replica, goal);
+        let open = |name: &SecretName| self.open_own(&own, secrets, name);
+        let env = goal
+            .env
+            .iter()
+            .map(|(name, template)| Ok((name.clone(), resolve(template, goal, &open)?)))
+            .collect::<Result<Vec<_>, Cause>>()?;
+        // A module receives all of its secrets at once, so it can start without a stored set.
+        if own.is_empty()
+            && let Err(cause) = self.tools.secret_sets.write(replica, goal, secrets)
+        {
+            warn!(%replica, error = docker::words(&cause), "cannot store the secrets of a replica");
+        }
+        let log = self.tools.logs.writer(replica);
+        log.line(Source::Orca, &format!("{} {} starts", goal.service, goal.revision));
+        let start = wasm::ReplicaConfig {
+            replica,
+            service: goal.service.clone(),
+            env,
+            limits: module.limits.clone(),
+            log,
+            services: self.tools.dataplane.services(),
+        };
+        self.tools.replicas.insert(self.tools.wasm.start(&component, start));
+        Ok(Finished::Started { address: None, has_check: false })
+    }
+
+    async fn remove(
+        &self,
+        replica: ReplicaId,
+        service: &ServiceName,
+        goal: Option<&ReplicaGoal>,
+        erase: bool,
+    ) -> Finished {
+        let Some(goal) = goal else {
+            self.keep_lines(replica, service).await;
+            self.tools.once.forget(replica);
+            return self.tools.docker.retire((replica, service), None, false, &self.tools.leftovers).await;
+        };
+        self.components.lock().unwrap_or_else(PoisonError::into_inner).remove(&replica);
+        match &goal.workload {
+            Workload::Container(_) => {
+                self.keep_lines(replica, service).await;
+                let removed =
+                    self.tools.docker.retire((replica, service), Some(goal), erase, &self.tools.leftovers).await;
+                if removed == Finished::Removed {
+                    self.tools.once.forget(replica);
+                }
+                removed
+            }
+            Workload::Module(_) => {
+                if let Some(module) = self.tools.replicas.remove(replica) {
+                    module.stop();
+                }
+                if let Err(error) = self.tools.logs.retire(service, replica) {
+                    warn!(%replica, %error, "cannot save the replica's log");
+                }
+                Finished::Removed
+            }
+        }
+    }
+
+    /// Keeps the newest lines of a container that is about to be removed. Its removal does not depend on that.
+    async fn keep_lines(&self, replica: ReplicaId, service: &ServiceName) {
+        let keeping = async {
+            let _place = self.keeping.acquire().await;
+            let request = LogRequest { tail: Some(PAST_LINES_MAX), ..LogRequest::default() };
+            let lines = match self.tools.docker.logs(replica, request).await {
+                Ok(lines) => lines,
+                Err(docker::Error::NoReplica(_)) => return Ok(()),
+                Err(error) => return Err(chain(&error)),
+            };
+            let (mut lines, mut newest) = (pin!(lines), LogTail::default());
+            // What came before an error is more than nothing.
+            while let Some(line) = lines.next().await {
+                let line = match line {
+                    Ok(line) => line,
+                    Err(error) => {
+                        let text = format!("orca: an unknown number of lines were lost after this one: {error}");
+                        newest.add(&Line { at: crate::clock::now(), source: Source::Orca, text });
+                        break;
+                    }
+                };
+                let source = match line.source {
+                    docker::Source::Stdout => Source::Stdout,
+                    docker::Source::Stderr => Source::Stderr,
+                };
+                newest.add(&Line { at: line.at, source, text: line.text });
+            }
+            let (logs, service) = (self.tools.logs.clone(), service.clone());
+            let written = tokio::task::spawn_blocking(move || logs.keep(&service, replica, &newest)).await;
+            written.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        };
+        let why = match timeout(KEEPING_TIME_MAX, keeping).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error,
+            Err(_) => format!("timed out after {} s", KEEPING_TIME_MAX.as_secs()),
+        };
+        warn!(%replica, %service, why, "cannot save the replica's log");
+    }
+
+    async fn run_scheduled(&self, replica: ReplicaId, cron: &str, due: Timestamp, until: Timestamp) -> Finished {
+        let Some(module) = self.tools.replicas.get(replica) else {
+            return Finished::Ran(RunState::NotBegun { reason: "it is not running".to_owned() });
+        };
+        info!(%replica, cron, due = due.to_minute(), "starting a scheduled run");
+        Finished::Ran(match module.run(until.since(steady())).await {
+            Ok(()) => RunState::Done,
+            Err(error) if error.precedes_run() => RunState::NotBegun { reason: chain(&error) },
+            Err(error) => RunState::Failed { reason: chain(&error) },
+        })
+    }
+}
+
+fn invalid(error: &LoadError) -> Cause {
+    Cause::ModuleInvalid { reason: chain(error), passing: error.is_passing() }
+}
+
+/// What is said of an action that panicked: one replica fails then, and not the node. Tables count as not applied, since
+/// it is not known which of the proxy's threads use them.
+fn after_panic(task: &Task) -> Finished {
+    let reason = "an internal error occurred in the agent; see the node's log".to_owned();
+    match task {
+        Task::Fetch { .. }
+        | Task::Create { .. }
+        | Task::Start { .. }
+        | Task::Stop { .. }
+        | Task::Remove { .. }
+        | Task::Apply { .. } => Finished::Failed(Cause::Refused { reason }),
+        Task::Probe { .. } => Finished::Probed(Err(Saw::Error(reason))),
+        Task::Inspect { .. } => Finished::Listening(None),
+        Task::Run { .. } => Finished::Ran(RunState::Failed { reason }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use orca_cluster::resource::Memory;
+    use orca_dataplane::NoModules;
+    use orca_wire::Endpoint;
+    use orca_wire::message::agent::{AgentRequest, Blob};
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::testing::control_and_agent;
+
+    /// Hands of a node, and a control node that gives the same bytes whatever module it is asked for.
+    struct World {
+        directory: TempDir,
+        hands: Arc<Executor>,
+        asked: Arc<AtomicUsize>,
+        _server: Endpoint,
+    }
+
+    async fn world(given: Bytes) -> World {
+        let directory = tempfile::tempdir().unwrap();
+        let (server, mut accepted, agent) = control_and_agent();
+        let asked = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&asked);
+        tokio::spawn(async move {
+            let connection = accepted.accept().await.unwrap();
+            let give = move |request: AgentRequest, mut stream: orca_wire::Stream| {
+                let (given, counted) = (given.clone(), Arc::clone(&counted));
+                async move {
+                    assert!(matches!(request, AgentRequest::Module { .. }), "{request:?}");
+                    counted.fetch_add(1, Ordering::Relaxed);
+                    stream.send(&Blob::Here { size: given.len() as u64 }).await.unwrap();
+                    stream.send_bytes(&given).await.unwrap();
+                    stream.finish().await.unwrap();
+                }
+            };
+            connection.serve(give).await
+        });
+        let config =
+            orca_dataplane::Config { http: vec![(Ipv4Addr::LOCALHOST, 0).into()], workers: 1, ..Default::default() };
+        let at = |name: &str| directory.path().join(name);
+        let (hands, _finished) = Executor::new(ExecutorConfig {
+            docker: Docker::new(docker::Config {
+                socket: at("docker.sock"),
+                cluster: "c".to_owned(),
+                runtime_directory: PathBuf::new(),
+                state_directories: Vec::new(),
+                restore_journal: Default::default(),
+            }),
+            leftovers: docker::AnonymousVolumes::in_directory(at("leftovers")),
+            wasm: wasm::Engine::new(
+                at("compiled"),
+                tokio::runtime::Handle::current(),
+                Memory(1 << 30),
+                wasm::Compiler::Here,
+            )
+            .unwrap(),
+            replicas: Arc::default(),
+            shipper: LogExporter::default(),
+            mesh: Arc::default(),
+            logs: Logs::open(at("logs")),
+            dataplane: DataPlane::start(config, Arc::new(NoModules)).unwrap(),
+            session: Session::with(agent, server.local_address().unwrap()).await,
+            names: Discovery::default(),
+            exposed: ExposedPorts::default(),
+            cluster: ClusterId(7),
+            node: NodeId(2),
+            sealing_key: SealingKey::load_or_create(&at("keys")).unwrap(),
+            modules: at("modules"),
+            secret_sets: SecretSets::new(&at("secret-sets"), ClusterId(7), NodeId(2)),
+            once: RunOnceMarkers::in_directory(&at("once")),
+        });
+        std::fs::create_dir(at("modules")).unwrap();
+        World { directory, hands, asked, _server: server }
+    }
+
+    impl World {
+        fn file(&self, digest: &str) -> PathBuf {
+            self.directory.path().join(format!("modules/{digest}{MODULE_SUFFIX}"))
+        }
+
+        async fn fetch(&self, replica: u64, digest: &str) -> Finished {
+            let limits = orca_cluster::spec::ModuleLimits::default();
+            let module = ModuleGoal { path: String::new(), digest: digest.to_owned(), limits };
+            self.hands.fetch_module(ReplicaId(replica), &module).await
+        }
+
+        fn asked(&self) -> usize {
+            self.asked.load(Ordering::Relaxed)
+        }
+    }
+
+    fn task() -> Bytes {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/task.wasm");
+        std::fs::read(path).unwrap().into()
+    }
+
+    #[tokio::test]
+    async fn a_damaged_module_is_fetched_once_more_for_all_its_replicas_and_replaced() {
+        let (good, world) = (task(), world(task()).await);
+        let digest = wasm::module_digest(&good);
+        let mut damaged = good.to_vec();
+        damaged[100] ^= 1;
+        std::fs::write(world.file(&digest), damaged).unwrap();
+        let fetched = futures_util::future::join_all((1..=5).map(|replica| world.fetch(replica, &digest))).await;
+        assert!(fetched.iter().all(|finished| matches!(finished, Finished::Fetched { .. })), "{fetched:?}");
+        assert!(std::fs::read(world.file(&digest)).unwrap() == good, "it is as it was deployed");
+        assert_eq!(world.asked(), 1);
+    }
+
+    #[tokio::test]
+    async fn bytes_that_are_not_the_module_are_not_kept() {
+        let world = world(Bytes::from_static(b"something else")).await;
+        let digest = wasm::module_digest(&task());
+        let failed = world.fetch(1, &digest).await;
+        let Finished::Failed(Cause::ModuleInvalid { reason, passing: false }) = failed else { panic!("{failed:?}") };
+        assert!(reason.contains("does not match the deployed version"), "{reason}");
+        assert_eq!((world.asked(), world.file(&digest).exists()), (1, false));
+    }
+}

@@ -1,0 +1,5 @@
+//! Reads the host's resources and network configuration.
+
+pub mod facts;
+pub(crate) mod resolv_conf;
+pub(crate) mod routes;

@@ -1,0 +1,278 @@
+//! Service discovery: resolves `cache:6379` and `cache.shop:6379` for every container on the node.
+//!
+//! Containers query Orca's resolver on the first address of the cluster's `service_cidr`, which returns the service's
+//! virtual address. If the service has ready replicas in the client's network, eBPF [connects](direct) the two
+//! directly; without eBPF, the resolver returns the replicas' addresses. All other clients reach a
+//! [forwarder](crate::network::forward) at the virtual address, which connects to a replica on any node.
+//!
+//! One route makes the whole range local, so no address is ever added or removed. The route and port 53 require
+//! privileges. Without them, containers resolve only Docker's aliases on their own node. Modules do not use DNS: they
+//! look up services in the [data plane](orca_dataplane::Services).
+
+mod response;
+mod direct;
+mod local_replicas;
+mod service_range;
+mod external;
+mod route;
+mod server;
+mod virtual_port;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+
+use ipnet::Ipv4Net;
+use orca_cluster::id::ReplicaId;
+use orca_cluster::network;
+use orca_cluster::route::Tables;
+use orca_dataplane::Services;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tracing::info;
+
+pub use self::direct::Direct;
+use self::service_range::ServiceRange;
+use crate::network::callers::Callers;
+use crate::docker::Docker;
+use crate::docker::DnsMode;
+use crate::network::expose::EbpfSwitch;
+use crate::network::forward::Ingress;
+use crate::network::forward::Forwarder;
+use crate::network::forward::ForwardedConnections;
+
+const FAULT_RETRY: Duration = Duration::from_secs(30);
+/// How often the setting of `orca dataplane on|off` is read.
+const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Between two looks for containers that were made before names were answered.
+const LOOK_PAUSE: Duration = Duration::from_secs(30);
+
+/// A handle that applies routing tables to service discovery.
+#[derive(Debug, Clone, Default)]
+pub struct Discovery {
+    tables: watch::Sender<Arc<Tables>>,
+    status: Arc<Mutex<Status>>,
+    /// Cancelled when the first tables have been followed.
+    opened: CancellationToken,
+    nearsighted: Arc<Mutex<BTreeSet<ReplicaId>>>,
+    direct: Direct,
+}
+
+#[derive(Debug, Default)]
+struct Status {
+    /// Why containers do not find services of other nodes.
+    fault: Option<String>,
+    /// Why the ports of services are bound on the host.
+    not_steered: Option<String>,
+}
+
+/// The state shared by the resolver and the listeners.
+#[derive(Debug)]
+struct DiscoveryState {
+    tables: watch::Receiver<Arc<Tables>>,
+    services: Services,
+    forwarded: ForwardedConnections,
+    callers: Arc<Callers>,
+    direct: Direct,
+    switch: EbpfSwitch,
+    /// Another process of this node answers still, and is about to hand over.
+    is_successor: bool,
+    /// Addresses of services at which another program would answer.
+    taken: RwLock<Arc<BTreeSet<Ipv4Addr>>>,
+}
+
+impl DiscoveryState {
+    /// The forwarder behind the virtual addresses.
+    fn forward(&self) -> Forwarder {
+        let door = Ingress::Name(Arc::clone(&self.callers));
+        let (services, tables, forwarded) = (self.services.clone(), self.tables.clone(), self.forwarded.clone());
+        Forwarder { door, services, tables, forwarded, count: Arc::default() }
+    }
+}
+
+/// The reason services on other nodes cannot be resolved.
+#[derive(Debug, thiserror::Error)]
+pub enum DiscoveryError {
+    #[error(
+        "the server is not permitted to listen on {0}; it needs CAP_NET_ADMIN and CAP_NET_BIND_SERVICE, which `orca \
+         install-service` grants"
+    )]
+    NotPrivileged(Ipv4Net),
+    #[error(
+        "the service addresses {range} overlap {taken}, which this node has a route to; set `service_cidr` under \
+         [network] in cluster.toml to another range, and deploy it"
+    )]
+    Overlap { range: Ipv4Net, taken: String },
+    #[error(
+        "another process is listening on {0}; if it is another Orca server, give one of them a different \
+         `service_cidr`"
+    )]
+    Taken(Ipv4Addr),
+    #[error("cannot serve DNS on {range}")]
+    Failed {
+        range: Ipv4Net,
+        #[source]
+        source: io::Error,
+    },
+}
+
+impl Discovery {
+    /// Follows the tables until the set of tasks is dropped. Connections that are forwarded then go on as long as the process.
+    pub fn start(
+        direct: Direct,
+        switch: EbpfSwitch,
+        docker: Docker,
+        carriers: (Services, ForwardedConnections),
+        is_successor: bool,
+        tasks: &mut JoinSet<()>,
+    ) -> Discovery {
+        let callers = Callers::of_engine(docker.clone());
+        Discovery::start_for(callers, direct, switch, docker, carriers, is_successor, tasks)
+    }
+
+    fn start_for(
+        callers: Callers,
+        direct: Direct,
+        switch: EbpfSwitch,
+        docker: Docker,
+        (services, forwarded): (Services, ForwardedConnections),
+        is_successor: bool,
+        tasks: &mut JoinSet<()>,
+    ) -> Discovery {
+        let (names, callers) = (Discovery { direct: direct.clone(), ..Discovery::default() }, Arc::new(callers));
+        let (tables, taken) = (names.tables.subscribe(), RwLock::default());
+        let world = DiscoveryState { tables, services, forwarded, callers, direct, switch, is_successor, taken };
+        docker.set_naming(DnsMode::Pending);
+        tasks.spawn(follow(Arc::new(world), docker.clone(), Arc::clone(&names.status), names.opened.clone()));
+        tasks.spawn(look_for_nearsighted(docker, Arc::clone(&names.nearsighted)));
+        names
+    }
+
+    /// When it returns, the kernel leads nobody to a replica that these tables do not have.
+    pub async fn apply(&self, tables: Arc<Tables>) {
+        self.direct.apply(Arc::clone(&tables)).await;
+        self.tables.send_replace(tables);
+    }
+
+    /// Completes when the listeners for the first tables are open, or have failed to open.
+    pub fn opened(&self) -> WaitForCancellationFutureOwned {
+        self.opened.clone().cancelled_owned()
+    }
+
+    /// How containers reach replicas near them, and why service ports are bound on the host if they are.
+    pub fn connects(&self) -> Option<String> {
+        let not_steered = self.status.lock().unwrap_or_else(PoisonError::into_inner).not_steered.clone();
+        let bound = not_steered.map(|why| {
+            format!("service ports and port 53 conflict with host processes that listen on all addresses: {why}")
+        });
+        self.direct.told().into_iter().chain(bound).reduce(|direct, bound| format!("{direct}; {bound}"))
+    }
+
+    /// Containers that know services of this node only.
+    pub fn nearsighted(&self) -> BTreeSet<ReplicaId> {
+        self.nearsighted.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Why containers do not find services of other nodes.
+    pub fn fault(&self) -> Option<String> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner).fault.clone()
+    }
+}
+
+/// Containers that do not ask us for names, and never will. New ones do, so that there are fewer each time.
+async fn look_for_nearsighted(docker: Docker, found: Arc<Mutex<BTreeSet<ReplicaId>>>) {
+    loop {
+        if let Ok(replicas) = docker.nearsighted().await {
+            *found.lock().unwrap_or_else(PoisonError::into_inner) = replicas;
+        }
+        tokio::time::sleep(LOOK_PAUSE).await;
+    }
+}
+
+async fn follow(world: Arc<DiscoveryState>, docker: Docker, status: Arc<Mutex<Status>>, has_opened: CancellationToken) {
+    let mut tables = world.tables.clone();
+    let mut open: Option<ServiceRange> = None;
+    // What is there before the first are applied says nothing.
+    if tables.changed().await.is_err() {
+        return;
+    }
+    loop {
+        let now = Arc::clone(&tables.borrow_and_update());
+        let (mut retry, is_off) = (None, world.switch.is_off());
+        match now.service_cidr {
+            Some(range) if open.as_ref().is_some_and(|open| open.range == range && open.is_off == is_off) => {}
+            // A leader of before gives no addresses.
+            None => {
+                open = None;
+                service_range::unpin(&world);
+                docker.set_naming(DnsMode::Aliases);
+            }
+            Some(range) => {
+                let (opened, not_steered) = ServiceRange::new(range, open.take(), &world).await;
+                let problem = opened.as_ref().err().map(|error| orca_wire::cause::chain(error));
+                docker.set_naming(match &opened {
+                    Ok(_) => DnsMode::Resolver(network::resolver(range)),
+                    Err(_) => DnsMode::Aliases,
+                });
+                open = opened.ok();
+                retry = problem.is_some().then_some(FAULT_RETRY);
+                let mut status = status.lock().unwrap_or_else(PoisonError::into_inner);
+                let not_steered = not_steered.map(|why| orca_wire::cause::chain(&why));
+                if let Some(why) = not_steered.as_ref().filter(|_| status.not_steered != not_steered) {
+                    info!(why, "service ports are bound on the host");
+                }
+                status.not_steered = not_steered;
+                if status.fault != problem {
+                    match &problem {
+                        Some(problem) => {
+                            info!(error = problem, "containers can resolve only the services on this node")
+                        }
+                        None => info!(%range, "containers can resolve services on all nodes"),
+                    }
+                    status.fault = problem;
+                }
+            }
+        }
+        if let Some(open) = &mut open {
+            let taken = open.listeners.follow(open.range, &now, &world);
+            retry = (!taken.is_empty()).then_some(FAULT_RETRY);
+            *world.taken.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(taken);
+        }
+        has_opened.cancel();
+        tokio::select! {
+            changed = tables.changed() => if changed.is_err() { return },
+            () = sleep(retry) => {}
+            () = switched(&world.switch, open.as_ref().map_or(is_off, |open| open.is_off)) => {}
+        }
+    }
+}
+
+/// Returns when eBPF has been enabled or disabled.
+async fn switched(switch: &EbpfSwitch, was_off: bool) {
+    while switch.is_off() == was_off {
+        tokio::time::sleep(SWITCH_INTERVAL).await;
+    }
+}
+
+async fn sleep(time: Option<Duration>) {
+    match time {
+        Some(time) => tokio::time::sleep(time).await,
+        None => std::future::pending().await,
+    }
+}
+
+impl DiscoveryError {
+    fn of(range: Ipv4Net, source: io::Error) -> DiscoveryError {
+        match source.kind() {
+            io::ErrorKind::PermissionDenied => DiscoveryError::NotPrivileged(range),
+            io::ErrorKind::AddrInUse => DiscoveryError::Taken(network::resolver(range)),
+            _ => DiscoveryError::Failed { range, source },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,319 @@
+//! Builds the DNS response for a name and a client. This module performs no I/O.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::rdata::A;
+use hickory_proto::rr::{DNSClass, RData, Record, RecordType};
+use orca_cluster::id::{Label, ServiceName};
+use orca_cluster::route::{Tables, Upstream};
+
+use super::local_replicas;
+use crate::network::callers::Caller;
+use crate::host::resolv_conf::SEARCH_DOMAIN;
+
+/// Seconds. Replicas come and go, and the one who asks again is a few microseconds away.
+const TTL: u32 = 1;
+/// More than a client tries, and few enough for the smallest packet.
+const ADDRESSES_MAX: usize = 12;
+/// What fits in a packet on every network.
+const PAYLOAD_MAX: u16 = 1232;
+const HEADER_LENGTH: usize = 12;
+
+/// The outcome of a query.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Reply {
+    Answer(Vec<u8>),
+    /// Replicas are next to the caller. If the kernel leads it to them, it is better told the virtual address: that one stays.
+    Near {
+        replicas: Vec<u8>,
+        service: Vec<u8>,
+    },
+    /// It is about a name that is not ours.
+    Outside,
+    /// It is no query, or has not even an id to answer to.
+    Nothing,
+}
+
+/// `taken` are addresses of services at which another program would answer: nobody is sent there.
+pub(super) fn reply(packet: &[u8], tables: &Tables, taken: &BTreeSet<Ipv4Addr>, caller: &Caller) -> Reply {
+    let query = match Message::from_vec(packet) {
+        Ok(query) if query.metadata.message_type == MessageType::Query => query,
+        Ok(_response) => return Reply::Nothing,
+        Err(_) => return malformed(packet),
+    };
+    let [question] = query.queries.as_slice() else { return written(&query, ResponseCode::FormErr, &[]) };
+    if query.metadata.op_code != OpCode::Query {
+        return written(&query, ResponseCode::NotImp, &[]);
+    }
+    if *caller == Caller::Stranger {
+        return written(&query, ResponseCode::Refused, &[]);
+    }
+    match meaning(question, tables, caller) {
+        Resolution::Service(upstream) if question.query_type() == RecordType::A => {
+            let own = upstream.endpoint.address.filter(|address| !taken.contains(address));
+            let answer = |addresses: &[Ipv4Addr]| {
+                // A service of before that has no address yet, and no replica here.
+                let code = if addresses.is_empty() { ResponseCode::ServFail } else { ResponseCode::NoError };
+                written(&query, code, addresses)
+            };
+            let near = replicas_near(upstream, caller);
+            if near.is_empty() {
+                return answer(own.as_slice());
+            }
+            match (answer(&near), own.filter(|_| upstream.endpoint.port.is_some()).map(|own| answer(&[own]))) {
+                // A call to a replica's own address would not be counted. The kernel is still asked to admit the caller,
+                // for the service's other ports.
+                (_, Some(Reply::Answer(service))) if upstream.measured => {
+                    Reply::Near { replicas: service.clone(), service }
+                }
+                (Reply::Answer(replicas), Some(Reply::Answer(service))) => Reply::Near { replicas, service },
+                (answer, _) => answer,
+            }
+        }
+        // It exists and has nothing else: whoever asks for an IPv6 address besides must not take that for an error.
+        Resolution::Service(_) => written(&query, ResponseCode::NoError, &[]),
+        Resolution::Nobody => written(&query, ResponseCode::NXDomain, &[]),
+        Resolution::Outside => Reply::Outside,
+    }
+}
+
+#[derive(Debug)]
+enum Resolution<'a> {
+    Service(&'a Upstream),
+    /// Nobody outside knows it either.
+    Nobody,
+    Outside,
+}
+
+fn meaning<'a>(question: &Query, tables: &'a Tables, caller: &Caller) -> Resolution<'a> {
+    if question.query_class() != DNSClass::IN {
+        return Resolution::Outside;
+    }
+    let name = question.name().to_lowercase().to_ascii();
+    let name = name.trim_end_matches('.');
+    let below = name.strip_suffix(SEARCH_DOMAIN).and_then(|rest| rest.strip_suffix('.'));
+    let is_ours = below.is_some() || name == SEARCH_DOMAIN;
+    let labels: Vec<&str> = below.unwrap_or(name).split('.').collect();
+    let service = match (labels.as_slice(), caller) {
+        ([service], Caller::Project { project, .. }) => Some((project.as_str(), *service)),
+        ([service, project], _) => Some((*project, *service)),
+        _ => None,
+    };
+    let service = service.and_then(|(project, service)| {
+        let name = ServiceName::new(Label::new(project).ok()?, Label::new(service).ok()?);
+        tables.services.get_key_value(&name)
+    });
+    match service {
+        Some((name, upstream)) if caller.may_use(name, &upstream.endpoint) => Resolution::Service(upstream),
+        Some((name, _)) => {
+            tracing::debug!(%name, ?caller, "a DNS query names a service of another project that is not `internal`");
+            Resolution::Nobody
+        }
+        None if is_ours => Resolution::Nobody,
+        None => Resolution::Outside,
+    }
+}
+
+/// Ready replicas that the caller reaches by itself.
+fn replicas_near(upstream: &Upstream, caller: &Caller) -> Vec<Ipv4Addr> {
+    match caller {
+        Caller::Project { network, .. } => {
+            local_replicas::replicas(upstream, *network).map(|(_, address)| *address.ip()).collect()
+        }
+        Caller::Host | Caller::Stranger => Vec::new(),
+    }
+}
+
+fn written(query: &Message, code: ResponseCode, addresses: &[Ipv4Addr]) -> Reply {
+    let mut answer = Message::response(query.metadata.id, query.metadata.op_code);
+    answer.metadata.response_code = code;
+    answer.metadata.authoritative = true;
+    answer.metadata.recursion_desired = query.metadata.recursion_desired;
+    answer.metadata.recursion_available = true;
+    answer.add_queries(query.queries.iter().cloned());
+    if let Some(question) = query.queries.first() {
+        // Each caller begins with another one. Most take the first.
+        let first = usize::from(query.metadata.id) % addresses.len().max(1);
+        let turned = addresses[first..].iter().chain(&addresses[..first]).take(ADDRESSES_MAX);
+        answer
+            .add_answers(turned.map(|address| Record::from_rdata(question.name().clone(), TTL, RData::A(A(*address)))));
+    }
+    if query.edns.is_some() {
+        let mut edns = Edns::new();
+        edns.set_max_payload(PAYLOAD_MAX);
+        answer.set_edns(edns);
+    }
+    answer.to_vec().map_or(Reply::Nothing, Reply::Answer)
+}
+
+/// Only what can be a query is answered, or two servers could answer each other for ever.
+fn malformed(packet: &[u8]) -> Reply {
+    let is_query = packet.len() >= HEADER_LENGTH && packet[2] & 0x80 == 0;
+    if !is_query {
+        return Reply::Nothing;
+    }
+    let id = u16::from_be_bytes([packet[0], packet[1]]);
+    let answer = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr);
+    answer.to_vec().map_or(Reply::Nothing, Reply::Answer)
+}
+
+/// What a query gets that nobody can answer now.
+pub(super) fn failure(packet: &[u8]) -> Option<Vec<u8>> {
+    let query = Message::from_vec(packet).ok()?;
+    match written(&query, ResponseCode::ServFail, &[]) {
+        Reply::Answer(answer) => Some(answer),
+        Reply::Near { .. } | Reply::Outside | Reply::Nothing => None,
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::net::SocketAddr;
+    use std::sync::Arc;
+
+    use hickory_proto::rr::Name;
+    use orca_cluster::id::NodeId;
+    use orca_cluster::route::{Endpoint, Reach};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::upstream;
+
+    fn here(address: &str) -> Reach {
+        Reach::Here(address.parse::<SocketAddr>().unwrap())
+    }
+
+    fn tables() -> Tables {
+        let endpoint = |last, internal| Endpoint { address: Some([10, 212, 0, last].into()), port: Some(80), internal };
+        let services = [
+            ("shop/cache", upstream(endpoint(16, false), &[here("172.18.0.5:80"), Reach::Via(NodeId(2))])),
+            ("shop/far", upstream(endpoint(17, true), &[Reach::Via(NodeId(2))])),
+            ("shop/host", upstream(endpoint(18, true), &[here("127.0.0.1:80")])),
+            ("blog/web", upstream(endpoint(19, false), &[])),
+            ("blog/old", upstream(Endpoint::default(), &[])),
+        ];
+        let services = services.map(|(name, upstream)| (name.parse().unwrap(), upstream)).into();
+        Tables { services, ..Tables::default() }
+    }
+
+    fn container(project: &str) -> Caller {
+        let network = if project == "shop" { "172.18.0.0/16" } else { "172.19.0.0/16" };
+        Caller::Project { project: Label::new(project).unwrap(), network: network.parse().unwrap() }
+    }
+
+    pub fn query(name: &str, kind: RecordType) -> Vec<u8> {
+        let mut query = Message::query();
+        query.metadata.recursion_desired = true;
+        query.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
+        query.to_vec().unwrap()
+    }
+
+    /// The code and the addresses, in words.
+    fn told(caller: &Caller, name: &str, kind: RecordType) -> String {
+        match reply(&query(name, kind), &tables(), &BTreeSet::new(), caller) {
+            Reply::Outside => "outside".to_owned(),
+            Reply::Nothing => "nothing".to_owned(),
+            Reply::Answer(answer) => words(&answer),
+            Reply::Near { replicas, service } => format!("{}, or led by {}", words(&replicas), words(&service)),
+        }
+    }
+
+    pub fn words(answer: &[u8]) -> String {
+        let answer = Message::from_vec(answer).unwrap();
+        let mut told = format!("{:?}", answer.metadata.response_code);
+        for record in &answer.answers {
+            told += &format!(" {} {}s", record.data, record.ttl);
+        }
+        told
+    }
+
+    #[test]
+    fn a_name_means_replicas_nearby_or_else_the_virtual_address() {
+        let (shop, blog) = (container("shop"), container("blog"));
+        for (caller, name, expected) in [
+            (&shop, "cache.", "NoError 172.18.0.5 1s, or led by NoError 10.212.0.16 1s"),
+            (&shop, "CACHE.Shop.", "NoError 172.18.0.5 1s, or led by NoError 10.212.0.16 1s"),
+            (&shop, "cache.orca.internal.", "NoError 172.18.0.5 1s, or led by NoError 10.212.0.16 1s"),
+            (&shop, "far.", "NoError 10.212.0.17 1s"),
+            (&blog, "far.shop.", "NoError 10.212.0.17 1s"),
+            // It listens on the host, where loopback is another one than the caller's.
+            (&shop, "host.", "NoError 10.212.0.18 1s"),
+            // It resolves before it is ready.
+            (&blog, "web.", "NoError 10.212.0.19 1s"),
+            (&blog, "old.", "ServFail"),
+            // The host's resolvers may know machines by such names.
+            (&blog, "cache.", "outside"),
+            (&blog, "cache.shop.", "NXDomain"),
+            (&Caller::Host, "cache.shop.", "NoError 10.212.0.16 1s"),
+            (&Caller::Stranger, "cache.shop.", "Refused"),
+            (&Caller::Stranger, "example.com.", "Refused"),
+            (&shop, "example.com.", "outside"),
+            (&shop, "nosuch.shop.", "outside"),
+            (&shop, "nosuch.orca.internal.", "NXDomain"),
+        ] {
+            assert_eq!(told(caller, name, RecordType::A), expected, "{name} for {caller:?}");
+        }
+        assert_eq!(told(&shop, "cache.", RecordType::AAAA), "NoError");
+        assert_eq!(told(&shop, ".", RecordType::NS), "outside");
+    }
+
+    #[test]
+    fn a_measured_service_resolves_to_its_virtual_address_for_every_caller() {
+        let mut tables = tables();
+        for upstream in tables.services.values_mut() {
+            Arc::make_mut(upstream).measured = true;
+        }
+        let answer = reply(&query("cache.", RecordType::A), &tables, &BTreeSet::new(), &container("shop"));
+        let Reply::Near { replicas, service } = answer else { panic!("a replica is in the caller's network") };
+        assert_eq!([words(&replicas), words(&service)], ["NoError 10.212.0.16 1s"; 2]);
+    }
+
+    #[test]
+    fn callers_are_spread_over_many_replicas() {
+        let reaches: Vec<Reach> = (1..=100).map(|last| here(&format!("172.18.0.{last}:80"))).collect();
+        let services = [("shop/many".parse().unwrap(), upstream(Endpoint::default(), &reaches))].into();
+        let tables = Tables { services, ..Tables::default() };
+        let mut first = BTreeSet::new();
+        for _ in 0..200 {
+            let Reply::Answer(answer) =
+                reply(&query("many.", RecordType::A), &tables, &BTreeSet::new(), &container("shop"))
+            else {
+                panic!("it is a service")
+            };
+            assert!(answer.len() <= 512, "{} bytes", answer.len());
+            let answer = Message::from_vec(&answer).unwrap();
+            assert_eq!(answer.answers.len(), ADDRESSES_MAX);
+            first.insert(answer.answers[0].data.to_string());
+        }
+        assert!(first.len() > 20, "{first:?}");
+    }
+
+    proptest! {
+        #[test]
+        fn no_packet_is_too_strange(
+            packet in prop::collection::vec(any::<u8>(), 0..600),
+            cut in 0..80usize,
+            flips in prop::collection::vec((0..40usize, any::<u8>()), 0..4),
+        ) {
+            let is_answer = |reply: &Reply| !matches!(reply, Reply::Answer(_));
+            let random = reply(&packet, &tables(), &BTreeSet::new(), &container("shop"));
+            prop_assert!(is_answer(&random) || packet.len() >= HEADER_LENGTH);
+            // Nearly right ones get further.
+            let mut near = query("cache.shop.", RecordType::A);
+            for (at, bits) in flips {
+                if let Some(byte) = near.get_mut(at) {
+                    *byte ^= bits;
+                }
+            }
+            near.truncate(cut);
+            if let Reply::Answer(answer) | Reply::Near { service: answer, .. } = reply(&near, &tables(), &BTreeSet::new(), &container("shop")) {
+                prop_assert_eq!(&answer[..2], &near[..2]);
+                prop_assert_eq!(answer[2] & 0x80, 0x80);
+                prop_assert_eq!(reply(&answer, &tables(), &BTreeSet::new(), &container("shop")), Reply::Nothing);
+            }
+            failure(&near);
+        }
+    }
+}

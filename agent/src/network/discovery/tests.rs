@@ -1,0 +1,308 @@
+//! Tests service discovery with real sockets in two private network namespaces: the node and a container.
+
+mod steered;
+
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::process::Command;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use hickory_proto::rr::RecordType;
+use orca_cluster::id::{Label, NodeId, ReplicaId, ServiceName};
+use orca_cluster::route::{Endpoint, Reach, Upstream};
+use orca_dataplane::mesh::Channel;
+use orca_dataplane::mesh::Connecting;
+use orca_dataplane::mesh::MeshConnector;
+use orca_dataplane::{DataPlane, NoModules};
+use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::response::tests::query;
+use super::response::tests::words;
+use super::*;
+use crate::testing::{no_engine, upstream};
+
+const PATIENCE: Duration = Duration::from_secs(20);
+const NODE: &str = "172.30.0.1";
+/// One container, with an address in the network of each project.
+const IN_SHOP: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 2);
+const IN_BLOG: Ipv4Addr = Ipv4Addr::new(172, 31, 0, 2);
+const STRANGE: Ipv4Addr = Ipv4Addr::new(172, 29, 0, 2);
+
+/// The data directory of a node. Its programs are removed from the kernel with it.
+struct Directory(tempfile::TempDir);
+
+impl Directory {
+    fn new() -> Directory {
+        Directory(tempfile::tempdir().unwrap())
+    }
+
+    fn switch(&self) -> EbpfSwitch {
+        EbpfSwitch::of(self.0.path().to_owned())
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        self.switch().clear().unwrap();
+    }
+}
+
+fn ip(arguments: &str) {
+    let ended = Command::new("ip").args(arguments.split(' ')).output().expect("iproute2 is installed");
+    assert!(ended.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&ended.stderr));
+}
+
+/// Runs this in a network of its own, which ends with it; what it starts is in there too.
+fn in_namespace<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> thread::JoinHandle<T> {
+    thread::spawn(|| {
+        // SAFETY: only the network namespace of this thread changes. No memory, file or credential is shared any less, and
+        // nobody relies on which network the thread is in: it is new.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.expect("root may make a network namespace");
+        ip("link set lo up");
+        work()
+    })
+}
+
+/// Names of a node whose tables are given, and the container next to it, which does what it is told.
+fn beside_a_node(
+    is_steered: bool,
+    tables: impl FnOnce() -> Tables + Send + 'static,
+    container: impl FnOnce(&Container) + Send + 'static,
+) {
+    let (attached, is_attached) = mpsc::channel();
+    let (thread_of_container, container_thread) = mpsc::channel();
+    let container = in_namespace(move || {
+        thread_of_container.send(gettid().as_raw_nonzero()).unwrap();
+        is_attached.recv_timeout(PATIENCE).expect("the node is there");
+        for (address, length) in [(IN_SHOP, 24), (IN_BLOG, 24), (STRANGE, 24)] {
+            ip(&format!("address add {address}/{length} dev c0"));
+        }
+        ip("link set c0 up");
+        ip(&format!("route add default via {NODE}"));
+        container(&Container);
+    });
+    let node = in_namespace(move || {
+        let of_container = container_thread.recv_timeout(PATIENCE).unwrap();
+        ip("link add n0 type veth peer name c0");
+        ip(&format!("link set c0 netns {of_container}"));
+        for address in [NODE, "172.31.0.1", "172.29.0.1"] {
+            ip(&format!("address add {address}/24 dev n0"));
+        }
+        ip("link set n0 up");
+        let directory = Directory::new();
+        directory.switch().turn(is_steered).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let neighbours: Arc<dyn MeshConnector> = Arc::new(Echo);
+            let config = orca_dataplane::Config {
+                http: vec![([127, 0, 0, 1], 0).into()],
+                workers: 1,
+                neighbours: Some(Arc::clone(&neighbours)),
+                ..Default::default()
+            };
+            let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+            let networks = [("shop", "172.30.0.0/24"), ("blog", "172.31.0.0/24")];
+            let networks = networks.map(|(project, network)| (Label::new(project).unwrap(), network.parse().unwrap()));
+            let docker = no_engine();
+            let mut tasks = JoinSet::new();
+            let callers = Callers::of_networks(networks.into());
+            let names = Discovery::start_for(
+                callers,
+                Direct::default(),
+                directory.switch(),
+                docker.clone(),
+                (dataplane.services(), Default::default()),
+                false,
+                &mut tasks,
+            );
+            let tables = Arc::new(tables());
+            dataplane.apply(Arc::clone(&tables)).await;
+            names.apply(tables).await;
+            assert_eq!(docker.naming().await, DnsMode::Resolver([10, 212, 0, 1].into()), "{:?}", names.fault());
+            attached.send(()).unwrap();
+            let ended = tokio::task::spawn_blocking(move || container.join());
+            if let Err(panicked) = ended.await.unwrap() {
+                std::panic::resume_unwind(panicked);
+            }
+        });
+    });
+    if let Err(panicked) = node.join() {
+        std::panic::resume_unwind(panicked);
+    }
+}
+
+/// Another node, on which every replica says its number and then repeats what it hears.
+#[derive(Debug)]
+struct Echo;
+
+impl MeshConnector for Echo {
+    fn connect(&self, node: NodeId, replica: ReplicaId, channel: Channel, _: Option<u16>) -> Connecting<'_> {
+        let (ours, mut theirs) = tokio::io::duplex(1024);
+        tokio::spawn(async move {
+            let hello = format!("{node} {replica}\n");
+            let length = u16::try_from(hello.len()).unwrap().to_be_bytes();
+            let framing = if channel == Channel::Datagrams { &length[..] } else { &[] };
+            theirs.write_all(&[framing, hello.as_bytes()].concat()).await.unwrap();
+            let mut bytes = [0; 1024];
+            while let Ok(length @ 1..) = theirs.read(&mut bytes).await {
+                theirs.write_all(&bytes[..length]).await.unwrap();
+            }
+        });
+        Box::pin(async { Ok(Box::new(ours) as Box<dyn orca_dataplane::mesh::Duplex>) })
+    }
+}
+
+/// What a program in the container does.
+struct Container;
+
+impl Container {
+    /// What the resolver says to this address of the container.
+    fn look_up(&self, from: Ipv4Addr, name: &str) -> String {
+        let socket = UdpSocket::bind((from, 0)).unwrap();
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.connect("10.212.0.1:53").unwrap();
+        socket.send(&query(name, RecordType::A)).unwrap();
+        let mut answer = [0; 512];
+        let length = socket.recv(&mut answer).unwrap();
+        words(&answer[..length])
+    }
+
+    /// Sends this over a connection, and reads until its end.
+    fn ask(&self, from: Ipv4Addr, to: &str, question: &str) -> io::Result<String> {
+        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)?;
+        socket.bind(&SocketAddr::from((from, 0)).into())?;
+        socket.connect_timeout(&to.parse::<SocketAddr>().unwrap().into(), PATIENCE)?;
+        let mut stream = TcpStream::from(socket);
+        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.write_all(question.as_bytes())?;
+        stream.shutdown(std::net::Shutdown::Write)?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer)?;
+        Ok(answer)
+    }
+}
+
+fn endpoint(last: u8, internal: bool) -> Endpoint {
+    Endpoint { address: Some([10, 212, 0, last].into()), port: Some(6379), internal }
+}
+
+fn tables(services: impl IntoIterator<Item = (&'static str, Arc<Upstream>)>) -> Tables {
+    let services = services.into_iter().map(|(name, upstream)| (name.parse::<ServiceName>().unwrap(), upstream));
+    Tables { services: services.collect(), service_cidr: Some(network::SERVICE_CIDR), ..Tables::default() }
+}
+
+/// A replica on the node that answers each connection, and each datagram, with this and what it was sent.
+fn replica(says: &'static str) -> Reach {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let socket = UdpSocket::bind(address).unwrap();
+    thread::spawn(move || {
+        for stream in listener.incoming() {
+            let (mut stream, mut question) = (stream.unwrap(), String::new());
+            stream.read_to_string(&mut question).unwrap();
+            stream.write_all(format!("{says} {question}").as_bytes()).unwrap();
+        }
+    });
+    thread::spawn(move || {
+        let mut question = vec![0; 65_536];
+        while let Ok((length, from)) = socket.recv_from(&mut question) {
+            socket.send_to(&[says.as_bytes(), b" ", &question[..length]].concat(), from).unwrap();
+        }
+    });
+    Reach::Here(address)
+}
+
+fn is_root() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        orca_tests::docker::record_skip("network namespaces require root");
+    }
+    is_root
+}
+
+#[test]
+fn containers_reach_services_by_name_wherever_their_replicas_are() {
+    if is_root() {
+        [true, false].into_iter().for_each(reach_services);
+    }
+}
+
+fn reach_services(is_steered: bool) {
+    let services = || {
+        let near = upstream(endpoint(16, false), &[Reach::Here("172.30.0.9:6379".parse().unwrap())]);
+        let far = upstream(endpoint(18, true), &[Reach::Via(NodeId(2))]);
+        // The proxy and a stranger have the port of a service on all addresses.
+        for (port, is_shared) in [(80, true), (81, false)] {
+            let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+            socket.set_reuse_port(is_shared).unwrap();
+            socket.bind(&SocketAddr::from(([0, 0, 0, 0], port)).into()).unwrap();
+            socket.listen(1).unwrap();
+            std::mem::forget(socket);
+        }
+        let at = |last, port| upstream(Endpoint { port: Some(port), ..endpoint(last, false) }, &[replica("web")]);
+        tables([
+            ("shop/web", at(19, 80)),
+            ("shop/shadowed", at(20, 81)),
+            ("shop/near", near),
+            ("shop/cache", upstream(endpoint(17, false), &[replica("cache")])),
+            ("shop/far", far),
+        ])
+    };
+    beside_a_node(is_steered, services, move |container| {
+        assert_eq!(container.look_up(IN_SHOP, "near."), "NoError 172.30.0.9 1s");
+        assert_eq!(container.look_up(IN_SHOP, "cache."), "NoError 10.212.0.17 1s");
+        assert_eq!(container.look_up(IN_BLOG, "far.shop."), "NoError 10.212.0.18 1s");
+        assert_eq!(container.look_up(STRANGE, "far.shop."), "Refused");
+
+        assert_eq!(container.ask(IN_SHOP, "10.212.0.17:6379", "get a").unwrap(), "cache get a");
+        assert_eq!(container.ask(IN_BLOG, "10.212.0.18:6379", "get b").unwrap(), "n2 r1\nget b");
+        assert_eq!(container.ask(IN_SHOP, "10.212.0.19:80", "get c").unwrap(), "web get c");
+        match is_steered {
+            true => assert_eq!(container.ask(IN_SHOP, "10.212.0.20:81", "get d").unwrap(), "web get d"),
+            false => assert_eq!(container.look_up(IN_SHOP, "shadowed."), "ServFail"),
+        }
+        // Of another project; of none.
+        let refused = |from: Ipv4Addr, to: &str| container.ask(from, to, "get a").unwrap_err().kind();
+        assert_eq!(refused(IN_BLOG, "10.212.0.17:6379"), io::ErrorKind::ConnectionReset);
+        assert_eq!(refused(STRANGE, "10.212.0.18:6379"), io::ErrorKind::ConnectionReset);
+        // Nobody listens there, and nobody pretends to.
+        assert_eq!(refused(IN_SHOP, "10.212.0.17:82"), io::ErrorKind::ConnectionRefused);
+        assert_eq!(refused(IN_SHOP, "10.212.0.99:82"), io::ErrorKind::ConnectionRefused);
+
+        let socket = UdpSocket::bind((IN_SHOP, 0)).unwrap();
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        let mut answer = [0; 512];
+        let mut hear = || {
+            let length = socket.recv(&mut answer).unwrap();
+            String::from_utf8_lossy(&answer[..length]).into_owned()
+        };
+        for question in ["one", "two"] {
+            socket.connect("10.212.0.17:6379").unwrap();
+            socket.send(question.as_bytes()).unwrap();
+            assert_eq!(hear(), format!("cache {question}"));
+        }
+        socket.connect("10.212.0.18:6379").unwrap();
+        socket.send(b"three").unwrap();
+        assert_eq!((hear(), hear()), ("n2 r1\n".to_owned(), "three".to_owned()));
+    });
+}
+
+#[test]
+fn a_service_without_a_ready_replica_has_a_name_and_refuses() {
+    if !is_root() {
+        return;
+    }
+    let services = || {
+        let mut stopped = upstream(endpoint(16, false), &[]);
+        Arc::make_mut(&mut stopped).absence = orca_cluster::route::Absence::Stopped;
+        tables([("shop/stopped", stopped)])
+    };
+    beside_a_node(true, services, |container| {
+        assert_eq!(container.look_up(IN_SHOP, "stopped.shop."), "NoError 10.212.0.16 1s");
+        let refused = container.ask(IN_SHOP, "10.212.0.16:6379", "get a").unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionReset);
+    });
+}

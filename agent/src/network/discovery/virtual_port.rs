@@ -1,0 +1,161 @@
+//! The listeners at the virtual addresses, for the resolver and for each service, TCP and UDP.
+//!
+//! Normally an [`sk_lookup` program](orca_dataplane::l4::lookup) steers the traffic to sockets on ephemeral ports, so the host
+//! and the services can use the same port numbers. Where that program is disabled or cannot be loaded, each address and port is
+//! bound instead. Such a socket conflicts with a host process that listens on the same port on all addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use ipnet::Ipv4Net;
+use orca_cluster::id::ServiceName;
+use orca_cluster::network;
+use orca_cluster::route::Tables;
+use orca_dataplane::l4::Unavailable;
+use orca_dataplane::l4::lookup::{Destination, Listener, Lookup, Sockets};
+use orca_wire::cause::chain;
+use tokio::net::TcpListener;
+use tokio::task::{JoinSet, spawn_blocking};
+use tracing::warn;
+
+use super::DiscoveryState;
+use super::route;
+use super::server;
+use crate::network::socket;
+use crate::network::socket::Datagrams;
+use crate::network::socket::Share;
+
+/// Dropped, they accept nothing new; accepted connections continue.
+#[derive(Debug)]
+pub struct Listeners {
+    mode: Mode,
+    _tasks: JoinSet<()>,
+}
+
+#[derive(Debug)]
+enum Mode {
+    Steered(Lookup),
+    Bound(BTreeMap<SocketAddrV4, JoinSet<()>>),
+}
+
+/// Why the `sk_lookup` program is not used.
+#[derive(Debug, thiserror::Error)]
+pub enum NotSteered {
+    #[error("eBPF is disabled on this node; enable it with `orca dataplane on`")]
+    Disabled,
+    #[error("`service_cidr` contains {0}, an address of this host; choose another range in cluster.toml")]
+    HostAddress(Ipv4Addr),
+    #[error(
+        "this process is not permitted to open raw sockets; it needs CAP_NET_RAW, which `orca install-service` \
+         grants"
+    )]
+    NoRawSockets,
+    #[error("cannot open the sockets")]
+    Sockets(#[from] io::Error),
+    #[error(transparent)]
+    Kernel(#[from] Unavailable),
+}
+
+impl Listeners {
+    /// Serves the resolver and all services through the `sk_lookup` program.
+    pub async fn steer(range: Ipv4Net, pins: PathBuf, world: &Arc<DiscoveryState>) -> Result<Listeners, NotSteered> {
+        // The program would refuse all connections to that address, including SSH.
+        if let Some(address) = route::host_address_in(range) {
+            return Err(NotSteered::HostAddress(address));
+        }
+        let destinations = destinations(range, &world.tables.borrow());
+        let (resolver, forwarder) = (steered_sockets(range)?, steered_sockets(range)?);
+        let attached = spawn_blocking(move || {
+            let sockets = [(Listener::Resolver, &resolver), (Listener::Forwarder, &forwarder)]
+                .map(|(listener, (tcp, udp))| Sockets { listener, tcp: tcp.as_fd(), udp: udp.as_fd() });
+            Lookup::attach(&pins, range, &sockets, destinations).map(|lookup| (lookup, resolver, forwarder))
+        });
+        let (lookup, resolver, (connections, datagrams)) = attached.await.map_err(io::Error::other)??;
+        let mut tasks = server::serve(resolver, network::resolver(range), world);
+        tasks.spawn(world.forward().connections(connections));
+        tasks.spawn(world.forward().datagrams(datagrams));
+        Ok(Listeners { mode: Mode::Steered(lookup), _tasks: tasks })
+    }
+
+    /// Binds the resolver's port. [`follow`](Listeners::follow) binds those of the services.
+    pub fn bind(range: Ipv4Net, world: &Arc<DiscoveryState>) -> io::Result<Listeners> {
+        let resolver = network::resolver(range);
+        // A service may have the port on all addresses of the node. Ours comes before it.
+        let is_exposed = world.tables.borrow().exposed.keys().any(|port| port.number.get() == server::PORT);
+        let share = if world.is_successor || is_exposed { Share::WithOwn } else { Share::Nobody };
+        let (connections, datagrams) = socket::both((resolver, server::PORT).into(), share)?;
+        let tasks = server::serve((connections, Datagrams::new(datagrams)?), resolver, world);
+        Ok(Listeners { mode: Mode::Bound(BTreeMap::new()), _tasks: tasks })
+    }
+
+    pub fn is_steered(&self) -> bool {
+        matches!(self.mode, Mode::Steered(_))
+    }
+
+    /// Listens for these services and no others. Returns the addresses at which that failed.
+    pub fn follow(&mut self, range: Ipv4Net, tables: &Tables, world: &DiscoveryState) -> BTreeSet<Ipv4Addr> {
+        match &mut self.mode {
+            Mode::Steered(lookup) => {
+                let desired = destinations(range, tables);
+                if let Err(error) = lookup.apply(&desired) {
+                    warn!(error = chain(&error), "cannot update the kernel's table of service addresses; retrying");
+                }
+                desired.keys().filter(|one| !lookup.contains(one)).map(|missing| missing.address).collect()
+            }
+            Mode::Bound(bound) => bind_services(bound, tables, world),
+        }
+    }
+}
+
+fn steered_sockets(range: Ipv4Net) -> Result<(TcpListener, Datagrams), NotSteered> {
+    let (connections, datagrams) = socket::both(SocketAddr::from((network::resolver(range), 0)), Share::Nobody)?;
+    match Datagrams::steered(datagrams, range.network()) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(NotSteered::NoRawSockets),
+        datagrams => Ok((connections, datagrams?)),
+    }
+}
+
+fn destinations(range: Ipv4Net, tables: &Tables) -> BTreeMap<Destination, Listener> {
+    let resolver = (SocketAddrV4::new(network::resolver(range), server::PORT), Listener::Resolver);
+    let all = services(tables).map(|(at, _)| (at, Listener::Forwarder)).chain([resolver]);
+    all.map(|(at, listener)| (Destination { address: *at.ip(), port: Some(at.port()) }, listener)).collect()
+}
+
+fn services(tables: &Tables) -> impl Iterator<Item = (SocketAddrV4, &ServiceName)> {
+    tables.services.iter().filter_map(|(name, upstream)| {
+        Some((SocketAddrV4::new(upstream.endpoint.address?, upstream.endpoint.port?), name))
+    })
+}
+
+fn bind_services(
+    bound: &mut BTreeMap<SocketAddrV4, JoinSet<()>>,
+    tables: &Tables,
+    world: &DiscoveryState,
+) -> BTreeSet<Ipv4Addr> {
+    let desired: BTreeMap<_, _> = services(tables).collect();
+    bound.retain(|at, _| desired.contains_key(at));
+    let mut taken = BTreeSet::new();
+    for (at, service) in desired {
+        if bound.contains_key(&at) {
+            continue;
+        }
+        match world.forward().listen(at.into()) {
+            Ok(listening) => {
+                bound.insert(at, listening);
+            }
+            Err(error) => {
+                warn!(
+                    %service, port = at.port(), %error,
+                    "a service is reachable by name only from nodes that run one of its replicas: another process \
+                     listens on its port on all addresses of this node"
+                );
+                taken.insert(*at.ip());
+            }
+        }
+    }
+    taken
+}

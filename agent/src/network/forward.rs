@@ -1,0 +1,362 @@
+//! Forwards TCP and UDP from a listening socket to a ready replica, preferably a local one. The data plane selects the
+//! replica from the same tables as for HTTP requests, and counts the connection as in flight. While another replica is
+//! serving, a draining replica is stopped when its connections have closed or its drain timeout expires.
+//!
+//! If no replica is ready, a connection is held for a limited time and then reset. While the only replica is being
+//! replaced, it is held until the successor is ready.
+//!
+//! While a canary with `auto_promote` runs, HTTP connections to the service's name are handed to the proxy instead.
+
+mod datagrams;
+mod module;
+mod proxy_protocol;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use orca_cluster::id::ServiceName;
+use orca_cluster::route::{Exposed, Tables};
+use orca_cluster::spec::ExposedPort;
+use orca_cluster::traffic::Legacy;
+use orca_dataplane::mesh::Channel;
+use orca_dataplane::mesh::Duplex;
+use orca_dataplane::SelectedReplica;
+use orca_dataplane::Services;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncWriteExt as _, copy_bidirectional_with_sizes};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tracing::{debug, warn};
+
+use crate::network::callers::Callers;
+use crate::network::socket;
+use crate::network::socket::Datagrams;
+use crate::network::socket::Share;
+
+/// As long as the proxy gives a replica.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
+/// The other node has to connect too.
+const CONNECT_ELSEWHERE_MAX: Duration = Duration::from_secs(3);
+/// Replicas that may refuse before a connection is given up.
+const REPLICAS_TRIED_MAX: usize = 3;
+/// Connections that wait for a replica at the same time; each has an open file. More are reset.
+const HELD_MAX: usize = 4096;
+/// Between two attempts to reach a replica that is missing from its own node's tables.
+const MISMATCH_PAUSE: Duration = Duration::from_millis(50);
+/// For each direction of a connection.
+const BUFFER: usize = 32 << 10;
+/// A peer that is gone without a word is noticed after some minutes.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+/// After a fault of the listener itself, such as no more files.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Determines the allowed clients and the target service of a listener.
+#[derive(Debug, Clone)]
+pub enum Ingress {
+    /// The virtual addresses of services, for those who may use them by name. The destination identifies the service.
+    Name(Arc<Callers>),
+    /// A port of this node that leads to a service, for clients.
+    Port(ExposedPort),
+}
+
+/// Tracks forwarded connections other than proxy requests, so that a handover can wait for them.
+#[derive(Debug, Clone, Default)]
+pub struct ForwardedConnections {
+    connections: TaskTracker,
+    /// Listeners, and connections that have no replica yet.
+    choosing: TaskTracker,
+    /// Whether nobody waits for the rest.
+    is_over: Arc<AtomicBool>,
+}
+
+/// The forwarder of one listening socket. It reads the tables for each client, because they can change at any time.
+#[derive(Debug, Clone)]
+pub struct Forwarder {
+    pub door: Ingress,
+    pub services: Services,
+    pub tables: watch::Receiver<Arc<Tables>>,
+    pub forwarded: ForwardedConnections,
+    /// Connections and conversations that have got a replica.
+    pub count: Arc<AtomicU64>,
+}
+
+/// A listener whose last connections are taken when it is dropped: another process may serve its port, but not those.
+struct Listening<'a> {
+    listener: Option<TcpListener>,
+    forward: &'a Forwarder,
+}
+
+/// The destination of a client's connection.
+#[derive(Debug)]
+struct ForwardTarget {
+    service: ServiceName,
+    /// Of its replicas; the one by which they are known if that is not said.
+    port: Option<u16>,
+    /// Whether the port had `proxy_protocol` when the caller arrived.
+    is_announced: bool,
+}
+
+impl ForwardedConnections {
+    /// Waits until what goes on has ended, or the time is over. Nothing listens any more.
+    pub async fn drain(&self, grace: Duration) {
+        self.connections.close();
+        if timeout(grace, self.connections.wait()).await.is_err() {
+            let count = self.connections.len();
+            warn!(count, "closing service connections that did not finish within {} s", grace.as_secs());
+        }
+        self.is_over.store(true, Ordering::Relaxed);
+    }
+
+    /// Adds what is unfinished here to what a successor is told.
+    pub fn add_to(&self, legacy: &mut Legacy) {
+        legacy.is_choosing |= !self.choosing.is_empty();
+        legacy.is_final &= self.is_over.load(Ordering::Relaxed);
+    }
+}
+
+impl Drop for Listening<'_> {
+    fn drop(&mut self) {
+        // Without a runtime the process is ending.
+        let (Some(listener), Ok(_runtime)) = (self.listener.take(), Handle::try_current()) else { return };
+        let Ok(listener) = listener.into_std() else { return };
+        while let Ok((caller, from)) = listener.accept() {
+            if caller.set_nonblocking(true).is_ok()
+                && let Ok(caller) = TcpStream::from_std(caller)
+            {
+                self.forward.take_connection(caller, from);
+            }
+        }
+    }
+}
+
+impl Forwarder {
+    /// Listens at one address for connections and datagrams, until what is returned is dropped.
+    pub fn listen(&self, address: SocketAddr) -> io::Result<JoinSet<()>> {
+        // Our own proxy may have the port on all addresses. A listener on one of them comes before it.
+        let (connections, datagrams) = socket::both(address, Share::WithOwn)?;
+        let mut tasks = JoinSet::new();
+        tasks.spawn(self.clone().connections(connections));
+        tasks.spawn(self.clone().datagrams(Datagrams::new(datagrams)?));
+        Ok(tasks)
+    }
+
+    /// Takes connections for as long as it is polled. Those that were taken go on after that.
+    pub async fn connections(self, listener: TcpListener) {
+        let _choosing = self.forwarded.choosing.token();
+        let listening = Listening { listener: Some(listener), forward: &self };
+        let Some(listener) = &listening.listener else { return };
+        loop {
+            match listener.accept().await {
+                Ok((caller, from)) => self.take_connection(caller, from),
+                Err(error) => {
+                    debug!(door = ?self.door, %error, "a connection could not be accepted");
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    fn take_connection(&self, caller: TcpStream, from: SocketAddr) {
+        let choosing = self.forwarded.choosing.token();
+        self.forwarded.connections.spawn(self.clone().forward(caller, from, choosing));
+    }
+
+    async fn forward(self, caller: TcpStream, from: SocketAddr, choosing: TaskTrackerToken) {
+        let Ok(to) = caller.local_addr() else { return reset(&caller) };
+        let Some(led) = self.admit(from, to).await else {
+            debug!(door = ?self.door, %from, "refused a connection: the client is not allowed to use this port");
+            return reset(&caller);
+        };
+        if matches!(self.door, Ingress::Name(_)) && self.services.measure(&led.service, &caller).await {
+            self.count.fetch_add(1, Ordering::Relaxed);
+            return;
+        }
+        let Some(way) = self.reach(&led, Channel::Stream).await else { return reset(&caller) };
+        // It is in flight at its replica now.
+        drop(choosing);
+        self.count.fetch_add(1, Ordering::Relaxed);
+        let header = match self.is_announced(&led, &way) {
+            true => proxy_protocol::header(from, to),
+            false => Vec::new(),
+        };
+        let ended = match way {
+            NextHop::Connected(replica, _passage) => carry(caller, replica, &header).await,
+            NextHop::There(replica, _passage) => carry_elsewhere(caller, replica, &header).await,
+            NextHop::Module => module::serve(caller, led.service.clone(), self.services).await,
+            // Only datagrams are sent to where nobody has connected.
+            NextHop::Here(..) => return reset(&caller),
+        };
+        if let Err(error) = ended {
+            debug!(service = %led.service, %from, %error, "a connection was interrupted");
+        }
+    }
+}
+
+/// The path to a replica. The connection counts as in flight until this is dropped.
+enum NextHop {
+    /// Where it takes datagrams.
+    Here(SocketAddr, SelectedReplica),
+    Connected(TcpStream, SelectedReplica),
+    There(Box<dyn Duplex>, SelectedReplica),
+    Module,
+}
+
+impl Forwarder {
+    /// Where this caller is led; nothing if the door is not open to it.
+    async fn admit(&self, from: SocketAddr, to: SocketAddr) -> Option<ForwardTarget> {
+        let tables = Arc::clone(&self.tables.borrow());
+        match &self.door {
+            Ingress::Name(callers) => {
+                let (service, upstream) = tables.services.iter().find(|(_, upstream)| {
+                    let endpoint = &upstream.endpoint;
+                    endpoint.address.map(IpAddr::V4) == Some(to.ip()) && endpoint.port == Some(to.port())
+                })?;
+                let caller = callers.who(from.ip(), tables.service_cidr?).await;
+                let led = || ForwardTarget { service: service.clone(), port: None, is_announced: false };
+                caller.may_use(service, &upstream.endpoint).then(led)
+            }
+            Ingress::Port(port) => {
+                let Exposed { service, exposure, closed_on: _ } = tables.exposed.get(port)?;
+                // That port may be another one for replicas of before.
+                let known_by = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
+                let led = || ForwardTarget {
+                    service: service.clone(),
+                    port: Some(exposure.to.get()).filter(|to| Some(*to) != known_by),
+                    is_announced: exposure.proxy_protocol,
+                };
+                exposure.admits(from.ip()).then(led)
+            }
+        }
+    }
+
+    /// Whether the chosen replica expects a PROXY header. During a rollout, that depends on its revision.
+    fn is_announced(&self, led: &ForwardTarget, way: &NextHop) -> bool {
+        let (Ingress::Port(port), NextHop::Connected(_, passage) | NextHop::There(_, passage)) = (&self.door, way) else {
+            return false;
+        };
+        self.tables.borrow().expects_proxy_header(*port, passage.revision()).unwrap_or(led.is_announced)
+    }
+
+    /// The way to the replica that should get this; nothing if none is ready within the hold time.
+    async fn reach(&self, led: &ForwardTarget, channel: Channel) -> Option<NextHop> {
+        let ForwardTarget { service, port, .. } = led;
+        let began = Instant::now();
+        let mut refused = Vec::new();
+        loop {
+            // Before the look: what changes after it is seen.
+            let changed = self.services.changed();
+            let until = began + self.hold(service, channel);
+            let Some(passage) = self.services.choose_l4(service, &refused, channel) else {
+                if timeout_at(until, changed).await.is_err() {
+                    return None;
+                }
+                refused.clear();
+                continue;
+            };
+            let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
+            let connected = match (passage.address().map(at_port), channel) {
+                (None, Channel::Stream) if passage.is_module() => return Some(NextHop::Module),
+                // HTTP only: nobody listens for datagrams.
+                (None, Channel::Datagrams) if passage.is_module() => return None,
+                (Some(address), Channel::Datagrams) => return Some(NextHop::Here(address, passage)),
+                (Some(address), Channel::Stream) => connect(address).await.map(Connected::Here),
+                (None, _) => {
+                    let connecting = timeout(CONNECT_ELSEWHERE_MAX, passage.connect_for(channel, *port)).await;
+                    connecting.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(Connected::There)
+                }
+            };
+            // It has left meanwhile, and another container may have its address.
+            if !passage.still_leads_there() {
+                continue;
+            }
+            match connected {
+                Ok(Connected::Here(stream)) => return Some(NextHop::Connected(stream, passage)),
+                Ok(Connected::There(stream)) => return Some(NextHop::There(stream, passage)),
+                // Nodes apply tables at different moments: the replica's node has removed it already, or not added it yet.
+                Err(error) if error.kind() == io::ErrorKind::NotFound && Instant::now() < until => {
+                    if refused.contains(&passage.replica()) {
+                        drop(passage);
+                        refused.clear();
+                        tokio::time::sleep(MISMATCH_PAUSE).await;
+                    } else {
+                        refused.push(passage.replica());
+                    }
+                    continue;
+                }
+                Err(error) => {
+                    debug!(%service, replica = %passage.replica(), %error, "cannot connect to a replica");
+                    passage.refused(&error);
+                }
+            }
+            // Chosen again: there is no other.
+            if refused.contains(&passage.replica()) || refused.len() + 1 >= REPLICAS_TRIED_MAX {
+                return None;
+            }
+            refused.push(passage.replica());
+        }
+    }
+
+    /// How long a caller may wait for a replica, from its arrival.
+    fn hold(&self, service: &ServiceName, channel: Channel) -> Duration {
+        match channel {
+            Channel::Stream if self.forwarded.choosing.len() > HELD_MAX => Duration::ZERO,
+            Channel::Stream => self.services.hold_connection(service),
+            Channel::Datagrams => self.services.hold(service),
+        }
+    }
+}
+
+enum Connected {
+    Here(TcpStream),
+    There(Box<dyn Duplex>),
+}
+
+async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    timeout(CONNECT_TIME_MAX, TcpStream::connect(address)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
+/// What is `first` comes before anything of the caller's.
+async fn carry(mut caller: TcpStream, mut replica: TcpStream, first: &[u8]) -> io::Result<()> {
+    prepare(&caller);
+    prepare(&replica);
+    replica.write_all(first).await?;
+    let ended = copy_bidirectional_with_sizes(&mut caller, &mut replica, BUFFER, BUFFER).await;
+    if ended.is_err() {
+        // One end has broken off, and the other is to see it as that and not as an ordinary end.
+        reset(&caller);
+        reset(&replica);
+    }
+    ended.map(|_| ())
+}
+
+async fn carry_elsewhere(mut caller: TcpStream, mut replica: Box<dyn Duplex>, first: &[u8]) -> io::Result<()> {
+    prepare(&caller);
+    replica.write_all(first).await?;
+    let ended = copy_bidirectional_with_sizes(&mut caller, &mut replica, BUFFER, BUFFER).await;
+    if ended.is_err() {
+        reset(&caller);
+    }
+    ended.map(|_| ())
+}
+
+/// What these cannot do changes nothing but speed.
+fn prepare(stream: &TcpStream) {
+    let _ = stream.set_nodelay(true);
+    let _ = SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE));
+}
+
+/// When it is dropped, its other end sees a reset.
+fn reset(stream: &TcpStream) {
+    // Else it sees an end, and asks again all the same.
+    let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+}

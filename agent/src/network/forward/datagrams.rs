@@ -1,0 +1,216 @@
+//! UDP forwarding. Datagrams from one address and port form a flow to one replica. When that replica leaves the tables,
+//! the next datagram goes to another.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use orca_cluster::route::Tables;
+use orca_dataplane::SelectedReplica;
+use orca_dataplane::mesh::Channel;
+use orca_dataplane::mesh::Duplex;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, split};
+use tokio::net::UdpSocket;
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+use tracing::debug;
+
+use super::Ingress;
+use super::Forwarder;
+use super::ForwardTarget;
+use super::PAUSE;
+use super::NextHop;
+use crate::network::socket::Datagrams;
+use crate::network::socket::Received;
+
+/// A conversation in which nobody has said anything for so long is over.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+/// For each exposed port and each service.
+const CONVERSATIONS_MAX: usize = 4096;
+/// Datagrams that wait for a replica; more are lost, as they are everywhere.
+const WAITING_MAX: usize = 64;
+const DATAGRAM_MAX: usize = 65_535;
+
+type Datagram = Vec<u8>;
+/// The flows by client address, with the time of their last datagram.
+type Flows = HashMap<SocketAddr, (mpsc::Sender<Datagram>, Instant)>;
+
+impl Forwarder {
+    /// Takes datagrams for as long as it is polled.
+    pub async fn datagrams(self, socket: Datagrams) {
+        let socket = Arc::new(socket);
+        let mut by_destination: HashMap<Option<SocketAddr>, Flows> = HashMap::new();
+        loop {
+            match socket.receive().await {
+                Ok(received) => {
+                    for one in received {
+                        // One socket receives for all services. The clients of one must not evict those of another.
+                        let destination = matches!(self.door, Ingress::Name(_)).then_some(one.to);
+                        if !by_destination.contains_key(&destination) {
+                            by_destination.retain(|_, known| known.values().any(|(sender, _)| !sender.is_closed()));
+                        }
+                        self.take(one, &socket, by_destination.entry(destination).or_default());
+                    }
+                }
+                Err(error) => {
+                    debug!(door = ?self.door, %error, "a datagram could not be received");
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    fn take(&self, received: Received, socket: &Arc<Datagrams>, conversations: &mut Flows) {
+        let Received { datagram, from, to } = received;
+        let now = Instant::now();
+        let datagram = match conversations.get_mut(&from) {
+            Some((known, last)) => {
+                *last = now;
+                match known.try_send(datagram) {
+                    Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => return,
+                    Err(mpsc::error::TrySendError::Closed(datagram)) => datagram,
+                }
+            }
+            None => datagram,
+        };
+        if conversations.len() >= CONVERSATIONS_MAX {
+            conversations.retain(|_, (known, _)| !known.is_closed());
+        }
+        // Many clients ask once and never again from the same port: whoever was silent for longest is likely one of them.
+        if conversations.len() >= CONVERSATIONS_MAX
+            && let Some(oldest) = conversations.iter().min_by_key(|(_, (_, last))| *last).map(|(from, _)| *from)
+        {
+            conversations.remove(&oldest);
+        }
+        let (sender, received) = mpsc::channel(WAITING_MAX);
+        // It is empty, so there is room for the first.
+        let _ = sender.try_send(datagram);
+        conversations.insert(from, (sender, now));
+        let (socket, forward) = (Arc::clone(socket), self.clone());
+        tokio::spawn(async move {
+            if let Some(led) = forward.admit(from, to).await {
+                forward.count.fetch_add(1, Ordering::Relaxed);
+                Flow { socket, from, to, received, tables: forward.tables.clone() }.run(&led, &forward).await;
+            }
+        });
+    }
+}
+
+struct Flow {
+    socket: Arc<Datagrams>,
+    from: SocketAddr,
+    /// Answers come from where the question went.
+    to: SocketAddr,
+    received: mpsc::Receiver<Datagram>,
+    tables: watch::Receiver<Arc<Tables>>,
+}
+
+/// The reason a flow to one replica ended.
+enum FlowEnd {
+    Over,
+    /// This one is for another replica.
+    Moved(Datagram),
+}
+
+impl Flow {
+    async fn run(mut self, led: &ForwardTarget, forward: &Forwarder) {
+        let mut next = None;
+        loop {
+            let datagram = match next.take() {
+                Some(datagram) => datagram,
+                None => match timeout(IDLE_MAX, self.received.recv()).await {
+                    Ok(Some(datagram)) => datagram,
+                    Ok(None) | Err(_) => return,
+                },
+            };
+            let ended = match forward.reach(led, Channel::Datagrams).await {
+                Some(NextHop::Here(address, passage)) => self.here(address, datagram, &passage).await,
+                Some(NextHop::There(stream, passage)) => self.elsewhere(stream, datagram, &passage).await,
+                // Nobody is ready, and the datagram is lost.
+                Some(NextHop::Connected(..) | NextHop::Module) | None => continue,
+            };
+            match ended {
+                Ok(FlowEnd::Moved(datagram)) => next = Some(datagram),
+                Ok(FlowEnd::Over) => return,
+                Err(error) => {
+                    debug!(service = %led.service, from = %self.from, %error, "cannot send datagrams to a replica")
+                }
+            }
+        }
+    }
+
+    /// With a container of this node.
+    async fn here(&mut self, address: SocketAddr, first: Datagram, passage: &SelectedReplica) -> io::Result<FlowEnd> {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+        socket.connect(address).await?;
+        socket.send(&first).await?;
+        loop {
+            tokio::select! {
+                datagram = self.received.recv() => match datagram {
+                    Some(datagram) if self.has_left(passage) => return Ok(FlowEnd::Moved(datagram)),
+                    Some(datagram) => _ = socket.send(&datagram).await?,
+                    None => return Ok(FlowEnd::Over),
+                },
+                answer = receive(&socket) => self.socket.send(&answer?, self.from, self.to).await?,
+                () = tokio::time::sleep(IDLE_MAX) => return Ok(FlowEnd::Over),
+            }
+        }
+    }
+
+    /// With one that another node reaches for us: each datagram follows its length.
+    async fn elsewhere(&mut self, stream: Box<dyn Duplex>, first: Datagram, passage: &SelectedReplica) -> io::Result<FlowEnd> {
+        let (mut reader, mut writer) = split(stream);
+        writer.write_all(&framed(&first)?).await?;
+        let (socket, from, to, heard) = (Arc::clone(&self.socket), self.from, self.to, AtomicBool::new(false));
+        let answers = async {
+            loop {
+                let mut answer = vec![0; reader.read_u16().await?.into()];
+                reader.read_exact(&mut answer).await?;
+                heard.store(true, Ordering::Relaxed);
+                socket.send(&answer, from, to).await?;
+            }
+        };
+        let questions = async {
+            loop {
+                match timeout(IDLE_MAX, self.received.recv()).await {
+                    Ok(Some(datagram)) if self.has_left(passage) => return Ok(FlowEnd::Moved(datagram)),
+                    Ok(Some(datagram)) => writer.write_all(&framed(&datagram)?).await?,
+                    Err(_) if heard.swap(false, Ordering::Relaxed) => {}
+                    Ok(None) | Err(_) => return Ok(FlowEnd::Over),
+                }
+            }
+        };
+        tokio::select! {
+            ended = answers => ended,
+            ended = questions => ended,
+        }
+    }
+
+    /// Whether there are other tables, without this replica. Ours come after those that the passage looks at.
+    fn has_left(&mut self, passage: &SelectedReplica) -> bool {
+        let has_changed = self.tables.has_changed().unwrap_or_default();
+        self.tables.mark_unchanged();
+        has_changed && !passage.still_leads_there()
+    }
+}
+
+fn framed(datagram: &[u8]) -> io::Result<Vec<u8>> {
+    let length = u16::try_from(datagram.len()).map_err(io::Error::other)?;
+    Ok([&length.to_be_bytes()[..], datagram].concat())
+}
+
+/// The next datagram. Space for the largest is taken only when there is one: most sockets hear little.
+async fn receive(socket: &UdpSocket) -> io::Result<Datagram> {
+    loop {
+        socket.readable().await?;
+        let mut space = Vec::with_capacity(DATAGRAM_MAX);
+        match socket.try_recv_buf(&mut space) {
+            Ok(_) => return Ok(space.as_slice().to_vec()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+    }
+}

@@ -1,0 +1,54 @@
+use orca_cluster::id::{NodeId, ReplicaId};
+use orca_cluster::route::{Reach, Upstream};
+use orca_dataplane::mesh::Connecting;
+use orca_dataplane::mesh::MeshConnector;
+use orca_dataplane::{Config, DataPlane, NoModules};
+
+use super::*;
+use crate::testing::upstream;
+
+/// Another node, whose tables have the replica only from the sixth attempt on.
+#[derive(Debug, Default)]
+struct Lagging {
+    attempts: AtomicU64,
+}
+
+impl MeshConnector for Lagging {
+    fn connect(&self, _: NodeId, _: ReplicaId, _: Channel, _: Option<u16>) -> Connecting<'_> {
+        let connected = match self.attempts.fetch_add(1, Ordering::Relaxed) {
+            0..5 => Err(io::ErrorKind::NotFound.into()),
+            _ => Ok(Box::new(tokio::io::duplex(1).0) as Box<dyn Duplex>),
+        };
+        Box::pin(async { connected })
+    }
+}
+
+#[tokio::test]
+async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_late() {
+    let neighbours: Arc<dyn MeshConnector> = Arc::new(Lagging::default());
+    let http = vec![([127, 0, 0, 1], 0).into()];
+    let config = Config { http, workers: 1, neighbours: Some(Arc::clone(&neighbours)), ..Config::default() };
+    let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+    let service: ServiceName = "shop/db".parse().unwrap();
+    let tables = |reaches: &[Reach]| {
+        let replaced = upstream(Default::default(), reaches);
+        let replaced = Upstream { hold: Some(Duration::from_secs(10)), ..Upstream::clone(&replaced) };
+        Arc::new(Tables { services: [(service.clone(), Arc::new(replaced))].into(), ..Tables::default() })
+    };
+    dataplane.apply(tables(&[])).await;
+    let forward = Forwarder {
+        door: Ingress::Port(ExposedPort {
+            number: 5432.try_into().unwrap(),
+            transport: orca_cluster::spec::Transport::Tcp,
+        }),
+        services: dataplane.services(),
+        tables: watch::channel(tables(&[])).1,
+        forwarded: ForwardedConnections::default(),
+        count: Arc::default(),
+    };
+    let led = ForwardTarget { service: service.clone(), port: None, is_announced: false };
+    let mut reaching = Box::pin(forward.reach(&led, Channel::Stream));
+    assert!(futures_util::FutureExt::now_or_never(&mut reaching).is_none(), "it is held");
+    dataplane.apply(tables(&[Reach::Via(NodeId(2))])).await;
+    assert!(matches!(reaching.await, Some(NextHop::There(..))));
+}

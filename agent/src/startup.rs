@@ -1,0 +1,410 @@
+//! Agent configuration and start-up.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_cluster::goal::Goal;
+use orca_cluster::node::Reconciler;
+use orca_cluster::resource::Memory;
+use orca_cluster::traffic::Legacy;
+use orca_dataplane::DataPlane;
+use orca_wire::cause::chain;
+use orca_wire::endpoint::LocalError;
+use orca_wire::identity::{Identity, Peer, SealError, SealingKey};
+use orca_wire::{Access, Endpoint};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinError, JoinSet};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info, warn};
+
+use crate::rpc::attach::Attachments;
+use crate::volumes::backup;
+use crate::docker::{self, Docker};
+use crate::driver::{Driver, USAGE_INTERVAL};
+use crate::rpc::RpcHandler;
+use crate::network::expose;
+use crate::network::expose::ExposedPorts;
+use crate::network::expose::KernelForwarder;
+use crate::network::expose::EbpfSwitch;
+use crate::fence::Fence;
+use crate::network::forward::ForwardedConnections;
+use crate::executor::Executor;
+use crate::executor::ExecutorConfig;
+use crate::checkpoint::Checkpoint;
+use crate::mesh::{Mesh, MeshConfig};
+use crate::module_log::Logs;
+use crate::network::discovery::Direct;
+use crate::network::discovery::Discovery;
+use crate::executor::run_once::RunOnceMarkers;
+use crate::executor::secret_sets::SecretSets;
+use crate::session::{Servers, Session};
+use crate::logs::LogExporter;
+use crate::wasm;
+
+/// A certificate that could not be renewed is tried again after this; a third of its life is left then.
+const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
+
+/// The longest sleep before a renewal.
+const RENEWAL_CHECK: Duration = Duration::from_secs(60 * 60);
+
+/// Goals that may wait to be taken; only the newest is used.
+const GOALS_MAX: usize = 4;
+
+#[derive(Debug)]
+pub struct Config {
+    /// The agent's own part of the data directory: ledger, modules, logs.
+    pub directory: PathBuf,
+    /// Where the node's sealing key is.
+    pub keys: PathBuf,
+    /// Directories that no container may mount any part of.
+    pub state_directories: Vec<PathBuf>,
+    /// Files of secrets go below this, if it is on tmpfs.
+    pub runtime_directory: PathBuf,
+    pub docker_socket: PathBuf,
+    pub servers: Servers,
+    /// `host:port` at which others reach this server; an agent has none.
+    pub address: Option<String>,
+    /// The node's identity, and each new one. A server renews its own; for other nodes, the agent does.
+    pub identity: watch::Sender<Identity>,
+    /// Where other nodes reach replicas on this one; nothing if there are none.
+    pub mesh: Option<MeshConfig>,
+    /// What its operator says of the node, for `placement.labels`.
+    pub labels: BTreeMap<String, String>,
+    /// What the node was last told to do, as [recalled](Agent::recall).
+    pub goal: Option<Goal>,
+    /// What the proxy that hands over to this one leaves, from before this one accepts anything.
+    pub legacy: Option<watch::Receiver<Legacy>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("the certificate in {} is not a node certificate", .0.display())]
+    NotANode(PathBuf),
+    #[error("the directory {} cannot be used", path.display())]
+    Directory {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error("the node's sealing key cannot be used")]
+    SealingKey(#[from] SealError),
+    #[error(transparent)]
+    Wasm(#[from] wasm::EngineError),
+    #[error("no endpoint is available to connect to control nodes")]
+    Endpoint(#[from] LocalError),
+}
+
+/// The parts of the agent that the data plane needs before it starts.
+#[derive(Debug)]
+pub struct Modules {
+    engine: wasm::Engine,
+    pub replicas: Arc<wasm::Replicas>,
+    /// The proxy's way to other nodes.
+    pub mesh: Arc<Mesh>,
+}
+
+/// A running agent. Dropping it stops the agent immediately; its containers keep running.
+#[derive(Debug)]
+pub struct Agent {
+    tasks: JoinSet<()>,
+    session: Session,
+    resolver: Resolver,
+    #[expect(dead_code, reason = "it is kept, not used")]
+    resuming: docker::ResumeGuard,
+}
+
+/// Serves DNS for service names from the latest routing tables.
+#[derive(Debug)]
+pub struct Resolver {
+    /// As long as somebody could tell of others.
+    names: Discovery,
+    answering: JoinSet<()>,
+    /// Tells those who open exposed ports that another process does it now.
+    left: CancellationToken,
+    forwarded: ForwardedConnections,
+}
+
+impl Resolver {
+    /// The connections that go through this process.
+    pub fn forwarded(&self) -> ForwardedConnections {
+        self.forwarded.clone()
+    }
+}
+
+/// The agent has stopped. The process must exit, or the node would appear healthy while ignoring its desired state.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentStopped {
+    #[error("the agent stopped unexpectedly")]
+    Untold,
+    #[error("the agent has failed")]
+    Panicked(#[source] JoinError),
+}
+
+impl Agent {
+    /// The Wasm engine, which the proxy calls into. `runtime` is where modules run; `memory` is what they share,
+    /// `compiler` what compiles them.
+    pub fn modules(
+        directory: &Path,
+        runtime: tokio::runtime::Handle,
+        memory: Memory,
+        compiler: wasm::Compiler,
+    ) -> Result<Modules, StartError> {
+        let engine = wasm::Engine::new(directory.join("compiled"), runtime, memory, compiler)?;
+        Ok(Modules { engine, replicas: Arc::default(), mesh: Arc::default() })
+    }
+
+    /// The goal in the ledger: what belongs on this node without asking anyone.
+    pub fn recall(directory: &Path) -> Option<Goal> {
+        Checkpoint::in_directory(directory).read().unwrap_or_else(|fault| {
+            error!(
+                error = chain(&fault),
+                "cannot load the local state file; waiting for a control node to send the desired state"
+            );
+            None
+        })
+    }
+
+    pub async fn start(config: Config, modules: Modules, dataplane: DataPlane) -> Result<Agent, StartError> {
+        let Config {
+            directory,
+            keys,
+            state_directories,
+            runtime_directory,
+            docker_socket,
+            servers,
+            address,
+            identity,
+            mesh: mesh_config,
+            labels,
+            goal,
+            mut legacy,
+        } = config;
+        let mut newest = identity.subscribe();
+        let present = newest.borrow_and_update().clone();
+        let Peer::Node { node, raft } = *present.peer() else {
+            return Err(StartError::NotANode(directory));
+        };
+        let cluster = present.cluster();
+        let Modules { engine, replicas, mesh } = modules;
+        let sealing_key = SealingKey::load_or_create(&keys)?;
+        if let Some(config) = mesh_config
+            && let Err(fault) = mesh.open(config, sealing_key.reset_key(), identity.subscribe(), dataplane.services())
+        {
+            // What is on this node is served all the same.
+            error!(
+                error = chain(&fault),
+                "cannot start the mesh; requests cannot be proxied between this node and other nodes"
+            );
+        }
+        let logs = Logs::open(directory.join("logs"));
+        let docker = Docker::new(docker::Config {
+            socket: docker_socket,
+            cluster: cluster.to_string(),
+            runtime_directory,
+            state_directories,
+            restore_journal: directory.join("restore.json"),
+        });
+        if let Err(why) = crate::docker::storage::renames::undo(docker.restore_journal()) {
+            error!(why, "containers with volumes cannot start");
+        }
+        tokio::spawn(backup::resume_left(docker.clone()));
+        let endpoint = Endpoint::client(Access::Certificate(present))?;
+        let fence = Fence::new(&keys);
+        let session = Session::new(endpoint.clone(), address).with_fence(fence.clone());
+        let mut answering = JoinSet::new();
+        let forwarded = ForwardedConnections::default();
+        let carriers = (dataplane.services(), forwarded.clone());
+        let switch = EbpfSwitch::of(directory.clone());
+        let kernel = KernelForwarder::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
+        let left = CancellationToken::new();
+        let services = dataplane.services();
+        let direct = Direct::start(switch.clone(), docker.clone(), services, left.clone(), &mut answering);
+        let names = Discovery::start(direct, switch.clone(), docker.clone(), carriers, legacy.is_some(), &mut answering);
+        let ports = expose::Config {
+            own: dataplane.addresses().iter().map(SocketAddr::port).collect(),
+            is_successor: legacy.is_some(),
+            left: left.clone(),
+            forwarded: forwarded.clone(),
+            switch: Some(switch),
+        };
+        let exposed = ExposedPorts::start(dataplane.services(), kernel, ports, &mut answering);
+        let resolver = Resolver { names: names.clone(), answering, left, forwarded };
+        let errands = RpcHandler {
+            docker: docker.clone(),
+            logs: logs.clone(),
+            node,
+            exposed: exposed.clone(),
+            attachments: Attachments::default(),
+        };
+        let shipper = LogExporter::default();
+        let (hands, finished) = Executor::new(ExecutorConfig {
+            docker: docker.clone(),
+            wasm: engine,
+            replicas,
+            mesh: mesh.clone(),
+            logs: logs.clone(),
+            dataplane: dataplane.clone(),
+            names,
+            exposed,
+            session: session.clone(),
+            cluster,
+            node,
+            sealing_key,
+            modules: directory.join("modules"),
+            secret_sets: SecretSets::new(&directory.join("secret-sets"), cluster, node),
+            once: RunOnceMarkers::in_directory(&directory.join("once")),
+            leftovers: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
+            shipper: shipper.clone(),
+        });
+        let resuming = docker::ResumeGuard(docker.clone());
+        let shipping = shipper.run(docker.clone(), logs, directory.join("forwarded.json"));
+        let (goals, goals_taken) = mpsc::channel(GOALS_MAX);
+        let (reports, reports_sent) = watch::channel(None);
+        let now = crate::clock::steady();
+        let mut brain = Reconciler::new(goal, now);
+        if let Some(legacy) = &mut legacy {
+            brain.handle_legacy(legacy.borrow_and_update().clone(), now);
+        }
+        let driver = Driver {
+            brain,
+            hands,
+            finished,
+            ledger: Checkpoint::in_directory(&directory),
+            events: docker.events(),
+            usage: docker.measure(USAGE_INTERVAL),
+            dataplane,
+            goals: goals_taken,
+            fence,
+            legacy,
+            reports,
+            data: directory,
+            mesh,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            labels,
+        };
+        let mut tasks = JoinSet::new();
+        tasks.spawn(keep_certified(endpoint, newest));
+        if raft.is_none() {
+            tasks.spawn(keep_renewed(session.clone(), identity, keys));
+        }
+        tasks.spawn(driver.run());
+        tasks.spawn(shipping);
+        tasks.spawn(session.clone().run(servers, reports_sent, goals, errands));
+        Ok(Agent { tasks, session, resolver, resuming })
+    }
+
+    /// Tells the servers that this process is about to stop on request, so that they wait for the node to return before
+    /// they replace its replicas. During a handover they also keep routing to it. Takes at most a second.
+    pub async fn announce_restart(&self, is_handover: bool) {
+        self.session.announce_restart(is_handover).await;
+    }
+
+    /// Completes when this process listens at the virtual addresses. A predecessor must serve them until then.
+    pub fn names_opened(&self) -> impl Future<Output = ()> + use<> {
+        self.resolver.names.opened()
+    }
+
+    /// Ends, but for what containers find services by: that goes on until this is dropped.
+    pub fn leave(self) -> Resolver {
+        self.resolver.left.cancel();
+        self.resolver
+    }
+
+    /// Waits for what should never be: the end of any of its parts.
+    pub async fn ended(&mut self) -> AgentStopped {
+        let ended = tokio::select! {
+            ended = self.tasks.join_next() => ended,
+            ended = self.resolver.answering.join_next() => ended,
+        };
+        match ended {
+            Some(Err(failed)) if failed.is_panic() => AgentStopped::Panicked(failed),
+            Some(Ok(()) | Err(_)) | None => AgentStopped::Untold,
+        }
+    }
+}
+
+/// A certificate lasts for days and a connection may be lost at any time: the next one takes the newest.
+async fn keep_certified(endpoint: Endpoint, mut identity: watch::Receiver<Identity>) {
+    while identity.changed().await.is_ok() {
+        let newest = identity.borrow_and_update().clone();
+        if let Err(fault) = endpoint.renew(newest) {
+            error!(error = chain(&fault), "the node's new certificate cannot be used");
+        }
+    }
+    // Nobody renews it any more. That the rest goes on as long as it can is none of this task's business.
+    std::future::pending().await
+}
+
+/// Has a server renew the certificate when two thirds of its life are over.
+async fn keep_renewed(session: Session, identity: watch::Sender<Identity>, keys: PathBuf) {
+    loop {
+        let due = identity.borrow().renew_at();
+        let now = crate::clock::now();
+        if now < due {
+            // A clock that is set meanwhile is noticed within an hour.
+            tokio::time::sleep(due.since(now).min(RENEWAL_CHECK)).await;
+            continue;
+        }
+        let renewed = session.renewed().await.and_then(|renewed| {
+            renewed.save(&keys)?;
+            Ok(renewed)
+        });
+        match renewed {
+            Ok(renewed) => {
+                info!(not_after = ?renewed.not_after(), "the node's certificate was renewed");
+                identity.send_replace(renewed);
+            }
+            Err(error) => {
+                warn!(error = chain(&error), "the node's certificate could not be renewed; retrying");
+                tokio::time::sleep(RENEWAL_PAUSE).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{SystemTime, UNIX_EPOCH};
+
+    use orca_cluster::id::{ClusterId, NodeId};
+    use orca_cluster::time::Timestamp;
+    use orca_wire::identity::{Authority, KeyRequest};
+    use orca_wire::Plane;
+    use orca_wire::ExpectedPeer;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_renewed_certificate_is_shown_by_the_next_connection() {
+        let now = Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64);
+        let authority = Authority::create(ClusterId(7), now);
+        let node = |number, raft| {
+            let request = KeyRequest::generate();
+            let issued = authority.issue_node(&request.request(), NodeId(number), raft, now).unwrap();
+            request.into_identity(&issued).unwrap()
+        };
+        let (server, mut accepted) =
+            Endpoint::server("127.0.0.1:0".parse().unwrap(), node(1, Some(1)), |_: &_| Ok(())).unwrap();
+        let (renewed, identity) = watch::channel(node(2, None));
+        let endpoint = Endpoint::client(Access::Certificate(node(2, None))).unwrap();
+        tokio::spawn(keep_certified(endpoint.clone(), identity));
+        // Another node's, to be told from the first.
+        renewed.send_replace(node(3, None));
+        let shown = async {
+            loop {
+                let dialed =
+                    endpoint.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Control).await.unwrap();
+                let peer = accepted.accept().await.unwrap().peer().clone();
+                drop(dialed);
+                if peer == (Peer::Node { node: NodeId(3), raft: None }) {
+                    break;
+                }
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(10), shown).await.unwrap();
+    }
+}

@@ -1,0 +1,4 @@
+//! Backs up, restores and moves this node's volumes.
+
+pub mod backup;
+pub(crate) mod transfer;

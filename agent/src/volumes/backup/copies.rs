@@ -1,0 +1,214 @@
+//! Restores snapshots into new copies of their volumes.
+//!
+//! A staged Docker volume has a marker file beside its data, and the next task deletes it. A commit removes the marker before
+//! the volume holds anything but the backup. A host directory is staged in a sibling directory.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
+use std::{fs, io};
+
+use orca_backup::{Outcome, Task};
+use orca_cluster::backup::{Drill, Snapshot, VolumeName};
+use orca_cluster::plan::backup::restore::Check;
+use orca_cluster::volume::Location;
+use orca_wire::cause::chain;
+use orca_wire::message::backup::{BackupStep, Staging};
+use tracing::warn;
+
+use super::{Backups, STAGE, beside_of, exchange, remove, unexpected};
+use crate::clock::now;
+use crate::docker::{Docker, words};
+use crate::docker::storage::renames;
+use crate::docker::storage::renames::Rename;
+use crate::docker::storage::renames::sync_parent;
+
+const MARKER: &str = ".orca-staged";
+
+/// The staged data of host directories, by the location that a commit gives it. After a crash, the next restore of the same
+/// directory deletes the data.
+static STAGED_HOSTS: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
+
+impl Backups<'_> {
+    pub(super) async fn stage_copies(&self, copies: BTreeMap<VolumeName, Staging>) -> Result<(), String> {
+        for (volume, Staging { snapshot, location, in_place, is_elsewhere }) in copies {
+            let staged = match &location {
+                Location::Docker(_) => self.stage_in_docker(&volume, snapshot, is_elsewhere).await,
+                Location::Host(path) => self.stage_on_host(&volume, snapshot, path, in_place).await,
+            };
+            let (location, snapshot) = staged.map_err(|why| format!("{volume}: {why}"))?;
+            self.say(BackupStep::Staged(snapshot)).await;
+            self.say(BackupStep::Spare { volume, location }).await;
+        }
+        Ok(())
+    }
+
+    async fn stage_in_docker(
+        &self,
+        volume: &VolumeName,
+        id: String,
+        plain_name: bool,
+    ) -> Result<(Location, Snapshot), String> {
+        let location = match plain_name {
+            true => self.docker.create_volume(volume).await.map_err(|error| chain(&error))?,
+            false => self.docker.create_spare(volume).await.map_err(|cause| words(&cause))?,
+        };
+        let directory = self.directory_of(&location).await?;
+        fs::write(beside_of(&directory, MARKER), "").map_err(failure(&directory))?;
+        let (restored, snapshot) = self.restore_into(volume, id, beside_of(&directory, STAGE)).await?;
+        exchange(&restored, &directory).map_err(failure(&directory))?;
+        Ok((location, snapshot))
+    }
+
+    async fn stage_on_host(
+        &self,
+        volume: &VolumeName,
+        id: String,
+        path: &str,
+        in_place: bool,
+    ) -> Result<(Location, Snapshot), String> {
+        // Also checks that the path may be mounted and has no symbolic link.
+        let directory = self.directory_of(&Location::Host(path.to_owned())).await;
+        let parent = Path::new(path).parent().unwrap_or(Path::new("/"));
+        let is_absent = !in_place && fs::symlink_metadata(path).is_err();
+        if !(is_absent && fs::canonicalize(parent).is_ok_and(|real| real == parent)) {
+            let directory = directory?;
+            let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).map_err(failure(path));
+            if device(&directory)? != device(parent)? {
+                return Err(format!("{path} is a mount point and cannot be replaced; restore it with `restic`"));
+            }
+            if !in_place && fs::read_dir(&directory).map_err(failure(&directory))?.next().is_some() {
+                return Err(format!("{path} is not empty on this node; move it away first"));
+            }
+        }
+        let into = PathBuf::from(format!("{path}{STAGE}"));
+        let spare = if in_place { format!("{path}.orca-replaced-{}", now().0) } else { path.to_owned() };
+        let restored = into.join(volume.volume.hyphenated());
+        STAGED_HOSTS.lock().unwrap_or_else(PoisonError::into_inner).insert(spare.clone(), restored);
+        let (_, snapshot) = self.restore_into(volume, id, into).await?;
+        if in_place {
+            // The copy is recorded before the commit, and a record of an absent directory would be dropped.
+            fs::create_dir(&spare).map_err(failure(Path::new(&spare)))?;
+        }
+        Ok((Location::Host(spare), snapshot))
+    }
+
+    /// Returns the restored directory, which is inside `into`.
+    async fn restore_into(
+        &self,
+        volume: &VolumeName,
+        id: String,
+        into: PathBuf,
+    ) -> Result<(PathBuf, Snapshot), String> {
+        remove(into.clone()).await?;
+        let restored = into.join(volume.volume.hyphenated());
+        let task = Task::Restore { volume: volume.clone(), snapshot: Some(id), host: String::new(), into };
+        match self.job(Some(volume), task).await? {
+            Outcome::Restored(snapshot) => Ok((restored, snapshot)),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn commit(&self, copies: &[(Location, Option<Location>)]) -> Result<(), String> {
+        let current: Vec<Location> = copies.iter().filter_map(|(_, current)| current.clone()).collect();
+        self.docker.check_no_writers(&current).await?;
+        let mut planned = Vec::new();
+        for (spare, current) in copies {
+            match (spare, current) {
+                (_, Some(current)) => {
+                    let to = self.directory_of(current).await?;
+                    planned.push(Rename { from: self.keep(spare).await?, to, is_exchange: true });
+                }
+                // A missing host directory counts as found as soon as it exists, and its service can then start.
+                (Location::Host(path), None) => {
+                    planned.push(Rename { from: staged_host(path)?, to: PathBuf::from(path), is_exchange: false });
+                }
+                (Location::Docker(_), None) => _ = self.keep(spare).await?,
+            }
+        }
+        renames::apply(self.docker.restore_journal(), planned)
+    }
+
+    /// Makes a staged copy permanent, and returns its directory.
+    async fn keep(&self, spare: &Location) -> Result<PathBuf, String> {
+        let directory = match spare {
+            Location::Docker(_) => {
+                let directory = self.directory_of(spare).await?;
+                fs::remove_file(beside_of(&directory, MARKER)).map_err(failure(&directory))?;
+                directory
+            }
+            Location::Host(path) => {
+                fs::rename(staged_host(path)?, path).map_err(failure(Path::new(path)))?;
+                PathBuf::from(path)
+            }
+        };
+        sync_parent(&directory).map(|()| directory)
+    }
+
+    pub(super) async fn drill_set(
+        &self,
+        snapshots: BTreeMap<VolumeName, String>,
+        command: Option<Box<Check>>,
+        check: bool,
+    ) -> Result<(), String> {
+        let (mut drills, mut copies) = (Vec::new(), BTreeMap::new());
+        for (volume, id) in snapshots {
+            let (at, begun) = (now(), Instant::now());
+            let staged = self.stage_in_docker(&volume, id, false).await;
+            let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let drill = match staged {
+                Ok((location, snapshot)) => {
+                    copies.insert(volume.clone(), location);
+                    Drill { at, snapshot: Some((snapshot.id, snapshot.at)), took_ms, why: None }
+                }
+                Err(why) => Drill { at, snapshot: None, took_ms, why: Some(why) },
+            };
+            drills.push((volume, drill));
+        }
+        let mut fault = match command {
+            Some(command) if copies.len() == drills.len() => {
+                self.wait(Box::pin(self.docker.check_restored(&command, &copies))).await.err()
+            }
+            Some(_) => Some("the check command did not run, because another volume cannot be restored".to_owned()),
+            None => None,
+        };
+        self.wait(super::tidy(self.docker)).await;
+        if check {
+            fault = fault.or(self.job(None, Task::Check).await.err());
+        }
+        for (volume, mut drill) in drills {
+            drill.why = drill.why.or_else(|| fault.clone());
+            self.say(BackupStep::Drilled { volume, drill }).await;
+        }
+        Ok(())
+    }
+}
+
+/// Deletes check containers and uncommitted copies. `directories` are those of the cluster's Docker volumes.
+pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
+    let mut results = vec![docker.remove_checks().await.map_err(|cause| words(&cause))];
+    for directory in directories.iter().filter(|directory| beside_of(directory, MARKER).is_file()) {
+        // Docker stores a volume in `NAME/_data`.
+        let Some(name) = directory.parent().and_then(Path::file_name) else { continue };
+        results.push(docker.remove_spare(&name.to_string_lossy()).await.map_err(|cause| words(&cause)));
+    }
+    let hosts = std::mem::take(&mut *STAGED_HOSTS.lock().unwrap_or_else(PoisonError::into_inner));
+    for into in hosts.values().filter_map(|restored| restored.parent()) {
+        results.push(remove(into.to_owned()).await);
+    }
+    for error in results.into_iter().filter_map(Result::err) {
+        warn!(error, "cannot delete the temporary data of a restore or drill");
+    }
+}
+
+fn staged_host(path: &str) -> Result<PathBuf, String> {
+    let staged = STAGED_HOSTS.lock().unwrap_or_else(PoisonError::into_inner).get(path).cloned();
+    staged.ok_or_else(|| format!("the restored data for {path} was discarded"))
+}
+
+fn failure(path: &Path) -> impl Fn(io::Error) -> String {
+    let path = path.to_owned();
+    move |error| format!("{}: {error}", path.display())
+}

@@ -1,0 +1,179 @@
+//! The client for the optional language model in the cluster settings. The model only receives and returns text: it has
+//! no tools and cannot change anything. Secrets are redacted from the whole request, regardless of its source.
+
+mod redact;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::{Request, StatusCode};
+use orca_cluster::spec::ai::Ai;
+use orca_cluster::state::State;
+use orca_outbound::Client;
+use orca_outbound::RequestError;
+use orca_outbound::Limits;
+use orca_wire::cause::chain;
+use serde::{Deserialize, Serialize};
+
+pub use redact::Redactor;
+
+use crate::pki::vault::SealContext;
+use crate::pki::vault::Vault;
+use crate::pki::vault::VaultError;
+
+/// One answer of a model. The command line waits a little longer than for all that one request takes.
+const ANSWER: Limits = Limits { within: Duration::from_secs(45), bytes: 1 << 20 };
+/// What an endpoint says of an error is quoted so far.
+const QUOTED_MAX: usize = 300;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ModelError {
+    #[error("its API key, secret {0}, is not set: orca secrets set {0} --settings")]
+    NoKey(String),
+    #[error("its API key contains characters that are invalid in an HTTP header")]
+    Key,
+    #[error("cannot redact secrets from the log lines, so nothing was sent: {0}")]
+    Sealed(#[from] VaultError),
+    #[error("{}", chain(.0))]
+    Unanswered(#[from] RequestError),
+    #[error("{host} responded with {status}: {said}")]
+    Refused { host: String, status: StatusCode, said: String },
+    #[error("the response from {host} is not a chat completion: {said}")]
+    Strange { host: String, said: String },
+    #[error("the endpoint `{0}` is not a valid URL")]
+    Address(String),
+}
+
+/// One message of a conversation.
+#[derive(Debug, Clone, Serialize)]
+pub struct Message {
+    pub role: &'static str,
+    pub content: String,
+    #[serde(skip)]
+    length_max: usize,
+}
+
+impl Message {
+    fn new(role: &'static str, content: impl Into<String>) -> Message {
+        Message { role, content: content.into(), length_max: usize::MAX }
+    }
+
+    /// Sends only so many bytes of it. They are counted after it was cleaned: half a secret would not be found.
+    pub fn at_most(self, length_max: usize) -> Message {
+        Message { length_max, ..self }
+    }
+
+    pub fn system(content: impl Into<String>) -> Message {
+        Message::new("system", content)
+    }
+
+    pub fn user(content: impl Into<String>) -> Message {
+        Message::new("user", content)
+    }
+
+    pub fn assistant(content: impl Into<String>) -> Message {
+        Message::new("assistant", content)
+    }
+}
+
+/// A model that can be asked.
+pub struct Model {
+    client: Client,
+    url: String,
+    host: String,
+    name: String,
+    key: Option<HeaderValue>,
+    redactor: Redactor,
+}
+
+impl std::fmt::Debug for Model {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Model").field("url", &self.url).field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+#[derive(Serialize)]
+struct CompletionRequest<'a> {
+    model: &'a str,
+    messages: &'a [Message],
+}
+
+#[derive(Deserialize)]
+struct CompletionResponse {
+    choices: Vec<Choice>,
+}
+
+#[derive(Deserialize)]
+struct Choice {
+    message: ChoiceMessage,
+}
+
+#[derive(Deserialize)]
+struct ChoiceMessage {
+    content: Option<String>,
+}
+
+impl Model {
+    /// Opens every secret, for as long as this lives: they are what must not be sent.
+    pub async fn open(ai: &Ai, state: &State, vault: &Vault) -> Result<Model, ModelError> {
+        let redactor = Redactor::of(state, vault)?;
+        let key = match ai.key.as_ref().and_then(|key| key.as_secret()) {
+            Some(name) => Some(bearer(name, state, vault)?),
+            None => None,
+        };
+        // It reads the certificates that this machine trusts.
+        let client =
+            tokio::task::spawn_blocking(|| Client::new(None)).await.expect("reading certificates does not panic");
+        let url = ai.url();
+        let address: hyper::Uri = url.parse().map_err(|_| ModelError::Address(url.clone()))?;
+        let host = address.authority().map(ToString::to_string).ok_or_else(|| ModelError::Address(url.clone()))?;
+        Ok(Model { client, url, host, name: ai.model.clone(), key, redactor })
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// What it writes next. The messages are cleaned here and nowhere else, so that none is forgotten.
+    pub async fn ask(&self, messages: &[Message]) -> Result<String, ModelError> {
+        let clean = |message: &Message| {
+            let mut content = self.redactor.clean(&message.content);
+            content.truncate(content.floor_char_boundary(message.length_max));
+            Message::new(message.role, content)
+        };
+        let messages: Vec<Message> = messages.iter().map(clean).collect();
+        let body = serde_json::to_vec(&CompletionRequest { model: &self.name, messages: &messages })
+            .expect("text has a form in JSON");
+        let mut request = Request::post(&self.url).header(CONTENT_TYPE, "application/json");
+        if let Some(key) = &self.key {
+            request = request.header(AUTHORIZATION, key);
+        }
+        let request = request.body(Bytes::from(body)).map_err(|_| ModelError::Address(self.url.clone()))?;
+        let response = self.client.send(request, ANSWER).await?;
+        let quoted = || {
+            let text = String::from_utf8_lossy(response.body());
+            let text = self.redactor.clean(text.trim());
+            text[..text.floor_char_boundary(QUOTED_MAX)].to_owned()
+        };
+        if response.status() != StatusCode::OK {
+            return Err(ModelError::Refused { host: self.host.clone(), status: response.status(), said: quoted() });
+        }
+        let completed: Option<CompletionResponse> = serde_json::from_slice(response.body()).ok();
+        let text = completed.and_then(|completed| completed.choices.into_iter().next()?.message.content);
+        let text = text.filter(|text| !text.trim().is_empty());
+        text.ok_or_else(|| ModelError::Strange { host: self.host.clone(), said: quoted() })
+    }
+}
+
+/// The header that shows the key. It is never logged.
+fn bearer(name: &str, state: &State, vault: &Vault) -> Result<HeaderValue, ModelError> {
+    let missing = || ModelError::NoKey(name.to_owned());
+    let (full, record) = state.settings_secret(name).ok_or_else(missing)?;
+    let key = state.data_keys.get(&record.value.key).ok_or_else(missing)?;
+    let opened = vault.open_value(&key.key, &SealContext::secret(full, record.version), &record.value)?;
+    let header = zeroize::Zeroizing::new([b"Bearer ", opened.expose().trim_ascii()].concat());
+    let mut header = HeaderValue::from_bytes(&header).map_err(|_| ModelError::Key)?;
+    header.set_sensitive(true);
+    Ok(header)
+}

@@ -1,0 +1,272 @@
+//! Redacts secrets from text that leaves the cluster: the values in the vault, in their common encodings, and anything
+//! that looks like a credential.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use orca_cluster::spec::template::url_encoded;
+use orca_cluster::state::State;
+use zeroize::Zeroizing;
+
+use crate::pki::vault::SealContext;
+use crate::pki::vault::Vault;
+use crate::pki::vault::VaultError;
+
+/// A shorter value is replaced only where it is a word of its own: else `a` would be taken out of every text.
+const ANYWHERE_MIN: usize = 4;
+/// Parts of a value, such as a line of a key, are looked for if they have as many bytes.
+const PART_MIN: usize = 8;
+/// Letters and digits in a row that are nothing a person wrote.
+const TOKEN_MIN: usize = 32;
+const HIDDEN: &str = "[hidden]";
+
+#[expect(missing_debug_implementations, reason = "opened secrets must not be printed")]
+pub struct Redactor {
+    /// What must not be seen, and what is written in its place; the longest first, since one may be part of another.
+    values: Vec<(Zeroizing<String>, String)>,
+}
+
+impl Redactor {
+    /// Of all secrets of the cluster. One that cannot be opened could not be found in a text, so that is an error.
+    pub fn of(state: &State, vault: &Vault) -> Result<Redactor, VaultError> {
+        let mut redactor = Redactor { values: Vec::new() };
+        for (name, record) in &state.secrets {
+            let key = state.data_keys.get(&record.value.key);
+            let key = key.ok_or_else(|| VaultError::NoKey { key: record.value.key.clone(), name: name.clone() })?;
+            let opened = vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value)?;
+            redactor.hide(name.name(), opened.expose());
+        }
+        Ok(redactor)
+    }
+
+    fn hide(&mut self, name: &str, value: &[u8]) {
+        let shown = format!("[secret {name}]");
+        let mut add = |text: &str| {
+            if !text.is_empty() && !self.values.iter().any(|(known, _)| **known == text) {
+                self.values.push((Zeroizing::new(text.to_owned()), shown.clone()));
+            }
+        };
+        add(&STANDARD.encode(value));
+        let text = Zeroizing::new(String::from_utf8_lossy(value).into_owned());
+        let whole = text.trim();
+        add(whole);
+        add(&STANDARD.encode(whole));
+        add(&url_encoded(value));
+        add(&url_encoded(whole.as_bytes()));
+        add(serde_json::to_string(whole).expect("text has a form in JSON").trim_matches('"'));
+        for line in whole.lines().map(str::trim).filter(|line| line.len() >= PART_MIN) {
+            add(line);
+        }
+        // Drivers print the password of a URL without the rest.
+        if let Some((_, rest)) = whole.split_once("://")
+            && let Some((user, _)) = rest.rsplit_once('@')
+            && let Some((_, password)) = user.split_once(':')
+        {
+            add(password);
+            add(&percent_decoded(password));
+        }
+        self.values.sort_by_key(|(text, _)| std::cmp::Reverse(text.len()));
+    }
+
+    pub fn clean(&self, text: &str) -> String {
+        let mut text = text.to_owned();
+        for (value, shown) in &self.values {
+            if text.contains(value.as_str()) {
+                text = replaced(&text, value, shown);
+            }
+            text = without_beginning(&text, value, shown);
+        }
+        without_tokens(&without_logins(&text))
+    }
+}
+
+fn replaced(text: &str, value: &str, shown: &str) -> String {
+    if value.len() >= ANYWHERE_MIN {
+        return text.replace(value, shown);
+    }
+    let (mut clean, mut rest) = (String::new(), text);
+    while let Some(at) = rest.find(value) {
+        let (before, from) = rest.split_at(at);
+        let after = &from[value.len()..];
+        let before_it = before.chars().next_back().or_else(|| clean.chars().next_back());
+        let is_word = !before_it.is_some_and(char::is_alphanumeric) && !after.starts_with(char::is_alphanumeric);
+        clean += before;
+        clean += if is_word { shown } else { value };
+        rest = after;
+    }
+    clean + rest
+}
+
+/// Events and log lines are stored up to a length, so a text may end within a value. Less than `PART_MIN` bytes of it stay,
+/// and what a URL has before its password.
+fn without_beginning(text: &str, value: &str, shown: &str) -> String {
+    let login = [("://", ":"), ("%3A%2F%2F", "%3A")].into_iter().find_map(|(scheme, colon)| {
+        let user = value.find(scheme)? + scheme.len();
+        Some(user + value[user..].find(colon)? + colon.len())
+    });
+    let least = value.ceil_char_boundary(PART_MIN.max(login.map_or(0, |login| login + 1)));
+    let Some(beginning) = value.get(..least).filter(|_| least < value.len()) else { return text.to_owned() };
+    let (mut clean, mut rest) = (String::new(), text);
+    while let Some(at) = rest.find(beginning) {
+        let from = &rest[at..];
+        let same = from.chars().zip(value.chars()).take_while(|(one, other)| one == other);
+        let (part, after) = from.split_at(same.map(|(one, _)| one.len_utf8()).sum());
+        let is_cut = after.chars().next().is_none_or(|next| matches!(next, '\n' | '…' | '"' | '`' | '\\'));
+        clean += &rest[..at];
+        clean += if is_cut { shown } else { part };
+        rest = after;
+    }
+    clean + rest
+}
+
+/// `postgres://app:x@db` and `password=x`, whoever's they are.
+fn without_logins(text: &str) -> String {
+    const NAMES: [&str; 10] =
+        ["password", "passwd", "pwd", "secret", "token", "api_key", "apikey", "api-key", "authorization", "cookie"];
+    let is_end = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '`' | ',' | ';' | '&' | ')' | '}' | '<' | '>');
+    let mut clean = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(c) = rest.chars().next() {
+        // A separator right behind a name, or `Bearer `.
+        let low = clean[clean.ceil_char_boundary(clean.len().saturating_sub(24))..].to_ascii_lowercase();
+        let low = low.trim_end_matches(['"', '\'']);
+        let is_value = matches!(c, '=' | ':') && NAMES.iter().any(|name| low.ends_with(name))
+            || c == ' ' && (low.ends_with("bearer") || low.ends_with("authorization: basic"));
+        if is_value {
+            let value = rest[1..].trim_start_matches([' ', '"', '\'']);
+            let skipped = rest.len() - value.len();
+            let end = value.find(is_end).unwrap_or(value.len());
+            clean += &rest[..skipped];
+            let value_itself = &value[..end];
+            let is_scheme = ["bearer", "basic"].contains(&value_itself.to_ascii_lowercase().as_str());
+            // `Authorization: Bearer x` has its value behind the scheme.
+            let is_hidden = value_itself.starts_with('[') || value_itself.is_empty();
+            clean += if is_scheme || is_hidden { value_itself } else { HIDDEN };
+            rest = &value[end..];
+            continue;
+        }
+        if let Some(inner) = rest.strip_prefix("://") {
+            let end = inner.find(|c: char| is_end(c) || c == '/').unwrap_or(inner.len());
+            if let Some((login, _)) = inner[..end].rsplit_once('@')
+                && let Some((user, password)) = login.split_once(':')
+            {
+                clean += "://";
+                clean += user;
+                clean.push(':');
+                clean += if password.starts_with('[') { password } else { HIDDEN };
+                rest = &inner[login.len()..];
+                continue;
+            }
+        }
+        clean.push(c);
+        rest = &rest[c.len_utf8()..];
+    }
+    clean
+}
+
+/// Long runs of letters and digits: keys, session tokens, signatures.
+fn without_tokens(text: &str) -> String {
+    let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '=');
+    let mut clean = String::with_capacity(text.len());
+    let mut rest = text;
+    while !rest.is_empty() {
+        let end = rest.find(|c| !is_part(c)).unwrap_or(rest.len());
+        let (word, after) = rest.split_at(end);
+        let has = |what: fn(&u8) -> bool| word.as_bytes().iter().any(what);
+        let is_token = word.len() >= TOKEN_MIN && has(u8::is_ascii_digit) && has(u8::is_ascii_alphabetic);
+        clean += if is_token { HIDDEN } else { word };
+        let next = after.chars().next().map_or(0, char::len_utf8);
+        clean += &after[..next];
+        rest = &after[next..];
+    }
+    clean
+}
+
+fn percent_decoded(text: &str) -> String {
+    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+    while let Some((first, after)) = rest.split_first() {
+        let digits = after.get(..2).filter(|_| *first == b'%').and_then(|digits| std::str::from_utf8(digits).ok());
+        let decoded = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        bytes.push(decoded.unwrap_or(*first));
+        rest = if decoded.is_some() { &after[2..] } else { after };
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn redactor(secrets: &[(&str, &str)]) -> Redactor {
+        let mut redactor = Redactor { values: Vec::new() };
+        secrets.iter().for_each(|(name, value)| redactor.hide(name, value.as_bytes()));
+        redactor
+    }
+
+    #[test]
+    fn a_secret_is_found_in_every_form_that_programs_print() {
+        let redactor = redactor(&[
+            ("DB", "postgres://app:p%40ss/word@db:5432/app"),
+            ("KEY", "-----BEGIN KEY-----\nabcdefghijkl\n-----END KEY-----\n"),
+            ("PIN", "42"),
+            ("ODD", "a \"quoted\" canary"),
+        ]);
+        for (line, clean) in [
+            ("cannot open postgres://app:p%40ss/word@db:5432/app now", "cannot open [secret DB] now"),
+            ("login app / p@ss/word failed", "login app / [secret DB] failed"),
+            ("bad key abcdefghijkl!", "bad key [secret KEY]!"),
+            ("pin 42 of 1425", "pin [secret PIN] of 1425"),
+            ("{\"v\":\"a \\\"quoted\\\" canary\"}", "{\"v\":\"[secret ODD]\"}"),
+            ("q=a%20%22quoted%22%20canary", "q=[secret ODD]"),
+        ] {
+            assert_eq!(redactor.clean(line), clean);
+        }
+        let encoded = STANDARD.encode("a \"quoted\" canary");
+        assert_eq!(redactor.clean(&encoded), "[secret ODD]");
+    }
+
+    #[test]
+    fn a_secret_that_was_cut_off_is_found() {
+        let redactor = redactor(&[("KEY", "horse battery staple"), ("DB", "postgres://app:pass.word.1@db")]);
+        for (text, clean) in [
+            ("it said: horse battery sta", "it said: [secret KEY]"),
+            ("\"horse battery…\" twice\nhorse battery\n", "\"[secret KEY]…\" twice\n[secret KEY]\n"),
+            ("no horse battery here", "no horse battery here"),
+            ("cannot open postgres://app:pass.wo", "cannot open [secret DB]"),
+            ("it is postgres", "it is postgres"),
+        ] {
+            assert_eq!(redactor.clean(text), clean);
+        }
+    }
+
+    #[test]
+    fn what_looks_like_a_credential_is_hidden_whoever_set_it() {
+        let redactor = redactor(&[]);
+        for (line, clean) in [
+            ("mysql://root:hunter2@db/x is away", "mysql://root:[hidden]@db/x is away"),
+            ("password=hunter2&user=app", "password=[hidden]&user=app"),
+            ("{\"token\": \"abc\"}", "{\"token\": \"[hidden]\"}"),
+            ("Authorization: Bearer abc.def", "Authorization: Bearer [hidden]"),
+            ("key 0123456789abcdef0123456789abcdef.", "key [hidden]."),
+            (
+                "FATAL: password authentication failed for user \"app\"",
+                "FATAL: password authentication failed for user \"app\"",
+            ),
+            ("GET http://api:8080/healthz -> status 500", "GET http://api:8080/healthz -> status 500"),
+        ] {
+            assert_eq!(redactor.clean(line), clean);
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_secret_is_left_in_any_text(secret in "[a-zA-Z0-9:/@%é\" ]{4,40}", text in "\\PC{0,60}") {
+            let redactor = redactor(&[("S", &secret)]);
+            let secret = secret.trim();
+            // What is written in its place has letters, too.
+            if secret.len() >= ANYWHERE_MIN && !"[secret S][hidden]".contains(secret) {
+                let clean = redactor.clean(&format!("{text}{secret}{text}"));
+                assert!(!clean.contains(secret), "{clean}");
+            }
+        }
+    }
+}

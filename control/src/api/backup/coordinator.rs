@@ -1,0 +1,356 @@
+//! Coordinates backups on the leader. One operation runs at a time in the whole cluster, so that two nodes never create
+//! or prune a repository concurrently. [`orca_cluster::backup`] decides which node does which work, and the results are
+//! recorded in the cluster state.
+
+pub mod create;
+pub mod drill;
+pub mod restore;
+pub mod state;
+
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use orca_cluster::backup::state::StateBackup;
+use orca_cluster::backup::{Snapshot, Update, WHY_LENGTH_MAX};
+use orca_cluster::command::{Announcement, Command, Entry};
+use orca_cluster::event::{Actor, Kind};
+use orca_cluster::id::{NodeId, ServiceName};
+use orca_cluster::plan::backup::{self, Batch, Obstacle};
+use orca_cluster::secret::{Opaque, Scope, SealedDataKey};
+use orca_cluster::spec::BackupSettings;
+use orca_cluster::spec::template::Template;
+use orca_cluster::state::State;
+use orca_wire::Stream;
+use orca_wire::cause::chain;
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::backup::Access;
+use orca_wire::message::backup::BackupRpc;
+use orca_wire::message::backup::BackupStep;
+use orca_wire::message::backup::BackupTask;
+use orca_wire::message::client::Refused;
+use tokio::sync::{MutexGuard, mpsc};
+use tokio::time::timeout;
+use tracing::warn;
+use zeroize::Zeroizing;
+
+use crate::api::{Core, conflict, failed, invalid, not_found};
+use crate::clock::{now, steady};
+use crate::pki::vault::SealContext;
+use crate::pki::vault::Secret;
+
+/// By which the password of the repository is sealed.
+const KEY_NAME: &str = "@backup-repository";
+/// 160 bits.
+const KEY_BYTES: usize = 20;
+/// After something that was due failed as a whole: the next due time brings the next try.
+pub const PAUSE: Duration = Duration::from_secs(10);
+
+/// A node at work says so more often than this. One that does not hangs, and the others wait for it.
+const SILENCE_MAX: Duration = Duration::from_secs(30 * 60);
+/// Somebody waits for it at a terminal.
+const KEY_CHECK_MAX: Duration = Duration::from_secs(60);
+
+/// Of a volume that was asked for.
+const UNSAID: &str = "its node reported no result";
+
+/// Hears how it goes. Whoever listened may be gone; the work goes on.
+pub type ProgressSender = mpsc::Sender<Result<BackupStep, Refused>>;
+
+/// Waits until nobody else works on backups, and says for what it waits. Whoever has gone meanwhile loses the turn.
+async fn turn<'a>(core: &'a Core, work: &str, tell: &ProgressSender) -> Result<MutexGuard<'a, ()>, Refused> {
+    let turn = match core.backups.try_lock() {
+        Ok(turn) => turn,
+        Err(_) => {
+            let before = core.backup_work.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            say(tell, BackupStep::Note(format!("waiting for another operation to finish: {before}"))).await;
+            tokio::select! {
+                turn = core.backups.lock() => turn,
+                () = tell.closed() => return Err(failed("the client disconnected".to_owned())),
+            }
+        }
+    };
+    name_work(core, work.to_owned());
+    Ok(turn)
+}
+
+/// Tells those who wait what is done now.
+pub fn name_work(core: &Core, work: String) {
+    *core.backup_work.lock().unwrap_or_else(PoisonError::into_inner) = work;
+}
+
+/// Fails if there is nothing that could be backed up, before anybody waits for a turn.
+async fn check(core: &Core, only: Option<&ServiceName>) -> Result<(), Refused> {
+    let state = core.read().await?;
+    settings(&state)?;
+    batches(core, only).await.map(drop)
+}
+
+/// If it is missing the next time, nobody makes another in its place.
+async fn remember(core: &Core, node: NodeId, access: &Access) {
+    if !core.raft.state().backups.expects(node, &access.repository) {
+        note(core, Update::Written { node, repository: access.repository.clone() }).await;
+    }
+}
+
+/// Tells the state; whether it knows now.
+pub async fn note(core: &Core, update: Update) -> bool {
+    propose(core, Command::Backup(Box::new(update))).await
+}
+
+async fn announce(core: &Core, kind: Kind, service: Option<&ServiceName>, text: &str) {
+    let text = text.chars().take(WHY_LENGTH_MAX).collect();
+    propose(core, Command::Announce(vec![Announcement { kind, service: service.cloned(), replica: None, text }])).await;
+}
+
+/// A snapshot without the fields that a version 1 cluster cannot store.
+fn storable(core: &Core, snapshot: &Snapshot) -> Snapshot {
+    let origin = snapshot.origin.clone().filter(|_| core.raft.state().has_volume_records());
+    Snapshot { origin, ..snapshot.clone() }
+}
+
+/// The backups of volumes that a node can read.
+async fn snapshots_on(core: &Core, node: NodeId, access: &Access) -> Result<Vec<Snapshot>, String> {
+    let mut found = Vec::new();
+    let mut asked = ask(core, node, access, BackupTask::List).await;
+    while let Some(step) = asked.next().await {
+        if let BackupStep::Listed(snapshots) = step {
+            found.extend(snapshots);
+        }
+    }
+    asked.end().await.map(|()| found)
+}
+
+async fn propose(core: &Core, command: Command) -> bool {
+    let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
+    match core.raft.propose(entry).await {
+        Ok(_) => true,
+        Err(error) => {
+            warn!(error = chain(&error), "cannot record the backup result");
+            false
+        }
+    }
+}
+
+fn settings(state: &State) -> Result<&BackupSettings, Refused> {
+    let hint = "add `[backup]` with `repository = \"/mnt/backups\"` to cluster.toml, and run `orca deploy`";
+    state.settings.backup.as_ref().ok_or_else(|| conflict("this cluster has no backup repository".to_owned(), hint))
+}
+
+fn obstacle(obstacle: Obstacle) -> Refused {
+    match obstacle {
+        Obstacle::NoService(_) => not_found(obstacle.to_string(), Some("`orca status` lists all services")),
+        Obstacle::NoVolume(_) => invalid(obstacle.to_string(), None),
+        Obstacle::NoNode(_) => conflict(obstacle.to_string(), "name the node to restore on with `--node`"),
+        Obstacle::Immovable(_) | Obstacle::Shared(_) => conflict(
+            obstacle.to_string(),
+            "`orca volume move` moves a volume with its data; if its node is lost, remove it first: orca node rm NODE \
+             --force",
+        ),
+        Obstacle::NoHome(_) | Obstacle::Busy(_) => {
+            conflict(obstacle.to_string(), "`orca status` shows its current state")
+        }
+    }
+}
+
+pub async fn batches(core: &Core, only: Option<&ServiceName>) -> Result<Vec<Batch>, Refused> {
+    let overview = core.overview().await?;
+    backup::batches(overview.view(steady()), only).map_err(obstacle)
+}
+
+/// The password of the repository, if the cluster has one.
+pub fn password(core: &Core, state: &State) -> Result<Option<Zeroizing<String>>, Refused> {
+    let Some(sealed) = &state.backups.key else { return Ok(None) };
+    let lost = || failed("the data key that sealed the key of the backup repository no longer exists".to_owned());
+    let key = state.data_keys.get(&sealed.key).ok_or_else(lost)?;
+    let opened = core.vault.open_value(&key.key, &SealContext::key(KEY_NAME, sealed.version), sealed);
+    let opened = opened.map_err(|error| failed(chain(&error)))?;
+    Ok(Some(Zeroizing::new(String::from_utf8_lossy(opened.expose()).into_owned())))
+}
+
+/// Seals another password, or a new one.
+pub async fn set_password(core: &Core, password: Option<Zeroizing<String>>) -> Result<(), Refused> {
+    let password = password.unwrap_or_else(|| {
+        let bytes: [u8; KEY_BYTES] = rand::random();
+        Zeroizing::new(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    });
+    let data_key = cluster_key(core).await?;
+    let version = core.raft.state().backups.key.as_ref().map_or(0, |key| key.version) + 1;
+    let secret = Secret::new(password.as_bytes().to_vec());
+    let sealed = core.vault.seal(&data_key, &SealContext::key(KEY_NAME, version), &secret);
+    match note(core, Update::Key(sealed.map_err(|error| failed(chain(&error)))?)).await {
+        true => Ok(()),
+        false => Err(failed("the key of the backup repository could not be saved".to_owned())),
+    }
+}
+
+/// Fails unless the password opens the repository, or there is none yet.
+pub async fn check_password(core: &Core, password: &str) -> Result<(), Refused> {
+    let state = core.read().await?;
+    let access = access_with(core, &state, password)?;
+    let hint = "`orca backup key` shows the current key";
+    let nodes = core.sessions.connected();
+    if nodes.is_empty() {
+        let message = "the key was not changed: no node is connected to verify it against the repository";
+        return Err(conflict(message.to_owned(), hint));
+    }
+    let mut refused = None;
+    for node in nodes {
+        let listed = async { ask(core, node, &access, BackupTask::List).await.end().await };
+        let listed = timeout(KEY_CHECK_MAX, listed).await;
+        match listed.unwrap_or_else(|_| Err(format!("no response within {} s", KEY_CHECK_MAX.as_secs()))) {
+            // All see the same.
+            Ok(()) if !access.repository.is_directory() => return Ok(()),
+            Ok(()) => {}
+            Err(why) => refused = Some(format!("the key was not changed: {}: {why}", state.node_name(node))),
+        }
+    }
+    refused.map_or(Ok(()), |message| Err(conflict(message, hint)))
+}
+
+async fn cluster_key(core: &Core) -> Result<SealedDataKey, Refused> {
+    let (state, now) = (core.raft.state(), now());
+    if let Some(key) = state.sealing_key(&Scope::Cluster, now) {
+        return Ok(key.clone());
+    }
+    let key = core.vault.new_data_key(Scope::Cluster, state.next_data_key(&Scope::Cluster), now);
+    let command = Command::NewDataKey { key, rotates: false };
+    let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
+    core.raft.propose(entry).await.map_err(|error| failed(chain(&error)))?;
+    let state = core.raft.state();
+    let key = state.sealing_key(&Scope::Cluster, now).cloned();
+    key.ok_or_else(|| failed("the cluster has no data key, although one was created".to_owned()))
+}
+
+fn access(core: &Core, state: &State) -> Result<Access, Refused> {
+    settings(state)?;
+    let hint = "`orca backup create` generates a key; `orca backup key --set` sets the key of an existing repository";
+    let password = password(core, state)?;
+    let password =
+        password.ok_or_else(|| conflict("there is no key for the backup repository yet".to_owned(), hint))?;
+    access_with(core, state, &password)
+}
+
+fn access_with(core: &Core, state: &State, password: &str) -> Result<Access, Refused> {
+    let settings = settings(state)?;
+    let secret = |template: &Option<Template>| match template.as_ref().and_then(Template::as_secret) {
+        Some(name) => settings_secret(core, state, name),
+        None => Ok(Opaque(Vec::new())),
+    };
+    Ok(Access {
+        repository: settings.repository.clone(),
+        region: settings.region.clone().unwrap_or_else(|| BackupSettings::REGION.to_owned()),
+        password: Opaque(password.as_bytes().to_vec()),
+        access_key: secret(&settings.access_key)?,
+        secret_key: secret(&settings.secret_key)?,
+        // Each node is told its own: see `ask`.
+        expected: false,
+    })
+}
+
+fn settings_secret(core: &Core, state: &State, name: &str) -> Result<Opaque, Refused> {
+    let unset = || {
+        let hint = format!("orca secrets set {name} --settings");
+        conflict(format!("`[backup]` needs secret {name}, which is not set"), &hint)
+    };
+    let (full, record) = state.settings_secret(name).ok_or_else(unset)?;
+    let key = state.data_keys.get(&record.value.key).ok_or_else(unset)?;
+    let opened = core.vault.open_value(&key.key, &SealContext::secret(full, record.version), &record.value);
+    Ok(Opaque(opened.map_err(|error| failed(chain(&error)))?.expose().to_vec()))
+}
+
+/// A node at work on an errand.
+struct BackupCall {
+    node: String,
+    stream: Option<Stream>,
+    /// Why it did not do it all, if it says so of no volume.
+    ended: Result<(), String>,
+}
+
+async fn ask(core: &Core, node: NodeId, access: &Access, task: BackupTask) -> BackupCall {
+    let state = core.raft.state();
+    let access = Access { expected: state.backups.expects(node, &access.repository), ..access.clone() };
+    let errand = AgentRpc::Backup(Box::new(BackupRpc { access, task }));
+    let name = state.node_name(node);
+    match core.call_agent(node, &errand).await {
+        Ok(stream) => BackupCall { node: name, stream: Some(stream), ended: Ok(()) },
+        Err(error) => BackupCall { stream: None, ended: Err(chain(&error)), node: name },
+    }
+}
+
+impl BackupCall {
+    /// What it says next, until there is no more.
+    async fn next(&mut self) -> Option<BackupStep> {
+        loop {
+            let Ok(said) = timeout(SILENCE_MAX, self.stream.as_mut()?.next::<BackupStep>()).await else {
+                let minutes = SILENCE_MAX.as_secs() / 60;
+                self.ended = Err(format!("{} has not responded for {minutes} minutes", self.node));
+                // Which tells the node to end its work.
+                self.stream = None;
+                return None;
+            };
+            match said {
+                Ok(Some(BackupStep::Working)) => {}
+                Ok(Some(BackupStep::Failed { volume: None, why })) => self.ended = Err(why),
+                Ok(Some(step)) => return Some(step),
+                Ok(None) => return None,
+                Err(error) if self.ended.is_ok() => {
+                    self.ended = Err(format!("lost the connection to {}: {}", self.node, chain(&error)));
+                    return None;
+                }
+                Err(_) => return None,
+            }
+        }
+    }
+
+    async fn end(mut self) -> Result<(), String> {
+        while self.next().await.is_some() {}
+        self.ended
+    }
+}
+
+async fn say(tell: &ProgressSender, step: BackupStep) {
+    // They may have gone.
+    let _ = tell.send(Ok(step)).await;
+}
+
+/// By which this cluster's backups are told from those of others in the same repository.
+fn host(state: &State) -> String {
+    state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default()
+}
+
+/// Everything that can be read of the repository, and why the rest cannot.
+#[derive(Debug, Default)]
+pub struct RepositoryListing {
+    pub snapshots: Vec<Snapshot>,
+    /// Each with a node that can read it.
+    pub states: Vec<(NodeId, StateBackup)>,
+    pub unread: Vec<String>,
+}
+
+pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
+    let state = core.read().await?;
+    if state.settings.backup.is_none() || state.backups.key.is_none() {
+        return Ok(RepositoryListing::default());
+    }
+    let access = access(core, &state)?;
+    let mut listed = RepositoryListing::default();
+    for node in core.sessions.connected() {
+        let mut asked = ask(core, node, &access, BackupTask::List).await;
+        while let Some(step) = asked.next().await {
+            match step {
+                BackupStep::Listed(snapshots) => listed.snapshots.extend(snapshots),
+                BackupStep::StatesListed(states) => {
+                    listed.states.extend(states.into_iter().map(|backup| (node, backup)));
+                }
+                _ => {}
+            }
+        }
+        match asked.end().await {
+            // All see the same.
+            Ok(()) if !access.repository.is_directory() => return Ok(RepositoryListing { unread: Vec::new(), ..listed }),
+            Ok(()) => {}
+            Err(why) => listed.unread.push(format!("{}: {why}", state.node_name(node))),
+        }
+    }
+    Ok(listed)
+}

@@ -1,0 +1,48 @@
+//! Exports the cluster state as one file. Secrets stay sealed and can be decrypted only with the unseal key.
+
+use orca_cluster::time::Timestamp;
+use orca_wire::Stream;
+use orca_wire::message::client::{Refused, Response};
+use orca_wire::stream::StreamError;
+
+use crate::api::Core;
+use crate::api::backup;
+use crate::api::failed;
+use crate::raft::archive;
+use crate::auth::{Caller, Object, Verb};
+
+/// As it is now.
+pub async fn save(core: &Core, caller: &Caller, stream: Stream) -> Result<(), StreamError> {
+    let saved = async {
+        core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+        core.read().await?;
+        archive::export(&core.raft, &core.blobs).await.map(|exported| (exported.file, None)).map_err(failed)
+    };
+    send(core, saved.await, stream).await
+}
+
+/// As it was backed up.
+pub async fn read_backup(core: &Core, caller: &Caller, id: Option<String>, stream: Stream) -> Result<(), StreamError> {
+    let read = async {
+        core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+        backup::state(core, id.as_deref()).await.map(|(bytes, at)| (bytes, Some(at)))
+    };
+    send(core, read.await, stream).await
+}
+
+async fn send(
+    core: &Core,
+    saved: Result<(Vec<u8>, Option<Timestamp>), Refused>,
+    mut stream: Stream,
+) -> Result<(), StreamError> {
+    let (bytes, at) = match saved {
+        Ok(saved) => saved,
+        Err(refused) => return stream.answer(&Response::Refused(refused)).await,
+    };
+    stream.send(&Response::Snapshot { size: bytes.len() as u64, unseal_key: backup::unseal_key(core), at }).await?;
+    let received = stream.closed();
+    stream.send_bytes(&bytes).await?;
+    stream.finish().await?;
+    received.await;
+    Ok(())
+}

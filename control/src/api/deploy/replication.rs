@@ -1,0 +1,139 @@
+//! Replicates Wasm modules to every server. The state references modules by digest and their content is stored outside
+//! Raft, so it must be copied separately to survive the loss of a server.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use orca_wire::cause::chain;
+use orca_wire::message::agent::Blob;
+use orca_wire::message::client::Refused;
+use orca_wire::message::peer::KeepModuleResponse;
+use orca_wire::message::peer::PeerRequest;
+use orca_wire::stream::StreamError;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+use crate::api::Core;
+use crate::api::failed;
+use crate::store::blob::referenced_modules;
+use crate::raft::{Member, RaftId};
+
+/// For one module from one server to another.
+const TRANSFER_MAX: Duration = Duration::from_secs(60);
+
+/// Between two looks at what this server lacks.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// Has other servers take these modules from this one, until a majority of the voters has them.
+pub async fn spread(core: &Core, digests: &BTreeSet<String>) -> Result<(), Refused> {
+    let voters = core.raft.metrics().voters;
+    let others: Vec<Member> = core.raft.members().into_iter().filter(|m| m.id != core.raft.id()).collect();
+    let needed = voters.len() / 2;
+    if digests.is_empty() || needed == 0 {
+        return Ok(());
+    }
+    let asked = others.iter().filter(|server| voters.contains(&server.id));
+    let mut asking: FuturesUnordered<_> = asked.map(|server| ask_to_keep(core, server, digests)).collect();
+    let (mut have, mut faults) = (0, Vec::new());
+    while let Some(ended) = asking.next().await {
+        match ended {
+            Ok(()) => have += 1,
+            Err(fault) => faults.push(fault),
+        }
+        if have >= needed {
+            // The others take them by themselves.
+            return Ok(());
+        }
+    }
+    Err(failed(format!("the modules could not be copied to a majority of the servers: {}", faults.join("; "))))
+}
+
+async fn ask_to_keep(core: &Core, server: &Member, digests: &BTreeSet<String>) -> Result<(), String> {
+    for digest in digests {
+        let asked = async {
+            let request = PeerRequest::KeepModule { digest: digest.clone() };
+            let mut stream = core.peers.ask(server, &request).await.map_err(|error| error.to_string())?;
+            match stream.next_within(TRANSFER_MAX).await.map_err(|error| chain(&error))? {
+                KeepModuleResponse::Here => Ok(()),
+                KeepModuleResponse::Failed { failed } => Err(failed),
+            }
+        };
+        asked.await.map_err(|why| format!("{}: {why}", server.name))?;
+    }
+    Ok(())
+}
+
+/// Makes sure that a module is here; the server that asks has it.
+pub async fn keep(core: &Core, from: RaftId, digest: &str) -> KeepModuleResponse {
+    let kept = async {
+        if core.blobs.has(digest).map_err(|error| chain(&error))? {
+            return Ok(());
+        }
+        let from = core.raft.members().into_iter().find(|member| member.id == from);
+        match fetch(core, &from.ok_or("the requesting server is not a member yet")?, digest).await? {
+            true => Ok(()),
+            false => Err("the requesting server does not have the module".to_owned()),
+        }
+    };
+    match kept.await {
+        Ok(()) => KeepModuleResponse::Here,
+        Err(failed) => KeepModuleResponse::Failed { failed },
+    }
+}
+
+/// Gets a module from another server; false if it has none.
+async fn fetch(core: &Core, from: &Member, digest: &str) -> Result<bool, String> {
+    let request = PeerRequest::Module { digest: digest.to_owned() };
+    let broke = |error: StreamError| chain(&error);
+    let mut stream = core.peers.ask(from, &request).await.map_err(|error| error.to_string())?;
+    let size = match stream.next_within(TRANSFER_MAX).await.map_err(broke)? {
+        Blob::Missing => return Ok(false),
+        Blob::Here { size } => size,
+    };
+    // It is about to be referred to, so that the limit of what is not does not count.
+    let referenced = BTreeSet::from([digest]);
+    let mut upload = core.blobs.receive(digest, size, &referenced).await.map_err(|error| chain(&error))?;
+    while !upload.is_complete() {
+        let Some(bytes) = stream.next_bytes().await.map_err(broke)? else { break };
+        upload.push(&bytes).await.map_err(|error| chain(&error))?;
+    }
+    upload.finish().await.map_err(|error| chain(&error))?;
+    Ok(true)
+}
+
+/// Gets what the state names and this server lacks, for as long as it lives.
+pub async fn complete(core: Arc<Core>) -> Infallible {
+    let mut states = core.raft.watch();
+    loop {
+        let state = states.borrow_and_update().clone();
+        let others: Vec<Member> = core.raft.members().into_iter().filter(|m| m.id != core.raft.id()).collect();
+        let mut lacks = false;
+        if !others.is_empty() {
+            for digest in referenced_modules(&state) {
+                if core.blobs.has(digest).unwrap_or(true) {
+                    continue;
+                }
+                lacks = true;
+                for server in &others {
+                    match timeout(TRANSFER_MAX, fetch(&core, server, digest)).await {
+                        Ok(Ok(true)) => {
+                            debug!(digest, from = server.name, "module copied");
+                            lacks = false;
+                            break;
+                        }
+                        Ok(Ok(false)) | Err(_) => {}
+                        Ok(Err(error)) => warn!(digest, from = server.name, error, "a module could not be copied"),
+                    }
+                }
+            }
+        }
+        sleep(PAUSE).await;
+        if !lacks && states.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}

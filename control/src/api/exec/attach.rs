@@ -1,0 +1,65 @@
+//! Relays the output of a job or a one-off command from its node to the client that started it. Nothing is buffered beyond
+//! the streams' windows, so a slow client slows the container down.
+
+use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
+use orca_wire::Stream;
+use orca_wire::cause::chain;
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::client::{Refused, Response, Resume};
+use orca_wire::stream::RelayError;
+use orca_wire::stream::StreamError;
+
+use crate::api::Core;
+use crate::api::failed;
+use crate::api::no_service;
+use crate::api::not_found;
+use crate::auth::{Caller, Object, Verb};
+
+pub async fn attach(
+    core: &Core,
+    caller: &Caller,
+    service: &ServiceName,
+    attempt: u64,
+    resume: Option<Resume>,
+    mut client: Stream,
+) -> Result<(), StreamError> {
+    let opened = async {
+        let (replica, node) = container(core, caller, service, attempt, resume).await?;
+        let errand = AgentRpc::Attach { replica, resume_at: resume.map(|resume| resume.offset) };
+        core.call_agent(node, &errand).await.map_err(|error| failed(chain(&error)))
+    };
+    let mut agent = match opened.await {
+        Ok(agent) => agent,
+        Err(refused) => return client.answer(&Response::Refused(refused)).await,
+    };
+    client.may_rest();
+    let gone = client.closed();
+    let mut has_sent = false;
+    tokio::select! {
+        passed = Stream::pass_on(&mut agent.receiver, &mut client.sender, &mut has_sent) => {
+            passed.map_err(|(RelayError::From(error) | RelayError::To(error))| error)
+        }
+        () = gone => Ok(()),
+    }
+}
+
+/// The container of an attempt, and its node. A client can block the container, so it needs the permission to start it.
+async fn container(
+    core: &Core,
+    caller: &Caller,
+    service: &ServiceName,
+    number: u64,
+    resume: Option<Resume>,
+) -> Result<(ReplicaId, NodeId), Refused> {
+    core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
+    let state = core.read().await?;
+    let deployed = state.services.get(service).ok_or_else(|| no_service(service))?;
+    let missing = || not_found(format!("attempt {number} of {service} has no container to attach to"), None);
+    let attempt = deployed.attempts.get(number).filter(|attempt| attempt.attached).ok_or_else(missing)?;
+    if !attempt.is_run() {
+        core.authorise(caller, Verb::Exec, Object::Project(&service.project))?;
+    }
+    let replica = attempt.replica.ok_or_else(missing)?;
+    let placed = state.placements.get(&replica).map(|placement| placement.node);
+    Ok((replica, placed.or(resume.map(|resume| resume.node)).ok_or_else(missing)?))
+}

@@ -1,0 +1,69 @@
+//! `orca rebalance`: its plan, its start and its progress.
+
+use std::collections::BTreeMap;
+
+use orca_cluster::command::{Command, Refusal};
+use orca_cluster::id::{NodeId, ReplicaId};
+use orca_cluster::plan::rebalance::{self, Rebalance};
+use orca_cluster::status::moves::{self, MoveStatus};
+use orca_wire::message::client::{Refused, Response};
+use tokio::task::spawn_blocking;
+
+use crate::api::ApiResult;
+use crate::api::Core;
+use crate::api::TRIES_MAX;
+use crate::api::conflict;
+use crate::api::failed;
+use crate::api::refused;
+use crate::auth::{Caller, Object, Verb};
+use crate::clock::steady;
+use crate::leader::Overview;
+
+pub async fn plan(core: &Core, caller: &Caller) -> ApiResult {
+    core.authorise(caller, Verb::See, Object::Cluster)?;
+    Ok(Response::RebalancePlan(Box::new(planned(informed(core).await?).await?)))
+}
+
+/// Starts the confirmed moves, if they are still the plan.
+pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, NodeId>) -> ApiResult {
+    core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+    for _ in 0..TRIES_MAX {
+        let overview = informed(core).await?;
+        if moves::moves(overview.view(steady())).iter().any(MoveStatus::is_running) {
+            return Err(conflict("another rebalance is in progress".to_owned(), "`orca rebalance` shows its progress"));
+        }
+        let parent = overview.state.generation;
+        if planned(overview).await?.targets() != targets {
+            break;
+        }
+        match core.apply(caller, Command::Rebalance { parent, targets: targets.clone() }).await? {
+            Ok(changed) => return Ok(changed.response()),
+            Err(Refusal::Moved { .. }) => {}
+            Err(refusal) => return Err(refused(refusal)),
+        }
+    }
+    let message = "the cluster has changed since the plan was shown; nothing was moved".to_owned();
+    Err(conflict(message, "run `orca rebalance` again"))
+}
+
+pub async fn progress(core: &Core, caller: &Caller) -> ApiResult {
+    core.authorise(caller, Verb::See, Object::Cluster)?;
+    Ok(Response::Moves { moves: moves::moves(core.overview().await?.view(steady())) })
+}
+
+/// A new leader knows no replica to be ready until the nodes have reported, and would plan no move.
+async fn informed(core: &Core) -> Result<Overview, Refused> {
+    let overview = core.overview().await?;
+    if !overview.view(steady()).is_informed() {
+        let message = "the leader has just changed, and not all nodes have reported to it yet".to_owned();
+        return Err(conflict(message, "try again in a few seconds"));
+    }
+    Ok(overview)
+}
+
+/// Planning compares every replica with every node repeatedly, so it does not run on the runtime's threads.
+async fn planned(overview: Overview) -> Result<Rebalance, Refused> {
+    let now = steady();
+    let plan = spawn_blocking(move || rebalance::plan(overview.view(now))).await;
+    plan.map_err(|error| failed(format!("planning failed, which is a bug in Orca: {error}")))
+}

@@ -1,0 +1,435 @@
+//! Fetches a branch with the `git` binary. The content of the repository and its URL are both untrusted, so Git runs
+//! with fixed options: no external configuration, hooks, submodules, filters or symbolic links, only the protocol of
+//! the URL, and no private addresses unless an administrator has allowed the host. Git is given the IP address that was
+//! checked, so a second DNS lookup cannot bypass the check.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fmt::Write as _;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use orca_cluster::spec::gitops::GitOps;
+use orca_cluster::time::Timestamp;
+use orca_cluster::webhook::Relation;
+use orca_cluster::webhook::delivery::Commit;
+use orca_cluster::webhook::repo::{Branch, Repo, Scheme};
+use orca_outbound::is_public;
+use tokio::process::Command;
+use tokio::time::timeout;
+use zeroize::Zeroizing;
+
+use crate::pki::vault::Secret;
+
+/// How long a host may take to send what is new.
+const FETCH_MAX: Duration = Duration::from_secs(60);
+/// For what needs no network.
+const LOCAL_MAX: Duration = Duration::from_secs(30);
+/// Most bytes that are fetched at once, and that the files of one commit have.
+const BYTES_MAX: u64 = 200 << 20;
+const FILES_MAX: usize = 50_000;
+/// Of what Git complains about.
+const COMPLAINT_LENGTH_MAX: usize = 300;
+/// The first that can be told the address of a host.
+const VERSION_MIN: (u32, u32) = (2, 37);
+/// How `git ls-tree` begins the line of a symbolic link.
+const LINK_MODE: &[u8] = b"120000 ";
+/// Where the branch is in our copy.
+const REFERENCE: &str = "refs/heads/followed";
+
+#[derive(Debug, thiserror::Error)]
+pub enum GitError {
+    #[error("`git` cannot be run on this server; install it (Debian: apt-get install git)")]
+    Missing,
+    #[error("git on this server is older than {}.{}; update it", VERSION_MIN.0, VERSION_MIN.1)]
+    TooOld,
+    #[error("{0}")]
+    Refused(String),
+    #[error("{host} cannot be resolved")]
+    Unresolved {
+        host: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error(
+        "{host} has no public address; if it is your own Git host, an administrator can add it to `allow_hosts` \
+         under [gitops] in cluster.toml"
+    )]
+    Private { host: String },
+    #[error("{repo} cannot be fetched: {why}")]
+    Fetch { repo: Repo, why: String },
+    #[error("{repo} cannot be fetched: its host redirects to another address; use the clone URL that the host shows")]
+    Redirected { repo: Repo },
+    #[error(
+        "the SSH host key of {host} has changed, so another machine may be impersonating it; if the key was changed \
+         on purpose, run this on each server: ssh-keygen -R {host} -f {}",
+        .known_hosts.display()
+    )]
+    OtherKey { host: String, known_hosts: PathBuf },
+    #[error("fetching {repo} took longer than {} s", FETCH_MAX.as_secs())]
+    Slow { repo: Repo },
+    #[error("the repository has more than {FILES_MAX} files or is larger than {} MiB", BYTES_MAX >> 20)]
+    TooLarge,
+    #[error("git failed: {0}")]
+    Failed(String),
+    #[error("cannot write the repository mirror")]
+    Write(#[from] io::Error),
+}
+
+/// What is read, and as whom.
+#[derive(Clone, Copy)]
+pub struct FetchRequest<'a> {
+    pub repo: &'a Repo,
+    pub branch: &'a Branch,
+    pub credential: Option<&'a Secret>,
+    pub rules: &'a GitOps,
+}
+
+/// A copy of a repository's branch, which needs only what is new the next time.
+#[derive(Debug)]
+pub struct Mirror {
+    directory: PathBuf,
+}
+
+/// The files of one commit, until it is dropped.
+#[derive(Debug)]
+pub struct Tree {
+    whole: PathBuf,
+    pub root: PathBuf,
+    /// Files that are symbolic links in the repository, and here hold only the path that they lead to.
+    pub links: BTreeSet<PathBuf>,
+}
+
+impl Drop for Tree {
+    fn drop(&mut self) {
+        // What stays goes with the copy.
+        let _ = std::fs::remove_dir_all(&self.whole);
+    }
+}
+
+impl Mirror {
+    pub fn at(directory: PathBuf) -> Mirror {
+        Mirror { directory }
+    }
+
+    /// Fetches the branch, and says how its commit relates to the one that was dealt with last.
+    pub async fn fetch(&self, wanted: FetchRequest<'_>, last: Option<&str>) -> Result<(Commit, Relation), GitError> {
+        if let Some(why) = wanted.rules.refuses(wanted.repo) {
+            return Err(GitError::Refused(why));
+        }
+        let fetched = async {
+            self.prepare().await?;
+            match self.fetched(wanted).await {
+                // GitLab redirects whoever leaves the end of the address out.
+                Err(GitError::Redirected { repo }) if !repo.as_str().ends_with(".git") => {
+                    let whole = format!("{}.git", repo.as_str().trim_end_matches('/'));
+                    let Ok(whole) = whole.parse::<Repo>() else { return Err(GitError::Redirected { repo }) };
+                    self.fetched(FetchRequest { repo: &whole, ..wanted }).await
+                }
+                ended => ended,
+            }
+        };
+        if let Err(error) = fetched.await {
+            // What a fetch leaves that was cut off would be in the way of the next.
+            let _ = tokio::fs::remove_dir_all(&self.directory).await;
+            return Err(error);
+        }
+        let commit = self.head().await?;
+        Ok((commit.clone(), self.relation(last, &commit.id).await?))
+    }
+
+    async fn prepare(&self) -> Result<(), GitError> {
+        let version = String::from_utf8_lossy(&self.run(&["version"]).await?).into_owned();
+        let mut numbers = version.split([' ', '.']).filter_map(|part| part.parse::<u32>().ok());
+        if (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < VERSION_MIN {
+            return Err(GitError::TooOld);
+        }
+        let directory = self.directory.clone();
+        let size = tokio::task::spawn_blocking(move || bytes_in(&directory)).await.unwrap_or_default();
+        // It is never tidied up: from time to time it begins anew.
+        if size > 2 * BYTES_MAX {
+            tokio::fs::remove_dir_all(&self.directory).await?;
+        }
+        if !self.directory.join("HEAD").exists() {
+            tokio::fs::create_dir_all(&self.directory).await?;
+            self.run(&["init", "--quiet", "--bare", "--template="]).await?;
+        }
+        Ok(())
+    }
+
+    /// The command, without what is fetched.
+    async fn fetching(&self, wanted: FetchRequest<'_>) -> Result<Command, GitError> {
+        let FetchRequest { repo, credential, rules, .. } = wanted;
+        let address = address(repo, rules).await?;
+        let (mut options, mut environment) = (Vec::new(), Vec::new());
+        match repo.scheme() {
+            Scheme::Https | Scheme::Http => {
+                if repo.host().parse::<IpAddr>().is_err() {
+                    let address = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
+                    options.push(format!("http.curloptResolve={}:{}:{address}", repo.host(), repo.port()));
+                }
+                if let Some(token) = credential {
+                    let mut login = Zeroizing::new(b"x-access-token:".to_vec());
+                    login.extend_from_slice(token.expose().trim_ascii());
+                    let login = Zeroizing::new(STANDARD.encode(&*login));
+                    // Not among the arguments, which every user of the machine can read.
+                    environment.push(("GIT_CONFIG_COUNT", "1".to_owned()));
+                    environment.push(("GIT_CONFIG_KEY_0", "http.extraHeader".to_owned()));
+                    environment.push(("GIT_CONFIG_VALUE_0", format!("Authorization: Basic {}", &*login)));
+                }
+            }
+            Scheme::Ssh => {
+                let mut ssh = format!(
+                    "ssh -F /dev/null -o BatchMode=yes -o ProxyCommand=none -o HostName={address} -o HostKeyAlias={} \
+                     -o StrictHostKeyChecking=accept-new -o ConnectTimeout=20 '-oUserKnownHostsFile=\"{}\"'",
+                    repo.host(),
+                    self.known_hosts().display(),
+                );
+                if let Some(key) = credential {
+                    let path = self.directory.join("identity");
+                    let _ = tokio::fs::remove_file(&path).await;
+                    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+                    io::Write::write_all(&mut file, &[key.expose().trim_ascii(), b"\n"].concat())?;
+                    let _ = write!(ssh, " -o IdentitiesOnly=yes -i '{}'", path.display()); // Writing to a String cannot fail.
+                }
+                environment.push(("GIT_SSH_COMMAND", ssh));
+            }
+        }
+        let mut command = self.command(&options);
+        let protocol = match repo.scheme() {
+            Scheme::Https => "https",
+            Scheme::Http => "http",
+            Scheme::Ssh => "ssh",
+        };
+        command.env("GIT_ALLOW_PROTOCOL", protocol).envs(environment);
+        Ok(command)
+    }
+
+    async fn fetched(&self, wanted: FetchRequest<'_>) -> Result<(), GitError> {
+        let FetchRequest { repo, branch, .. } = wanted;
+        let mut command = self.fetching(wanted).await?;
+        command.args(["fetch", "--quiet", "--force", "--no-tags", "--no-recurse-submodules", "--no-auto-maintenance"]);
+        command.args(["--", repo.as_str(), &format!("+refs/heads/{branch}:{REFERENCE}")]);
+        let ended = timeout(FETCH_MAX, command.output()).await;
+        let _ = tokio::fs::remove_file(self.directory.join("identity")).await;
+        let output = ended.map_err(|_| GitError::Slow { repo: repo.clone() })?.map_err(GitError::Write)?;
+        match output.status.success() {
+            true => Ok(()),
+            false => Err(refusal(repo, &String::from_utf8_lossy(&output.stderr), &self.known_hosts())),
+        }
+    }
+
+    /// The keys of all hosts that were ever asked by SSH.
+    fn known_hosts(&self) -> PathBuf {
+        self.directory.with_file_name("known_hosts")
+    }
+
+    async fn head(&self) -> Result<Commit, GitError> {
+        let format = "--format=%H%x00%an%x00%s%x00%ct";
+        let told = self.run(&["log", "-1", "--no-show-signature", format, REFERENCE, "--"]).await?;
+        let told = String::from_utf8_lossy(&told).into_owned();
+        let mut parts = told.trim_end().split('\0');
+        let mut next = || parts.next().unwrap_or_default();
+        let (id, author, subject, seconds) = (next(), next(), next(), next());
+        let at = Timestamp(seconds.parse::<u64>().unwrap_or(0).saturating_mul(1_000));
+        Commit::new(id, author, subject, at).ok_or_else(|| GitError::Failed("the branch has no commit".to_owned()))
+    }
+
+    /// Whether this commit is the head of the branch, or part of its history.
+    pub async fn has(&self, commit: &Commit, head: &Commit) -> Result<bool, GitError> {
+        Ok(matches!(self.relation(Some(&commit.id), &head.id).await?, Relation::Same | Relation::Follows))
+    }
+
+    async fn relation(&self, last: Option<&str>, head: &str) -> Result<Relation, GitError> {
+        let Some(last) = last else { return Ok(Relation::First) };
+        if last == head {
+            return Ok(Relation::Same);
+        }
+        // A commit that is not here any more is nobody's ancestor.
+        for (old, new, relation) in [(last, head, Relation::Follows), (head, last, Relation::Precedes)] {
+            if self.output(&["merge-base", "--is-ancestor", old, new]).await?.status.success() {
+                return Ok(relation);
+            }
+        }
+        Ok(Relation::Rewritten)
+    }
+
+    /// Writes the commit's files into a directory that is called as the repository is.
+    pub async fn check_out(&self, commit: &Commit, repo: &Repo) -> Result<Tree, GitError> {
+        let listed = self.run(&["ls-tree", "-r", "-l", "-z", &commit.id]).await?;
+        let (mut files, mut bytes, mut links) = (0, 0, BTreeSet::new());
+        for entry in listed.split(|byte| *byte == 0).filter(|entry| !entry.is_empty()) {
+            let (facts, path) = entry.split_at(entry.iter().position(|byte| *byte == b'\t').unwrap_or(entry.len()));
+            if facts.starts_with(LINK_MODE) {
+                links.insert(PathBuf::from(OsStr::from_bytes(path.get(1..).unwrap_or_default())));
+            }
+            // A submodule has no size, and nothing comes of it.
+            let size = str::from_utf8(facts).ok().and_then(|facts| facts.split_whitespace().last()?.parse().ok());
+            files += 1;
+            bytes += size.unwrap_or(0u64);
+        }
+        if files > FILES_MAX || bytes > BYTES_MAX {
+            return Err(GitError::TooLarge);
+        }
+        let whole = self.directory.join("files");
+        let _ = tokio::fs::remove_dir_all(&whole).await;
+        let tree = Tree { root: whole.join(directory_name(repo)), whole, links };
+        tokio::fs::create_dir_all(&tree.root).await?;
+        let place = format!("--work-tree={}", tree.root.display());
+        self.run(&[&place, "checkout", "--quiet", "--force", &commit.id, "--", "."]).await?;
+        Ok(tree)
+    }
+
+    /// Standard output of what has to succeed.
+    async fn run(&self, arguments: &[&str]) -> Result<Vec<u8>, GitError> {
+        let output = self.output(arguments).await?;
+        match output.status.code() {
+            Some(0) => Ok(output.stdout),
+            // What a shell says of a program that is not there.
+            Some(127) => Err(GitError::Missing),
+            Some(_) | None => Err(GitError::Failed(complaint(&String::from_utf8_lossy(&output.stderr)))),
+        }
+    }
+
+    async fn output(&self, arguments: &[&str]) -> Result<Output, GitError> {
+        let ended = timeout(LOCAL_MAX, self.command(&[]).args(arguments).output()).await;
+        let slow = |_| GitError::Failed(format!("timed out after {} s", LOCAL_MAX.as_secs()));
+        Ok(ended.map_err(slow)??)
+    }
+
+    fn command(&self, options: &[String]) -> Command {
+        const OPTIONS: [&str; 9] = [
+            "core.hooksPath=/dev/null",
+            "core.symlinks=false",
+            "core.fsmonitor=false",
+            "core.attributesFile=/dev/null",
+            "credential.helper=",
+            "http.followRedirects=false",
+            "http.lowSpeedLimit=1000",
+            "http.lowSpeedTime=20",
+            "gc.auto=0",
+        ];
+        let mut command = Command::new("/bin/sh");
+        // In blocks of 512 bytes. A pack that is larger ends the fetch.
+        let limited = format!("ulimit -f {}; exec git \"$@\"", BYTES_MAX / 512);
+        command.args(["-c", &limited, "git"]).arg("--git-dir").arg(&self.directory);
+        for option in OPTIONS.into_iter().chain(options.iter().map(String::as_str)) {
+            command.args(["-c", option]);
+        }
+        command
+            .env_clear()
+            .env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into()))
+            .env("HOME", &self.directory)
+            .env("LC_ALL", "C")
+            .env("GIT_CONFIG_NOSYSTEM", "1")
+            .env("GIT_CONFIG_GLOBAL", "/dev/null")
+            .env("GIT_ATTR_NOSYSTEM", "1")
+            .env("GIT_TERMINAL_PROMPT", "0")
+            .env("GIT_ALLOW_PROTOCOL", "")
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        command
+    }
+}
+
+/// What the directory of a repository's files is called: the project in it may have its name from there. A name that begins
+/// with a dot could mean another directory, such as that of Git itself.
+fn directory_name(repo: &Repo) -> &str {
+    let name = repo.as_str().rsplit(['/', ':']).next().unwrap_or_default().trim_end_matches(".git");
+    if name.is_empty() || name.starts_with('.') { "repository" } else { name }
+}
+
+/// An address of the host that may be connected to.
+async fn address(repo: &Repo, rules: &GitOps) -> Result<IpAddr, GitError> {
+    let host = repo.host().to_owned();
+    let found = tokio::net::lookup_host((repo.host(), repo.port())).await;
+    let found: Vec<SocketAddr> = match found {
+        Ok(found) => found.collect(),
+        Err(source) => return Err(GitError::Unresolved { host, source }),
+    };
+    let is_allowed = |address: &IpAddr| rules.allows(&host) || is_public(*address);
+    // Many servers have no route for IPv6, and Git is told only one.
+    let mut allowed: Vec<IpAddr> = found.iter().map(SocketAddr::ip).filter(is_allowed).collect();
+    allowed.sort_by_key(IpAddr::is_ipv6);
+    allowed.first().copied().ok_or(GitError::Private { host })
+}
+
+/// What it means that a fetch has failed, by what Git and SSH wrote.
+fn refusal(repo: &Repo, said: &str, known_hosts: &Path) -> GitError {
+    const LOGIN: &str = "it does not exist, or its host requires authentication; for a private repository, set \
+                         `credential` to a secret that contains a token or an SSH key";
+    let says = |texts: &[&str]| texts.iter().any(|text| said.contains(text));
+    if says(&["HOST IDENTIFICATION HAS CHANGED"]) {
+        return GitError::OtherKey { host: repo.host().to_owned(), known_hosts: known_hosts.to_owned() };
+    }
+    if says(&["returned error: 301", "returned error: 302", "returned error: 307", "returned error: 308"]) {
+        return GitError::Redirected { repo: repo.clone() };
+    }
+    let asks = says(&["could not read Username", "Authentication failed", "Permission denied"]);
+    GitError::Fetch { repo: repo.clone(), why: if asks { LOGIN.to_owned() } else { complaint(said) } }
+}
+
+/// The line that says why, of all that Git writes. Without how long it took: the same fault is to read the same each time.
+fn complaint(text: &str) -> String {
+    let lines = || text.lines().map(str::trim).filter(|line| !line.is_empty());
+    let fatal = lines().find_map(|line| line.strip_prefix("fatal: "));
+    // Then SSH has said why.
+    let fatal = fatal.filter(|line| !line.starts_with("Could not read from remote repository"));
+    let line = fatal.or_else(|| lines().next()).unwrap_or("no error output");
+    let timed = line.split_once(" after ").and_then(|(before, rest)| Some((before, rest.split_once(" ms")?)));
+    let line = match timed {
+        Some((before, (time, after))) if time.parse::<u64>().is_ok() => format!("{before}{after}"),
+        Some(_) | None => line.to_owned(),
+    };
+    line.chars().filter(|c| !c.is_control()).take(COMPLAINT_LENGTH_MAX).collect()
+}
+
+fn bytes_in(directory: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(meta) if meta.is_dir() => bytes_in(&entry.path()),
+        Ok(meta) => meta.len(),
+        Err(_) => 0,
+    };
+    entries.flatten().map(size).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_have_a_directory_of_their_own_whatever_the_repository_is_called() {
+        for (repo, name) in [
+            ("myorg/infra", "infra"),
+            ("git@git.example.com:ops/shop.git", "shop"),
+            ("https://git.example.com/ops/...git", "repository"),
+            ("https://git.example.com/ops/.git", "repository"),
+        ] {
+            assert_eq!(directory_name(&repo.parse().expect("an address")), name, "{repo}");
+        }
+    }
+
+    #[test]
+    fn what_git_says_becomes_a_cause_and_a_next_step() {
+        let url = "https://git.example.com/ops/shop";
+        let repo: Repo = url.parse().expect("an address");
+        let told = |said: &str| refusal(&repo, said, Path::new("/git/known_hosts")).to_string();
+        let unable = format!("fatal: unable to access '{url}/': ");
+        assert!(told(&format!("{unable}The requested URL returned error: 301")).contains("use the clone URL"));
+        let key = "@@@@@@@@@@\n@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @\n@@@@@@@@@@\n";
+        assert!(told(key).ends_with("ssh-keygen -R git.example.com -f /git/known_hosts"), "{}", told(key));
+        assert!(told("fatal: Authentication failed for 'x'").contains("`credential`"));
+        let away = |ms| told(&format!("{unable}Failed to connect to git.example.com port 443 after {ms} ms: Refused"));
+        assert_eq!(away(2), away(31));
+        assert!(away(2).ends_with("port 443: Refused"), "{}", away(2));
+    }
+}

@@ -1,0 +1,459 @@
+//! Synchronizes the cluster with a Git repository after a push or a poll. [`orca_cluster::webhook`] decides which
+//! commits are new or due and which services may be pruned. The deploy is an ordinary one, authorized by the webhook's
+//! role. If the repository cannot be read, the push is retried until it can.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use orca_cluster::command::Command;
+use orca_cluster::command::put::{PutOutcome, ServiceOutcome};
+use orca_cluster::event::Actor;
+use orca_cluster::id::ServiceName;
+use orca_cluster::plan::webhook::may_prune;
+use orca_cluster::secret::{SecretName, TokenId};
+use orca_cluster::spec::Project;
+use orca_cluster::spec::gitops::GitOps;
+use orca_cluster::state::{Role, State};
+use orca_cluster::time::Timestamp;
+use orca_cluster::webhook::delivery::Commit;
+use orca_cluster::webhook::{Cause, Ending, Handled, POLLED, Pending, Relation, Target, Update, Webhook, is_due};
+use orca_files::ConfigLoadError;
+use orca_files::ReadOptions;
+use orca_files::LoadedConfig;
+use orca_wire::cause::chain;
+use orca_wire::message::client::{Deploy, Reason, Refused, Response};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, info, warn};
+
+use super::caller;
+use crate::api::ApiResult;
+use crate::api::Core;
+use crate::api::deploy;
+use crate::api::service;
+use crate::auth::Caller;
+use crate::api::webhook::git::GitError;
+use crate::api::webhook::git::Mirror;
+use crate::api::webhook::git::Tree;
+use crate::api::webhook::git::FetchRequest;
+use crate::pki::vault::SealContext;
+use crate::pki::vault::Secret;
+
+/// Before something that could not be written is proposed again.
+const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
+/// Before a repository that could not be read, or does not have the pushed commit yet, is read again.
+const READ_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(20)];
+/// Before a push whose repository could not be read all that time is tried again, and then each time. A host may be away for
+/// hours. One that never answers again costs a request now and then.
+const AWAY_PAUSES: [Duration; 4] =
+    [Duration::from_secs(30), Duration::from_secs(60), Duration::from_secs(120), Duration::from_secs(300)];
+const AWAY_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// How long a push waits for the rollout of its service that runs: one that hangs is given up sooner.
+const ROLLOUT_MAX: Duration = Duration::from_secs(30 * 60);
+/// Problems of files that are told; `orca plan` shows all.
+const PROBLEMS_MAX: usize = 3;
+
+/// A repository with projects, and what may be done with it.
+struct Source {
+    /// Acts for whoever pushed.
+    hook: Webhook,
+    id: TokenId,
+    path: Option<String>,
+    mirror: Mirror,
+    cause: Cause,
+}
+
+/// A directory that goes with whoever needed it.
+struct Scratch(PathBuf);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+            debug!(%error, "cannot remove a repository mirror");
+        }
+    }
+}
+
+pub fn directory(core: &Core) -> PathBuf {
+    core.data_dir.join("git")
+}
+
+/// One push that a hook has taken.
+pub async fn push(core: Arc<Core>, id: TokenId, hook: Webhook, pending: Pending) {
+    let cause = if pending.commit.is_some() { Cause::Push } else { Cause::Person };
+    let handled = match &hook.target {
+        Target::Redeploy(service) => redeploy(&core, &id, &hook, service, pending.commit.as_ref()).await,
+        Target::Infra { path } => {
+            let mirror = Mirror::at(directory(&core).join(id.as_str()));
+            let source = Source { path: path.clone(), id: id.clone(), mirror, cause, hook };
+            let Some(handled) = source.follow_patiently(&core, pending.commit.as_ref()).await else { return };
+            handled
+        }
+    };
+    info!(webhook = %id, outcome = handled.outcome, "push processed");
+    finish(&core, Some(id), Some(pending.since), handled).await;
+}
+
+/// What `[gitops]` names, if there is anything new or somebody asks for it.
+pub async fn poll(core: Arc<Core>) {
+    let Some(hook) = core.raft.state().polled() else { return };
+    let (last, pending) = (hook.progress.last.clone(), hook.progress.pending.clone());
+    let cause = if pending.is_some() { Cause::Person } else { Cause::Poll };
+    let Target::Infra { path } = hook.target.clone() else { return };
+    let mirror = Mirror::at(directory(&core).join(POLLED));
+    let source = Source { hook, id: polled_id(), path, mirror, cause };
+    // One that cannot be read is looked at again anyway.
+    let unread = |error: GitError| handled(None, Ending::Failed, chain(&error));
+    let handled = Box::pin(source.follow(&core, None)).await.unwrap_or_else(unread);
+    // The settings may name something else by now, which this says nothing about.
+    let named = |hook: &Webhook| (hook.repo.clone(), hook.branch.clone(), hook.target.clone());
+    if core.raft.state().polled().as_ref().map(named) != Some(named(&source.hook)) {
+        return;
+    }
+    // Most of the time nothing has happened, and that is no entry of the log.
+    let said = |handled: &Handled| (handled.ending, handled.commit.clone(), handled.outcome.clone());
+    let is_same = last.as_ref().map(said) == Some(said(&handled));
+    if pending.is_some() || !is_same {
+        finish(&core, None, pending.map(|pending| pending.since), handled).await;
+    }
+}
+
+/// Stands for the repository of `[gitops]` where a webhook has its id.
+pub fn polled_id() -> TokenId {
+    "gitops22".parse().expect("this is an ID")
+}
+
+/// Tells the state what came of it, for as long as it takes.
+async fn finish(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, handled: Handled) {
+    let by = Caller {
+        token: polled_id(),
+        name: POLLED.to_owned(),
+        role: Role::Deployer,
+        project: None,
+        source: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0),
+        push: Some(handled.commit.as_ref().map_or(Actor::Orca, |commit| {
+            Actor::Push {
+                webhook: id
+                    .as_ref()
+                    .and_then(|id| Some(core.raft.state().webhooks.hooks.get(id)?.name.clone()))
+                    .unwrap_or_else(|| POLLED.to_owned()),
+                commit: commit.id.clone(),
+                author: commit.author.clone(),
+            }
+        })),
+    };
+    let command = Command::Webhook(Box::new(Update::Finish { id, since, handled }));
+    while let Err(refused) = core.propose(&by, command.clone()).await {
+        warn!(%refused, "cannot record the result of a push");
+        sleep(PROPOSAL_PAUSE).await;
+    }
+}
+
+fn handled(commit: Option<&Commit>, ending: Ending, outcome: String) -> Handled {
+    // The state fills in when that was.
+    Handled { at: Timestamp::default(), commit: commit.cloned(), ending, outcome }
+}
+
+/// New replicas of whatever the image's name means now. A rollout that runs may have begun before the push, and is waited for.
+async fn redeploy(core: &Core, id: &TokenId, hook: &Webhook, name: &ServiceName, commit: Option<&Commit>) -> Handled {
+    let caller = caller(id, hook, commit);
+    let until = Instant::now() + ROLLOUT_MAX;
+    loop {
+        match patiently(|| service::redeploy(core, &caller, name.clone())).await {
+            Ok(_) => return handled(commit, Ending::Done, format!("redeployed {name}")),
+            Err(Refused { reason: Reason::Conflict, .. }) if Instant::now() < until && is_rolling(core, name) => {
+                let mut states = core.raft.watch();
+                let over = states.wait_for(|state| state.services.get(name).is_none_or(|one| one.rollout.is_none()));
+                // Whether it is over shows at the next try.
+                let _ = timeout(ROLLOUT_MAX, over).await;
+            }
+            Err(refused) => return handled(commit, Ending::Failed, format!("{name} was not redeployed: {refused}")),
+        }
+    }
+}
+
+/// Again for as long as the cluster cannot decide: a push that was taken is not lost for it.
+async fn patiently<F: Future<Output = ApiResult>>(attempt: impl Fn() -> F) -> ApiResult {
+    let until = Instant::now() + ROLLOUT_MAX;
+    loop {
+        match attempt().await {
+            Err(Refused { reason: Reason::NoQuorum | Reason::TimedOut, message, .. }) if Instant::now() < until => {
+                debug!(message, "a push is waiting for the cluster");
+                sleep(PROPOSAL_PAUSE).await;
+            }
+            ended => return ended,
+        }
+    }
+}
+
+fn is_rolling(core: &Core, name: &ServiceName) -> bool {
+    core.raft.state().services.get(name).is_some_and(|deployed| deployed.rollout.is_some())
+}
+
+/// What a push to the repository of a hook would do now.
+pub async fn rehearse(core: &Core, id: &TokenId, hook: &Webhook) -> Result<(Commit, Vec<String>), String> {
+    let Target::Infra { path } = &hook.target else { return Err("the webhook does not read a repository".to_owned()) };
+    let directory = directory(core).join(format!("test-{id}-{:x}", rand::random::<u64>()));
+    let scratch = Scratch(directory);
+    let mirror = Mirror::at(scratch.0.clone());
+    let source = Source { hook: hook.clone(), id: id.clone(), path: path.clone(), mirror, cause: Cause::Person };
+    let (commit, _) = source.fetch(core).await.map_err(|error| chain(&error))?;
+    let tree = source.mirror.check_out(&commit, &hook.repo).await.map_err(|error| chain(&error))?;
+    let written = source.read(tree).await?;
+    let caller = caller(id, hook, Some(&commit));
+    let plans = source.plan(core, &caller, &written).await?;
+    let mut would = plans.iter().flat_map(|(_, outcome)| described(outcome)).collect::<Vec<_>>();
+    would.extend(plans.iter().filter_map(|(deploy, _)| may_prune_now(core, &deploy.project).err()));
+    if would.is_empty() {
+        would.push("no changes: the cluster matches the files".to_owned());
+    }
+    Ok((commit, would))
+}
+
+fn described(outcome: &PutOutcome) -> Vec<String> {
+    let services = outcome.services.iter().filter_map(|(name, outcome)| match outcome {
+        ServiceOutcome::Created { replicas: 1, .. } => Some(format!("{name}: created")),
+        ServiceOutcome::Created { replicas, .. } => Some(format!("{name}: created, with {replicas} replicas")),
+        ServiceOutcome::Changed { differences, .. } => Some(format!("{name}: {}", differences.join(", "))),
+        ServiceOutcome::Removed => Some(format!("{name}: removed")),
+        ServiceOutcome::Unchanged { .. } => None,
+    });
+    services.chain(outcome.settings.iter().map(|change| format!("settings: {change}"))).collect()
+}
+
+/// Whether `[gitops] prune` is set, and holds for this project now.
+fn may_prune_now(core: &Core, project: &Project) -> Result<bool, String> {
+    let state = core.raft.state();
+    let asked = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.prune);
+    if asked { may_prune(&state, project) } else { Ok(false) }
+}
+
+impl Source {
+    /// Follows the branch as soon as the repository can be read. Nothing comes of it when there is a reason to begin anew at
+    /// once: another push, or other settings.
+    async fn follow_patiently(&self, core: &Core, pushed: Option<&Commit>) -> Option<Handled> {
+        let mut states = core.raft.watch();
+        let before = self.grounds(&core.raft.state());
+        let mut told = self.hook.progress.last.as_ref().map(|last| last.outcome.clone());
+        let mut pauses = AWAY_PAUSES.into_iter();
+        loop {
+            let error = match Box::pin(self.follow(core, pushed)).await {
+                Ok(handled) => return Some(handled),
+                Err(error) => error,
+            };
+            let outcome = format!("the push is pending and will be retried: {}", chain(&error));
+            if told.as_ref() != Some(&outcome) {
+                told = Some(outcome.clone());
+                finish(core, Some(self.id.clone()), None, handled(None, Ending::Failed, outcome)).await;
+            }
+            let pause = pauses.next().unwrap_or(AWAY_PAUSE_MAX);
+            if timeout(pause, states.wait_for(|state| self.grounds(state) != before)).await.is_ok() {
+                return None;
+            }
+        }
+    }
+
+    /// What decides, beside the Git host, whether the repository can be read: the push, the rules and the credential.
+    fn grounds(&self, state: &State) -> (Option<Timestamp>, Option<GitOps>, Option<(u32, Timestamp)>) {
+        let pending = state.webhooks.hooks.get(&self.id).and_then(|hook| hook.progress.pending.as_ref());
+        let credential = self.hook.credential.as_ref().and_then(|name| state.credential(name));
+        (
+            pending.map(|pending| pending.since),
+            state.settings.gitops.clone(),
+            credential.map(|(_, record)| (record.version, record.at)),
+        )
+    }
+
+    /// Deploys what the branch has, if that is due. An error says why the repository could not be read.
+    async fn follow(&self, core: &Core, pushed: Option<&Commit>) -> Result<Handled, GitError> {
+        let (commit, relation) = self.fetch_pushed(core, pushed).await?;
+        if let Err(why) = is_due(self.cause, relation, self.hook.progress.has_failed()) {
+            if let Some(pushed) = pushed
+                && relation == Relation::Same
+                && !self.mirror.has(pushed, &commit).await?
+            {
+                let (pushed, name) = (pushed.short(), &self.hook.name);
+                let why =
+                    format!("the Git host does not have this commit on the branch; orca webhooks test {name} --deploy");
+                return Ok(handled(None, Ending::Failed, format!("{pushed}: {why}")));
+            }
+            let last = self.hook.progress.last.as_ref();
+            // What came of the commit says more than that it was dealt with.
+            if let Some(last) = last.filter(|last| last.commit.as_ref().is_some_and(|known| known.id == commit.id)) {
+                return Ok(last.clone());
+            }
+            let name = &self.hook.name;
+            let next = match relation {
+                Relation::Precedes | Relation::Rewritten => {
+                    format!("; to deploy it anyway: orca webhooks test {name} --deploy")
+                }
+                Relation::First | Relation::Same | Relation::Follows => String::new(),
+            };
+            return Ok(handled(Some(&commit), Ending::Ignored, format!("{}: {why}{next}", commit.short())));
+        }
+        let caller = caller(&self.id, &self.hook, Some(&commit));
+        let deployed = match self.mirror.check_out(&commit, &self.hook.repo).await {
+            Ok(tree) => self.deploy(core, &caller, tree).await,
+            Err(error @ GitError::TooLarge) => Err(chain(&error)),
+            Err(error) => return Err(error),
+        };
+        let (ending, outcome) = match deployed {
+            Ok(outcome) => (Ending::Done, outcome),
+            Err(why) => (Ending::Failed, why),
+        };
+        Ok(handled(Some(&commit), ending, format!("{}: {outcome}", commit.short())))
+    }
+
+    /// A host may be late with what it has just told, or away for a moment.
+    async fn fetch_pushed(&self, core: &Core, pushed: Option<&Commit>) -> Result<(Commit, Relation), GitError> {
+        for pause in READ_PAUSES {
+            let fetched = self.fetch(core).await;
+            let is_late = match (&fetched, pushed) {
+                // Of a burst, the host may have only the first ones yet.
+                (Ok((head, _)), Some(pushed)) => !self.mirror.has(pushed, head).await?,
+                (Err(GitError::Fetch { .. } | GitError::Unresolved { .. }), _) => self.cause != Cause::Person,
+                (Ok(_) | Err(_), _) => false,
+            };
+            if !is_late {
+                return fetched;
+            }
+            sleep(pause).await;
+        }
+        self.fetch(core).await
+    }
+
+    async fn fetch(&self, core: &Core) -> Result<(Commit, Relation), GitError> {
+        let state = core.raft.state();
+        let rules = state.settings.gitops.clone().unwrap_or_default();
+        let credential = self.hook.credential.as_ref().map(|name| opened(core, &state, name)).transpose()?;
+        let (repo, branch) = (&self.hook.repo, &self.hook.branch);
+        let wanted = FetchRequest { repo, branch, credential: credential.as_ref(), rules: &rules };
+        self.mirror.fetch(wanted, self.hook.progress.head.as_deref()).await
+    }
+
+    /// The projects of a commit, as `orca deploy` would read them there.
+    async fn read(&self, tree: Tree) -> Result<LoadedConfig, String> {
+        let path = self.path.clone();
+        let reading = tokio::task::spawn_blocking(move || {
+            let root = format!("{}/", tree.root.display());
+            read_files(&tree, path.as_deref()).map_err(|fault| told(&fault).replace(&root, ""))
+        });
+        reading.await.map_err(|error| format!("reading the files panicked: {error}"))?
+    }
+
+    /// What each project's deploy would do; or everything that stands in the way of one, and then none is deployed.
+    async fn plan(&self, core: &Core, caller: &Caller, written: &LoadedConfig) -> Result<Vec<(Deploy, PutOutcome)>, String> {
+        let is_admin = self.hook.role == Role::Admin && self.hook.project.is_none();
+        let (mut planned, mut wrong) = (Vec::new(), Vec::new());
+        for project in &written.projects {
+            let deploy = Deploy {
+                project: project.clone(),
+                only: Vec::new(),
+                prune: may_prune_now(core, project).unwrap_or(false),
+                // What is pushed later is meant to take the place of what was pushed before.
+                replace: true,
+                if_generation: None,
+                settings: written.settings.clone().filter(|_| is_admin),
+            };
+            match patiently(|| deploy::plan(core, caller, deploy.clone())).await {
+                Ok(Response::Planned { outcome, .. }) => planned.push((deploy, outcome)),
+                Ok(_) => wrong.push(format!("{}: the plan has an unexpected format", project.name)),
+                Err(refused) => wrong.push(format!("{}: {refused}", project.name)),
+            }
+        }
+        if wrong.is_empty() { Ok(planned) } else { Err(format!("nothing was deployed: {}", wrong.join("; "))) }
+    }
+
+    async fn deploy(&self, core: &Core, caller: &Caller, tree: Tree) -> Result<String, String> {
+        let written = self.read(tree).await?;
+        let planned = self.plan(core, caller, &written).await?;
+        for (digest, bytes) in &written.modules {
+            upload(core, caller, digest, bytes).await.map_err(|refused| format!("nothing was deployed: {refused}"))?;
+        }
+        let (mut done, mut wrong, mut notes) = (Vec::new(), Vec::new(), Vec::new());
+        for (deploy, planned) in planned {
+            notes.extend(may_prune_now(core, &deploy.project).err());
+            // An unchanged project costs no entry of the log.
+            if !planned.changes_anything() {
+                continue;
+            }
+            let name = deploy.project.name.clone();
+            match patiently(|| deploy::deploy(core, caller, deploy.clone())).await {
+                Ok(Response::Deployed { outcome, .. }) => done.extend(changed(&outcome)),
+                Ok(_) => {}
+                Err(refused) => wrong.push(format!("{name}: {refused}")),
+            }
+        }
+        let differs = written.settings.as_ref().is_some_and(|settings| *settings != core.raft.state().settings);
+        if differs && self.hook.role != Role::Admin {
+            notes.push("cluster.toml differs from the cluster's settings; an administrator can deploy it".to_owned());
+        }
+        let deployed = match done.is_empty() {
+            true => "nothing to change".to_owned(),
+            false => format!("deployed {}", done.join(", ")),
+        };
+        let all = [vec![deployed], notes].concat().join("; ");
+        if wrong.is_empty() { Ok(all) } else { Err(format!("{}; {all}", wrong.join("; "))) }
+    }
+}
+
+fn changed(outcome: &PutOutcome) -> Vec<String> {
+    let changes = outcome.services.iter().filter_map(|(name, outcome)| match outcome {
+        ServiceOutcome::Created { .. } | ServiceOutcome::Changed { .. } => Some(name.to_string()),
+        ServiceOutcome::Removed => Some(format!("{name} (removed)")),
+        ServiceOutcome::Unchanged { .. } => None,
+    });
+    changes.chain((!outcome.settings.is_empty()).then(|| "settings".to_owned())).collect()
+}
+
+fn opened(core: &Core, state: &State, name: &SecretName) -> Result<Secret, GitError> {
+    let lost = || GitError::Refused(format!("the secret {name}, which is the repository credential, does not exist"));
+    let (name, record) = state.credential(name).ok_or_else(lost)?;
+    let key = state.data_keys.get(&record.value.key).ok_or_else(lost)?;
+    let opened = core.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value);
+    opened.map_err(|error| GitError::Refused(chain(&error)))
+}
+
+/// What is in this directory of the repository, or in its root.
+fn read_files(tree: &Tree, path: Option<&str>) -> Result<LoadedConfig, ConfigLoadError> {
+    let fault = |message: String| ConfigLoadError { message, ..ConfigLoadError::default() };
+    let directory = path.map_or_else(|| tree.root.clone(), |path| tree.root.join(path));
+    if let Some(path) = path.filter(|_| !directory.is_dir()) {
+        return Err(fault(format!("the repository has no directory {path} (set by `path`); nothing was changed")));
+    }
+    let not_a_module = |bytes: &[u8]| match bytes.starts_with(b"version https://git-lfs") {
+        true => Some(("a Git LFS pointer, not the file itself", "commit the module itself")),
+        false => Some(("not WebAssembly", "commit the .wasm file that your build produces")),
+    };
+    let found = orca_files::in_directory(&directory)?;
+    if found.services.is_empty() {
+        let place = path.map_or_else(|| "the repository".to_owned(), |path| format!("{path} (set by `path`)"));
+        let message = format!("there is no service.toml or services/*/service.toml in {place}; nothing was changed");
+        return Err(fault(message));
+    }
+    let is_link = |file: &&PathBuf| file.strip_prefix(&tree.root).is_ok_and(|file| tree.links.contains(file));
+    if let Some(link) = found.services.iter().chain(&found.settings).find(is_link) {
+        let message = format!("{} is a symbolic link, which is not followed; commit the file itself", link.display());
+        return Err(fault(message));
+    }
+    orca_files::read(&found, ReadOptions { within: Some(&tree.root), not_a_module })
+}
+
+/// In one line.
+fn told(fault: &ConfigLoadError) -> String {
+    let problems = fault.problems.iter().take(PROBLEMS_MAX);
+    let problems = problems.map(|(problem, _)| format!("{}:{}: {}", problem.file, problem.line, problem.message));
+    let why: Vec<String> = problems.chain(fault.why.iter().cloned()).collect();
+    if why.is_empty() { fault.message.clone() } else { format!("{}: {}", fault.message, why.join("; ")) }
+}
+
+async fn upload(core: &Core, caller: &Caller, digest: &str, bytes: &[u8]) -> Result<(), Refused> {
+    if core.blobs.has(digest).map_err(crate::api::blob)? {
+        return Ok(());
+    }
+    let mut upload = deploy::receive_module(core, caller, digest, bytes.len() as u64).await?;
+    upload.push(&Bytes::copy_from_slice(bytes)).await.map_err(crate::api::blob)?;
+    deploy::keep_module(core, upload).await.map(drop)
+}

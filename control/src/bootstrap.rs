@@ -1,0 +1,352 @@
+//! Bootstraps a cluster with one node and one administrator in an empty data directory.
+//!
+//! The Raft store is built in a temporary directory and renamed into place last. A process that exits before the rename
+//! leaves no cluster, and the next start bootstraps again. The bootstrap message, which includes the administrator's
+//! token, is saved before the rename and kept until it has been displayed, so the next start can display it after a
+//! crash.
+
+pub(crate) mod local_admin;
+pub mod restore;
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use orca_cluster::command::{Applied, Command, Detail, Entry, Founding, NewNode};
+use orca_cluster::event::Actor;
+use orca_cluster::id::{ClusterId, Label, NodeId};
+use orca_cluster::secret::{Scope, TokenId};
+use orca_cluster::state::{Role, Token as TokenRecord};
+use orca_cluster::time::Timestamp;
+use orca_cluster::version::ClusterVersion;
+use orca_wire::cause::chain;
+use orca_wire::identity::file::{self, PrivateFileError};
+use orca_wire::identity::{
+    Authority, AuthorityError, Identity, IdentityError, KeyRequest, SealError, SealingKey, Token,
+};
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+use zeroize::{Zeroize as _, Zeroizing};
+
+use crate::config::{Config, Layout, UnsealSource};
+use crate::raft::{CallError, InitialiseError, Lane, Member, PeerTransport, ProposeError, Raft, RaftConfig, RaftId};
+use crate::pki::vault::SealContext;
+use crate::pki::vault::UnsealKey;
+use crate::pki::vault::Vault;
+use crate::pki::vault::VaultError;
+
+/// The founder's node id and Raft id: the index of the entry that founds a cluster, after the membership (0) and the
+/// first leader's blank entry (1).
+const FOUNDER: u64 = 2;
+
+/// A certificate stands for a token and is worthless without it, so it may last as long as the token, which does not
+/// expire. Ten years is as long as the authority itself.
+pub(crate) const FIRST_USER_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60 - 24 * 60 * 60);
+
+/// The name of the first token.
+pub(crate) const FIRST_USER: &str = "admin";
+
+/// The name of the token that is made for a restored cluster.
+pub(crate) const RESTORER: &str = "restorer";
+
+/// The information displayed once after a cluster is bootstrapped.
+pub struct BootstrapInfo {
+    /// The cluster's.
+    pub name: Label,
+    /// The whole token, secret included.
+    pub token: Zeroizing<String>,
+    /// Key and certificate that stand for the token.
+    pub user: Identity,
+    /// Made just now: without it a backup of the data is useless, so people should be told to keep it.
+    pub unseal_key: Option<PathBuf>,
+    /// Made from a saved state.
+    pub is_restored: bool,
+    /// Where this is kept until it was said.
+    kept: PathBuf,
+}
+
+/// The form of [`BootstrapInfo`] in its file; the identity lies beside it.
+#[derive(Serialize, Deserialize)]
+struct PendingBootstrapInfo {
+    name: Label,
+    token: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unseal_key: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_restored: bool,
+}
+
+impl Drop for PendingBootstrapInfo {
+    fn drop(&mut self) {
+        self.token.zeroize();
+    }
+}
+
+impl BootstrapInfo {
+    fn keep(&self) -> Result<(), BootstrapError> {
+        let BootstrapInfo { name, token, unseal_key, is_restored, .. } = self;
+        let (name, token, unseal_key) = (name.clone(), token.to_string(), unseal_key.clone());
+        let untold = PendingBootstrapInfo { name, token, unseal_key, is_restored: *is_restored };
+        let text = Zeroizing::new(serde_json::to_vec(&untold).expect("a form of our own can be written"));
+        Ok(file::replace(&self.kept, &text)?)
+    }
+
+    /// It was said, and need not be said again.
+    pub fn told(&self) -> io::Result<()> {
+        match fs::remove_file(&self.kept) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+}
+
+/// What an earlier start that founded the cluster did not come to say.
+pub fn untold(layout: &Layout) -> Option<BootstrapInfo> {
+    let kept = layout.untold();
+    let read = || {
+        let text = file::read(&kept).map_err(|error| chain(&error))?;
+        let untold: PendingBootstrapInfo = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
+        let user = Identity::load(&layout.admin(), None, Timestamp(0)).map_err(|error| chain(&error))?;
+        let (name, unseal_key) = (untold.name.clone(), untold.unseal_key.clone());
+        let token = Zeroizing::new(untold.token.clone());
+        Ok::<_, String>(BootstrapInfo { name, token, user, unseal_key, is_restored: untold.is_restored, kept: kept.clone() })
+    };
+    if !kept.exists() {
+        return None;
+    }
+    read()
+        .inspect_err(|error| {
+            warn!(
+                path = %kept.display(), error,
+                "cannot read the saved bootstrap message; `orca up` and `orca status` on this machine use the \
+                 identity stored next to it"
+            );
+        })
+        .ok()
+}
+
+impl std::fmt::Debug for BootstrapInfo {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BootstrapInfo").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum BootstrapError {
+    #[error(transparent)]
+    Vault(#[from] VaultError),
+    #[error("cannot issue the first certificate")]
+    Authority(#[from] AuthorityError),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error("cannot generate the node's sealing key")]
+    Sealing(#[from] SealError),
+    #[error(transparent)]
+    File(#[from] PrivateFileError),
+    #[error("{} cannot be written", path.display())]
+    Directory {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error(
+        "{} contains no cluster, but the unseal key {} exists; mount the disk with the cluster's data, or restore \
+         the data; to create a new cluster, move that key away", data.display(), key.display()
+    )]
+    OlderKey { data: PathBuf, key: PathBuf },
+    #[error(
+        "this node has an identity in {}, but its store {} is missing; mount or restore the store; to create a new \
+         cluster, remove the identity", node.display(), store.display()
+    )]
+    OlderNode { node: PathBuf, store: PathBuf },
+    #[error("`orca snapshot restore` was interrupted in {}; run it again", .0.display())]
+    Restoring(PathBuf),
+    #[error(transparent)]
+    Raft(#[from] crate::raft::StartError),
+    #[error(transparent)]
+    Initialise(#[from] InitialiseError),
+    #[error("the new cluster could not be saved")]
+    Propose(#[from] ProposeError),
+    /// The log had another shape than ever seen: an election in the middle of it, say.
+    #[error("creating the cluster was interrupted ({0}); start again")]
+    Disturbed(String),
+}
+
+/// There are no peers while a cluster is founded.
+#[derive(Clone)]
+struct BootstrapTransport;
+
+impl PeerTransport for BootstrapTransport {
+    async fn call(
+        &self,
+        to: RaftId,
+        _: &str,
+        _: Lane,
+        _: bytes::Bytes,
+        _: Duration,
+    ) -> Result<bytes::Bytes, CallError> {
+        Err(CallError::Unreachable(format!("cannot reach {to}: the cluster is being created")))
+    }
+}
+
+/// Founds a cluster in this data directory, which holds none.
+pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<BootstrapInfo, BootstrapError> {
+    if layout.restoring().exists() {
+        return Err(BootstrapError::Restoring(config.data_dir.clone()));
+    }
+    let advertise = config.advertise.clone();
+    let cluster = ClusterId(rand::random());
+    let (unseal, made) = unseal_key(config, layout)?;
+    let (vault, root) = Vault::create(cluster, &unseal);
+    let data_key = vault.new_data_key(Scope::Cluster, 1, now);
+    let authority = Authority::create(cluster, now);
+    let ca_key = vault.seal(&data_key, &SealContext::authority(1), &authority.key().into())?;
+
+    let (token, user, first_user) = administrator(FIRST_USER, &authority, layout, now)?;
+
+    let request = KeyRequest::generate();
+    let issued = authority.issue_node(&request.request(), NodeId(FOUNDER), Some(FOUNDER), now)?;
+    request.into_identity(&issued)?.save(&layout.node())?;
+    let sealing = SealingKey::load_or_create(&layout.node())?;
+
+    let ca_certificate = pem::encode(&pem::Pem::new("CERTIFICATE", authority.certificate().to_vec()));
+    let founding = Founding {
+        id: cluster.to_string(),
+        name: config.cluster_name.clone(),
+        ca_certificate,
+        ca_key,
+        root,
+        data_key,
+        token: (token.id.clone(), first_user),
+        node: NewNode::server(config.node_name.clone(), advertise.clone(), sealing.public().clone()),
+        version: ClusterVersion::NEWEST,
+    };
+    let member = Member { id: RaftId(FOUNDER), name: config.node_name.clone(), address: advertise };
+    let founded = BootstrapInfo {
+        name: config.cluster_name.clone(),
+        token: token.reveal(),
+        user,
+        unseal_key: made,
+        is_restored: false,
+        kept: layout.untold(),
+    };
+    // Before there is a cluster: from then on somebody must be able to get in.
+    founded.keep()?;
+    write(layout, cluster, member, founding, now).await?;
+    Ok(founded)
+}
+
+/// A token for everything, and an identity in the data directory that stands for it.
+fn administrator(
+    name: &str,
+    authority: &Authority,
+    layout: &Layout,
+    now: Timestamp,
+) -> Result<(Token, Identity, TokenRecord), BootstrapError> {
+    let token = Token::create(authority.fingerprint());
+    let request = KeyRequest::generate();
+    let issued = authority.issue_user(&request.request(), token.id.clone(), FIRST_USER_LIFE, now)?;
+    let user = request.into_identity(&issued)?;
+    user.save(&layout.admin())?;
+    let (hash, name) = (token.secret.hash(), name.to_owned());
+    let record = TokenRecord { name, hash, role: Role::Admin, project: None, created: now, expires: None };
+    Ok((token, user, record))
+}
+
+/// Lets whoever restores a cluster in, whose tokens may have been lost with it: with its state and its unseal key they could
+/// do anything anyway. The first start says how, as when a cluster is founded.
+pub fn let_in(
+    cluster: Label,
+    authority: &Authority,
+    layout: &Layout,
+    now: Timestamp,
+) -> Result<(TokenId, TokenRecord), BootstrapError> {
+    let (token, user, record) = administrator(RESTORER, authority, layout, now)?;
+    let (id, token) = (token.id.clone(), token.reveal());
+    BootstrapInfo { name: cluster, token, user, unseal_key: None, is_restored: true, kept: layout.untold() }.keep()?;
+    Ok((id, record))
+}
+
+/// The key, and where it was put if it is new. One that was there before anything was made here is of a cluster whose
+/// data is elsewhere, on a disk that is not mounted perhaps: beside it, a new cluster would look like the loss of the
+/// old one. Whoever brings a key along gives it in the variable.
+fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<PathBuf>), BootstrapError> {
+    let begun = layout.founding().exists();
+    if layout.node().exists() && !begun {
+        return Err(BootstrapError::OlderNode { node: layout.node(), store: layout.raft() });
+    }
+    let path = match &config.unseal {
+        UnsealSource::Variable(value) => return Ok((UnsealKey::from_variable(value)?, None)),
+        UnsealSource::File(path) => path,
+    };
+    if path.exists() && !begun {
+        return Err(BootstrapError::OlderKey { data: config.data_dir.clone(), key: path.clone() });
+    }
+    begin(&layout.founding())?;
+    match UnsealKey::create(path, &config.data_dir) {
+        Ok(key) => Ok((key, Some(path.clone()))),
+        // Left by a founding that was interrupted, which told nobody of it.
+        Err(VaultError::File(PrivateFileError::Exists { .. })) => Ok((UnsealKey::load(path)?, Some(path.clone()))),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Leaves a trace of the founding, before there is a key: by it an interrupted one is told from data that is away.
+pub(crate) fn begin(making: &Path) -> Result<(), BootstrapError> {
+    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(making);
+    made.and_then(|()| sync_parent(making)).map_err(|source| BootstrapError::Directory { path: making.to_owned(), source })
+}
+
+pub(crate) fn empty(directory: &Path) -> io::Result<()> {
+    let entries = match fs::read_dir(directory) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    for entry in entries {
+        fs::remove_file(entry?.path())?;
+    }
+    Ok(())
+}
+
+/// Writes the founding entry into a new store and puts the store into its place.
+async fn write(
+    layout: &Layout,
+    cluster: ClusterId,
+    member: Member,
+    founding: Founding,
+    now: Timestamp,
+) -> Result<(), BootstrapError> {
+    let making = layout.founding();
+    // What an interrupted founding left in it goes; the directory stays, which is the trace of this one.
+    empty(&making).map_err(|source| BootstrapError::Directory { path: making.clone(), source })?;
+    let raft = Raft::start(RaftConfig::new(member.id, cluster.to_string(), &making), BootstrapTransport).await?;
+    let committed = async {
+        raft.initialise(member).await?;
+        let command = Command::Found(Box::new(founding));
+        let entry = Entry { at: now, actor: Actor::Orca, source: None, command };
+        Ok::<_, BootstrapError>(raft.propose(entry).await?)
+    };
+    let committed = committed.await;
+    raft.shutdown().await;
+    let committed = committed?;
+    match committed.applied {
+        Applied::Done { detail: Detail::Node(NodeId(FOUNDER)), .. } => {}
+        other => return Err(BootstrapError::Disturbed(format!("entry {}: {other:?}", committed.index))),
+    }
+    put_in_place(&making, layout).map_err(|source| BootstrapError::Directory { path: layout.raft(), source })
+}
+
+/// Makes the store that was prepared the one of this server.
+pub fn put_in_place(making: &Path, layout: &Layout) -> io::Result<()> {
+    let place = layout.raft();
+    fs::rename(making, &place)?;
+    sync_parent(&place)
+}
+
+/// A new name is durable only once its directory is.
+fn sync_parent(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
+}

@@ -1,0 +1,33 @@
+//! Gives the owner of every server's data directory admin access, as the owner of the first server has.
+//!
+//! A server holds the key of the cluster CA, so this grants nothing new. The certificate stands for the token that was
+//! created with the cluster: no command is proposed, and revoking that token ends local access on all servers.
+
+use std::error::Error;
+
+use orca_cluster::state::{Role, State};
+use orca_cluster::time::Timestamp;
+use orca_wire::identity::{Authority, Identity, KeyRequest, Peer};
+
+use crate::config::Layout;
+use crate::bootstrap::FIRST_USER;
+use crate::bootstrap::FIRST_USER_LIFE;
+use crate::bootstrap::RESTORER;
+
+/// Writes the admin identity, unless there is one whose token exists.
+pub fn ensure(authority: &Authority, state: &State, layout: &Layout, now: Timestamp) -> Result<(), Box<dyn Error>> {
+    let is_valid =
+        |identity: Identity| matches!(identity.peer(), Peer::User { token } if state.tokens.contains_key(token));
+    if Identity::load(&layout.admin(), None, now).is_ok_and(is_valid) {
+        return Ok(());
+    }
+    let first = state.tokens.iter().filter(|(_, token)| {
+        let is_unlimited = token.role == Role::Admin && token.project.is_none() && token.expires.is_none();
+        is_unlimited && [FIRST_USER, RESTORER].contains(&token.name.as_str())
+    });
+    // The newest: after a restore, the token of the lost cluster is likely to be revoked.
+    let Some((token, _)) = first.max_by_key(|(_, token)| token.created) else { return Ok(()) };
+    let request = KeyRequest::generate();
+    let issued = authority.issue_user(&request.request(), token.clone(), FIRST_USER_LIFE, now)?;
+    Ok(request.into_identity(&issued)?.save(&layout.admin())?)
+}

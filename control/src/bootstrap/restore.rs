@@ -1,0 +1,140 @@
+//! Restores a single-server cluster from a snapshot and the unseal key into an empty data directory. Services, secrets,
+//! tokens and certificates are preserved. Other machines must join again, because the servers that they knew no longer
+//! exist.
+//!
+//! The store is renamed into place last, so an interrupted restore can be repeated.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use orca_cluster::command::NewNode;
+use orca_cluster::id::{ClusterId, Label, NodeId, ServiceName};
+use orca_cluster::time::Timestamp;
+use orca_wire::identity::file::{self, PrivateFileError};
+use orca_wire::identity::{IdentityError, KeyRequest, SealError, SealingKey};
+
+use crate::raft::archive::Archive;
+use crate::store::blob::BlobError;
+use crate::store::blob::Blobs;
+use crate::pki::cluster_ca::CaError;
+use crate::pki::cluster_ca::open_authority;
+use crate::config::{Config, Layout};
+use crate::bootstrap::BootstrapError;
+use crate::bootstrap::begin;
+use crate::bootstrap::empty;
+use crate::bootstrap::let_in;
+use crate::bootstrap::put_in_place;
+use crate::raft::codec::CodecError;
+use crate::raft::{Member, RaftId, RestoreStoreError};
+use crate::pki::vault::UnsealKey;
+use crate::pki::vault::Vault;
+use crate::pki::vault::VaultError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error("{} already contains a node; restore into an empty data directory (--data-dir DIR)", .0.display())]
+    NotEmpty(PathBuf),
+    #[error("this file is not a readable cluster snapshot")]
+    File(#[from] CodecError),
+    #[error("the snapshot contains no cluster")]
+    NoCluster,
+    #[error(transparent)]
+    Vault(#[from] VaultError),
+    #[error("cannot open the CA in the snapshot")]
+    Authority(#[source] Box<CaError>),
+    #[error("cannot create the administrator credentials")]
+    Access(#[from] BootstrapError),
+    #[error("cannot create the identity of this server")]
+    Identity(#[from] IdentityError),
+    #[error("cannot issue the certificate of this server")]
+    Certificate(#[from] orca_wire::identity::AuthorityError),
+    #[error("cannot generate the sealing key of this server")]
+    Sealing(#[from] SealError),
+    #[error(transparent)]
+    Private(#[from] PrivateFileError),
+    #[error("the modules could not be restored")]
+    Module(#[from] BlobError),
+    #[error("the store could not be written")]
+    Store(#[from] RestoreStoreError),
+    #[error("{} cannot be written", path.display())]
+    Directory {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+}
+
+/// What was restored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Restored {
+    pub cluster: Label,
+    pub services: usize,
+    /// Nodes of the old cluster, which have to join again.
+    pub nodes: Vec<String>,
+    /// Services whose volumes are to be restored from their backups.
+    pub without_data: Vec<ServiceName>,
+    /// Services whose module is not in the file.
+    pub without_module: Vec<ServiceName>,
+    /// Images that were in no registry.
+    pub local_images: BTreeSet<String>,
+}
+
+pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result<Restored, RestoreError> {
+    let layout = Layout::new(&config.data_dir);
+    let (making, checksum) = (layout.restoring(), checksum(config, snapshot));
+    // The same command has written everything, and no server has started since.
+    let is_complete = layout.raft().exists()
+        && layout.untold().exists()
+        && file::read(&layout.restored_from()).is_ok_and(|known| known[..] == checksum[..]);
+    if !is_complete && (layout.raft().exists() || (layout.node().exists() && !making.exists())) {
+        return Err(RestoreError::NotEmpty(config.data_dir.clone()));
+    }
+    let archive = Archive::read(snapshot)?;
+    let saved = &archive.store;
+    let record = saved.state.cluster.clone().ok_or(RestoreError::NoCluster)?;
+    let cluster: ClusterId = record.id.parse().map_err(|_| RestoreError::NoCluster)?;
+    let vault = Vault::open(cluster, &UnsealKey::of(&config.unseal)?, &record.root)?;
+    let authority = open_authority(&saved.state, &vault).map_err(|error| RestoreError::Authority(Box::new(error)))?;
+
+    if !is_complete {
+        begin(&making)?;
+        empty(&making).map_err(|source| RestoreError::Directory { path: making.clone(), source })?;
+        archive.unpack(&Blobs::open(layout.modules())?).await?;
+    }
+    let (without_module, local_images) = (archive.without_module(), saved.state.local_images());
+    let mut saved = archive.store;
+    let id = NodeId(saved.fresh_id());
+    let sealing = SealingKey::load_or_create(&layout.node())?;
+    let node = NewNode::server(config.node_name.clone(), config.advertise.clone(), sealing.public().clone());
+    let nodes =
+        saved.state.nodes.values().map(|node| node.name.clone()).filter(|name| *name != config.node_name).collect();
+    saved.state.refound(id, node, now);
+    let without_data = orca_cluster::plan::backup::without_data(&saved.state);
+    let services = saved.state.services.len();
+    let restored =
+        Restored { cluster: record.name.clone(), services, nodes, without_data, without_module, local_images };
+    if is_complete {
+        return Ok(restored);
+    }
+    let (token, access) = let_in(record.name, &authority, &layout, now)?;
+    saved.state.tokens.insert(token, access);
+    file::replace(&layout.restored_from(), &checksum)?;
+    let member = Member { id: RaftId(id.0), name: config.node_name.clone(), address: config.advertise.clone() };
+    saved.write(&making, member).await?;
+
+    let request = KeyRequest::generate();
+    let issued = authority.issue_node(&request.request(), id, Some(id.0), now)?;
+    request.into_identity(&issued)?.save(&layout.node())?;
+    // With this there is a server here, and without it nothing.
+    put_in_place(&making, &layout).map_err(|source| RestoreError::Directory { path: layout.raft(), source })?;
+    Ok(restored)
+}
+
+fn checksum(config: &Config, snapshot: &[u8]) -> Vec<u8> {
+    let mut context = Context::new(&SHA256);
+    context.update(format!("{}\n{}\n", config.node_name, config.advertise).as_bytes());
+    context.update(snapshot);
+    context.finish().as_ref().to_vec()
+}

@@ -1,0 +1,326 @@
+//! Runs the [`Leader`] state machine while this node is the leader, and executes its instructions. One loop handles one
+//! term at a time. Inputs that arrive between two decisions are processed as a batch.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_cluster::certificate::KeyName;
+use orca_cluster::command::Entry;
+use orca_cluster::event::Actor;
+use orca_cluster::goal::Goal;
+use orca_cluster::id::ClusterId;
+use orca_cluster::id::Generation;
+use orca_cluster::id::DesiredStateVersion;
+use orca_cluster::id::NodeId;
+use orca_cluster::id::ServiceName;
+use orca_cluster::inventory::Inventory;
+use orca_cluster::leader::{Leader, Order};
+use orca_cluster::secret::{Opaque, Sealed, SealedValue, SecretName};
+use orca_cluster::state::{State, Window};
+use orca_cluster::time::Timestamp;
+use orca_cluster::view::View;
+use orca_cluster::waiting::Waiting;
+use orca_cluster::why::explain_failure;
+use orca_wire::cause::chain;
+use orca_wire::identity::{goal_context, key_context, seal};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{debug, error, info, warn};
+
+use crate::clock::{advance, now, steady};
+use crate::session::inbox::PendingInput;
+use crate::session::inbox::Inbox;
+use crate::raft::{Committed, ProposeError, Raft, Term};
+use crate::session::Sessions;
+use crate::pki::vault::SealContext;
+use crate::pki::vault::Vault;
+
+/// After a proposal that failed, before the brain hears of it and proposes again: a few heartbeats, so that a
+/// lasting fault is not a busy loop.
+const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
+
+/// A read-only view of the state and the nodes' reports. Replaced after every decision.
+#[derive(Debug, Clone)]
+pub struct Overview {
+    /// The term in which this node leads; without it the rest, beside the state, is empty.
+    pub term: Option<Term>,
+    pub at: Timestamp,
+    pub state: Arc<State>,
+    pub inventory: Arc<Inventory>,
+    pub waiting: Arc<BTreeMap<ServiceName, Vec<Waiting>>>,
+    pub sent: Arc<BTreeMap<NodeId, (DesiredStateVersion, Generation)>>,
+    /// Each service's traffic in the last minute.
+    pub recent: Arc<BTreeMap<ServiceName, Window>>,
+}
+
+impl Overview {
+    fn empty(state: Arc<State>) -> Overview {
+        Overview {
+            term: None,
+            at: steady(),
+            state,
+            inventory: Arc::new(Inventory::new(steady())),
+            waiting: Arc::default(),
+            sent: Arc::default(),
+            recent: Arc::default(),
+        }
+    }
+
+    fn of(term: Term, brain: &Leader) -> Overview {
+        Overview {
+            term: Some(term),
+            at: steady(),
+            state: brain.state().clone(),
+            inventory: Arc::new(brain.inventory().clone()),
+            waiting: Arc::new(brain.waiting().clone()),
+            sent: Arc::new(brain.sent().clone()),
+            recent: brain.recent().clone(),
+        }
+    }
+
+    pub fn view(&self, now: Timestamp) -> View<'_> {
+        View { state: &self.state, inventory: &self.inventory, sent: &self.sent, recent: &self.recent, now }
+    }
+}
+
+/// The secrets that were sealed to one node, each with the nonce of the value that it was made from: no two have the same.
+type SealedTo = BTreeMap<SecretName, (Opaque, Sealed)>;
+
+/// The same of private keys.
+type KeysSealedTo = BTreeMap<KeyName, (Opaque, Sealed)>;
+
+/// The resources that the leader needs to execute the instructions of its state machine.
+#[derive(Debug)]
+pub struct Driver {
+    pub raft: Raft,
+    pub vault: Arc<Vault>,
+    pub cluster: ClusterId,
+    pub inbox: Arc<Inbox>,
+    pub sessions: Sessions,
+    pub published: watch::Sender<Arc<Overview>>,
+}
+
+impl Driver {
+    /// A first overview, and whoever waits for the next.
+    pub fn overview(raft: &Raft) -> watch::Sender<Arc<Overview>> {
+        watch::Sender::new(Arc::new(Overview::empty(raft.state())))
+    }
+
+    /// Leads whenever this node is the leader, until it is dropped.
+    pub async fn run(self) {
+        let mut leadership = self.raft.leadership();
+        let mut states = self.raft.watch();
+        let mut before = None;
+        loop {
+            let Some(term) = *leadership.borrow_and_update() else {
+                // Somebody else decides; what the state says can be read here all the same.
+                self.published.send_replace(Arc::new(Overview::empty(states.borrow_and_update().clone())));
+                let over = tokio::select! {
+                    changed = leadership.changed() => changed.is_err(),
+                    changed = states.changed() => changed.is_err(),
+                };
+                if over {
+                    return;
+                }
+                continue;
+            };
+            info!(term = term.0, "this node is now the leader");
+            tokio::select! {
+                () = self.lead(term, before == Some(term)) => return,
+                changed = leadership.changed() => {
+                    info!(term = term.0, "this node is no longer the leader");
+                    before = Some(term);
+                    if changed.is_err() {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    /// One term, or what is left of it after a doubt. Ends by being dropped, or when Raft is over.
+    async fn lead(&self, term: Term, again: bool) {
+        let mut states = self.raft.watch();
+        // In a process that was started after the clock was set back, what is stored is yet to come.
+        advance(states.borrow_and_update().newest());
+        let mut brain = Leader::new(term.0, states.borrow_and_update().clone(), steady(), explain_failure);
+        if again {
+            // Goals of this term have been sent, and nodes take no older ones. There were fewer than milliseconds.
+            brain.number_goals_from(steady().0);
+        }
+        read_clock(&mut brain);
+        let mut proposals = JoinSet::new();
+        let mut sealed: BTreeMap<NodeId, (SealedTo, KeysSealedTo)> = BTreeMap::new();
+        // Agents may have heard of the term before this did.
+        self.take_in(term, &mut brain);
+        self.note_voters(&mut brain);
+        brain.handle_timeout(steady());
+        loop {
+            while let Some(order) = brain.poll_order() {
+                match order {
+                    Order::Propose(command) => {
+                        let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
+                        proposals.spawn(propose(self.raft.clone(), entry));
+                    }
+                    Order::SendGoal(node, goal) => {
+                        let (secrets, keys) = sealed.entry(node).or_default();
+                        let goal = self.with_secrets(brain.state(), node, *goal, secrets);
+                        let goal = self.with_keys(brain.state(), node, goal, keys);
+                        self.sessions.send_goal(node, goal);
+                    }
+                }
+            }
+            self.published.send_replace(Arc::new(Overview::of(term, &brain)));
+
+            read_clock(&mut brain);
+            let timeout = brain.poll_timeout(steady()).map(|(at, why)| (Instant::now() + at.since(steady()), why));
+            tokio::select! {
+                changed = states.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    read_clock(&mut brain);
+                    self.note_voters(&mut brain);
+                    brain.handle_state(states.borrow_and_update().clone(), steady());
+                }
+                () = self.inbox.filled() => self.take_in(term, &mut brain),
+                Some(ended) = proposals.join_next() => {
+                    ended.expect("a proposal neither panics nor is cancelled");
+                    read_clock(&mut brain);
+                    // The brain must see what was applied before it hears that it was.
+                    brain.handle_state(states.borrow_and_update().clone(), steady());
+                    brain.handle_proposed(steady());
+                }
+                () = at(timeout) => {
+                    read_clock(&mut brain);
+                    // A node that has nothing to report is not silent.
+                    self.note_contacts(&mut brain);
+                    brain.handle_timeout(steady());
+                }
+            }
+        }
+    }
+
+    /// A change of them comes with a state: it is an entry like any other.
+    fn note_voters(&self, brain: &mut Leader) {
+        let voters = self.raft.metrics().voters;
+        brain.handle_voters(voters.into_iter().map(|id| NodeId(id.0)).collect(), steady());
+    }
+
+    fn note_contacts(&self, brain: &mut Leader) {
+        // First: a restart that ends after this has its contact below.
+        brain.handle_restarts(self.inbox.restarts());
+        for (node, at) in self.inbox.contacts() {
+            brain.handle_contact(node, at);
+        }
+    }
+
+    fn take_in(&self, term: Term, brain: &mut Leader) {
+        let PendingInput { reports, connected } = self.inbox.take(term);
+        read_clock(brain);
+        self.note_contacts(brain);
+        for node in connected {
+            brain.handle_connected(node);
+        }
+        for (node, observed) in reports {
+            brain.handle_report(node, observed, steady());
+        }
+    }
+
+    /// The goal with every secret that its replicas refer to, sealed to the node. A value that was sealed to it before is
+    /// not sealed anew: it would be other bytes, and news of nothing.
+    fn with_secrets(&self, state: &State, node: NodeId, mut goal: Goal, before: &mut SealedTo) -> Goal {
+        let node_name = || state.node_name(node);
+        let mut known = std::mem::take(before);
+        for name in goal.secret_names() {
+            let nonce = state.secrets.get(name).map(|record| &record.value.value.nonce);
+            let same = known.remove(name).filter(|(of, _)| Some(of) == nonce);
+            match same.map_or_else(|| self.sealed(state, node, name), Ok) {
+                Ok(sealed) => drop(before.insert(name.clone(), sealed)),
+                // Left out, so that the node reports it missing and `orca why` names it.
+                Err(why) => {
+                    error!(node = %node_name(), secret = %name, why, "a secret cannot be sent to its replicas")
+                }
+            }
+        }
+        goal.secrets = before.iter().map(|(name, (_, sealed))| (name.clone(), sealed.clone())).collect();
+        goal
+    }
+
+    /// The goal with every private key that its proxy needs, sealed to the node.
+    fn with_keys(&self, state: &State, node: NodeId, mut goal: Goal, before: &mut KeysSealedTo) -> Goal {
+        let node_name = || state.node_name(node);
+        let mut known = std::mem::take(before);
+        for (name, value) in state.certificates.keys() {
+            let same = known.remove(&name).filter(|(of, _)| *of == value.value.nonce);
+            match same.map_or_else(|| self.sealed_key(state, node, &name, value), Ok) {
+                Ok(sealed) => drop(before.insert(name, sealed)),
+                Err(why) => {
+                    error!(node = %node_name(), key = %name, why, "cannot send a private key to a proxy")
+                }
+            }
+        }
+        goal.keys = before.iter().map(|(name, (_, sealed))| (name.clone(), sealed.clone())).collect();
+        goal
+    }
+
+    fn sealed_key(
+        &self,
+        state: &State,
+        node: NodeId,
+        name: &KeyName,
+        value: &SealedValue,
+    ) -> Result<(Opaque, Sealed), String> {
+        let key = state.data_keys.get(&value.key).ok_or("its data key no longer exists")?;
+        let to = state.nodes.get(&node).ok_or("the node no longer exists")?;
+        let text = name.to_string();
+        let opened =
+            self.vault.open_value(&key.key, &SealContext::key(&text, value.version), value).map_err(|error| chain(&error))?;
+        let context = key_context(self.cluster, node, name);
+        let sealed = seal(&to.sealing_key, context.as_bytes(), opened.expose()).map_err(|error| chain(&error))?;
+        Ok((value.value.nonce.clone(), sealed))
+    }
+
+    fn sealed(&self, state: &State, node: NodeId, name: &SecretName) -> Result<(Opaque, Sealed), String> {
+        let record = state.secrets.get(name).ok_or("it no longer exists")?;
+        let key = state.data_keys.get(&record.value.key).ok_or("its data key no longer exists")?;
+        let to = state.nodes.get(&node).ok_or("the node no longer exists")?;
+        let place = SealContext::secret(name, record.version);
+        let secret = self.vault.open_value(&key.key, &place, &record.value).map_err(|error| chain(&error))?;
+        let context = goal_context(self.cluster, node, name);
+        let sealed = seal(&to.sealing_key, context.as_bytes(), secret.expose()).map_err(|error| chain(&error))?;
+        Ok((record.value.value.nonce.clone(), sealed))
+    }
+}
+
+/// Before each thing the brain decides: while this slept, the clock may have been set.
+fn read_clock(brain: &mut Leader) {
+    brain.handle_clock(now(), steady());
+}
+
+async fn at(timeout: Option<(Instant, &'static str)>) {
+    match timeout {
+        Some((at, why)) => {
+            sleep_until(at).await;
+            debug!(why, "a deadline was reached");
+        }
+        None => std::future::pending().await,
+    }
+}
+
+/// Returns when the outcome is known, or when it is time to look again.
+async fn propose(raft: Raft, entry: Entry) {
+    match raft.propose(entry).await {
+        Ok(Committed { index, applied }) => debug!(index, ?applied, "decided"),
+        Err(error @ (ProposeError::NotLeader { .. } | ProposeError::NoQuorum | ProposeError::Unknown(_))) => {
+            warn!(error = chain(&error), "cannot commit a leader decision");
+            sleep(PROPOSAL_PAUSE).await;
+        }
+        Err(error @ (ProposeError::TooLarge { .. } | ProposeError::Unsupported(_) | ProposeError::Fatal(_))) => {
+            error!(error = chain(&error), "cannot commit a leader decision");
+            sleep(PROPOSAL_PAUSE).await;
+        }
+    }
+}

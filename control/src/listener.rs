@@ -1,0 +1,301 @@
+//! The listening ports of a control node. They stay open for the life of the process. While the control plane is down,
+//! clients receive an error with the reason instead of timing out.
+
+pub mod limits;
+
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::task::Poll;
+
+use orca_cluster::state::State;
+use orca_cluster::time::Timestamp;
+use orca_wire::endpoint::{Caller as Dialer, Rejection};
+use orca_wire::identity::{Identity, Peer, ServerCertificate};
+use orca_wire::{Endpoint, Listener, Plane};
+use rustls::ServerConfig;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tokio_rustls::TlsAcceptor;
+
+use crate::auth::{self, Refusals};
+use crate::clock::now;
+use crate::config::{Config, Layout};
+use crate::error::StartError;
+use crate::raft::Raft;
+use crate::session::REMOVED;
+
+/// The listening ports of a control node. Cheap to clone; they close when the last clone is dropped.
+#[derive(Debug, Clone)]
+pub struct ApiListener {
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    endpoint: Endpoint,
+    /// Held by the control plane that answers.
+    listener: Arc<Mutex<Listener>>,
+    http: HttpPorts,
+    door: Arc<AdmissionPolicy>,
+    identity: watch::Sender<Identity>,
+    quic_address: SocketAddr,
+}
+
+/// Where the HTTP API is reached: from this machine as it is, from others with TLS.
+#[derive(Debug)]
+pub(crate) struct HttpPorts {
+    listeners: Vec<TcpListener>,
+    /// Where plain HTTP is answered.
+    address: SocketAddr,
+    /// With the newest certificate; absent until a control plane was open for the first time.
+    tls: watch::Sender<Option<Arc<ServerConfig>>>,
+}
+
+impl HttpPorts {
+    /// Refuses what must not be before anything is made.
+    pub(crate) async fn bind(config: &Config) -> Result<HttpPorts, StartError> {
+        let plain = config.listen_http;
+        if !plain.ip().is_loopback() {
+            return Err(StartError::PlainHttp { address: plain });
+        }
+        // One that stands for all addresses has loopback in it, and the system does not let two have the same.
+        let covers = config.listen_https.filter(|public| public.ip().is_unspecified());
+        let addresses = match covers {
+            Some(all) => vec![all],
+            None => std::iter::once(plain).chain(config.listen_https).collect(),
+        };
+        let mut listeners = Vec::new();
+        for address in addresses {
+            let taken = |source| StartError::Http { address, source };
+            listeners.push(TcpListener::bind(address).await.map_err(taken)?);
+        }
+        let bound = listeners[0].local_addr().map_err(|source| StartError::Http { address: plain, source })?;
+        Ok(HttpPorts { listeners, address: SocketAddr::new(plain.ip(), bound.port()), tls: watch::Sender::new(None) })
+    }
+
+    pub(crate) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        // Loopback first: nobody on the network keeps this machine's own programs waiting.
+        std::future::poll_fn(|cx| {
+            let accepted = self.listeners.iter().map(|listener| listener.poll_accept(cx)).find(Poll::is_ready);
+            accepted.unwrap_or(Poll::Pending)
+        })
+        .await
+    }
+
+    pub(crate) fn tls(&self) -> Option<TlsAcceptor> {
+        self.tls.borrow().clone().map(TlsAcceptor::from)
+    }
+}
+
+#[cfg(test)]
+impl From<TcpListener> for HttpPorts {
+    fn from(listener: TcpListener) -> HttpPorts {
+        let address = listener.local_addr().expect("it is bound");
+        HttpPorts { listeners: vec![listener], address, tls: watch::Sender::new(None) }
+    }
+}
+
+impl ApiListener {
+    /// Opens the ports of a node that has an identity. Nobody is let in before there is a control plane.
+    pub async fn open(config: &Config) -> Result<ApiListener, StartError> {
+        let http = HttpPorts::bind(config).await?;
+        ApiListener::with(config, http)
+    }
+
+    pub(crate) fn with(config: &Config, http: HttpPorts) -> Result<ApiListener, StartError> {
+        let layout = Layout::new(&config.data_dir);
+        // Even one that has expired says who we are; it is renewed when the control plane is opened.
+        let identity = Identity::load(&layout.node(), None, Timestamp(0))
+            .map_err(|source| StartError::Identity { path: layout.node(), source })?;
+        if !matches!(identity.peer(), Peer::Node { raft: Some(_), .. }) {
+            return Err(StartError::NoVoter { path: layout.node(), peer: identity.peer().clone() });
+        }
+        let door = Arc::new(AdmissionPolicy(RwLock::new(Behind::Nothing { why: STARTING.to_owned() })));
+        let admits = door.clone();
+        let admit = move |dialer: &Dialer<'_>| admits.admit(dialer);
+        let quic = Endpoint::server(config.listen_quic, identity.clone(), admit);
+        let in_quic = |source| StartError::Quic { address: config.listen_quic, source };
+        let (endpoint, listener) = quic.map_err(in_quic)?;
+        let quic_address = endpoint.local_address().map_err(in_quic)?;
+        let listener = Arc::new(Mutex::new(listener));
+        let identity = watch::Sender::new(identity);
+        let shared = Shared { endpoint, listener, http, door, identity, quic_address };
+        Ok(ApiListener { shared: Arc::new(shared) })
+    }
+
+    /// No control plane is up, for this reason.
+    pub fn say(&self, why: String) {
+        self.shared.door.put(Behind::Nothing { why });
+    }
+
+    /// Why no control plane is up, if none is.
+    pub(crate) fn said(&self) -> Option<String> {
+        match &*self.shared.door.0.read().unwrap_or_else(PoisonError::into_inner) {
+            Behind::Nothing { why } => Some(why.clone()),
+            Behind::Control { .. } => None,
+        }
+    }
+
+    /// From now on those are let in whom the state knows.
+    pub(crate) fn let_in(&self, raft: &Raft, refusals: Arc<Refusals>) {
+        self.shared.door.put(Behind::Control { states: raft.watch(), applied: raft.applied(), refusals });
+    }
+
+    /// Waits for the control plane that had it before.
+    pub(crate) async fn listener(&self) -> OwnedMutexGuard<Listener> {
+        self.shared.listener.clone().lock_owned().await
+    }
+
+    pub(crate) fn endpoint(&self) -> &Endpoint {
+        &self.shared.endpoint
+    }
+
+    pub(crate) fn http(&self) -> &HttpPorts {
+        &self.shared.http
+    }
+
+    /// What other machines are shown by the HTTP API from now on.
+    pub(crate) fn certified(&self, certificate: ServerCertificate) {
+        let ServerCertificate { chain, key } = certificate;
+        let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("the provider has the cipher suites of TLS 1.2 and 1.3")
+            .with_no_client_auth()
+            .with_single_cert(chain, key);
+        let mut config = config.expect("the authority has signed this key");
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        self.shared.http.tls.send_replace(Some(Arc::new(config)));
+    }
+
+    pub(crate) fn renewed(&self, identity: Identity) {
+        self.shared.identity.send_replace(identity);
+    }
+
+    /// The same, as the agent of this process shares it.
+    pub fn identities(&self) -> watch::Sender<Identity> {
+        self.shared.identity.clone()
+    }
+
+    /// The node's identity; a new one whenever it was renewed.
+    pub fn identity(&self) -> watch::Receiver<Identity> {
+        self.shared.identity.subscribe()
+    }
+
+    pub fn quic_address(&self) -> SocketAddr {
+        self.shared.quic_address
+    }
+
+    pub fn http_address(&self) -> SocketAddr {
+        self.shared.http.address
+    }
+
+    /// Tells all connected clients that this server no longer answers.
+    pub async fn close(&self) {
+        self.shared.endpoint.close("the control node is stopping").await;
+    }
+}
+
+const STARTING: &str = "this control node is starting; try again";
+
+/// The index of the last entry that is applied.
+type Applied = Box<dyn Fn() -> Option<u64> + Send + Sync>;
+
+/// Decides at the handshake who comes in. What they may do is decided with each request.
+struct AdmissionPolicy(RwLock<Behind>);
+
+enum Behind {
+    Nothing { why: String },
+    Control { states: watch::Receiver<Arc<State>>, applied: Applied, refusals: Arc<Refusals> },
+}
+
+impl fmt::Debug for AdmissionPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Door")
+    }
+}
+
+impl AdmissionPolicy {
+    fn put(&self, behind: Behind) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = behind;
+    }
+
+    fn admit(&self, dialer: &Dialer<'_>) -> Result<(), Rejection> {
+        let (applied, state, refusals) = match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
+            Behind::Nothing { why } => return Err(Rejection::Unavailable(told(dialer, why))),
+            Behind::Control { states, applied, refusals } => {
+                // In this order: the state is then no older than the index.
+                let applied = applied();
+                (applied, states.borrow().clone(), refusals.clone())
+            }
+        };
+        let starting = || Err(Rejection::Unavailable(STARTING.to_owned()));
+        let known = state.cluster.is_some();
+        match (dialer.plane, dialer.peer) {
+            // A server that was away does not know those who joined meanwhile, and only they may have the entries that name
+            // them. A node's number is the index of its own.
+            (Plane::Peer, Peer::Node { node, .. })
+                if known && !state.nodes.contains_key(node) && Some(node.0) <= applied =>
+            {
+                not_a_member()
+            }
+            (Plane::Peer, Peer::Node { .. }) => Ok(()),
+            (Plane::Agent, Peer::Node { node, .. }) if state.nodes.contains_key(node) => Ok(()),
+            // Only a server that has applied the node's admission can know that it was removed. The node stops its replicas.
+            (Plane::Agent, Peer::Node { node, .. }) if known && Some(node.0) <= applied => {
+                Err(Rejection::Denied(format!("{REMOVED} (it is no longer a member)")))
+            }
+            (Plane::Agent, Peer::Node { .. }) if known => not_a_member(),
+            (Plane::Agent, Peer::Node { .. }) => starting(),
+            (Plane::Client, peer) if known => admit_user(&state, &refusals, peer, dialer, now()),
+            (Plane::Client, _) => starting(),
+            // The endpoint has refused these already.
+            (Plane::Peer | Plane::Agent, Peer::User { .. } | Peer::Anonymous) | (Plane::Mesh, _) => not_a_member(),
+        }
+    }
+}
+
+/// Without its state a node knows no tokens: who shows one from elsewhere may be anybody, and is told no details.
+fn told(dialer: &Dialer<'_>, why: &str) -> String {
+    let is_known = !matches!(dialer.peer, Peer::Anonymous) || dialer.address.ip().to_canonical().is_loopback();
+    if is_known {
+        why.to_owned()
+    } else {
+        "the control plane is unavailable on that server; see that server's log".to_owned()
+    }
+}
+
+fn admit_user(
+    state: &State,
+    refusals: &Refusals,
+    peer: &Peer,
+    dialer: &Dialer<'_>,
+    now: Timestamp,
+) -> Result<(), Rejection> {
+    let found = match (peer, dialer.token) {
+        // The certificate is proof enough, and cannot be tried out.
+        (Peer::User { token }, _) => auth::identify(state, token, dialer.address, now),
+        // It may join, and nothing else: that is looked at with the request.
+        (Peer::Anonymous, Some((token, secret))) if auth::may_join(state, token, secret, now) => return Ok(()),
+        (Peer::Anonymous, Some((token, secret))) => {
+            let found = auth::identify_by_secret(state, token, secret, dialer.address, now);
+            if found.is_err() && refusals.is_shut_out(dialer.address.ip(), now) {
+                return Err(Rejection::Denied(auth::SHUT_OUT.to_owned()));
+            }
+            found
+        }
+        (Peer::Anonymous, None) | (Peer::Node { .. }, _) => Err(auth::Unauthenticated),
+    };
+    found.map(|_| ()).map_err(|nobody| {
+        refusals.unauthenticated(dialer.address, now);
+        Rejection::Denied(nobody.to_string())
+    })
+}
+
+fn not_a_member() -> Result<(), Rejection> {
+    Err(Rejection::Denied(
+        "this node is no longer a member of the cluster; stop Orca there, delete its data directory, and join it again"
+            .to_owned(),
+    ))
+}

@@ -1,0 +1,139 @@
+//! The file that `orca snapshot save` and state backups write: a Raft snapshot, and the modules that it names.
+//!
+//! Without modules, and in a version 1 cluster, the file is the snapshot alone, which earlier releases can restore. Otherwise
+//! it is a [frame](crate::store::frame) of parts, each with its length in eight bytes before it: the snapshot, then a digest
+//! and the content of each module.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use orca_cluster::id::ServiceName;
+use orca_cluster::state::State;
+use orca_cluster::version::ClusterVersion;
+use orca_wire::cause::chain;
+use tokio::io::AsyncReadExt as _;
+
+use crate::store::blob::BlobError;
+use crate::store::blob::Blobs;
+use crate::raft::codec::CodecError;
+use crate::raft::{Raft, RestoredStore};
+use crate::store::frame::{self, Kind};
+
+/// The file is built in memory, so modules that only a rollback needs are added up to this size.
+const ROLLBACK_BYTES_MAX: u64 = 64 << 20;
+
+#[derive(Debug)]
+pub struct Archive<'a> {
+    pub store: RestoredStore,
+    /// By digest.
+    modules: BTreeMap<&'a str, &'a [u8]>,
+}
+
+#[derive(Debug)]
+pub struct Exported {
+    pub file: Vec<u8>,
+    /// Services whose module this server does not have.
+    pub without_module: Vec<ServiceName>,
+}
+
+impl<'a> Archive<'a> {
+    pub fn read(file: &'a [u8]) -> Result<Archive<'a>, CodecError> {
+        // The snapshot's decoder reports every kind of corruption.
+        let Ok(payload) = frame::open(Kind::Archive, file) else {
+            return Ok(Archive { store: RestoredStore::read(file)?, modules: BTreeMap::new() });
+        };
+        let malformed = || CodecError::Contradiction { what: "snapshot", why: "its list of modules is malformed" };
+        let parts = split(payload).ok_or_else(malformed)?;
+        let (snapshot, pairs) = parts.split_first().ok_or_else(malformed)?;
+        let modules = pairs.chunks(2).map(|pair| Some((str::from_utf8(pair.first()?).ok()?, *pair.get(1)?)));
+        let modules = modules.collect::<Option<_>>().ok_or_else(malformed)?;
+        Ok(Archive { store: RestoredStore::read(snapshot)?, modules })
+    }
+
+    /// Services whose module is not in the file.
+    pub fn without_module(&self) -> Vec<ServiceName> {
+        without_module(&self.store.state, |digest| self.modules.contains_key(digest))
+    }
+
+    /// Stores the modules, each checked against its digest.
+    pub async fn unpack(&self, blobs: &Blobs) -> Result<(), BlobError> {
+        let referenced = self.modules.keys().copied().collect();
+        for (digest, content) in &self.modules {
+            let mut upload = blobs.receive(digest, content.len() as u64, &referenced).await?;
+            upload.push(&Bytes::copy_from_slice(content)).await?;
+            upload.finish().await?;
+        }
+        Ok(())
+    }
+}
+
+pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<Exported, String> {
+    let snapshot = raft.snapshot().await.map_err(|error| chain(&error))?;
+    let state = RestoredStore::read(&snapshot).map_err(|error| chain(&error))?.state;
+    let revisions = state.services.values().flat_map(|deployed| deployed.revisions.values().rev());
+    let all: Vec<&str> = revisions.filter_map(|record| record.spec.source.module_digest()).collect();
+    if state.version < ClusterVersion::V2 || all.is_empty() {
+        return Ok(Exported { file: snapshot, without_module: Vec::new() });
+    }
+    let records = state.services.values().flat_map(|deployed| deployed.records_at_stake());
+    let current: BTreeSet<&str> = records.filter_map(|record| record.spec.source.module_digest()).collect();
+    let (mut payload, mut included, mut budget) = (Vec::new(), BTreeSet::new(), ROLLBACK_BYTES_MAX);
+    push(&mut payload, &snapshot);
+    for digest in all {
+        let Some((mut file, size)) = blobs.read(digest).await.map_err(|error| chain(&error))? else { continue };
+        let cost = if current.contains(digest) { 0 } else { size };
+        if cost > budget || !included.insert(digest) {
+            continue;
+        }
+        budget -= cost;
+        let mut content = Vec::new();
+        file.read_to_end(&mut content).await.map_err(|error| format!("cannot read module {digest}: {error}"))?;
+        push(&mut payload, digest.as_bytes());
+        push(&mut payload, &content);
+    }
+    let without_module = without_module(&state, |digest| included.contains(digest));
+    Ok(Exported { file: frame::seal_for(state.version, Kind::Archive, &payload), without_module })
+}
+
+fn without_module(state: &State, has: impl Fn(&str) -> bool) -> Vec<ServiceName> {
+    let services = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+    let lacking = services.filter(|(_, deployed)| deployed.spec().source.module_digest().is_some_and(|one| !has(one)));
+    lacking.map(|(name, _)| name.clone()).collect()
+}
+
+fn push(payload: &mut Vec<u8>, part: &[u8]) {
+    payload.extend_from_slice(&(part.len() as u64).to_le_bytes());
+    payload.extend_from_slice(part);
+}
+
+fn split(mut payload: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut parts = Vec::new();
+    while !payload.is_empty() {
+        let (length, rest) = payload.split_first_chunk::<8>()?;
+        let (part, rest) = rest.split_at_checked(usize::try_from(u64::from_le_bytes(*length)).ok()?)?;
+        parts.push(part);
+        payload = rest;
+    }
+    Some(parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn parts_are_read_as_written_and_a_truncated_list_is_refused(parts in vec(vec(any::<u8>(), 0..20), 1..6)) {
+            let mut payload = Vec::new();
+            for part in &parts {
+                push(&mut payload, part);
+            }
+            prop_assert_eq!(split(&payload).unwrap(), parts);
+            prop_assert_eq!(split(&payload[..payload.len() - 1]), None);
+            prop_assert!(Archive::read(&frame::seal(Kind::Archive, &payload)).is_err());
+        }
+    }
+}

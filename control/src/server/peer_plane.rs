@@ -1,0 +1,73 @@
+//! The server side of the peer plane: handles requests from other servers.
+
+use orca_cluster::id::NodeId;
+use orca_wire::cause::chain;
+use orca_wire::message::peer::PeerRequest;
+use orca_wire::stream::StreamError;
+use orca_wire::{Connection, Peer, Stream};
+use tracing::debug;
+
+use crate::api::forward;
+use crate::api::deploy::replication;
+use crate::http;
+use crate::raft::peers::receive;
+use crate::raft::{Raft, RaftId};
+use crate::session::{REMOVED, send_module};
+
+/// Answers another server until its connection ends. Without `api` the control plane is not open yet: then there is only
+/// Raft, which has to bring its state first.
+pub async fn serve(raft: Raft, api: Option<http::Forwarded>, connection: Connection) {
+    let &Peer::Node { raft: Some(from), .. } = connection.peer() else {
+        // The endpoint lets nobody else open this plane.
+        connection.close("the peer plane accepts only servers");
+        return;
+    };
+    let from = RaftId(from);
+    let name = raft.state().node_name(NodeId(from.0));
+    let ours = connection.clone();
+    let mut states = raft.watch();
+    // One that joined a moment ago may not be known here yet.
+    let removed = async {
+        let node = NodeId(from.0);
+        let known = states.wait_for(|state| state.nodes.contains_key(&node)).await.is_ok();
+        if !known || states.wait_for(|state| !state.nodes.contains_key(&node)).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    };
+    let serving = connection.serve(move |request: PeerRequest, stream: Stream| {
+        let (raft, api, connection) = (raft.clone(), api.clone(), ours.clone());
+        async move {
+            let answered = match (request, api) {
+                (PeerRequest::Raft { length }, _) => call(&raft, from, length, stream).await,
+                // It comes back with another connection.
+                (_, None) => return connection.close("this server is starting; try again"),
+                (PeerRequest::Forward(forward), Some(api)) => {
+                    Box::pin(forward::forwarded(&api.core, *forward, stream)).await
+                }
+                (PeerRequest::Http { source }, Some(api)) => {
+                    api.serve(source, stream.into_pipe()).await;
+                    Ok(())
+                }
+                (PeerRequest::Module { digest }, Some(api)) => send_module(&api.core.blobs, &digest, stream).await,
+                (PeerRequest::KeepModule { digest }, Some(api)) => {
+                    stream.answer(&replication::keep(&api.core, from, &digest).await).await
+                }
+            };
+            if let Err(error) = answered {
+                debug!(from = %raft.state().node_name(NodeId(from.0)), error = chain(&error), "peer request aborted");
+            }
+        }
+    });
+    tokio::select! {
+        end = serving => debug!(from = %name, %end, "peer connection closed"),
+        () = removed => connection.close(REMOVED),
+    }
+}
+
+async fn call(raft: &Raft, from: RaftId, length: usize, mut stream: Stream) -> Result<(), StreamError> {
+    let request = receive(&mut stream, length).await?;
+    let answer = raft.handle(from, request).await;
+    stream.send(&answer.len()).await?;
+    stream.send_bytes(&answer).await?;
+    stream.finish().await
+}

@@ -1,0 +1,7 @@
+//! Background tasks that run while this node is the leader.
+
+pub mod acme;
+pub mod backup;
+pub(crate) mod gitops;
+pub mod membership;
+pub(crate) mod notify;

@@ -1,0 +1,95 @@
+//! Schedules GitOps work on the leader: one task for each webhook with a pending push, and one that polls the
+//! `[gitops]` repository. A push stays in the cluster state until it is processed, so the next leader retries it.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_cluster::secret::TokenId;
+use orca_cluster::webhook::Begun;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{debug, error};
+
+use crate::api::Core;
+use crate::api::webhook::sync::directory;
+use crate::api::webhook::sync::poll;
+use crate::api::webhook::sync::push;
+use crate::clock::steady;
+
+/// Works whenever this node is the leader, until it is dropped.
+pub async fn carry_out(core: Arc<Core>) -> Infallible {
+    core.raft.while_leading(|| lead(&core)).await
+}
+
+/// One term. Ends by being dropped, or when Raft is over.
+async fn lead(core: &Arc<Core>) {
+    if let Err(error) = remove_copies(&directory(core)).await {
+        debug!(%error, "no repository mirrors to remove");
+    }
+    let mut states = core.raft.watch();
+    let mut tasks = JoinSet::new();
+    let mut busy: BTreeMap<tokio::task::Id, Option<TokenId>> = BTreeMap::new();
+    let mut begun: BTreeMap<TokenId, Begun> = BTreeMap::new();
+    let mut poll_at = Instant::now();
+    loop {
+        let state = states.borrow_and_update().clone();
+        begun.retain(|id, _| state.webhooks.hooks.contains_key(id));
+        // Until the first of those that were begun too often may be begun again.
+        let mut held: Option<Duration> = None;
+        for (id, webhook) in &state.webhooks.hooks {
+            let Some(pending) = webhook.progress.pending.clone() else { continue };
+            if busy.values().any(|of| of.as_ref() == Some(id)) {
+                continue;
+            }
+            let (begun, now) = (begun.entry(id.clone()).or_default(), steady());
+            let wait = begun.wait(now);
+            if !wait.is_zero() {
+                held = Some(held.map_or(wait, |held| held.min(wait)));
+                continue;
+            }
+            begun.begin(now);
+            let task = push(core.clone(), id.clone(), webhook.clone(), pending);
+            busy.insert(tasks.spawn(task).id(), Some(id.clone()));
+        }
+        let polls = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.repo.is_some());
+        let is_asked = state.polled().is_some_and(|polled| polled.progress.pending.is_some());
+        let is_polling = busy.values().any(Option::is_none);
+        if polls && !is_polling && (is_asked || poll_at <= Instant::now()) {
+            busy.insert(tasks.spawn(poll(core.clone())).id(), None);
+            continue;
+        }
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() {
+                return;
+            },
+            Some(ended) = tasks.join_next_with_id() => {
+                let id = match ended {
+                    Ok((id, ())) => id,
+                    Err(failed) => {
+                        error!(%failed, "processing a push panicked");
+                        failed.id()
+                    }
+                };
+                if busy.remove(&id) == Some(None) {
+                    poll_at = Instant::now() + state.settings.gitops.clone().unwrap_or_default().interval();
+                }
+            }
+            () = sleep_until(poll_at), if polls && !is_polling => {}
+            () = sleep(held.unwrap_or_default()), if held.is_some() => {}
+        }
+    }
+}
+
+/// Removes stale and incomplete mirrors. The SSH host keys in the same directory are kept.
+async fn remove_copies(directory: &Path) -> std::io::Result<()> {
+    let mut entries = tokio::fs::read_dir(directory).await?;
+    while let Some(entry) = entries.next_entry().await? {
+        if entry.file_type().await?.is_dir() {
+            tokio::fs::remove_dir_all(entry.path()).await?;
+        }
+    }
+    Ok(())
+}

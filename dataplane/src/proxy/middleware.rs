@@ -1,0 +1,12 @@
+//! The rules that a service applies to its requests and responses, and the proxy's error pages.
+
+pub mod basic_auth;
+pub mod compress;
+pub mod error_page;
+pub mod headers;
+pub mod https;
+pub mod rate_limit;
+pub mod redirect;
+pub mod rewrite;
+pub mod rules;
+pub mod sticky;

@@ -1,0 +1,256 @@
+//! HTTP Basic authentication (RFC 7617). Password hashes take about 100 ms to verify by design, so verification runs
+//! off the worker threads, one at a time on each node: a brute-force attack gets one core and few guesses. Valid
+//! credentials are cached as a fast hash with a per-process key, so a page with fifty images costs one verification,
+//! even if they are requested concurrently.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use argon2::{Argon2, PasswordVerifier as _};
+use aws_lc_rs::hmac;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::HeaderValue;
+use orca_cluster::spec::edge::{RateLimit, password_hash};
+use tokio::sync::Semaphore;
+use zeroize::Zeroizing;
+
+use super::rate_limit::Limiter;
+use super::rate_limit::Quota;
+
+/// Requests that wait for a check: more than a page has images, and 25 seconds of checks if all are different.
+const WAITING_MAX: usize = 256;
+/// Logins that are remembered. When there are more, all are checked anew.
+const KNOWN_MAX: usize = 4096;
+/// Checks that each client may cause.
+const CHECKS: RateLimit = RateLimit { requests_per_second: 1, burst: 20 };
+
+/// Requests of each client that may wait for a check: a page with its images, and not all places.
+const WAITS: RateLimit = RateLimit { requests_per_second: 10, burst: 128 };
+
+/// The users of one service.
+#[derive(Default)]
+pub struct Users(BTreeMap<String, Arc<str>>);
+
+/// Checks the logins of all services.
+pub struct Logins {
+    limiter: Arc<Limiter>,
+    key: hmac::Key,
+    known: Mutex<HashSet<[u8; 32]>>,
+    places: Semaphore,
+    turn: Arc<Semaphore>,
+}
+
+/// Why authentication failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AuthError {
+    /// No name and password, or not the right ones.
+    Unknown,
+    /// It has tried too many, and may try again after this time.
+    Guessing(Duration),
+    /// Too many wait to be checked.
+    Busy,
+}
+
+impl Users {
+    /// From lines of `name:hash`. What is no such line lets nobody in; the others count. Says how many are wrong.
+    pub fn new(lines: impl Iterator<Item = impl AsRef<str>>) -> (Users, usize) {
+        let (mut users, mut wrong) = (BTreeMap::new(), 0);
+        for line in lines {
+            match line.as_ref().trim().split_once(':') {
+                Some((name, hash)) if password_hash(hash).is_ok() => {
+                    drop(users.insert(name.to_owned(), Arc::from(hash)))
+                }
+                _ => wrong += 1,
+            }
+        }
+        (Users(users), wrong)
+    }
+}
+
+impl Logins {
+    pub fn new(limiter: Arc<Limiter>) -> Logins {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>());
+        let (places, turn) = (Semaphore::new(WAITING_MAX), Arc::new(Semaphore::new(1)));
+        Logins { limiter, key, known: Mutex::default(), places, turn }
+    }
+
+    /// Whether a client may pass with the `Authorization` that it sent.
+    pub async fn check(
+        self: &Arc<Logins>,
+        users: &Users,
+        authorization: Option<&HeaderValue>,
+        client: IpAddr,
+    ) -> Result<(), AuthError> {
+        let (name, password) = authorization.and_then(credentials).ok_or(AuthError::Unknown)?;
+        let user = users.0.get(name.as_str());
+        // Whether there is somebody of that name does not show in how long it takes.
+        let hash = Arc::clone(user.or_else(|| users.0.values().next()).ok_or(AuthError::Unknown)?);
+        let login = self.login(&hash, &password);
+        if user.is_some() && self.knows(&login) {
+            return Ok(());
+        }
+        let waits = self.limiter.key("login queue", client);
+        self.limiter.admit(Quota::new(&WAITS), waits, Instant::now()).map_err(AuthError::Guessing)?;
+        let _place = self.places.try_acquire().map_err(|_| AuthError::Busy)?;
+        let turn = Arc::clone(&self.turn).acquire_owned().await.map_err(|_| AuthError::Busy)?;
+        // Who was before it may have sent the same.
+        if user.is_some() && self.knows(&login) {
+            return Ok(());
+        }
+        let key = self.limiter.key("login", client);
+        self.limiter.admit(Quota::new(&CHECKS), key, Instant::now()).map_err(AuthError::Guessing)?;
+        let (is_user, logins) = (user.is_some(), Arc::clone(self));
+        let checked = tokio::task::spawn_blocking(move || {
+            let is_right = is_right(&password, &hash) && is_user;
+            if is_right {
+                logins.remember(login);
+            }
+            // Also when the client has left meanwhile.
+            drop(turn);
+            is_right
+        });
+        match checked.await {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => Err(AuthError::Unknown),
+        }
+    }
+
+    /// A login as it is remembered: with another hash in the service's file it is another.
+    fn login(&self, hash: &str, password: &[u8]) -> [u8; 32] {
+        let mut context = hmac::Context::with_key(&self.key);
+        context.update(hash.as_bytes());
+        context.update(b"\0");
+        context.update(password);
+        context.sign().as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+
+    fn knows(&self, login: &[u8; 32]) -> bool {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).contains(login)
+    }
+
+    fn remember(&self, login: [u8; 32]) {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.len() >= KNOWN_MAX {
+            known.clear();
+        }
+        known.insert(login);
+    }
+}
+
+/// Name and password of a field.
+fn credentials(field: &HeaderValue) -> Option<(String, Zeroizing<Vec<u8>>)> {
+    let (scheme, encoded) = field.to_str().ok()?.split_once(' ')?;
+    let decoded =
+        Zeroizing::new(STANDARD.decode(encoded.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?);
+    let colon = decoded.iter().position(|byte| *byte == b':')?;
+    let name = str::from_utf8(&decoded[..colon]).ok()?.to_owned();
+    Some((name, Zeroizing::new(decoded[colon + 1..].to_vec())))
+}
+
+fn is_right(password: &[u8], hash: &str) -> bool {
+    match hash.starts_with("$argon2") {
+        true => Argon2::default().verify_password(password, hash).is_ok(),
+        false => bcrypt::verify(password, hash).unwrap_or(false),
+    }
+}
+
+impl fmt::Debug for Users {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} users", self.0.len())
+    }
+}
+
+impl fmt::Debug for Logins {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Logins").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use argon2::PasswordHasher as _;
+
+    use super::*;
+
+    const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    fn field(name: &str, password: &str) -> HeaderValue {
+        format!("Basic {}", STANDARD.encode(format!("{name}:{password}"))).parse().unwrap()
+    }
+
+    fn users(passwords: &[(&str, &str)]) -> Users {
+        let line = |(name, password): &(&str, &str)| {
+            format!("{name}:{}", bcrypt::hash_with_salt(password, 4, [7; 16]).unwrap())
+        };
+        let (users, wrong) = Users::new(passwords.iter().map(line));
+        assert_eq!(wrong, 0);
+        users
+    }
+
+    fn logins() -> Arc<Logins> {
+        Arc::new(Logins::new(Arc::new(Limiter::new())))
+    }
+
+    #[tokio::test]
+    async fn only_the_right_password_of_the_right_name_passes() {
+        let (logins, users) = (logins(), users(&[("ann", "one:two"), ("bob", "three")]));
+        let check = async |name, password| logins.check(&users, Some(&field(name, password)), CLIENT).await;
+        // Twice: the second time it is remembered.
+        for _ in 0..2 {
+            assert_eq!(check("ann", "one:two").await, Ok(()));
+            assert_eq!(check("ann", "three").await, Err(AuthError::Unknown));
+            assert_eq!(check("bob", "one:two").await, Err(AuthError::Unknown));
+            assert_eq!(check("eve", "one:two").await, Err(AuthError::Unknown));
+        }
+        assert_eq!(logins.check(&users, None, CLIENT).await, Err(AuthError::Unknown));
+        let bearer = HeaderValue::from_static("Bearer YW5uOm9uZTp0d28=");
+        assert_eq!(logins.check(&users, Some(&bearer), CLIENT).await, Err(AuthError::Unknown));
+    }
+
+    #[tokio::test]
+    async fn both_kinds_of_hashes_are_read() {
+        let params = argon2::Params::new(8, 1, 1, None).unwrap();
+        let argon2 = Argon2::from(params).hash_password_with_salt(b"secret", b"somesalt").unwrap().to_string();
+        let hashes = [
+            // `htpasswd -nbB ann secret` writes $2y$.
+            bcrypt::hash_with_salt("secret", 4, [1; 16]).unwrap().format_for_version(bcrypt::Version::TwoY),
+            argon2,
+        ];
+        for hash in hashes {
+            let (users, _) = Users::new([format!("ann:{hash}")].iter());
+            assert_eq!(logins().check(&users, Some(&field("ann", "secret")), CLIENT).await, Ok(()), "{hash}");
+            assert!(logins().check(&users, Some(&field("ann", "Secret")), CLIENT).await.is_err());
+        }
+    }
+
+    #[tokio::test]
+    async fn many_requests_at_once_with_the_same_login_cost_one_check() {
+        let (logins, users) = (logins(), Arc::new(users(&[("ann", "secret")])));
+        let check = |_| {
+            let (logins, users) = (Arc::clone(&logins), Arc::clone(&users));
+            tokio::spawn(async move { logins.check(&users, Some(&field("ann", "secret")), CLIENT).await })
+        };
+        // More than one client may cause.
+        let all: Vec<_> = (0..100).map(check).collect();
+        for checked in all {
+            assert_eq!(checked.await.unwrap(), Ok(()));
+        }
+    }
+
+    #[tokio::test]
+    async fn whoever_guesses_is_told_to_wait_and_does_not_lock_out_others() {
+        let (logins, users) = (logins(), users(&[("ann", "secret")]));
+        let mut denied = Vec::new();
+        for guess in 0..40 {
+            denied.extend(logins.check(&users, Some(&field("ann", &guess.to_string())), CLIENT).await.err());
+        }
+        assert!(matches!(denied.last(), Some(AuthError::Guessing(_))), "{denied:?}");
+        let other = "10.0.0.1".parse().unwrap();
+        assert_eq!(logins.check(&users, Some(&field("ann", "secret")), other).await, Ok(()));
+        assert_eq!(logins.check(&users, Some(&field("ann", "secret")), CLIENT).await, Ok(()), "it is known by now");
+    }
+}

@@ -1,0 +1,493 @@
+//! Compresses responses with gzip, Brotli or Zstandard according to `Accept-Encoding` (RFC 9110, section 12.5.3).
+//! Responses that are incompressible or forbid transformation are left unchanged. The encoder is flushed whenever the
+//! replica pauses.
+//!
+//! An encoder holds up to 400 KiB until its response is complete, and the client controls how long that takes. The
+//! number of concurrent encoders is therefore limited, and further responses are sent uncompressed.
+
+use std::fmt;
+use std::io::{self, Write as _};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use brotli::CompressorWriter;
+use brotli::enc::BrotliEncoderParams;
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use http::StatusCode;
+use http::header::{self, HeaderMap, HeaderValue};
+use http_body::Frame;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use zstd::stream::raw::CParameter;
+
+use crate::proxy::protocol::body::BodyError;
+
+/// Encoders on the whole node at once.
+const ENCODERS_MAX: usize = 64;
+/// Below this a response takes as many packets either way.
+const BYTES_MIN: u64 = 1 << 10;
+/// Low levels: the next ones save a few per cent more, for twice the CPU.
+const GZIP_LEVEL: u32 = 3;
+const BROTLI_LEVEL: i32 = 3;
+const ZSTD_LEVEL: i32 = 2;
+/// How far back repetitions are looked for, as a power of two: enough for pages and scripts, and little to keep.
+const WINDOW_BITS: u32 = 17;
+const BROTLI_BUFFER_BYTES: usize = 4 << 10;
+/// Less is not sent by itself while more is coming.
+const PIECE_BYTES_MIN: usize = 8 << 10;
+
+/// In the order in which we prefer them where the client does not care. Brotli is the last: at a level that makes pages
+/// smaller than gzip does, it takes ten times the CPU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Coding {
+    Zstd,
+    Gzip,
+    Brotli,
+}
+
+/// Limits the number of concurrent encoders.
+#[derive(Debug, Clone)]
+pub struct Encoders(Arc<Semaphore>);
+
+/// One response's encoder.
+pub struct Encoder {
+    form: Option<Form>,
+    /// Something is in it that the client could already have.
+    is_behind: bool,
+    /// What comes behind the last of the data.
+    trailers: Option<HeaderMap>,
+    /// Why there is no more, once all that came before is on its way.
+    broken: Option<BodyError>,
+    _place: OwnedSemaphorePermit,
+}
+
+enum Form {
+    Zstd(zstd::stream::write::Encoder<'static, Vec<u8>>),
+    Brotli(Box<CompressorWriter<Vec<u8>>>),
+    Gzip(GzEncoder<Vec<u8>>),
+}
+
+impl Coding {
+    const ALL: [Coding; 3] = [Coding::Zstd, Coding::Gzip, Coding::Brotli];
+
+    fn name(self) -> &'static str {
+        match self {
+            Coding::Zstd => "zstd",
+            Coding::Brotli => "br",
+            Coding::Gzip => "gzip",
+        }
+    }
+
+    /// The coding that a client likes best of ours; nothing if it would rather have none.
+    pub fn accepted(request: &HeaderMap) -> Option<Coding> {
+        let fields = request.get_all(header::ACCEPT_ENCODING).iter().filter_map(|field| field.to_str().ok());
+        let weighed: Vec<(&str, u16)> = fields.flat_map(|field| field.split(',')).filter_map(weighed).collect();
+        let weight =
+            |name: &str| weighed.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, weight)| *weight);
+        let of_others = weight("*");
+        let of = |coding: &Coding| weight(coding.name()).or(of_others).unwrap_or(0);
+        // The first of the best.
+        let best = Coding::ALL.into_iter().rev().max_by_key(of)?;
+        let is_liked = of(&best) > 0 && weight("identity").is_none_or(|identity| of(&best) >= identity);
+        is_liked.then_some(best)
+    }
+}
+
+/// A coding and its weight in thousandths.
+fn weighed(item: &str) -> Option<(&str, u16)> {
+    let mut parts = item.split(';').map(str::trim);
+    let name = parts.next().filter(|name| !name.is_empty())?;
+    let weight = parts.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
+    let weight = weight.map_or(Some(1.0), |weight| weight.parse::<f32>().ok())?;
+    Some((name, (weight.clamp(0.0, 1.0) * 1000.0) as u16))
+}
+
+/// Whether a response may be encoded and gets smaller by it. `length` is its body's, if that is known.
+pub fn is_worth_it(status: StatusCode, headers: &HeaderMap, length: Option<u64>) -> bool {
+    let is_whole = status.is_success() && !matches!(status.as_u16(), 204..=206);
+    let is_error_page = status.is_client_error() || status.is_server_error();
+    // The last three speak of the bytes as they are.
+    let as_it_is =
+        [&header::CONTENT_ENCODING, &header::CONTENT_RANGE].into_iter().any(|name| headers.contains_key(name))
+            || ["content-md5", "digest", "content-digest"].into_iter().any(|name| headers.contains_key(name));
+    let may_change =
+        |field: &HeaderValue| !field.to_str().is_ok_and(|text| text.to_ascii_lowercase().contains("no-transform"));
+    (is_whole || is_error_page)
+        && length.is_none_or(|length| length >= BYTES_MIN)
+        && !as_it_is
+        && headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).is_some_and(is_text)
+        && headers.get_all(header::CACHE_CONTROL).iter().all(may_change)
+}
+
+/// Whether a type is one of text, or as repetitive. Of event streams each line has to come at once, and alone.
+fn is_text(kind: &str) -> bool {
+    let kind = kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    match kind.split_once('/') {
+        Some(("text", "event-stream")) => false,
+        Some(("text", _)) => true,
+        Some(("application", rest)) => {
+            let known = [
+                "javascript",
+                "json",
+                "manifest",
+                "rtf",
+                "vnd.ms-fontobject",
+                "wasm",
+                "x-javascript",
+                "x-ndjson",
+                "xml",
+            ];
+            known.contains(&rest) || rest.ends_with("+json") || rest.ends_with("+xml")
+        }
+        Some(("font", rest)) => matches!(rest, "otf" | "ttf" | "collection"),
+        Some(("image", rest)) => matches!(rest, "svg+xml" | "bmp" | "x-icon" | "vnd.microsoft.icon"),
+        _ => false,
+    }
+}
+
+/// Tells caches that the response depends on what the client takes. For all that are worth encoding, encoded or not.
+pub fn mark_varying(headers: &mut HeaderMap) {
+    let fields = headers.get_all(header::VARY).iter().filter_map(|field| field.to_str().ok());
+    let mut names = fields.flat_map(|field| field.split(',')).map(str::trim);
+    if !names.any(|name| name == "*" || name.eq_ignore_ascii_case("accept-encoding")) {
+        headers.append(header::VARY, HeaderValue::from_static("accept-encoding"));
+    }
+}
+
+/// Says of a response that it is encoded.
+pub fn mark_encoded(headers: &mut HeaderMap, coding: Coding) {
+    headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static(coding.name()));
+    headers.remove(header::CONTENT_LENGTH);
+    // Its ranges would be of other bytes.
+    headers.remove(header::ACCEPT_RANGES);
+    // The content is the same, the bytes are not (RFC 9110, section 8.8.1).
+    if let Some(tag) = headers.get(header::ETAG).filter(|tag| tag.as_bytes().starts_with(b"\""))
+        && let Ok(weak) = HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat())
+    {
+        headers.insert(header::ETAG, weak);
+    }
+}
+
+impl Encoders {
+    pub fn new() -> Encoders {
+        Encoders(Arc::new(Semaphore::new(ENCODERS_MAX)))
+    }
+
+    /// Nothing if too many are at work.
+    pub fn begin(&self, coding: Coding) -> Option<Encoder> {
+        let place = Arc::clone(&self.0).try_acquire_owned().ok()?;
+        let form = match coding {
+            Coding::Zstd => {
+                let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL).ok()?;
+                encoder.set_parameter(CParameter::WindowLog(WINDOW_BITS)).ok()?;
+                Form::Zstd(encoder)
+            }
+            Coding::Brotli => {
+                let window = WINDOW_BITS as i32;
+                let params = BrotliEncoderParams { quality: BROTLI_LEVEL, lgwin: window, ..Default::default() };
+                Form::Brotli(Box::new(CompressorWriter::with_params(Vec::new(), BROTLI_BUFFER_BYTES, &params)))
+            }
+            Coding::Gzip => Form::Gzip(GzEncoder::new(Vec::new(), Compression::new(GZIP_LEVEL))),
+        };
+        Some(Encoder { form: Some(form), is_behind: false, trailers: None, broken: None, _place: place })
+    }
+}
+
+impl Default for Encoders {
+    fn default() -> Encoders {
+        Encoders::new()
+    }
+}
+
+impl Encoder {
+    /// The next frame of the encoded body, made from those of the body that `next` gives.
+    pub fn poll_frame(
+        &mut self,
+        context: &mut Context<'_>,
+        mut next: impl FnMut(&mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        loop {
+            if let Some(error) = self.broken.take() {
+                return Poll::Ready(Some(Err(error)));
+            }
+            if self.form.is_none() {
+                return Poll::Ready(self.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))));
+            }
+            let encoded = match next(context) {
+                Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
+                    Ok(data) => self.write(&data),
+                    Err(frame) => {
+                        self.trailers = frame.into_trailers().ok();
+                        self.finish()
+                    }
+                },
+                Poll::Ready(None) => self.finish(),
+                Poll::Ready(Some(Err(error))) => {
+                    self.broken = Some(error);
+                    self.flush()
+                }
+                Poll::Pending if self.is_behind => self.flush(),
+                Poll::Pending => return Poll::Pending,
+            };
+            match encoded {
+                Ok(encoded) if encoded.is_empty() => {}
+                Ok(encoded) => return Poll::Ready(Some(Ok(Frame::data(encoded.into())))),
+                Err(error) => return Poll::Ready(Some(Err(BodyError::Replica(error)))),
+            }
+        }
+    }
+
+    /// Whether nothing more comes.
+    pub fn is_at_end(&self) -> bool {
+        self.form.is_none() && self.trailers.is_none()
+    }
+
+    fn write(&mut self, data: &[u8]) -> io::Result<Vec<u8>> {
+        self.is_behind = true;
+        match &mut self.form {
+            Some(Form::Zstd(encoder)) => encoder.write_all(data)?,
+            Some(Form::Brotli(encoder)) => encoder.write_all(data)?,
+            Some(Form::Gzip(encoder)) => encoder.write_all(data)?,
+            None => {}
+        }
+        Ok(self.take(PIECE_BYTES_MIN))
+    }
+
+    fn flush(&mut self) -> io::Result<Vec<u8>> {
+        self.is_behind = false;
+        match &mut self.form {
+            Some(Form::Zstd(encoder)) => encoder.flush()?,
+            Some(Form::Brotli(encoder)) => encoder.flush()?,
+            Some(Form::Gzip(encoder)) => encoder.flush()?,
+            None => {}
+        }
+        Ok(self.take(0))
+    }
+
+    fn finish(&mut self) -> io::Result<Vec<u8>> {
+        match self.form.take() {
+            Some(Form::Zstd(encoder)) => encoder.finish(),
+            Some(Form::Brotli(encoder)) => encoder.finish(),
+            Some(Form::Gzip(encoder)) => encoder.finish(),
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// What has been encoded, if it is this much.
+    fn take(&mut self, least: usize) -> Vec<u8> {
+        let encoded = match &mut self.form {
+            Some(Form::Zstd(encoder)) => encoder.get_mut(),
+            Some(Form::Brotli(encoder)) => encoder.get_mut(),
+            Some(Form::Gzip(encoder)) => encoder.get_mut(),
+            None => return Vec::new(),
+        };
+        if encoded.len() < least { Vec::new() } else { std::mem::take(encoded) }
+    }
+}
+
+impl fmt::Debug for Encoder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Encoder").field("is_behind", &self.is_behind).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+    use std::io::Read as _;
+    use std::task::Waker;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn headers(fields: &[(&'static str, &'static str)]) -> HeaderMap {
+        fields
+            .iter()
+            .map(|(name, value)| (name.parse::<header::HeaderName>().unwrap(), HeaderValue::from_static(value)))
+            .collect()
+    }
+
+    #[test]
+    fn the_client_chooses_and_we_do_where_it_does_not_care() {
+        use Coding::*;
+        for (accepted, expected) in [
+            ("gzip, deflate, br, zstd", Some(Zstd)),
+            ("gzip, deflate, br", Some(Gzip)),
+            ("gzip;q=1.0, br;q=0.5", Some(Gzip)),
+            ("br;q=0.9,gzip ; q=0.8, *;q=0.1", Some(Brotli)),
+            ("GZIP", Some(Gzip)),
+            ("*", Some(Zstd)),
+            ("*, zstd;q=0", Some(Gzip)),
+            ("br", Some(Brotli)),
+            ("gzip;q=0", None),
+            ("gzip;q=0.5, identity", None),
+            ("gzip, identity;q=0.5", Some(Gzip)),
+            ("identity", None),
+            ("deflate", None),
+            ("gzip;q=x", None),
+            ("", None),
+        ] {
+            assert_eq!(Coding::accepted(&headers(&[("accept-encoding", accepted)])), expected, "{accepted}");
+        }
+        assert_eq!(Coding::accepted(&HeaderMap::new()), None);
+    }
+
+    #[test]
+    fn only_what_gets_smaller_and_may_change_is_encoded() {
+        let is_worth = |status: u16, fields: &[(&'static str, &'static str)], length| {
+            is_worth_it(StatusCode::from_u16(status).unwrap(), &headers(fields), length)
+        };
+        for kind in [
+            "text/html; charset=utf-8",
+            "TEXT/CSS",
+            "application/json",
+            "application/problem+json",
+            "image/svg+xml",
+            "application/javascript",
+            "application/wasm",
+        ] {
+            assert!(is_worth(200, &[("content-type", kind)], None), "{kind}");
+        }
+        for kind in [
+            "text/event-stream",
+            "image/png",
+            "application/octet-stream",
+            "application/grpc",
+            "video/mp4",
+            "font/woff2",
+            "x",
+        ] {
+            assert!(!is_worth(200, &[("content-type", kind)], None), "{kind}");
+        }
+        let text = ("content-type", "text/html");
+        assert!(is_worth(404, &[text], Some(1024)) && !is_worth(200, &[text], Some(1023)));
+        assert!(!is_worth(206, &[text], None) && !is_worth(304, &[text], None) && !is_worth(200, &[], None));
+        for field in [
+            ("content-encoding", "br"),
+            ("content-range", "bytes 0-1/2"),
+            ("cache-control", "public, No-Transform"),
+            ("content-digest", "x"),
+        ] {
+            assert!(!is_worth(200, &[text, field], None), "{field:?}");
+        }
+    }
+
+    #[test]
+    fn the_header_says_what_was_done() {
+        let mut all =
+            headers(&[("etag", "\"1\""), ("content-length", "5"), ("accept-ranges", "bytes"), ("vary", "cookie")]);
+        mark_varying(&mut all);
+        mark_varying(&mut all);
+        mark_encoded(&mut all, Coding::Brotli);
+        assert_eq!(
+            all,
+            headers(&[
+                ("etag", "W/\"1\""),
+                ("vary", "cookie"),
+                ("vary", "accept-encoding"),
+                ("content-encoding", "br")
+            ])
+        );
+    }
+
+    fn decode(coding: Coding, encoded: &[u8]) -> Vec<u8> {
+        let mut decoded = Vec::new();
+        // What was flushed is there before the end is.
+        let _ = match coding {
+            Coding::Zstd => zstd::stream::read::Decoder::new(encoded).unwrap().read_to_end(&mut decoded),
+            Coding::Brotli => brotli::Decompressor::new(encoded, 4096).read_to_end(&mut decoded),
+            Coding::Gzip => flate2::read::GzDecoder::new(encoded).read_to_end(&mut decoded),
+        };
+        decoded
+    }
+
+    /// What comes of a body whose pieces are data or pauses.
+    fn run(coding: Coding, pieces: &[Option<Vec<u8>>]) -> Vec<u8> {
+        let mut encoder = Encoders::new().begin(coding).unwrap();
+        let mut left: VecDeque<_> = pieces.iter().collect();
+        let (mut said, mut encoded) = (Vec::new(), Vec::new());
+        let mut context = Context::from_waker(Waker::noop());
+        loop {
+            let polled = encoder.poll_frame(&mut context, |_| match left.front() {
+                None => Poll::Ready(None),
+                Some(Some(data)) => {
+                    said.extend_from_slice(data);
+                    left.pop_front();
+                    Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(data)))))
+                }
+                Some(None) => Poll::Pending,
+            });
+            match polled {
+                Poll::Ready(Some(frame)) => encoded.extend(frame.unwrap().into_data().unwrap()),
+                Poll::Ready(None) => break,
+                Poll::Pending => {
+                    assert_eq!(decode(coding, &encoded), said, "all is there when the replica pauses");
+                    left.pop_front();
+                }
+            }
+        }
+        assert!(encoder.is_at_end());
+        assert_eq!(decode(coding, &encoded), said);
+        encoded
+    }
+
+    #[test]
+    fn text_gets_smaller() {
+        let text = include_str!("compress.rs").as_bytes().to_vec();
+        for coding in Coding::ALL {
+            let encoded = run(coding, &[Some(text.clone())]);
+            assert!(encoded.len() < text.len() * 2 / 5, "{coding:?}: {} of {}", encoded.len(), text.len());
+        }
+    }
+
+    #[test]
+    fn trailers_come_behind_the_last_of_the_data() {
+        let mut encoder = Encoders::new().begin(Coding::Gzip).unwrap();
+        let trailers = headers(&[("x-sum", "1")]);
+        let mut frames = vec![Frame::trailers(trailers.clone()), Frame::data(Bytes::from_static(b"data"))];
+        let mut context = Context::from_waker(Waker::noop());
+        let mut next = || encoder.poll_frame(&mut context, |_| Poll::Ready(frames.pop().map(Ok)));
+        let mut all = Vec::new();
+        while let Poll::Ready(Some(frame)) = next() {
+            all.push(frame.unwrap());
+        }
+        assert_eq!(all.pop().unwrap().into_trailers().unwrap(), trailers);
+        let data: Vec<u8> = all.into_iter().flat_map(|frame| frame.into_data().unwrap()).collect();
+        assert_eq!(decode(Coding::Gzip, &data), b"data");
+    }
+
+    #[test]
+    fn what_came_before_a_break_is_not_lost() {
+        let mut encoder = Encoders::new().begin(Coding::Gzip).unwrap();
+        let broken = || BodyError::Replica(io::ErrorKind::UnexpectedEof.into());
+        let mut frames = vec![Err(broken()), Ok(Frame::data(Bytes::from_static(b"data")))];
+        let mut context = Context::from_waker(Waker::noop());
+        let mut next = || encoder.poll_frame(&mut context, |_| Poll::Ready(frames.pop()));
+        let Poll::Ready(Some(Ok(frame))) = next() else { panic!("there is data") };
+        assert_eq!(decode(Coding::Gzip, &frame.into_data().unwrap()), b"data");
+        assert!(matches!(next(), Poll::Ready(Some(Err(BodyError::Replica(_))))));
+    }
+
+    #[test]
+    fn so_many_work_at_once_and_no_more() {
+        let encoders = Encoders::new();
+        let mut all: Vec<_> = (0..ENCODERS_MAX).map(|_| encoders.begin(Coding::Gzip).unwrap()).collect();
+        assert!(encoders.begin(Coding::Gzip).is_none());
+        all.pop();
+        assert!(encoders.begin(Coding::Gzip).is_some());
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+        #[test]
+        fn every_body_comes_out_as_it_went_in(
+            pieces in proptest::collection::vec(proptest::option::weighted(0.7, proptest::collection::vec(any::<u8>(), 0..3000)), 0..8),
+        ) {
+            for coding in Coding::ALL {
+                run(coding, &pieces);
+            }
+        }
+    }
+}

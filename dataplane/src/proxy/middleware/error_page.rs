@@ -1,0 +1,329 @@
+//! Error responses that the proxy generates, as plain text, HTML or JSON depending on `Accept`. Each states which
+//! component failed and what the client can do. The pages are public, so details are only logged, under the request id.
+
+use std::time::Duration;
+
+use http::header::{self, HeaderValue};
+use http::{HeaderMap, Method, Response, StatusCode};
+use orca_cluster::id::ServiceName;
+use orca_cluster::path::PathProblem;
+use orca_cluster::resource::Memory;
+use orca_cluster::route::Absence;
+use orca_cluster::traffic::Fault;
+
+use crate::proxy::protocol::framing::Violation;
+use crate::proxy::protocol::grpc::Call;
+use crate::proxy::protocol::grpc::Code;
+use crate::proxy::protocol::header::X_REQUEST_ID;
+use crate::proxy::protocol::body::Body;
+use crate::proxy::upstream::wasm::ModuleError;
+
+/// Why the proxy responds with an error instead of a replica's response.
+#[derive(Debug)]
+pub enum Refusal {
+    /// No `Host`, more than one, or none that can be.
+    Host,
+    /// `CONNECT`: this is not a forward proxy.
+    Method,
+    TooManyFields,
+    /// It asks for nothing that has a path.
+    Target,
+    /// Its path can be read in more than one way.
+    Path(PathProblem),
+    NoRoute,
+    /// By the client's address.
+    Forbidden,
+    /// The client has sent too many. It may send one after this time; the policy is the service's, if it has one.
+    Limited {
+        after: Duration,
+        policy: Option<HeaderValue>,
+    },
+    /// It needs a name and a password, and has none or the wrong ones.
+    Login,
+    /// Too many logins wait to be checked.
+    LoginBusy,
+    /// Its body has more than so many bytes.
+    TooLarge(u64),
+    /// It came without TLS to where TLS is spoken; this is where it should have gone.
+    Misplaced(String),
+    /// The service is not served by TLS.
+    TlsOff,
+    /// It is served by nothing else.
+    TlsNeeded,
+    /// The request's body ended before its end.
+    Incomplete,
+    /// The service has no replica to send requests to.
+    Absent(Absence),
+    /// The same while one replica takes the place of another.
+    Replacing,
+    /// It has, and none takes a connection.
+    Refusing,
+    /// The connection broke before a response came.
+    Broken,
+    /// A response came that cannot be passed on.
+    Fault(Fault),
+    /// No response began within this time.
+    Late(Duration),
+    /// The time that its client gave it is over.
+    Deadline,
+    Module(ModuleError),
+}
+
+impl Refusal {
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Refusal::Host | Refusal::Target | Refusal::Path(_) | Refusal::Incomplete | Refusal::Misplaced(_) => {
+                StatusCode::BAD_REQUEST
+            }
+            Refusal::TlsOff | Refusal::TlsNeeded => StatusCode::MISDIRECTED_REQUEST,
+            Refusal::Method => StatusCode::METHOD_NOT_ALLOWED,
+            Refusal::TooManyFields => Violation::TooManyFields.status(),
+            Refusal::NoRoute => StatusCode::NOT_FOUND,
+            Refusal::Forbidden => StatusCode::FORBIDDEN,
+            Refusal::Limited { .. } => StatusCode::TOO_MANY_REQUESTS,
+            Refusal::Login => StatusCode::UNAUTHORIZED,
+            Refusal::LoginBusy => StatusCode::SERVICE_UNAVAILABLE,
+            Refusal::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            Refusal::Absent(_) | Refusal::Replacing | Refusal::Refusing => StatusCode::SERVICE_UNAVAILABLE,
+            Refusal::Broken | Refusal::Fault(_) => StatusCode::BAD_GATEWAY,
+            Refusal::Late(_) | Refusal::Deadline => StatusCode::GATEWAY_TIMEOUT,
+            Refusal::Module(ModuleError::Trapped) => StatusCode::INTERNAL_SERVER_ERROR,
+            Refusal::Module(ModuleError::TooMuchMemory) => StatusCode::INTERNAL_SERVER_ERROR,
+            Refusal::Module(ModuleError::TimedOut) => StatusCode::GATEWAY_TIMEOUT,
+            Refusal::Module(ModuleError::Busy | ModuleError::NodeMemory | ModuleError::Unavailable) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+        }
+    }
+
+    /// A word for programs.
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Refusal::Host => "bad_host",
+            Refusal::Method => "method_not_allowed",
+            Refusal::TooManyFields => Violation::TooManyFields.reason(),
+            Refusal::Target => "bad_target",
+            Refusal::Path(_) => "bad_path",
+            Refusal::NoRoute => "no_route",
+            Refusal::Forbidden => "address_denied",
+            Refusal::Limited { .. } => "rate_limited",
+            Refusal::Login => "login_required",
+            Refusal::LoginBusy => "login_busy",
+            Refusal::TooLarge(_) => "body_too_large",
+            Refusal::Misplaced(_) => "http_on_https_port",
+            Refusal::TlsOff => "tls_off",
+            Refusal::TlsNeeded => "tls_needed",
+            Refusal::Incomplete => "incomplete_request",
+            Refusal::Absent(Absence::Starting) => "service_starting",
+            Refusal::Absent(Absence::Stopped) => "service_stopped",
+            Refusal::Absent(Absence::ScaledToZero) => "service_scaled_to_zero",
+            Refusal::Absent(Absence::Failing) => "service_failing",
+            Refusal::Replacing => "service_replacing",
+            Refusal::Refusing => "replica_refuses",
+            Refusal::Broken => "replica_broke_off",
+            Refusal::Fault(_) => "bad_response",
+            Refusal::Late(_) => "replica_timed_out",
+            Refusal::Deadline => "deadline_exceeded",
+            Refusal::Module(ModuleError::Trapped) => "module_trapped",
+            Refusal::Module(ModuleError::TooMuchMemory) => "module_out_of_memory",
+            Refusal::Module(ModuleError::TimedOut) => "module_timed_out",
+            Refusal::Module(ModuleError::Busy) => "module_busy",
+            Refusal::Module(ModuleError::NodeMemory) => "module_memory_short",
+            Refusal::Module(ModuleError::Unavailable) => "module_unavailable",
+        }
+    }
+
+    /// Whether the service's file refuses it.
+    pub fn is_by_rule(&self) -> bool {
+        matches!(
+            self,
+            Refusal::Forbidden | Refusal::Limited { .. } | Refusal::Login | Refusal::LoginBusy | Refusal::TooLarge(_)
+        )
+    }
+
+    fn message(&self, service: Option<&ServiceName>) -> String {
+        let service = service.map_or_else(|| "the service".to_owned(), |name| format!("the service {name}"));
+        match self {
+            Refusal::Host => "the request must name exactly one valid host".to_owned(),
+            Refusal::Method => "CONNECT is not supported: this server does not open tunnels".to_owned(),
+            Refusal::TooManyFields => Violation::TooManyFields.to_string(),
+            Refusal::Target => "the request target must be a path that starts with `/`".to_owned(),
+            Refusal::Path(problem) => problem.to_string(),
+            Refusal::NoRoute => "no service has a route for this host and path".to_owned(),
+            Refusal::Forbidden => format!("{service} does not accept requests from your address"),
+            Refusal::Limited { after, .. } => {
+                format!("too many requests from your address; try again in {} s", seconds(*after))
+            }
+            Refusal::Login => format!("{service} requires a user name and password"),
+            Refusal::LoginBusy => "too many logins are in progress; try again soon".to_owned(),
+            Refusal::TooLarge(max) => format!("{service} accepts request bodies of at most {}", Memory(*max)),
+            Refusal::Misplaced(url) => format!("a plain HTTP request was sent to an HTTPS port; use {url}"),
+            Refusal::TlsOff => format!("{service} is served over plain HTTP only (`tls = \"off\"`); use http://"),
+            Refusal::TlsNeeded => format!("{service} is served over HTTPS only; use https://"),
+            Refusal::Incomplete => "the request body is incomplete".to_owned(),
+            Refusal::Absent(Absence::Starting) => format!("{service} is starting and is not ready yet; try again soon"),
+            Refusal::Absent(Absence::Stopped) => format!("{service} was stopped by its operator"),
+            Refusal::Absent(Absence::ScaledToZero) => format!("{service} has no replicas: it is scaled to 0"),
+            Refusal::Absent(Absence::Failing) => format!("{service} has no ready replica"),
+            Refusal::Replacing => {
+                format!("{service} is being replaced, and its new replica is not ready yet; try again soon")
+            }
+            Refusal::Refusing => format!("{service} is not accepting connections; try again soon"),
+            Refusal::Broken => format!("{service} closed the connection before it responded"),
+            Refusal::Fault(fault) => format!("{service} sent a response that cannot be forwarded: {fault}"),
+            Refusal::Late(limit) => {
+                format!("{service} did not start to respond within {} s (`response_timeout_secs`)", limit.as_secs_f64())
+            }
+            Refusal::Deadline => format!("{service} did not respond within the deadline of the call"),
+            Refusal::Module(ModuleError::Trapped) => format!("{service} failed while handling the request"),
+            Refusal::Module(ModuleError::TooMuchMemory) => format!("{service} exceeded its memory limit"),
+            Refusal::Module(ModuleError::TimedOut) => {
+                format!("{service} did not finish within the `timeout_secs` of its module")
+            }
+            Refusal::Module(ModuleError::Busy) => format!("{service} is busy with other requests; try again soon"),
+            Refusal::Module(ModuleError::NodeMemory) => {
+                format!(
+                    "{service} cannot allocate memory: this server's memory limit for modules is reached; try again soon"
+                )
+            }
+            Refusal::Module(ModuleError::Unavailable) => {
+                format!("{service} is not currently loaded; try again soon")
+            }
+        }
+    }
+
+    /// What else a client needs to know, in words for its program.
+    fn add_fields(&self, headers: &mut HeaderMap, service: Option<&ServiceName>) {
+        match self {
+            Refusal::Login => {
+                // Services of one host have logins of their own.
+                let realm = service.map(ToString::to_string).unwrap_or_default();
+                if let Ok(challenge) = HeaderValue::try_from(format!("Basic realm=\"{realm}\", charset=\"UTF-8\"")) {
+                    headers.insert(header::WWW_AUTHENTICATE, challenge);
+                }
+            }
+            Refusal::Limited { after, policy } => {
+                let after = seconds(*after);
+                headers.insert(header::RETRY_AFTER, HeaderValue::from(after));
+                // As draft-ietf-httpapi-ratelimit-headers-10 has them. Only here: requests that pass do not need them.
+                if let Some(policy) = policy
+                    && let Ok(left) = HeaderValue::try_from(format!("\"requests\";r=0;t={after}"))
+                {
+                    headers.insert("ratelimit", left);
+                    headers.insert("ratelimit-policy", policy.clone());
+                }
+            }
+            _ if self.is_momentary() => drop(headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"))),
+            _ => {}
+        }
+    }
+
+    /// Whether trying again soon is a good idea.
+    fn is_momentary(&self) -> bool {
+        let is_lasting = matches!(self, Refusal::Absent(absence) if !absence.may_end_soon());
+        self.status() == StatusCode::SERVICE_UNAVAILABLE && !is_lasting
+    }
+}
+
+/// Whole seconds, and at least one: a client that comes back too soon is sent away again.
+fn seconds(time: Duration) -> u64 {
+    time.as_secs() + u64::from(time.subsec_nanos() > 0 || time.is_zero())
+}
+
+/// The properties of a request that select the format of an error page.
+#[derive(Debug)]
+pub struct PageFormat {
+    pub accept: Option<HeaderValue>,
+    pub method: Method,
+    /// It is a gRPC call, to which no page is an answer.
+    pub call: Option<Call>,
+}
+
+/// The page for a refusal.
+pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, asked: &PageFormat) -> Response<Body> {
+    let status = refusal.status();
+    let title = status.canonical_reason().unwrap_or("error");
+    let message = refusal.message(service);
+    if let Some(call) = &asked.call {
+        let mut response = call.failed(Code::of(status), &message);
+        response.headers_mut().insert(X_REQUEST_ID.clone(), id.clone());
+        return response;
+    }
+    let id_text = id.to_str().unwrap_or_default();
+    let accept = asked.accept.as_ref().and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+    let (kind, text) = if accept.contains("text/html") {
+        let html = format!(
+            "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>{code} {title}</title>\n\
+             <style>body{{font:16px/1.5 system-ui,sans-serif;margin:15vh auto;max-width:36em;padding:0 1em;\
+             color:#222;background:#fff}}h1{{font-size:1.4em}}small{{color:#767676}}</style></head>\n\
+             <body><h1>{code} {title}</h1><p>{message}.</p><p><small>request {id_text}</small></p></body></html>\n",
+            code = status.as_u16(),
+        );
+        ("text/html; charset=utf-8", html)
+    } else if accept.contains("json") {
+        let json = serde_json::json!({
+            "status": status.as_u16(),
+            "reason": refusal.reason(),
+            "message": message,
+            "service": service.map(ToString::to_string),
+            "request": id_text,
+        });
+        ("application/json", format!("{json}\n"))
+    } else {
+        let code = status.as_u16();
+        ("text/plain; charset=utf-8", format!("{code} {title}: {message}\nrequest {id_text}\n"))
+    };
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(header::CONTENT_LENGTH, HeaderValue::from(text.len()));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(X_REQUEST_ID.clone(), id.clone());
+    refusal.add_fields(headers, service);
+    if asked.method != Method::HEAD {
+        *response.body_mut() = Body::whole(text);
+    }
+    response
+}
+
+/// The whole answer, as bytes, to what never became a request.
+pub fn violation(violation: Violation) -> Vec<u8> {
+    bare(violation.status(), &violation.to_string())
+}
+
+/// The same for a head that did not end in time.
+pub fn timed_out() -> Vec<u8> {
+    bare(StatusCode::REQUEST_TIMEOUT, "the request header did not arrive within the timeout")
+}
+
+fn bare(status: StatusCode, message: &str) -> Vec<u8> {
+    let title = status.canonical_reason().unwrap_or("error");
+    let code = status.as_u16();
+    let text = format!("{code} {title}: {message}\n");
+    format!(
+        "HTTP/1.1 {code} {title}\r\nconnection: close\r\ncontent-type: text/plain; charset=utf-8\r\n\
+         content-length: {length}\r\n\r\n{text}",
+        length = text.len()
+    )
+    .into_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kind(accept: Option<&'static str>) -> String {
+        let asked = PageFormat { accept: accept.map(HeaderValue::from_static), method: Method::GET, call: None };
+        let page = page(&Refusal::Broken, None, &HeaderValue::from_static("7"), &asked);
+        page.headers()[header::CONTENT_TYPE].to_str().expect("text").to_owned()
+    }
+
+    #[test]
+    fn each_reader_gets_its_form() {
+        assert_eq!(kind(None), "text/plain; charset=utf-8");
+        assert_eq!(kind(Some("*/*")), "text/plain; charset=utf-8");
+        assert_eq!(kind(Some("text/html,application/xhtml+xml,*/*;q=0.8")), "text/html; charset=utf-8");
+        assert_eq!(kind(Some("application/json")), "application/json");
+    }
+}

@@ -1,0 +1,192 @@
+//! Sets, adds and removes request and response headers according to a service's configuration. Hop-by-hop headers,
+//! framing headers and the headers that the proxy sets cannot be changed.
+
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+use orca_cluster::spec::edge::HeaderRules;
+
+use crate::proxy::protocol::header::folded;
+use crate::proxy::protocol::header::is_of_hop;
+use crate::proxy::protocol::header::is_ours;
+
+/// Header rules, applied in the order of the fields.
+#[derive(Debug, Clone, Default)]
+pub struct FieldRules {
+    remove: Vec<HeaderName>,
+    set: Vec<(HeaderName, HeaderValue)>,
+    add: Vec<(HeaderName, HeaderValue)>,
+}
+
+impl FieldRules {
+    pub fn of_request(rules: &HeaderRules) -> FieldRules {
+        FieldRules::new(rules, |name| !is_of_hop(name) && !is_ours(name))
+    }
+
+    pub fn of_response(rules: &HeaderRules) -> FieldRules {
+        FieldRules::new(rules, |name| !is_of_hop(name))
+    }
+
+    fn new(rules: &HeaderRules, may_change: impl Fn(&HeaderName) -> bool) -> FieldRules {
+        let name = |name: &String| name.parse::<HeaderName>().ok().filter(&may_change);
+        let field = |(key, value): (&String, &String)| Some((name(key)?, value.parse::<HeaderValue>().ok()?));
+        let set: Vec<_> = rules.set.iter().filter_map(field).collect();
+        let mut remove: Vec<_> = rules.remove.iter().filter_map(name).collect();
+        // A replica may take the one for the other.
+        let twins: Vec<_> = remove.iter().chain(set.iter().map(|(name, _)| name)).filter_map(folded).collect();
+        remove.extend(twins);
+        FieldRules { remove, set, add: rules.add.iter().filter_map(field).collect() }
+    }
+
+    pub fn apply(&self, headers: &mut HeaderMap) {
+        for name in &self.remove {
+            headers.remove(name);
+        }
+        for (name, value) in &self.set {
+            headers.insert(name.clone(), value.clone());
+        }
+        self.add_to(headers, &self.add);
+    }
+
+    /// The same to a request. A client must not get past a rule with another way to write the name: of fields that a replica
+    /// could take for one that is ruled, those with underscores go.
+    pub fn apply_to_request(&self, headers: &mut HeaderMap) {
+        self.strip(headers, |name| folded(name).is_some_and(|name| self.rules(&name)));
+        self.apply(headers);
+    }
+
+    /// Whether [`apply_to_request`](FieldRules::apply_to_request) can change fields of this name.
+    pub fn affects(&self, name: &HeaderName) -> bool {
+        self.names().any(|ruled| ruled == name) || folded(name).is_some_and(|name| self.rules(&name))
+    }
+
+    /// Takes out of a request's trailers what is ruled: many servers put them among the header's fields.
+    pub fn apply_to_trailers(&self, trailers: &mut HeaderMap) {
+        self.strip(trailers, |name| self.rules(folded(name).as_ref().unwrap_or(name)));
+    }
+
+    /// What else all responses of a service carry, such as who may read them, is put on a page of ours. What the page says
+    /// itself stays.
+    pub fn apply_to_page(&self, headers: &mut HeaderMap) {
+        self.add_to(headers, &self.set);
+        self.add_to(headers, &self.add);
+    }
+
+    fn add_to(&self, headers: &mut HeaderMap, fields: &[(HeaderName, HeaderValue)]) {
+        for (name, value) in fields {
+            if !headers.contains_key(name) {
+                headers.insert(name.clone(), value.clone());
+            }
+        }
+    }
+
+    fn strip(&self, headers: &mut HeaderMap, is_unfit: impl Fn(&HeaderName) -> bool) {
+        let unfit: Vec<HeaderName> = headers.keys().filter(|name| is_unfit(name)).cloned().collect();
+        for name in unfit {
+            headers.remove(name);
+        }
+    }
+
+    /// Whether there is a rule for a name that has no underscores.
+    fn rules(&self, name: &HeaderName) -> bool {
+        self.names().any(|ruled| ruled == name || folded(ruled).as_ref() == Some(name))
+    }
+
+    fn names(&self) -> impl Iterator<Item = &HeaderName> {
+        self.remove.iter().chain(self.set.iter().chain(&self.add).map(|(name, _)| name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rules(remove: &[&str], set: &[(&str, &str)], add: &[(&str, &str)]) -> FieldRules {
+        let fields = |all: &[(&str, &str)]| all.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        let remove = remove.iter().map(|name| (*name).to_owned()).collect();
+        FieldRules::of_request(&HeaderRules { remove, set: fields(set), add: fields(add) })
+    }
+
+    fn headers(fields: &[(&str, &str)]) -> HeaderMap {
+        fields
+            .iter()
+            .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse::<HeaderValue>().unwrap()))
+            .collect()
+    }
+
+    #[test]
+    fn fields_are_taken_out_set_and_added_where_there_is_none() {
+        let rules = rules(
+            &["server", "x-old"],
+            &[("x-team", "a"), ("x-old", "new")],
+            &[("x-frame-options", "DENY"), ("vary", "x")],
+        );
+        let mut all = headers(&[
+            ("server", "s"),
+            ("x-team", "b"),
+            ("x-team", "c"),
+            ("vary", "accept"),
+            ("x-old", "old"),
+            ("etag", "1"),
+        ]);
+        rules.apply(&mut all);
+        assert_eq!(
+            all,
+            headers(&[
+                ("x-team", "a"),
+                ("vary", "accept"),
+                ("x-old", "new"),
+                ("etag", "1"),
+                ("x-frame-options", "DENY")
+            ])
+        );
+    }
+
+    #[test]
+    fn a_client_does_not_get_past_a_rule_by_another_way_to_write_a_name() {
+        let rules = rules(&["x-admin"], &[("x-user", "nobody"), ("x_role", "none")], &[("x-plan", "free")]);
+        let mut all =
+            headers(&[("x_admin", "1"), ("x_user", "root"), ("x-role", "root"), ("x_plan", "all"), ("x_other", "1")]);
+        rules.apply_to_request(&mut all);
+        assert_eq!(all, headers(&[("x-user", "nobody"), ("x_role", "none"), ("x-plan", "free"), ("x_other", "1")]));
+        let mut trailers =
+            headers(&[("x-admin", "1"), ("x_user", "root"), ("x-role", "root"), ("x_plan", "all"), ("x-sum", "1")]);
+        rules.apply_to_trailers(&mut trailers);
+        assert_eq!(trailers, headers(&[("x-sum", "1")]));
+    }
+
+    #[test]
+    fn what_a_message_needs_is_left_alone() {
+        let needed = [
+            "connection",
+            "keep-alive",
+            "te",
+            "upgrade",
+            "transfer-encoding",
+            "content-length",
+            "content_length",
+            "host",
+            "trailer",
+            "x-request-id",
+            "x-forwarded-for",
+            "x-forwarded-proto",
+            "x-forwarded-host",
+        ];
+        let all: Vec<(&str, &str)> = needed.iter().map(|name| (*name, "1")).collect();
+        let FieldRules { remove, set, add } = rules(&needed, &all, &all);
+        assert!(remove.is_empty() && set.is_empty() && add.is_empty());
+    }
+
+    #[test]
+    fn a_page_of_ours_keeps_what_it_says() {
+        let rules =
+            rules(&["cache-control"], &[("content-type", "x"), ("access-control-allow-origin", "*")], &[("x-a", "1")]);
+        let mut page = headers(&[("content-type", "text/plain"), ("cache-control", "no-store")]);
+        rules.apply_to_page(&mut page);
+        let expected = [
+            ("content-type", "text/plain"),
+            ("cache-control", "no-store"),
+            ("access-control-allow-origin", "*"),
+            ("x-a", "1"),
+        ];
+        assert_eq!(page, headers(&expected));
+    }
+}

@@ -1,0 +1,146 @@
+//! The HTTPS policy for a request that arrived over TLS, through a TLS-terminating proxy or in plain text. Redirects to
+//! HTTPS and HSTS apply only to hosts with a certificate that clients trust.
+
+use std::time::Duration;
+
+use http::header::{HeaderValue, LOCATION};
+use http::uri::PathAndQuery;
+use http::{Response, StatusCode};
+use orca_cluster::spec::edge::{Edge, Tls};
+
+use crate::proxy::protocol::body::Body;
+
+pub const PORT: u16 = 443;
+
+/// The HTTPS policy of a service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpsPolicy {
+    pub tls: TlsRequirement,
+    pub hsts: Option<HeaderValue>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TlsRequirement {
+    /// `tls = "off"`: it is not served by TLS.
+    Never,
+    /// By TLS as soon as clients trust its certificate.
+    Wanted,
+    /// By nothing else: what is sent to it is nobody's business.
+    Always,
+}
+
+/// The transport security of a request.
+#[derive(Debug, Clone, Copy)]
+pub struct Arrival {
+    pub is_secure: bool,
+    /// A trusted proxy says that its client used HTTPS.
+    pub is_secure_elsewhere: bool,
+    /// Clients trust the certificate of its host.
+    pub is_certified: bool,
+    /// There is a port for HTTPS.
+    pub has_port: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HttpsDecision {
+    Pass,
+    /// And the client is told to come back by HTTPS only.
+    PassAndTell,
+    Redirect,
+    /// 421: it came by the wrong way.
+    Misdirected,
+}
+
+impl HttpsPolicy {
+    pub fn of(edge: &Edge) -> HttpsPolicy {
+        let tls = match edge.tls {
+            Tls::Off => TlsRequirement::Never,
+            Tls::Auto | Tls::Own { .. } => TlsRequirement::Wanted,
+        };
+        HttpsPolicy { tls, hsts: edge.hsts.map(strict) }
+    }
+
+    pub fn judge(&self, arrival: Arrival) -> HttpsDecision {
+        let Arrival { is_secure, is_secure_elsewhere, is_certified, has_port } = arrival;
+        match self.tls {
+            TlsRequirement::Never if is_secure => HttpsDecision::Misdirected,
+            TlsRequirement::Never => HttpsDecision::Pass,
+            TlsRequirement::Wanted | TlsRequirement::Always if is_secure && is_certified && self.hsts.is_some() => HttpsDecision::PassAndTell,
+            TlsRequirement::Wanted | TlsRequirement::Always if is_secure || is_secure_elsewhere => HttpsDecision::Pass,
+            TlsRequirement::Wanted | TlsRequirement::Always if is_certified && has_port => HttpsDecision::Redirect,
+            TlsRequirement::Wanted => HttpsDecision::Pass,
+            TlsRequirement::Always => HttpsDecision::Misdirected,
+        }
+    }
+}
+
+fn strict(time: Duration) -> HeaderValue {
+    HeaderValue::try_from(format!("max-age={}", time.as_secs())).expect("a number is visible ASCII")
+}
+
+/// The same address by HTTPS.
+pub fn url(host: &str, port: u16, target: Option<&PathAndQuery>) -> String {
+    let path = target.map_or("/", PathAndQuery::as_str);
+    let slash = if path.starts_with('/') { "" } else { "/" };
+    match port {
+        PORT => format!("https://{host}{slash}{path}"),
+        port => format!("https://{host}:{port}{slash}{path}"),
+    }
+}
+
+/// For good, and with the same method.
+pub fn redirect(url: &str) -> Option<Response<Body>> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
+    response.headers_mut().insert(LOCATION, HeaderValue::try_from(url).ok()?);
+    Some(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OPEN: Arrival = Arrival { is_secure: false, is_secure_elsewhere: false, is_certified: true, has_port: true };
+
+    fn judge(edge: &Edge, arrival: Arrival) -> HttpsDecision {
+        HttpsPolicy::of(edge).judge(arrival)
+    }
+
+    #[test]
+    fn only_hosts_that_clients_trust_are_moved_to_https() {
+        let auto = Edge::default();
+        assert_eq!(judge(&auto, OPEN), HttpsDecision::Redirect);
+        assert_eq!(judge(&auto, Arrival { is_certified: false, ..OPEN }), HttpsDecision::Pass);
+        assert_eq!(judge(&auto, Arrival { has_port: false, ..OPEN }), HttpsDecision::Pass);
+        assert_eq!(judge(&auto, Arrival { is_secure_elsewhere: true, ..OPEN }), HttpsDecision::Pass);
+        let off = Edge { tls: Tls::Off, ..Edge::default() };
+        assert_eq!(judge(&off, OPEN), HttpsDecision::Pass);
+        assert_eq!(judge(&off, Arrival { is_secure: true, ..OPEN }), HttpsDecision::Misdirected);
+    }
+
+    #[test]
+    fn browsers_are_told_only_by_tls_and_under_a_certificate_that_they_trust() {
+        let edge = Edge { hsts: Some(Duration::from_secs(60)), ..Edge::default() };
+        let secure = Arrival { is_secure: true, ..OPEN };
+        assert_eq!(judge(&edge, secure), HttpsDecision::PassAndTell);
+        assert_eq!(judge(&edge, Arrival { is_certified: false, ..secure }), HttpsDecision::Pass);
+        assert_eq!(judge(&edge, Arrival { is_secure_elsewhere: true, ..OPEN }), HttpsDecision::Pass);
+        assert_eq!(HttpsPolicy::of(&edge).hsts.unwrap(), "max-age=60");
+    }
+
+    #[test]
+    fn what_may_not_be_read_on_the_way_is_not_taken_in_the_open() {
+        let api = HttpsPolicy { tls: TlsRequirement::Always, hsts: None };
+        assert_eq!(api.judge(OPEN), HttpsDecision::Redirect);
+        assert_eq!(api.judge(Arrival { is_certified: false, ..OPEN }), HttpsDecision::Misdirected);
+        assert_eq!(api.judge(Arrival { is_certified: false, is_secure: true, ..OPEN }), HttpsDecision::Pass);
+    }
+
+    #[test]
+    fn a_url_names_the_port_only_if_it_has_to() {
+        let target = PathAndQuery::from_static("/a?b=c");
+        assert_eq!(url("a.test", 443, Some(&target)), "https://a.test/a?b=c");
+        assert_eq!(url("[::1]", 8443, Some(&target)), "https://[::1]:8443/a?b=c");
+        assert_eq!(url("a.test", 443, None), "https://a.test/");
+    }
+}

@@ -1,0 +1,152 @@
+//! `strip_prefix` and the rules for request headers. They belong to a revision, so they are applied after a replica has
+//! been chosen, and reverted if the request is then sent to another one. A request is changed in place: only the parts that
+//! a rule replaces are kept for reverting.
+
+use std::rc::Rc;
+
+use http::Uri;
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+use orca_cluster::spec::edge::HeaderRules;
+
+use super::headers::FieldRules;
+use super::redirect::without_prefix;
+use crate::proxy::protocol::uri::escaped;
+use crate::proxy::protocol::uri::split_query;
+use crate::proxy::protocol::uri::with_path;
+
+static X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
+
+/// The rules of one revision.
+#[derive(Debug, Clone)]
+pub struct Rewrite {
+    strip_prefix: Option<String>,
+    pub fields: FieldRules,
+}
+
+/// The parts of a request that can be rewritten.
+#[derive(Debug)]
+pub struct Head {
+    pub uri: Uri,
+    /// The target as it is sent over a connection, if it is not a valid URI.
+    pub raw: Option<Vec<u8>>,
+    pub headers: HeaderMap,
+    original: Option<Original>,
+}
+
+/// The parts that a [`Rewrite`] has replaced.
+#[derive(Debug)]
+struct Original {
+    rewrite: Rc<Rewrite>,
+    target: Option<(Uri, Option<Vec<u8>>)>,
+    fields: Vec<(HeaderName, HeaderValue)>,
+}
+
+impl Rewrite {
+    /// `None` if the rules change nothing.
+    pub fn new(strip_prefix: Option<&str>, headers: &HeaderRules) -> Option<Rewrite> {
+        let strip_prefix = strip_prefix.filter(|prefix| *prefix != "/").map(str::to_owned);
+        let is_used = strip_prefix.is_some() || *headers != HeaderRules::default();
+        is_used.then(|| Rewrite { strip_prefix, fields: FieldRules::of_request(headers) })
+    }
+
+    fn affects(&self, name: &HeaderName) -> bool {
+        (self.strip_prefix.is_some() && *name == X_FORWARDED_PREFIX) || self.fields.affects(name)
+    }
+}
+
+impl Head {
+    pub fn new(uri: Uri, raw: Option<Vec<u8>>, headers: HeaderMap) -> Head {
+        Head { uri, raw, headers, original: None }
+    }
+
+    /// The request target as it is sent over a connection.
+    pub fn target(&self) -> &[u8] {
+        match &self.raw {
+            Some(raw) => raw.as_slice(),
+            None => self.uri.path_and_query().map_or("/", |path| path.as_str()).as_bytes(),
+        }
+    }
+
+    /// Applies these rules in place of any that were applied before. Returns whether the head may have changed.
+    pub fn rewrite(&mut self, rewrite: Option<&Rc<Rewrite>>) -> bool {
+        let was_rewritten = self.original.is_some();
+        if was_rewritten {
+            self.revert();
+        }
+        let Some(rewrite) = rewrite else { return was_rewritten };
+        let affected = self.headers.iter().filter(|(name, _)| rewrite.affects(name));
+        let fields = affected.map(|(name, value)| (name.clone(), value.clone())).collect();
+        let target = rewrite.strip_prefix.as_deref().and_then(|prefix| self.strip(prefix));
+        rewrite.fields.apply_to_request(&mut self.headers);
+        self.original = Some(Original { rewrite: Rc::clone(rewrite), target, fields });
+        true
+    }
+
+    fn revert(&mut self) {
+        let Some(Original { rewrite, target, fields }) = self.original.take() else { return };
+        if let Some((uri, raw)) = target {
+            (self.uri, self.raw) = (uri, raw);
+        }
+        let affected: Vec<HeaderName> = self.headers.keys().filter(|name| rewrite.affects(name)).cloned().collect();
+        for name in affected {
+            self.headers.remove(name);
+        }
+        for (name, value) in fields {
+            self.headers.append(name, value);
+        }
+    }
+
+    /// Removes a prefix from the path and names it in a header. Returns the previous target, if it had the prefix.
+    fn strip(&mut self, prefix: &str) -> Option<(Uri, Option<Vec<u8>>)> {
+        let (path, query) = split_query(self.target());
+        let rest = without_prefix(prefix, path)?;
+        let rest = if rest.is_empty() { &b"/"[..] } else { rest };
+        let (uri, raw) = if self.raw.is_some() {
+            let raw = [rest, query].concat();
+            (escaped(&raw)?, Some(raw))
+        } else {
+            (with_path(&self.uri, rest.to_vec()), None)
+        };
+        // A trusted proxy may have removed a prefix before.
+        let before = self.headers.get(&X_FORWARDED_PREFIX).map_or(&b""[..], HeaderValue::as_bytes);
+        let all = [before.strip_suffix(b"/").unwrap_or(before), prefix.as_bytes()].concat();
+        if let Ok(all) = HeaderValue::from_maybe_shared(all) {
+            self.headers.insert(&X_FORWARDED_PREFIX, all);
+        }
+        Some((std::mem::replace(&mut self.uri, uri), std::mem::replace(&mut self.raw, raw)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use super::*;
+
+    fn head(raw: Option<&[u8]>) -> Head {
+        let fields =
+            [("x-team", "a"), ("x-team", "b"), ("x_team", "c"), ("x-debug", "1"), ("x-forwarded-prefix", "/x")];
+        let fields = fields.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+        Head::new(Uri::from_static("/api/%22?q=1"), raw.map(<[u8]>::to_vec), fields.into_iter().collect())
+    }
+
+    #[test]
+    fn other_rules_replace_the_first_ones_completely() {
+        let field = |name: &str| BTreeMap::from([(name.to_owned(), "new".to_owned())]);
+        let remove = BTreeSet::from(["x-debug".to_owned()]);
+        let rules = HeaderRules { remove, set: field("x-team"), add: field("x-plan") };
+        let first = Rewrite::new(Some("/api"), &rules).map(Rc::new);
+        let second = Rewrite::new(None, &HeaderRules { set: field("x-other"), ..HeaderRules::default() }).map(Rc::new);
+        for (raw, stripped) in [(None, &b"/%22?q=1"[..]), (Some(&b"/api/\"?q=1"[..]), &b"/\"?q=1"[..])] {
+            for next in [None, first.as_ref(), second.as_ref()] {
+                let (mut retried, mut fresh) = (head(raw), head(raw));
+                assert!(retried.rewrite(first.as_ref()));
+                assert_eq!(retried.target(), stripped);
+                assert_eq!(retried.headers["x-forwarded-prefix"], "/x/api");
+                assert!(retried.rewrite(next));
+                assert_eq!(fresh.rewrite(next), next.is_some());
+                assert_eq!((retried.uri, retried.raw, retried.headers), (fresh.uri, fresh.raw, fresh.headers));
+            }
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! The request rules of a service, compiled once for each set of tables and shared by all workers. A service without
+//! rules has no per-request overhead.
+//!
+//! Rules apply in this order: redirects, address filters, rate limit, authentication, body size.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use http::Response;
+use http::header::{self, HeaderMap, HeaderValue};
+use ipnet::IpNet;
+use orca_cluster::certificate::KeyName;
+use orca_cluster::id::{ReplicaId, Revision, ServiceName};
+use orca_cluster::route::{self, Tables, Upstream};
+use orca_cluster::spec::edge::{self, Edge, RateLimit};
+
+use super::compress::{self, Coding, Encoder, Encoders};
+use super::headers::FieldRules;
+use super::rate_limit::Limiter;
+use super::rate_limit::Quota;
+use super::basic_auth::AuthError;
+use super::basic_auth::Logins;
+use super::basic_auth::Users;
+use super::error_page::Refusal;
+use super::redirect::RedirectResponse;
+use super::redirect::Redirects;
+use super::rewrite::Rewrite;
+use super::sticky::Sessions;
+use super::sticky::Affinity;
+use super::sticky::is_for_everybody;
+use crate::config::DecryptedSecrets;
+use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::body::BodyRules;
+
+/// The state that the rules of all services share for the lifetime of the proxy.
+#[derive(Debug)]
+pub struct RuleCompiler {
+    limiter: Arc<Limiter>,
+    logins: Arc<Logins>,
+    encoders: Encoders,
+}
+
+/// The compiled rules of one service.
+#[derive(Debug)]
+pub struct Rules {
+    redirects: Redirects,
+    deny: Networks,
+    /// Nothing if all may come that are not denied.
+    allow: Option<Networks>,
+    limit: Option<Limit>,
+    login: Option<(Users, Arc<Logins>)>,
+    /// Most bytes of a request's body.
+    pub body_max: Option<u64>,
+    /// For replicas of all revisions but those in `rewrites`.
+    rewrite: Option<Rewrite>,
+    rewrites: BTreeMap<Revision, Option<Rewrite>>,
+    response: FieldRules,
+    encoders: Option<Encoders>,
+    sticky: Option<Sticky>,
+}
+
+#[derive(Debug)]
+struct Limit {
+    limiter: Arc<Limiter>,
+    quota: Quota,
+    service: ServiceName,
+    policy: HeaderValue,
+}
+
+#[derive(Debug)]
+enum Sticky {
+    Cookie(Sessions),
+    Address,
+}
+
+/// Networks of which none holds another, in order.
+#[derive(Debug)]
+struct Networks(Vec<IpNet>);
+
+/// The properties of a request that the response rules need.
+#[derive(Debug)]
+pub struct ClientInfo {
+    pub client: IpAddr,
+    pub is_head: bool,
+    pub is_secure: bool,
+    coding: Option<Coding>,
+    /// Those that name its session's replica.
+    cookies: HeaderMap,
+}
+
+impl RuleCompiler {
+    pub fn new() -> RuleCompiler {
+        let limiter = Arc::new(Limiter::new());
+        RuleCompiler { logins: Arc::new(Logins::new(Arc::clone(&limiter))), limiter, encoders: Encoders::new() }
+    }
+
+    /// The rules of all services that have any.
+    pub fn read(&self, tables: &Tables, opened: &DecryptedSecrets) -> HashMap<ServiceName, Arc<Rules>> {
+        let with_rules = tables.services.iter().filter(|(_, upstream)| has_rules(upstream));
+        with_rules.map(|(name, upstream)| (name.clone(), Arc::new(self.rules(name, upstream, opened)))).collect()
+    }
+
+    fn rules(&self, name: &ServiceName, upstream: &Upstream, opened: &DecryptedSecrets) -> Rules {
+        let Edge {
+            redirects,
+            strip_prefix,
+            headers,
+            compress,
+            basic_auth,
+            allow,
+            deny,
+            max_body,
+            sticky,
+            rate_limit,
+            ..
+        } = &upstream.edge;
+        let limit = |limit: &RateLimit| Limit {
+            limiter: Arc::clone(&self.limiter),
+            quota: Quota::new(limit),
+            service: name.clone(),
+            policy: policy(limit),
+        };
+        let sticky = match (sticky, opened.keys.get(&KeyName::Edge)) {
+            (edge::Sticky::Off, _) => None,
+            (edge::Sticky::SourceIp, _) => Some(Sticky::Address),
+            (edge::Sticky::Cookie, Some(key)) => {
+                let replicas = upstream.backends.iter().map(|backend| backend.replica);
+                Some(Sticky::Cookie(Sessions::new(key, name, replicas)))
+            }
+            (edge::Sticky::Cookie, None) => {
+                tracing::error!(service = %name, "sticky sessions are disabled: this node has no cookie signing key");
+                None
+            }
+        };
+        let of_revision = |(revision, keys): (&Revision, &route::Rewrite)| {
+            (*revision, Rewrite::new(keys.strip_prefix.as_deref(), &keys.headers))
+        };
+        Rules {
+            redirects: Redirects::new(redirects),
+            deny: Networks::new(deny.iter().copied()),
+            allow: (!allow.is_empty()).then(|| Networks::new(allow.iter().copied())),
+            limit: rate_limit.as_ref().map(limit),
+            login: (!basic_auth.is_empty()).then(|| (users(name, upstream, opened), Arc::clone(&self.logins))),
+            body_max: max_body.map(|size| size.0),
+            rewrite: Rewrite::new(strip_prefix.as_deref(), &headers.request),
+            rewrites: upstream.rewrites.iter().map(of_revision).collect(),
+            response: FieldRules::of_response(&headers.response),
+            encoders: compress.then(|| self.encoders.clone()),
+            sticky,
+        }
+    }
+}
+
+/// Whether a file says something that concerns requests once they are here.
+fn has_rules(upstream: &Upstream) -> bool {
+    let Edge { protocol, tls, hsts, .. } = upstream.edge.clone();
+    !upstream.rewrites.is_empty() || upstream.edge != Edge { protocol, tls, hsts, ..Edge::default() }
+}
+
+/// Those who may log in. What cannot be read lets nobody in.
+fn users(name: &ServiceName, upstream: &Upstream, opened: &DecryptedSecrets) -> Users {
+    let secret = |secret: &str| opened.secrets.get(upstream.secrets.get(secret)?).map(|value| (**value).clone());
+    let lines = upstream.edge.basic_auth.iter().map(|line| line.resolve(secret).unwrap_or_default());
+    let (users, wrong) = Users::new(lines);
+    if wrong > 0 {
+        tracing::error!(service = %name, wrong, "ignoring `basic_auth` entries that are not in `name:hash` format or whose secrets are missing");
+    }
+    users
+}
+
+/// The quota as clients are told it (draft-ietf-httpapi-ratelimit-headers-10, section 3): so many requests in the least
+/// number of seconds that has room for a burst.
+fn policy(limit: &RateLimit) -> HeaderValue {
+    let rate = u64::from(limit.requests_per_second.max(1));
+    let seconds = u64::from(limit.burst).div_ceil(rate).max(1);
+    let policy = format!("\"requests\";q={};w={seconds}", rate * seconds);
+    HeaderValue::try_from(policy).expect("digits and letters are visible ASCII")
+}
+
+impl Rules {
+    /// The answer for a request that is sent elsewhere, which is found out before anything else is asked.
+    pub fn redirect(&self, host: Option<&str>, path: &[u8], query: &[u8]) -> Option<Response<Body>> {
+        let RedirectResponse { status, location } = self.redirects.find(host, path, query)?;
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() = status;
+        response.headers_mut().insert(header::LOCATION, location);
+        Some(response)
+    }
+
+    /// Whether a client may ask now.
+    pub fn admit(&self, client: IpAddr, arrived: Instant) -> Result<(), Refusal> {
+        if self.deny.contain(client) || self.allow.as_ref().is_some_and(|allow| !allow.contain(client)) {
+            return Err(Refusal::Forbidden);
+        }
+        let Some(Limit { limiter, quota, service, policy }) = &self.limit else { return Ok(()) };
+        let limited = |after| Refusal::Limited { after, policy: Some(policy.clone()) };
+        limiter.admit(*quota, limiter.key(service, client), arrived).map_err(limited)
+    }
+
+    pub fn asks_for_login(&self) -> bool {
+        self.login.is_some()
+    }
+
+    /// Whether a request has a name and a password that are right. They are for us, and go no further.
+    pub async fn log_in(&self, client: IpAddr, headers: &mut HeaderMap) -> Result<(), Refusal> {
+        let Some((users, logins)) = &self.login else { return Ok(()) };
+        let authorization = headers.remove(header::AUTHORIZATION);
+        logins.check(users, authorization.as_ref(), client).await.map_err(|denied| match denied {
+            AuthError::Unknown => Refusal::Login,
+            AuthError::Guessing(after) => Refusal::Limited { after, policy: None },
+            AuthError::Busy => Refusal::LoginBusy,
+        })
+    }
+
+    /// Whether the service takes a body of this length.
+    pub fn takes(&self, length: Option<u64>) -> Result<(), Refusal> {
+        match self.body_max {
+            Some(max) if length.is_some_and(|length| length > max) => Err(Refusal::TooLarge(max)),
+            _ => Ok(()),
+        }
+    }
+
+    /// The changes to requests for replicas of this revision.
+    pub fn rewrite(&self, revision: Revision) -> Option<&Rewrite> {
+        self.rewrites.get(&revision).unwrap_or(&self.rewrite).as_ref()
+    }
+
+    /// Takes from a request what its response will depend on.
+    pub fn asker(&self, client: IpAddr, is_head: bool, is_secure: bool, headers: &HeaderMap) -> ClientInfo {
+        let mut cookies = HeaderMap::new();
+        if let Some(Sticky::Cookie(_)) = &self.sticky {
+            for cookie in headers.get_all(header::COOKIE) {
+                cookies.append(header::COOKIE, cookie.clone());
+            }
+        }
+        let coding = self.encoders.as_ref().and_then(|_| Coding::accepted(headers));
+        ClientInfo { client, is_head, is_secure, coding, cookies }
+    }
+
+    /// The replica that a request had better go to.
+    pub fn wish(&self, asker: &ClientInfo) -> Affinity {
+        match &self.sticky {
+            None => Affinity::Any,
+            Some(Sticky::Cookie(sessions)) => sessions.wish(&asker.cookies),
+            Some(Sticky::Address) => Affinity::of_address(asker.client),
+        }
+    }
+
+    /// Puts in and takes out of a response's header what the file says.
+    pub fn apply_to_response(&self, headers: &mut HeaderMap) {
+        self.response.apply(headers);
+    }
+
+    pub fn apply_to_page(&self, headers: &mut HeaderMap) {
+        self.response.apply_to_page(headers);
+    }
+
+    /// Tells a client where its session is, if it does not know it.
+    pub fn keep_session(&self, asker: &ClientInfo, replica: ReplicaId, headers: &mut HeaderMap) {
+        let Some(Sticky::Cookie(sessions)) = &self.sticky else { return };
+        if sessions.wish(&asker.cookies) == Affinity::Replica(replica) || is_for_everybody(headers) {
+            return;
+        }
+        if let Some(cookie) = sessions.cookie(replica, &asker.cookies, asker.is_secure) {
+            headers.append(header::SET_COOKIE, cookie);
+        }
+    }
+
+    /// The encoder for a response, whose header then says so; nothing if it goes out as it is.
+    pub fn encoder(
+        &self,
+        asker: &ClientInfo,
+        status: http::StatusCode,
+        headers: &mut HeaderMap,
+        length: Option<u64>,
+    ) -> Option<Encoder> {
+        let encoders = self.encoders.as_ref().filter(|_| compress::is_worth_it(status, headers, length))?;
+        compress::mark_varying(headers);
+        let coding = asker.coding.filter(|_| !asker.is_head)?;
+        let encoder = encoders.begin(coding)?;
+        compress::mark_encoded(headers, coding);
+        Some(encoder)
+    }
+}
+
+impl BodyRules for Rules {
+    fn bytes_max(&self) -> Option<u64> {
+        self.body_max
+    }
+
+    /// Removes the fields from a request's trailers for which any revision has a rule.
+    fn filter_trailers(&self, trailers: &mut HeaderMap) {
+        for rewrite in self.rewrites.values().flatten().chain(&self.rewrite) {
+            rewrite.fields.apply_to_trailers(trailers);
+        }
+    }
+}
+
+impl Networks {
+    fn new(networks: impl Iterator<Item = IpNet>) -> Networks {
+        let mut all = IpNet::aggregate(&networks.collect());
+        all.sort_by_key(IpNet::network);
+        Networks(all)
+    }
+
+    fn contain(&self, address: IpAddr) -> bool {
+        let after = self.0.partition_point(|network| network.network() <= address);
+        after > 0 && self.0[after - 1].contains(&address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn the_policy_is_what_a_client_may_count_on() {
+        for (requests_per_second, burst, expected) in
+            [(100, 200, "q=200;w=2"), (100, 5, "q=100;w=1"), (1, 30, "q=30;w=30"), (3, 10, "q=12;w=4")]
+        {
+            assert_eq!(policy(&RateLimit { requests_per_second, burst }), format!("\"requests\";{expected}"));
+        }
+    }
+
+    fn network() -> impl Strategy<Value = IpNet> {
+        let v4 =
+            (0_u32..64, 26_u8..=32).prop_map(|(low, bits)| IpNet::new(IpAddr::V4((0x0a00_0000 | low).into()), bits));
+        let v6 = (0_u128..64, 122_u8..=128).prop_map(|(low, bits)| IpNet::new(IpAddr::V6(low.into()), bits));
+        prop_oneof![v4, v6].prop_map(Result::unwrap)
+    }
+
+    proptest! {
+        #[test]
+        fn networks_that_overlap_are_found_as_one_by_one(all in proptest::collection::vec(network(), 0..10), low in 0_u32..64) {
+            let networks = Networks::new(all.iter().copied());
+            for address in [IpAddr::V4((0x0a00_0000 | low).into()), IpAddr::V6(u128::from(low).into())] {
+                prop_assert_eq!(networks.contain(address), all.iter().any(|network| network.contains(&address)), "{}", address);
+            }
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Session affinity: sends all requests of a client to the same replica.
+//!
+//! With a cookie, the replica that responded last is preferred. The cookie identifies it by an opaque code that only
+//! this cluster's proxies can compute; each proxy computes the codes of all replicas when its tables change. Services
+//! on the same host share the cookie, which has one part for each. The cookie is forwarded to replicas, because
+//! removing it would require re-encoding the other cookies.
+//!
+//! By address, the replica is selected with rendezvous hashing (Thaler and Ravishankar, 1998). When a replica is added
+//! or removed, only the clients that it gains or loses move.
+
+use std::net::IpAddr;
+
+use aws_lc_rs::hmac;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::header::{self, HeaderMap, HeaderValue};
+use orca_cluster::id::{ReplicaId, ServiceName};
+
+use super::rate_limit::network;
+
+const NAME: &[u8] = b"orca_route=";
+/// Characters in which a part of the cookie says of which service it speaks, and behind them those for the replica: 48 and
+/// 96 bits.
+const SERVICE_LENGTH: usize = 8;
+const PART_LENGTH: usize = 24;
+/// Services under one host whose sessions are kept apart. With more, those that were used longest ago begin anew.
+const PARTS_MAX: usize = 8;
+
+/// The cookie codes of a service's replicas.
+#[derive(Debug)]
+pub struct Sessions {
+    service: String,
+    replicas: Vec<(ReplicaId, String)>,
+}
+
+/// The replica that a request prefers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Affinity {
+    #[default]
+    Any,
+    /// The client has no session yet, and stays with the replica that it gets.
+    NewSession,
+    /// To this one, where the session is.
+    Replica(ReplicaId),
+    /// The session's replica is gone. It moves once only if it does not go to one that will be replaced next.
+    Newest,
+    /// To the one that wins this client.
+    Client(u64),
+}
+
+impl Affinity {
+    pub fn of_address(client: IpAddr) -> Affinity {
+        Affinity::Client(network(client))
+    }
+}
+
+impl Sessions {
+    /// `key` is the cluster's own, the same on every node.
+    pub fn new(key: &[u8], service: &ServiceName, replicas: impl Iterator<Item = ReplicaId>) -> Sessions {
+        let sign = |key: &[u8], text: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text);
+        let of_service = sign(key, format!("sticky {service}").as_bytes());
+        let code = |text: &[u8], length: usize| {
+            let mut code = URL_SAFE_NO_PAD.encode(sign(of_service.as_ref(), text));
+            code.truncate(length);
+            code
+        };
+        let replica = |id: ReplicaId| (id, code(&id.0.to_be_bytes(), PART_LENGTH - SERVICE_LENGTH));
+        Sessions { service: code(b"service", SERVICE_LENGTH), replicas: replicas.map(replica).collect() }
+    }
+
+    /// Where a request's session is.
+    pub fn wish(&self, request: &HeaderMap) -> Affinity {
+        let mut wish = Affinity::NewSession;
+        for part in parts(request) {
+            let Some(replica) = part.strip_prefix(self.service.as_bytes()) else { continue };
+            match self.replicas.iter().find(|(_, code)| code.as_bytes() == replica) {
+                Some((id, _)) => return Affinity::Replica(*id),
+                None => wish = Affinity::Newest,
+            }
+        }
+        wish
+    }
+
+    /// The cookie for a client whose session is at this replica from now on; `request` has the one it had.
+    pub fn cookie(&self, replica: ReplicaId, request: &HeaderMap, is_secure: bool) -> Option<HeaderValue> {
+        let (_, code) = self.replicas.iter().find(|(id, _)| *id == replica)?;
+        let mut others: Vec<&[u8]> = Vec::new();
+        for part in parts(request).filter(|part| !part.starts_with(self.service.as_bytes())) {
+            if !others.contains(&part) {
+                others.push(part);
+            }
+        }
+        let kept = others.len().saturating_sub(PARTS_MAX - 1);
+        let mut cookie = [NAME, &others[kept..].concat(), self.service.as_bytes(), code.as_bytes()].concat();
+        cookie.extend_from_slice(b"; Path=/; HttpOnly; SameSite=Lax");
+        if is_secure {
+            cookie.extend_from_slice(b"; Secure");
+        }
+        HeaderValue::from_maybe_shared(cookie).ok()
+    }
+}
+
+/// The parts of the cookies of our name. Only what can be one: they may be sent back.
+fn parts(request: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    let cookies = request.get_all(header::COOKIE).iter().flat_map(|field| field.as_bytes().split(|byte| *byte == b';'));
+    let ours = cookies.filter_map(|cookie| cookie.trim_ascii().strip_prefix(NAME));
+    let is_code = |part: &&[u8]| part.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+    ours.flat_map(|value| value.chunks_exact(PART_LENGTH)).filter(is_code)
+}
+
+/// Whether a cache that serves many clients may keep a response: it would give them all the same session.
+pub fn is_for_everybody(response: &HeaderMap) -> bool {
+    let fields = response.get_all(header::CACHE_CONTROL).iter().filter_map(|field| field.to_str().ok());
+    let mut words = fields.flat_map(|field| field.split(',')).map(str::trim);
+    words.any(|word| word.eq_ignore_ascii_case("public") || word.to_ascii_lowercase().starts_with("s-maxage"))
+}
+
+/// What a replica of this weight draws for a client: the highest wins. Each wins as often as its weight says.
+pub fn lot(client: u64, replica: ReplicaId, weight: u16) -> f64 {
+    // Two rounds of SplitMix64. The same on every node: a client may come to any of them.
+    let mix = |value: u64| {
+        let value = value.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let value = (value ^ (value >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        let value = (value ^ (value >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        value ^ (value >> 31)
+    };
+    // Above 0 and below 1, with the 52 bits that fit.
+    let share = ((mix(mix(client) ^ replica.0) >> 12) as f64 + 0.5) / (1_u64 << 52) as f64;
+    -f64::from(weight.max(1)) / share.ln()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const KEY: &[u8] = b"of the cluster";
+
+    fn sessions(service: &str, replicas: &[u64]) -> Sessions {
+        Sessions::new(KEY, &service.parse().unwrap(), replicas.iter().copied().map(ReplicaId))
+    }
+
+    fn request(cookies: &[&str]) -> HeaderMap {
+        cookies.iter().map(|cookie| (header::COOKIE, HeaderValue::from_str(cookie).unwrap())).collect()
+    }
+
+    /// What a browser sends back.
+    fn returned(cookie: &HeaderValue) -> String {
+        cookie.to_str().unwrap().split(';').next().unwrap().to_owned()
+    }
+
+    #[test]
+    fn a_session_stays_until_its_replica_is_gone() {
+        let old = sessions("shop/web", &[1, 2, 3]);
+        let cookie = old.cookie(ReplicaId(2), &request(&["a=b"]), false).unwrap();
+        let request = request(&["a=b; x", &format!("theme=dark;  {} ; b=c", returned(&cookie))]);
+        assert_eq!(old.wish(&request), Affinity::Replica(ReplicaId(2)));
+        assert_eq!(sessions("shop/web", &[3, 2, 4]).wish(&request), Affinity::Replica(ReplicaId(2)));
+        assert_eq!(sessions("shop/web", &[3, 4]).wish(&request), Affinity::Newest);
+        assert_eq!(sessions("shop/api", &[1, 2, 3]).wish(&request), Affinity::NewSession);
+    }
+
+    #[test]
+    fn the_cookie_is_as_it_was_said() {
+        let sessions = sessions("shop/web", &[7]);
+        let attributes = |is_secure| {
+            let cookie = sessions.cookie(ReplicaId(7), &HeaderMap::new(), is_secure).unwrap();
+            let (value, rest) = cookie.to_str().unwrap().split_once("; ").unwrap();
+            assert_eq!((&value[..11], value.len()), ("orca_route=", 11 + PART_LENGTH));
+            rest.to_owned()
+        };
+        assert_eq!(attributes(false), "Path=/; HttpOnly; SameSite=Lax");
+        assert_eq!(attributes(true), "Path=/; HttpOnly; SameSite=Lax; Secure");
+    }
+
+    #[test]
+    fn services_under_one_host_leave_each_others_sessions_alone() {
+        let all: Vec<Sessions> = (0..PARTS_MAX + 2).map(|index| sessions(&format!("shop/s{index}"), &[1, 2])).collect();
+        let mut cookie = String::new();
+        for (index, service) in all.iter().enumerate() {
+            cookie = returned(&service.cookie(ReplicaId(index as u64 % 2 + 1), &request(&[&cookie]), false).unwrap());
+        }
+        let wishes: Vec<Affinity> = all.iter().map(|service| service.wish(&request(&[&cookie]))).collect();
+        let expected = |index: u64| if index < 2 { Affinity::NewSession } else { Affinity::Replica(ReplicaId(index % 2 + 1)) };
+        assert_eq!(wishes, (0..all.len() as u64).map(expected).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn what_many_may_get_carries_no_session() {
+        let is_for_everybody = |value: &'static str| {
+            is_for_everybody(&HeaderMap::from_iter([(header::CACHE_CONTROL, HeaderValue::from_static(value))]))
+        };
+        assert!(is_for_everybody("Public, max-age=60") && is_for_everybody("max-age=0, s-maxage=60"));
+        assert!(!is_for_everybody("max-age=60") && !is_for_everybody("private"));
+    }
+
+    #[test]
+    fn lots_fall_by_weight_and_only_the_winners_clients_move_when_it_goes() {
+        let winner = |client: u64, replicas: &[(u64, u16)]| {
+            let lot = |&(id, weight): &(u64, u16)| lot(client, ReplicaId(id), weight);
+            replicas.iter().max_by(|a, b| lot(a).total_cmp(&lot(b))).unwrap().0
+        };
+        let all = [(1, 40), (2, 40), (3, 20)];
+        let mut won: BTreeMap<u64, u32> = BTreeMap::new();
+        for client in 0..20_000 {
+            let first = winner(client, &all);
+            *won.entry(first).or_default() += 1;
+            if first != 2 {
+                assert_eq!(winner(client, &[all[0], all[2]]), first);
+            }
+        }
+        assert!((7_700..8_300).contains(&won[&1]) && (3_700..4_300).contains(&won[&3]), "{won:?}");
+    }
+
+    proptest! {
+        #[test]
+        fn nothing_of_a_request_gets_into_the_cookie_but_parts_of_cookies(text in "[ -~\u{80}-\u{ff}]{0,80}") {
+            let sessions = sessions("shop/web", &[1]);
+            let Ok(value) = HeaderValue::from_str(&format!("orca_route={text}")) else { return Ok(()) };
+            let request = HeaderMap::from_iter([(header::COOKIE, value)]);
+            prop_assert!(!matches!(sessions.wish(&request), Affinity::Replica(_)));
+            let cookie = sessions.cookie(ReplicaId(1), &request, false).unwrap();
+            let cookie = cookie.to_str().unwrap();
+            let (value, _) = cookie.strip_prefix("orca_route=").unwrap().split_once("; Path=/; HttpOnly").unwrap();
+            prop_assert!(value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)));
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! HTTP message types and parsers that the other parts of the proxy share.
+
+pub mod body;
+pub mod framing;
+pub mod grpc;
+pub(crate) mod header;
+pub mod uri;
+pub mod websocket;

@@ -1,0 +1,179 @@
+//! The body of a request to a replica, or of a response from an error page or a module. Bodies are streamed; only those
+//! that the proxy generates are held in memory.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http::HeaderMap;
+use http_body::{Frame, SizeHint};
+use http_body_util::BodyExt;
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::body::Incoming;
+
+use crate::proxy::protocol::header::strip_trailers;
+use crate::proxy::transport::activity::ActivityTracker;
+
+/// Why a body is incomplete.
+#[derive(Debug, thiserror::Error)]
+pub enum BodyError {
+    #[error("the connection failed before the body was complete")]
+    Broken(#[source] hyper::Error),
+    #[error("the replica closed the connection before the body was complete")]
+    Replica(#[source] std::io::Error),
+    #[error("the module failed while it was producing the body")]
+    Module(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("the body exceeds the service's size limit")]
+    TooLarge,
+}
+
+/// The rules of a service that apply to request bodies.
+pub(crate) trait BodyRules: fmt::Debug + Send + Sync {
+    fn bytes_max(&self) -> Option<u64>;
+
+    /// Removes the trailer fields that a client must not set.
+    fn filter_trailers(&self, trailers: &mut HeaderMap);
+}
+
+/// The body of a request or a response, as a stream.
+#[derive(Debug, Default)]
+pub struct Body(Form);
+
+#[derive(Debug, Default)]
+enum Form {
+    #[default]
+    Empty,
+    Whole(Bytes),
+    Wire(Incoming),
+    /// A client's, whose trailers say no more than its header may; of a trusted proxy or not.
+    Client(Incoming, bool),
+    /// The same under the rules of a service's file.
+    Ruled(Box<Ruled>),
+    Stream(UnsyncBoxBody<Bytes, BodyError>),
+    /// A client's that notes when it waits for the client.
+    Followed(Box<Body>, Arc<ActivityTracker>),
+}
+
+#[derive(Debug)]
+struct Ruled {
+    body: Incoming,
+    is_trusted: bool,
+    rules: Arc<dyn BodyRules>,
+    /// How many bytes may still come.
+    left: u64,
+}
+
+impl Ruled {
+    fn check(&mut self, mut frame: Frame<Bytes>) -> Result<Frame<Bytes>, BodyError> {
+        if let Some(data) = frame.data_ref() {
+            self.left = self.left.checked_sub(data.len() as u64).ok_or(BodyError::TooLarge)?;
+        } else if let Some(trailers) = frame.trailers_mut() {
+            strip_trailers(trailers, self.is_trusted);
+            self.rules.filter_trailers(trailers);
+        }
+        Ok(frame)
+    }
+}
+
+impl Body {
+    pub fn empty() -> Body {
+        Body(Form::Empty)
+    }
+
+    pub fn whole(bytes: impl Into<Bytes>) -> Body {
+        let bytes = bytes.into();
+        Body(if bytes.is_empty() { Form::Empty } else { Form::Whole(bytes) })
+    }
+
+    pub(crate) fn of_client(body: Incoming, is_trusted: bool) -> Body {
+        Body(Form::Client(body, is_trusted))
+    }
+
+    pub(crate) fn of_client_under(rules: Arc<impl BodyRules + 'static>, body: Incoming, is_trusted: bool) -> Body {
+        let left = rules.bytes_max().unwrap_or(u64::MAX);
+        Body(Form::Ruled(Box::new(Ruled { body, is_trusted, rules, left })))
+    }
+
+    pub(crate) fn followed(self, pulse: Arc<ActivityTracker>) -> Body {
+        Body(Form::Followed(Box::new(self), pulse))
+    }
+
+    pub fn stream<B>(body: B) -> Body
+    where
+        B: http_body::Body<Data = Bytes, Error = BodyError> + Send + 'static,
+    {
+        Body(Form::Stream(body.boxed_unsync()))
+    }
+}
+
+impl From<Incoming> for Body {
+    fn from(body: Incoming) -> Body {
+        Body(Form::Wire(body))
+    }
+}
+
+impl http_body::Body for Body {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        match &mut self.0 {
+            Form::Empty => Poll::Ready(None),
+            Form::Whole(bytes) => {
+                let bytes = std::mem::take(bytes);
+                self.0 = Form::Empty;
+                Poll::Ready(Some(Ok(Frame::data(bytes))))
+            }
+            Form::Wire(body) => {
+                Pin::new(body).poll_frame(context).map(|frame| frame.map(|frame| frame.map_err(BodyError::Broken)))
+            }
+            Form::Client(body, is_trusted) => {
+                let frame = ready!(Pin::new(body).poll_frame(context));
+                Poll::Ready(frame.map(|frame| {
+                    let mut frame = frame.map_err(BodyError::Broken)?;
+                    if let Some(trailers) = frame.trailers_mut() {
+                        strip_trailers(trailers, *is_trusted);
+                    }
+                    Ok(frame)
+                }))
+            }
+            Form::Ruled(ruled) => {
+                let frame = ready!(Pin::new(&mut ruled.body).poll_frame(context));
+                Poll::Ready(frame.map(|frame| ruled.check(frame.map_err(BodyError::Broken)?)))
+            }
+            Form::Stream(body) => Pin::new(body).poll_frame(context),
+            Form::Followed(body, pulse) => {
+                let polled = Pin::new(&mut **body).poll_frame(context);
+                pulse.sent_more(polled.is_ready());
+                polled
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.0 {
+            Form::Empty => true,
+            Form::Whole(_) => false,
+            Form::Wire(body) | Form::Client(body, _) => body.is_end_stream(),
+            Form::Ruled(ruled) => ruled.body.is_end_stream(),
+            Form::Stream(body) => body.is_end_stream(),
+            Form::Followed(body, _) => body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.0 {
+            Form::Empty => SizeHint::with_exact(0),
+            Form::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Form::Wire(body) | Form::Client(body, _) => body.size_hint(),
+            Form::Ruled(ruled) => ruled.body.size_hint(),
+            Form::Stream(body) => body.size_hint(),
+            Form::Followed(body, _) => body.size_hint(),
+        }
+    }
+}

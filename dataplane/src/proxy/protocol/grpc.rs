@@ -1,0 +1,182 @@
+//! gRPC deadlines and error responses. gRPC clients ignore error pages: they expect HTTP status 200 and a gRPC status
+//! in the trailers, or in the headers of a response without a body ("Trailers-Only" in `doc/PROTOCOL-HTTP2.md` of the
+//! gRPC project).
+
+use std::time::Duration;
+
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::{Response, StatusCode};
+
+use crate::proxy::protocol::body::Body;
+
+static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+static GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+
+/// Most digits that a time-out may have.
+const TIMEOUT_DIGITS_MAX: usize = 8;
+
+/// A request that is a gRPC call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Call {
+    /// What it is written in; a response must be in the same.
+    content_type: HeaderValue,
+    /// How long its client waits for the end of the response.
+    pub timeout: Option<Duration>,
+}
+
+/// The gRPC status codes that the proxy generates (`doc/statuscodes.md` of the gRPC project).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Code {
+    Unknown = 2,
+    DeadlineExceeded = 4,
+    PermissionDenied = 7,
+    ResourceExhausted = 8,
+    Unimplemented = 12,
+    Internal = 13,
+    Unavailable = 14,
+    Unauthenticated = 16,
+}
+
+impl Code {
+    /// As `doc/http-grpc-status-mapping.md` of the gRPC project has it, which is how its clients read a response that is not
+    /// gRPC. Three are told more exactly: `Unavailable` invites a client to send its call again, which helps against none of
+    /// them.
+    pub fn of(status: StatusCode) -> Code {
+        match status {
+            StatusCode::GATEWAY_TIMEOUT => Code::DeadlineExceeded,
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::PAYLOAD_TOO_LARGE => Code::ResourceExhausted,
+            StatusCode::BAD_REQUEST => Code::Internal,
+            StatusCode::UNAUTHORIZED => Code::Unauthenticated,
+            StatusCode::FORBIDDEN => Code::PermissionDenied,
+            StatusCode::NOT_FOUND => Code::Unimplemented,
+            StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
+            _ => Code::Unknown,
+        }
+    }
+}
+
+impl Call {
+    /// Nothing if the request is none.
+    pub fn of(headers: &HeaderMap) -> Option<Call> {
+        let content_type = headers.get(header::CONTENT_TYPE)?;
+        let rest = content_type.as_bytes().strip_prefix(b"application/grpc")?;
+        // Also `+proto` and `-web`; not `application/grpcsomething`.
+        if !matches!(rest.first(), None | Some(b'+' | b'-' | b';')) {
+            return None;
+        }
+        let timeout = headers.get(&GRPC_TIMEOUT).and_then(|value| timeout(value.as_bytes()));
+        Some(Call { content_type: content_type.clone(), timeout })
+    }
+
+    /// The whole response to a call that failed.
+    pub fn failed(&self, code: Code, message: &str) -> Response<Body> {
+        let mut response = Response::new(Body::empty());
+        *response.headers_mut() = trailers(code, message);
+        response.headers_mut().insert(header::CONTENT_TYPE, self.content_type.clone());
+        response
+    }
+}
+
+/// What a response counts as whose replica says, in its trailers or its header, that the call failed and that it is to blame.
+/// Which statuses say so is what OpenTelemetry's conventions for gRPC servers have, but for UNIMPLEMENTED: anyone can call what
+/// is not there. Without it, a receipt or a canary would
+/// see nothing but success.
+pub fn failure(headers: &HeaderMap) -> Option<StatusCode> {
+    const UNKNOWN: &[u8] = b"2";
+    const DEADLINE_EXCEEDED: &[u8] = b"4";
+    const INTERNAL: &[u8] = b"13";
+    const UNAVAILABLE: &[u8] = b"14";
+    const DATA_LOSS: &[u8] = b"15";
+    match headers.get(&GRPC_STATUS)?.as_bytes() {
+        UNKNOWN | DEADLINE_EXCEEDED | INTERNAL | UNAVAILABLE | DATA_LOSS => Some(StatusCode::INTERNAL_SERVER_ERROR),
+        _ => None,
+    }
+}
+
+/// What ends a response that has begun.
+pub fn trailers(code: Code, message: &str) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(4);
+    trailers.insert(GRPC_STATUS.clone(), HeaderValue::from(code as u16));
+    trailers.insert(GRPC_MESSAGE.clone(), percent_encoded(message));
+    trailers
+}
+
+/// Up to eight digits and a unit. What is malformed counts for nothing: the replica will say so.
+fn timeout(value: &[u8]) -> Option<Duration> {
+    let (unit, digits) = value.split_last()?;
+    if digits.is_empty() || digits.len() > TIMEOUT_DIGITS_MAX || !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    let count: u64 = str::from_utf8(digits).ok()?.parse().ok()?;
+    Some(match unit {
+        b'H' => Duration::from_secs(count * 3600),
+        b'M' => Duration::from_secs(count * 60),
+        b'S' => Duration::from_secs(count),
+        b'm' => Duration::from_millis(count),
+        b'u' => Duration::from_micros(count),
+        b'n' => Duration::from_nanos(count),
+        _ => return None,
+    })
+}
+
+/// All but visible ASCII and spaces as `%XX`, and the `%` itself.
+fn percent_encoded(message: &str) -> HeaderValue {
+    let mut encoded = String::with_capacity(message.len());
+    for byte in message.bytes() {
+        match byte {
+            b'%' | ..b' ' | 0x7f.. => encoded.push_str(&format!("%{byte:02X}")),
+            byte => encoded.push(char::from(byte)),
+        }
+    }
+    HeaderValue::try_from(encoded).expect("only visible ASCII and spaces are left")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn call(fields: &[(&'static str, &'static str)]) -> Option<Call> {
+        let fields =
+            fields.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+        Call::of(&fields.collect())
+    }
+
+    #[test]
+    fn a_call_is_known_by_its_content_type() {
+        for content_type in ["application/grpc", "application/grpc+proto", "application/grpc-web+proto"] {
+            assert!(call(&[("content-type", content_type)]).is_some(), "{content_type}");
+        }
+        for content_type in ["application/json", "application/grpcx", "text/plain"] {
+            assert!(call(&[("content-type", content_type)]).is_none(), "{content_type}");
+        }
+        assert!(call(&[]).is_none());
+    }
+
+    #[test]
+    fn a_time_out_is_read_in_any_unit() {
+        let read =
+            |text| call(&[("content-type", "application/grpc"), ("grpc-timeout", text)]).expect("it is a call").timeout;
+        assert_eq!(read("2H"), Some(Duration::from_secs(7200)));
+        assert_eq!(read("1M"), Some(Duration::from_secs(60)));
+        assert_eq!(read("3S"), Some(Duration::from_secs(3)));
+        assert_eq!(read("99999999m"), Some(Duration::from_millis(99_999_999)));
+        assert_eq!(read("5u"), Some(Duration::from_micros(5)));
+        assert_eq!(read("7n"), Some(Duration::from_nanos(7)));
+        for text in ["", "S", "1", "1s", "-1S", "+1S", "123456789S", "1 S"] {
+            assert_eq!(read(text), None, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_failure_is_a_header_without_a_body() {
+        let call = call(&[("content-type", "application/grpc+proto")]).expect("it is a call");
+        let response = call.failed(Code::of(StatusCode::SERVICE_UNAVAILABLE), "100 %, für shop/web\n");
+        assert_eq!(response.status(), StatusCode::OK);
+        assert!(http_body::Body::is_end_stream(response.body()));
+        let said = |name: &str| response.headers()[name].to_str().expect("ASCII").to_owned();
+        assert_eq!(said("content-type"), "application/grpc+proto");
+        assert_eq!(said("grpc-status"), "14");
+        assert_eq!(said("grpc-message"), "100 %25, f%C3%BCr shop/web%0A");
+    }
+}

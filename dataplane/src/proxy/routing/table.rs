@@ -1,0 +1,368 @@
+//! A worker's view of the [`Tables`]: indexed for lookup, and linked to the state that outlives a table, namely
+//! connection pools, replica health and counters.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::HeaderValue;
+use orca_cluster::certificate::Challenge;
+use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
+use orca_cluster::path::covers;
+use orca_cluster::resource::Memory;
+use orca_cluster::route::{Absence, Tables, Upstream};
+use orca_cluster::spec::{self, Protocol};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::backend::{BackendEntry, ReplicaHandle};
+use super::balance::{Health, Locality, choose};
+use crate::proxy::tls::certificate::Certificates;
+use crate::proxy::telemetry::metrics;
+use crate::proxy::telemetry::metrics::MetricsRegistry;
+use crate::proxy::telemetry::metrics::ReplicaTraffic;
+use crate::proxy::telemetry::metrics::TrafficKind;
+use crate::proxy::middleware::https::TlsRequirement;
+use crate::proxy::middleware::https::HttpsPolicy;
+use crate::proxy::upstream::pool::Pool;
+use crate::proxy::middleware::rewrite::Rewrite;
+use super::route::Routes;
+use crate::proxy::middleware::rules::Rules;
+use crate::proxy::middleware::sticky::Affinity;
+use crate::proxy::middleware::sticky::lot;
+use crate::proxy::upstream::target::Target;
+use crate::proxy::upstream::h2::H2Pool;
+
+/// How long a client may take to answer the end of a WebSocket that it is asked for.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
+/// The same where requests wait for the replica to end.
+const CLOSE_TIME_MIN: Duration = Duration::from_millis(250);
+
+/// Where the cluster's own HTTP API is, on its host.
+const API_PATH: &str = "/api";
+/// How long that may take: some of its answers wait for a deploy.
+const API_TIME_MAX: Duration = Duration::from_secs(15 * 60);
+
+#[derive(Debug, Default)]
+pub struct Table {
+    routes: Routes<Rc<Service>>,
+    pub services: HashMap<ServiceName, Rc<Service>>,
+    /// What is shown to clients that come by TLS, if any can.
+    pub certificates: Option<Arc<Certificates>>,
+    /// By token, what an ACME authority is told that asks for it (RFC 8555, section 8.3).
+    challenges: HashMap<String, String>,
+    api: Option<Api>,
+}
+
+#[derive(Debug)]
+struct Api {
+    host: String,
+    service: Rc<Service>,
+}
+
+#[derive(Debug)]
+pub struct Service {
+    pub name: ServiceName,
+    pub backends: Vec<Backend>,
+    pub absence: Absence,
+    pub response_timeout: Duration,
+    /// See [`Upstream::hold`].
+    pub hold: Option<Duration>,
+    /// Most bytes in the head of a response.
+    pub response_head_max: usize,
+    pub unserved: Arc<metrics::Cell>,
+    /// What its file says about its requests besides.
+    pub rules: Option<Arc<Rules>>,
+    pub https: HttpsPolicy,
+    /// What its replicas are told to be called, unless that is what the client said.
+    pub host: Option<HeaderValue>,
+}
+
+pub type Backend = BackendEntry<Rc<Replica>, BackendData>;
+
+/// The part of a backend that only a worker needs.
+#[derive(Debug, Clone)]
+pub struct BackendData {
+    /// The request rules of its revision.
+    pub rewrite: Option<Rc<Rewrite>>,
+    pub cell: Arc<metrics::Cell>,
+}
+
+/// A worker's state for a replica, kept while the replica is in the tables or serves a request.
+#[derive(Debug)]
+pub struct Replica {
+    pub id: ReplicaId,
+    /// Where the tables in use say that it is. What was begun by earlier ones asks again before it sends anything: another
+    /// container may have got the address meanwhile.
+    pub target: Cell<Option<Target>>,
+    pub pool: RefCell<Pool>,
+    /// The same for a service whose replicas speak HTTP/2.
+    pub shared: H2Pool,
+    pub health: Cell<Health>,
+    pub flight: Arc<ReplicaTraffic>,
+    leaving: Cell<Option<Leaving>>,
+    /// Rings when that is known, or shorter.
+    left: Notify,
+}
+
+/// A replica leaves: since when it is known, and within which time its WebSockets are to be closed.
+#[derive(Debug, Clone, Copy)]
+struct Leaving {
+    since: Instant,
+    within: Duration,
+}
+
+/// The replicas of one worker.
+#[derive(Debug, Default)]
+pub struct Replicas(HashMap<ReplicaId, Rc<Replica>>);
+
+impl<T> Default for Routes<T> {
+    fn default() -> Routes<T> {
+        Routes::new(std::iter::empty())
+    }
+}
+
+fn head_max(upstream: &Upstream) -> Memory {
+    upstream.response_head_max.unwrap_or(spec::Service::RESPONSE_HEAD_MAX)
+}
+
+impl Table {
+    pub fn new(
+        tables: &Tables,
+        rules: &HashMap<ServiceName, Arc<Rules>>,
+        certificates: Option<Arc<Certificates>>,
+        api: Option<&Rc<Replica>>,
+        replicas: &mut Replicas,
+        book: &MetricsRegistry,
+    ) -> Table {
+        let mut services = HashMap::with_capacity(tables.services.len());
+        replicas.0.values().for_each(|replica| replica.target.set(None));
+        for (name, upstream) in &tables.services {
+            let rules = rules.get(name);
+            let mut backends = Vec::with_capacity(upstream.backends.len());
+            for backend in &upstream.backends {
+                let replica = replicas.replica(backend.replica, book);
+                replica.target.set(Some(Target::of(backend)));
+                let rewrite = rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new);
+                let data = BackendData { rewrite, cell: book.revision(name, backend.revision) };
+                backends.push(Backend::new(upstream, backend, replica, data));
+            }
+            let service = Service {
+                name: name.clone(),
+                backends,
+                absence: upstream.absence,
+                response_timeout: upstream.response_timeout,
+                hold: upstream.hold,
+                response_head_max: usize::try_from(head_max(upstream).0).unwrap_or(usize::MAX),
+                unserved: book.unserved(name),
+                rules: rules.cloned(),
+                https: HttpsPolicy::of(&upstream.edge),
+                host: None,
+            };
+            services.insert(name.clone(), Rc::new(service));
+        }
+        let routes = Routes::new(tables.routes.iter().filter_map(|(key, name)| {
+            let Some(service) = services.get(name) else {
+                tracing::error!(route = %key.0, service = %name, "a route refers to a service that is not in the routing tables");
+                return None;
+            };
+            Some((key, Rc::clone(service)))
+        }));
+        let said = &tables.certificates;
+        let challenge = |challenge: &Challenge| (challenge.token.clone(), challenge.authorization.clone());
+        let api = said.api_host.clone().zip(api).map(|(host, api)| Api { host, service: Rc::new(api_service(api)) });
+        Table { routes, services, certificates, challenges: said.challenges.values().map(challenge).collect(), api }
+    }
+
+    /// Whose a request is.
+    pub fn find(&self, host: Option<&str>, path: &[u8]) -> Option<&Rc<Service>> {
+        let found = self.routes.find(host, path);
+        if let Some(api) = &self.api
+            && host == Some(&api.host)
+            && covers(API_PATH.as_bytes(), path)
+            // Only routes of this very host may take paths from it: who answers there sees tokens.
+            && (!self.routes.has_exact(&api.host) || found.is_none_or(|(prefix, _)| prefix.len() < API_PATH.len()))
+        {
+            return Some(&api.service);
+        }
+        found.map(|(_, service)| service)
+    }
+
+    /// What an ACME authority is answered that checks whose a host is.
+    pub fn proof(&self, path: &[u8]) -> Option<&str> {
+        if self.challenges.is_empty() {
+            return None;
+        }
+        let token = path.strip_prefix(b"/.well-known/acme-challenge/")?;
+        self.challenges.get(str::from_utf8(token).ok()?).map(String::as_str)
+    }
+}
+
+/// The HTTP API as a service. It counts for itself: to the cluster it is none.
+fn api_service(replica: &Rc<Replica>) -> Service {
+    let (revision, weight, protocol) = (Revision(0), 1, Protocol::Http1);
+    let data = BackendData { rewrite: None, cell: Arc::default() };
+    let target = replica.target.get().unwrap_or(Target::Module);
+    let label = |text: &str| Label::new(text).expect("a word is a label");
+    Service {
+        name: ServiceName::new(label("orca"), label("api")),
+        backends: vec![Backend { replica: Rc::clone(replica), revision, target, protocol, weight, data }],
+        absence: Absence::Failing,
+        response_timeout: API_TIME_MAX,
+        hold: None,
+        response_head_max: usize::try_from(spec::Service::RESPONSE_HEAD_MAX.0).unwrap_or(usize::MAX),
+        unserved: Arc::default(),
+        rules: None,
+        // Tokens are sent to it.
+        https: HttpsPolicy { tls: TlsRequirement::Always, hsts: None },
+        // It answers to nothing but this machine.
+        host: Some(HeaderValue::from_static("localhost")),
+    }
+}
+
+impl Service {
+    /// The replica that should get the next request; one to be avoided only if there is no other, even if it is wished for.
+    pub fn choose(&self, now: u64, random: [u32; 2], avoid: &[ReplicaId], wish: Affinity) -> Option<&Backend> {
+        let available = || self.backends.iter().filter(|backend| backend.is_available(now, avoid));
+        let mut newest = None;
+        match wish {
+            Affinity::Any | Affinity::NewSession => {}
+            Affinity::Replica(id) => {
+                if let Some(backend) = available().find(|backend| backend.replica.id == id) {
+                    return Some(backend);
+                }
+            }
+            // While a revision is on trial, it gets no more than its share.
+            Affinity::Newest if self.backends.iter().any(|backend| backend.weight > 1) => {}
+            Affinity::Newest => newest = available().map(|backend| backend.revision).max(),
+            Affinity::Client(client) => {
+                let lot = |backend: &&Backend| lot(client, backend.replica.id, backend.weight);
+                if let Some(backend) = available().max_by(|a, b| lot(a).total_cmp(&lot(b))) {
+                    return Some(backend);
+                }
+            }
+        }
+        let candidate = |index: usize| {
+            let backend: &Backend = &self.backends[index];
+            let is_wished = newest.is_none_or(|newest| backend.revision == newest);
+            backend.candidate(TrafficKind::Request, backend.is_available(now, avoid) && is_wished)
+        };
+        let locality = if wish == Affinity::Any { Locality::BreaksTie } else { Locality::Ignored };
+        choose(self.backends.len(), candidate, locality, random).map(|index| &self.backends[index])
+    }
+}
+
+impl Replica {
+    fn new(id: ReplicaId, flight: Arc<ReplicaTraffic>) -> Replica {
+        let (target, pool, shared, health, leaving, left) = Default::default();
+        Replica { id, target, pool, shared, health, flight, leaving, left }
+    }
+
+    /// The cluster's own HTTP API. It is of no table.
+    pub fn of_api(address: SocketAddr) -> Replica {
+        let replica = Replica::new(ReplicaId(u64::MAX), Arc::default());
+        replica.target.set(Some(Target::Address(address)));
+        replica
+    }
+
+    /// It answered. Says whether it had failed before.
+    pub fn succeeded(&self) -> bool {
+        self.health.replace(Health::default()) != Health::default()
+    }
+
+    fn leave(&self, within: Duration) {
+        let before = self.leaving.get();
+        if before.is_some_and(|before| before.within <= within) {
+            return;
+        }
+        let since = before.map_or_else(Instant::now, |before| before.since);
+        self.leaving.set(Some(Leaving { since, within }));
+        // Connections that are kept would be kept for as long as a WebSocket is there.
+        self.disconnect();
+        self.left.notify_waiters();
+    }
+
+    /// Completes when one of its WebSockets is to be closed because it leaves: at this share of the time there is for all
+    /// of them. Says by when that one has to have ended.
+    pub async fn left(&self, share: f64) -> Instant {
+        loop {
+            // Before the look: what is told after it rings.
+            let told = self.left.notified();
+            let Some(Leaving { since, within }) = self.leaving.get() else {
+                told.await;
+                continue;
+            };
+            tokio::select! {
+                () = told => {}
+                () = tokio::time::sleep_until(since + within.mul_f64(share)) => {
+                    let grace = if within.is_zero() { CLOSE_TIME_MIN } else { CLOSE_TIME_MAX };
+                    return Instant::now().max(since + within) + grace;
+                }
+            }
+        }
+    }
+
+    /// Lets go of connections that are kept, and have been idle for so many milliseconds.
+    pub fn sweep(&self, now: u64, idle_max: u64) {
+        self.pool.borrow_mut().sweep(now, idle_max);
+        self.shared.sweep(now, idle_max);
+    }
+
+    /// Lets go of all that are kept. Requests that are under way go on.
+    pub fn disconnect(&self) {
+        self.pool.borrow_mut().clear();
+        self.shared.clear();
+    }
+
+    pub fn failed(&self, now: u64) {
+        let mut health = self.health.get();
+        if health.failed(now) {
+            tracing::info!(replica = %self.id, "replica ejected from load balancing after consecutive failures");
+        }
+        self.health.set(health);
+    }
+}
+
+impl ReplicaHandle for Rc<Replica> {
+    fn id(&self) -> ReplicaId {
+        self.id
+    }
+
+    fn is_ejected(&self, now: u64) -> bool {
+        !self.health.get().is_available(now)
+    }
+
+    fn flight(&self) -> &ReplicaTraffic {
+        &self.flight
+    }
+}
+
+impl Replicas {
+    fn replica(&mut self, id: ReplicaId, book: &MetricsRegistry) -> Rc<Replica> {
+        let new = || Rc::new(Replica::new(id, book.flight(id)));
+        Rc::clone(self.0.entry(id).or_insert_with(new))
+    }
+
+    /// Tells those that leave, by these tables, that they do.
+    pub fn see_off(&self, tables: &Tables) {
+        for (id, within) in tables.services.values().flat_map(|upstream| &upstream.leaving) {
+            if let Some(replica) = self.0.get(id) {
+                replica.leave(*within);
+            }
+        }
+    }
+
+    /// Forgets those that are in no table and serve nothing. Says whether there were any.
+    pub fn prune(&mut self) -> bool {
+        let before = self.0.len();
+        self.0.retain(|_, replica| Rc::strong_count(replica) > 1);
+        self.0.len() < before
+    }
+
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Rc<Replica>> {
+        self.0.values()
+    }
+}

@@ -1,0 +1,13 @@
+//! Accepts client connections and drives each request through the proxy.
+
+pub mod accept;
+pub mod connection;
+pub mod context;
+pub mod exchange;
+pub mod forward;
+pub mod h1_io;
+pub mod listen;
+pub mod pacing;
+pub mod serve;
+pub mod upgrade;
+pub mod worker;

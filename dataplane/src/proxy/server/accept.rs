@@ -1,0 +1,210 @@
+//! The main loop of a worker. It accepts connections and executes commands until it is shut down and its last
+//! connection has closed.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_cluster::id::ServiceName;
+use orca_cluster::route::Tables;
+use socket2::SockRef;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+
+use crate::proxy::tls::certificate::Certificates;
+use super::connection::Connection;
+use crate::proxy::telemetry::metrics::RequestSource;
+use crate::proxy::middleware::rules::Rules;
+use super::serve::{self, Scheme};
+use super::worker::CLOSE_IDLE_AFTER;
+use super::worker::WorkerConfig;
+use super::worker::Phase;
+use super::worker::Worker;
+
+/// How often deadlines are looked at. They are seconds long, so a tenth is exact enough, and nobody has to pay for
+/// a timer of their own.
+const TICK: Duration = Duration::from_millis(100);
+/// After an accept that failed, most likely for want of file descriptors: time for some to come free.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// A command sent to a worker.
+#[derive(Debug)]
+pub enum WorkerCommand {
+    Apply {
+        tables: Arc<Tables>,
+        certificates: Option<Arc<Certificates>>,
+        rules: Arc<HashMap<ServiceName, Arc<Rules>>>,
+        done: oneshot::Sender<()>,
+    },
+    /// Serve a connection that was made to a service's name. The sender is dropped without a message if it is declined.
+    Adopt { stream: std::net::TcpStream, callee: Box<ServiceName>, adopted: oneshot::Sender<()> },
+    /// Keep no connection alive. The sender is dropped when the idle ones are closed.
+    EndKeepAlive { done: oneshot::Sender<()> },
+    /// Accept no more, finish what is there, and after the grace cut it. The sender is dropped when done.
+    Shutdown { grace: Duration, done: oneshot::Sender<()> },
+}
+
+/// The listening sockets of a worker.
+#[derive(Debug)]
+pub struct WorkerListeners {
+    pub listeners: Vec<(std::net::TcpListener, Scheme)>,
+    /// For as long as it accepts.
+    pub chooser: RequestSource,
+}
+
+/// The life of a worker: what its thread runs.
+pub async fn run(parts: WorkerConfig, entrance: WorkerListeners, mut orders: mpsc::UnboundedReceiver<WorkerCommand>) {
+    let worker = Rc::new(Worker::new(parts));
+    let WorkerListeners { mut listeners, chooser } = entrance;
+    let mut accepting = Vec::with_capacity(listeners.len());
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (grace, mut waiting) = loop {
+        tokio::select! {
+            biased;
+            order = orders.recv() => match order {
+                Some(WorkerCommand::Apply { tables, certificates, rules, done }) => {
+                    worker.apply(&tables, certificates, &rules);
+                    // Only now: until there are tables, connections are better off waiting than with a 404.
+                    let accept = |(listener, scheme)| spawn_local(accept(Rc::clone(&worker), listener, scheme));
+                    accepting.extend(listeners.drain(..).map(accept));
+                    // The caller may have given up waiting.
+                    let _ = done.send(());
+                }
+                Some(WorkerCommand::Adopt { stream, callee, adopted }) => {
+                    if adopt(&worker, stream, callee).is_some() {
+                        // The caller may have given up waiting.
+                        let _ = adopted.send(());
+                    }
+                }
+                Some(WorkerCommand::EndKeepAlive { done }) => {
+                    worker.enter(Phase::LastRequests);
+                    spawn_local(wait_for_idle(Rc::clone(&worker), done));
+                }
+                Some(WorkerCommand::Shutdown { grace, done }) => break (grace, vec![done]),
+                // Every handle is gone: nobody is left to be graceful for.
+                None => break (Duration::ZERO, Vec::new()),
+            },
+            _ = ticks.tick() => worker.tick(),
+        }
+    };
+    worker.enter(Phase::Closing);
+    for task in accepting {
+        // It ends by itself, now that the phase has changed; a panic in it was reported by the runtime.
+        let _ = task.await;
+    }
+    drop(chooser);
+    let deadline = sleep(grace);
+    tokio::pin!(deadline);
+    while worker.has_open() {
+        tokio::select! {
+            biased;
+            () = &mut deadline, if !worker.is_cut() => worker.enter(Phase::Cut),
+            () = worker.closed_one() => {}
+            Some(order) = orders.recv() => match order {
+                WorkerCommand::Apply { tables, certificates, rules, .. } => worker.apply(&tables, certificates, &rules),
+                WorkerCommand::Adopt { .. } | WorkerCommand::EndKeepAlive { .. } => {}
+                WorkerCommand::Shutdown { grace, done } => {
+                    let sooner = deadline.deadline().min(sleep(grace).deadline());
+                    deadline.as_mut().reset(sooner);
+                    waiting.push(done);
+                }
+            },
+            _ = ticks.tick() => worker.tick(),
+        }
+    }
+    worker.disconnect();
+    // First, so that its counters are final when the caller hears that it has ended.
+    orders.close();
+    drop(waiting);
+}
+
+/// Drops `done` when the connections that are idle now have been closed.
+async fn wait_for_idle(worker: Rc<Worker>, done: oneshot::Sender<()>) {
+    let all_closed = async {
+        while worker.has_open() {
+            worker.closed_one().await;
+        }
+    };
+    // Connections that remain after this time are busy or new.
+    let _ = timeout(CLOSE_IDLE_AFTER + TICK, all_closed).await;
+    drop(done);
+}
+
+async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Scheme) {
+    let listener = match TcpListener::from_std(listener) {
+        Ok(listener) => listener,
+        Err(error) => {
+            tracing::error!(%error, "failed to register a listening socket");
+            return;
+        }
+    };
+    while worker.is_accepting() {
+        let accepted = tokio::select! {
+            biased;
+            () = worker.closing() => break,
+            accepted = listener.accept() => accepted,
+        };
+        match accepted {
+            Ok((stream, peer)) => admit(&worker, stream, peer, scheme),
+            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept a connection; the process may need more file \
+                                        descriptors");
+                sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+    // Those who already shook hands are served; closing the listener would reset them.
+    if let Ok(listener) = listener.into_std() {
+        while let Ok((stream, peer)) = listener.accept() {
+            let taken = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));
+            if let Ok(stream) = taken {
+                admit(&worker, stream, peer, scheme);
+            }
+        }
+    }
+}
+
+fn admit(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme: Scheme) {
+    let Some(permit) = worker.admit(peer) else {
+        // Reset instead of closed: it costs us no state, and the newest goes first.
+        let _ = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
+        return;
+    };
+    if let Err(error) = stream.set_nodelay(true) {
+        tracing::debug!(%peer, %error, "a connection closed before it was served");
+        return;
+    }
+    spawn(Connection::new(Rc::clone(worker), peer, permit), stream, scheme);
+}
+
+/// `None` if the connection is declined. Nothing has been read from it then.
+fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, callee: Box<ServiceName>) -> Option<()> {
+    let peer = stream.peer_addr().ok().filter(|_| !worker.is_closing())?;
+    let permit = worker.admit_more(peer.ip().to_canonical(), 1)?;
+    stream.set_nodelay(true).ok()?;
+    let stream = TcpStream::from_std(stream).ok()?;
+    let mut connection = Connection::new(Rc::clone(worker), peer, permit);
+    connection.callee = Some(callee);
+    spawn(connection, stream, Scheme::Http);
+    Some(())
+}
+
+fn spawn(connection: Connection, stream: TcpStream, scheme: Scheme) {
+    let (open, chooser) = (connection.worker.open(), connection.worker.book.chooser());
+    spawn_local(async move {
+        serve::serve(connection, stream, scheme, chooser).await;
+        drop(open);
+    });
+}
+
+fn is_of_one_connection(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
+    matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted)
+}

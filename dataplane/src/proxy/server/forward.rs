@@ -1,0 +1,156 @@
+//! Forwards a request to a replica and returns the response. Both bodies are streamed and never buffered.
+//!
+//! A request passes through `prepare` (routing, rules, headers), `deliver` (replica selection and retries) and `attempt`
+//! (one try at one replica). While its service has no replica that accepts connections, it waits in `hold`.
+
+mod attempt;
+mod deliver;
+mod forwarded;
+mod hold;
+mod outgoing;
+mod prepare;
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+
+use http::header::{self, HeaderValue};
+use http::{HeaderMap, Request, Response, StatusCode};
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use tokio::time::Instant;
+
+use self::hold::Hold;
+use crate::proxy::protocol::body::Body;
+use super::exchange::Content;
+use super::exchange::CountedBody;
+use super::exchange::Exchange;
+use crate::proxy::protocol::grpc;
+use crate::proxy::protocol::grpc::Call;
+use crate::proxy::middleware::error_page::PageFormat;
+use crate::proxy::middleware::error_page::Refusal;
+use crate::proxy::middleware::error_page::page;
+use crate::proxy::transport::socket::End;
+use crate::proxy::routing::table::Replica;
+use crate::proxy::routing::table::Service;
+use super::context::RequestContext;
+use super::upgrade;
+use crate::proxy::upstream::stream::Stream;
+
+/// A request that is being forwarded.
+struct ProxyRequest<'a> {
+    turn: &'a RequestContext,
+    exchange: &'a mut Exchange,
+    service: Option<Rc<Service>>,
+    id: &'a HeaderValue,
+    /// The client waits with a body that nobody has asked for, and will not send: nothing can follow on its connection.
+    is_unasked: bool,
+    hold: Hold<'a>,
+    /// The client is told to use nothing but HTTPS from now on.
+    hsts: Option<HeaderValue>,
+}
+
+/// The successful result of forwarding a request.
+enum ProxyResponse {
+    Response(Response<Content>),
+    /// The replica agreed to change protocols.
+    Upgrade {
+        headers: HeaderMap,
+        replica: Rc<Replica>,
+        end: End<Stream>,
+        ours: OnUpgrade,
+    },
+}
+
+impl ProxyResponse {
+    fn ours(response: Response<Body>) -> ProxyResponse {
+        ProxyResponse::Response(response.map(Content::Ours))
+    }
+}
+
+/// Answers one request of a client.
+pub async fn serve(turn: RequestContext, request: Request<Incoming>) -> Response<CountedBody> {
+    let mut exchange = Exchange::begin(turn.clone(), &request);
+    let headers = request.headers();
+    let (accept, method) = (headers.get(header::ACCEPT).cloned(), request.method().clone());
+    let asked = PageFormat { accept, method, call: Call::of(headers) };
+    let mut deadline = asked.call.as_ref().and_then(|call| call.timeout).map(|timeout| {
+        // In a box: it is large, and other requests have none.
+        Box::pin(tokio::time::sleep_until(Instant::from(exchange.arrived()) + timeout))
+    });
+    turn.converse(false);
+    let id = request_id(turn.worker().random());
+    let hold = Hold::new(&turn, exchange.arrived().into());
+    let mut way =
+        ProxyRequest { turn: &turn, exchange: &mut exchange, service: None, id: &id, is_unasked: false, hold, hsts: None };
+    let passed = {
+        let mut going = pin!(way.go(request));
+        // Whatever it waits for is given up with it.
+        poll_fn(|context| match (going.as_mut().poll(context), &mut deadline) {
+            (Poll::Pending, Some(deadline)) => deadline.as_mut().poll(context).map(|()| Err(Refusal::Deadline)),
+            (polled, _) => polled,
+        })
+        .await
+    };
+    match passed {
+        Ok(ProxyResponse::Response(mut response)) => {
+            if let Some(hsts) = way.hsts.take() {
+                response.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, hsts);
+            }
+            exchange.answered(response.status());
+            if asked.call.is_none() {
+                return response.map(|content| CountedBody::new(content, exchange));
+            }
+            if let Some(status) = grpc::failure(response.headers()) {
+                exchange.counts_as(status);
+            }
+            response.map(|content| CountedBody::of_call(content, exchange, deadline))
+        }
+        Ok(ProxyResponse::Upgrade { headers, replica, end, ours }) => {
+            let mut response = Response::new(CountedBody::uncounted());
+            *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+            *response.headers_mut() = headers;
+            exchange.answered(response.status());
+            exchange.upgraded();
+            turn.upgraded();
+            let protocol = response.headers().get(header::UPGRADE);
+            let is_websocket = protocol.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"));
+            let websocket_of = is_websocket.then_some(replica);
+            tokio::task::spawn_local(upgrade::run(ours, end, websocket_of, exchange));
+            response
+        }
+        Err(refusal) => {
+            let service = way.service.take();
+            let name = service.as_ref().map(|service| &service.name);
+            tracing::debug!(?refusal, service = name.map(tracing::field::display), "a request could not be served");
+            let mut page = page(&refusal, name, &id, &asked);
+            if way.is_unasked {
+                page.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            if let Some(rules) = service.as_ref().and_then(|service| service.rules.as_ref()) {
+                rules.apply_to_page(page.headers_mut());
+            }
+            if refusal.is_by_rule() {
+                turn.worker().book.refused(refusal.reason());
+            }
+            exchange.refused(refusal.reason());
+            exchange.answered(page.status());
+            // The deadline is the client's own, and says nothing about a replica.
+            if !matches!(refusal, Refusal::Deadline) {
+                exchange.counts_as(refusal.status());
+            }
+            page.map(|body| CountedBody::new(Content::Ours(body), exchange))
+        }
+    }
+}
+
+fn request_id(random: u64) -> HeaderValue {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let mut text = [0; 16];
+    for (index, byte) in random.to_be_bytes().into_iter().enumerate() {
+        text[2 * index] = DIGITS[usize::from(byte >> 4)];
+        text[2 * index + 1] = DIGITS[usize::from(byte & 15)];
+    }
+    HeaderValue::from_bytes(&text).expect("hexadecimal digits are visible ASCII")
+}

@@ -1,0 +1,255 @@
+//! Sends a request to one replica over HTTP/1.1 or HTTP/2, or by calling a Wasm module, and classifies the failure if
+//! there is no response.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use http::header::{self, HeaderValue};
+use http::{Method, Response, Version};
+use hyper::ext::ReasonPhrase;
+use orca_cluster::spec::Protocol;
+use orca_cluster::traffic::Fault;
+
+use super::forwarded::ProxyHeaders;
+use super::outgoing::OutgoingRequest;
+use super::ProxyResponse;
+use super::ProxyRequest;
+use crate::proxy::protocol::header::strip;
+use crate::proxy::routing::backend::is_replica_failure;
+use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::body::BodyError;
+use crate::proxy::server::exchange::Content;
+use crate::proxy::protocol::grpc::Call;
+use crate::proxy::transport::socket::End;
+use crate::proxy::routing::table::Backend;
+use crate::proxy::routing::table::Replica;
+use crate::proxy::routing::table::Service;
+use crate::proxy::upstream::target::Target;
+use crate::proxy::server::context::RequestContext;
+use crate::proxy::upstream::request::Upload;
+use crate::proxy::upstream::h2;
+use crate::proxy::upstream::h2::Unprocessed;
+use crate::proxy::upstream::stream::Destination;
+use crate::proxy::upstream::h1;
+use crate::proxy::upstream::h1::UpstreamResponse;
+use crate::proxy::upstream::h1::ResponseOptions;
+use crate::proxy::upstream::h1::H1Connection;
+use crate::proxy::upstream::wasm::ModuleError;
+use crate::proxy::upstream::wasm::WhenBusy;
+
+/// Why an attempt gave no response.
+pub(super) enum AttemptError {
+    /// Nothing was sent: the replica takes no connection.
+    Refused(io::Error),
+    /// The same of a module that is busy, or not loaded.
+    GivenBack,
+    /// Nothing was sent: a kept connection had been closed, or the replica is not there any more.
+    Stale,
+    /// It was sent, and the connection broke without a byte of a response.
+    Broken {
+        reused: bool,
+        error: io::Error,
+    },
+    /// A response came that cannot be passed on.
+    Fault(Fault),
+    Late,
+    /// The client broke off.
+    Client(BodyError),
+    Module(ModuleError),
+}
+
+impl ProxyRequest<'_> {
+    pub(super) async fn attempt(
+        &mut self,
+        service: &Service,
+        backend: &Backend,
+        when_busy: WhenBusy,
+        outgoing: &mut OutgoingRequest,
+    ) -> Result<ProxyResponse, AttemptError> {
+        self.exchange.attempted(backend);
+        outgoing.rewrite(backend.data.rewrite.as_ref().filter(|_| self.turn.connection().callee.is_none()));
+        let target = backend.target;
+        match target {
+            Target::Module => return self.call(service, backend, outgoing, when_busy).await,
+            Target::Address(_) | Target::Via(_) if backend.protocol == Protocol::H2c => {
+                return self.share(service, backend, outgoing).await;
+            }
+            Target::Address(_) | Target::Via(_) => {}
+        }
+        let replica = &backend.replica;
+        let worker = self.turn.worker();
+        let idle_since_min = if outgoing.is_repeatable { 0 } else { worker.recently() };
+        let kept = replica.pool.borrow_mut().take(target, idle_since_min);
+        let link = match kept {
+            Some(link) => link,
+            None => {
+                let connected = H1Connection::connect(&self.destination(backend), worker.limits.connect_time_max).await;
+                // Tables have come that do not have it here any more: another container may have taken the connection.
+                if replica.target.get() != Some(target) {
+                    return Err(AttemptError::Stale);
+                }
+                connected.map_err(|error| {
+                    if is_replica_failure(&error) {
+                        replica.failed(worker.now());
+                    }
+                    AttemptError::Refused(error)
+                })?
+            }
+        };
+        self.hold.goes_on();
+        let reused = link.reused;
+        let ask = ResponseOptions {
+            is_head: outgoing.method == Method::HEAD,
+            head_bytes_max: service.response_head_max,
+            bypass: self.turn.bypass(),
+            aside: self.turn.aside().filter(|_| outgoing.takes_interim),
+        };
+        self.turn.expect(outgoing.expects);
+        let answered = self.turn.in_time(service.response_timeout, link.exchange(outgoing.upload(), ask)).await;
+        self.turn.expect(false);
+        match answered {
+            None => Err(AttemptError::Late),
+            Some(Ok(answer)) => {
+                if replica.succeeded() {
+                    worker.reachable.notify_waiters();
+                }
+                pass_on(answer, outgoing.may_upgrade.then_some(self.turn), replica)
+            }
+            Some(Err(h1::H1Error::Fault(fault))) => Err(AttemptError::Fault(fault)),
+            Some(Err(h1::H1Error::Client(error))) => Err(AttemptError::Client(error)),
+            Some(Err(h1::H1Error::Unsent(error) | h1::H1Error::Broken(error))) => {
+                // What else is kept for this replica was probably closed with it.
+                replica.pool.borrow_mut().clear();
+                if !reused {
+                    replica.failed(worker.now());
+                }
+                match outgoing.upload {
+                    Some(Upload { has_begun: false, .. }) if reused => Err(AttemptError::Stale),
+                    Some(Upload { has_begun: false, .. }) => Err(AttemptError::Refused(error)),
+                    _ => Err(AttemptError::Broken { reused, error }),
+                }
+            }
+        }
+    }
+
+    fn destination(&self, backend: &Backend) -> Destination {
+        let neighbours = Arc::clone(&self.turn.worker().neighbours);
+        Destination { replica: backend.replica.id, target: backend.target, neighbours }
+    }
+
+    /// Sends it over a connection that other requests use too, to a replica that speaks HTTP/2.
+    async fn share(&mut self, service: &Service, backend: &Backend, outgoing: &mut OutgoingRequest) -> Result<ProxyResponse, AttemptError> {
+        let (replica, worker) = (&backend.replica, self.turn.worker());
+        let time_max = worker.limits.connect_time_max;
+        let place = replica.shared.place(&self.destination(backend), service.response_head_max, time_max).await;
+        if replica.target.get() != Some(backend.target) {
+            return Err(AttemptError::Stale);
+        }
+        let place = place.map_err(|error| {
+            if error.kind() == io::ErrorKind::InvalidData {
+                return AttemptError::Fault(Fault::Syntax);
+            }
+            // One that has all its places taken is well.
+            if is_replica_failure(&error) && error.kind() != io::ErrorKind::QuotaExceeded {
+                replica.failed(worker.now());
+            }
+            AttemptError::Refused(error)
+        })?;
+        self.hold.goes_on();
+        // Both sides of a call may be silent for long. Of others that is not accepted, whatever they say of themselves.
+        self.turn.converse(Call::of(&outgoing.head.headers).is_some());
+        let reused = place.is_reused();
+        let gone = || AttemptError::Broken { reused, error: io::ErrorKind::BrokenPipe.into() };
+        let body = outgoing.take_body().ok_or_else(gone)?;
+        let ours = outgoing.ours.iter().flat_map(ProxyHeaders::fields);
+        let mut headers = outgoing.head.headers.clone();
+        headers.extend(ours.map(|(name, value)| (name.clone(), value.clone())));
+        let head = h2::head(outgoing.method.clone(), &outgoing.head.uri, headers);
+        let aside = self.turn.aside().filter(|_| outgoing.takes_interim).map(|(aside, _)| aside);
+        let exchanged = place.exchange(head, body, aside);
+        match self.turn.in_time(service.response_timeout, exchanged).await.ok_or(AttemptError::Late)? {
+            Ok(mut response) => {
+                if replica.succeeded() {
+                    worker.reachable.notify_waiters();
+                }
+                strip(response.headers_mut());
+                *response.version_mut() = Version::HTTP_11;
+                Ok(ProxyResponse::Response(response.map(|body| Content::Shared(Box::new(body)))))
+            }
+            Err(h2::H2Error::Unprocessed(body, why)) => {
+                outgoing.body = body.ok_or_else(gone)?;
+                match why {
+                    Unprocessed::Stale => Err(AttemptError::Stale),
+                    Unprocessed::Refused => Err(AttemptError::Refused(io::ErrorKind::ConnectionRefused.into())),
+                }
+            }
+            Err(h2::H2Error::Broken(error)) => {
+                if !reused {
+                    replica.failed(worker.now());
+                }
+                Err(AttemptError::Broken { reused, error })
+            }
+            Err(h2::H2Error::Fault(fault)) => Err(AttemptError::Fault(fault)),
+            Err(h2::H2Error::Client(error)) => Err(AttemptError::Client(error)),
+        }
+    }
+
+    /// A module runs in this process; its time-outs are its own, and ours, which is longer, only backs them up.
+    async fn call(
+        &mut self,
+        service: &Service,
+        backend: &Backend,
+        outgoing: &mut OutgoingRequest,
+        when_busy: WhenBusy,
+    ) -> Result<ProxyResponse, AttemptError> {
+        let is_head = outgoing.method == Method::HEAD;
+        let request = outgoing.request().ok_or(AttemptError::Module(ModuleError::Unavailable))?;
+        let called = self.turn.worker().modules.call(backend.replica.id, request, when_busy).map_err(|request| {
+            outgoing.take_back(*request);
+            AttemptError::GivenBack
+        })?;
+        self.hold.goes_on();
+        let answered = self.turn.in_time(service.response_timeout, called).await;
+        let mut response = answered.unwrap_or(Err(ModuleError::TimedOut)).map_err(AttemptError::Module)?;
+        if response.status().is_informational() {
+            return Err(AttemptError::Fault(Fault::Switch));
+        }
+        strip(response.headers_mut());
+        *response.version_mut() = Version::HTTP_11;
+        if is_head {
+            *response.body_mut() = Body::empty();
+        }
+        Ok(ProxyResponse::Response(response.map(Content::Ours)))
+    }
+}
+
+/// Makes a replica's response ours. An upgrade is given only if it was asked for.
+fn pass_on(answer: UpstreamResponse, upgrading: Option<&RequestContext>, replica: &Rc<Replica>) -> Result<ProxyResponse, AttemptError> {
+    match answer {
+        UpstreamResponse::Switched(mut headers, stream, early) => {
+            let ours = upgrading.and_then(RequestContext::take_upgrade).ok_or(AttemptError::Fault(Fault::Switch))?;
+            let protocol = headers.remove(header::UPGRADE);
+            strip(&mut headers);
+            headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+            if let Some(protocol) = protocol {
+                headers.insert(header::UPGRADE, protocol);
+            }
+            let (replica, end) = (Rc::clone(replica), End { stream, early });
+            Ok(ProxyResponse::Upgrade { headers, replica, end, ours })
+        }
+        UpstreamResponse::Response(status, reason, mut headers, body) => {
+            strip(&mut headers);
+            if body.is_unasked {
+                headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            let mut response = Response::new(Content::Relayed(body, Rc::clone(replica)));
+            *response.status_mut() = status;
+            *response.headers_mut() = headers;
+            if let Some(reason) = reason.and_then(|reason| ReasonPhrase::try_from(reason).ok()) {
+                response.extensions_mut().insert(reason);
+            }
+            Ok(ProxyResponse::Response(response))
+        }
+    }
+}

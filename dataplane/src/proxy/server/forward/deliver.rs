@@ -1,0 +1,150 @@
+//! Selects replicas for a request until one responds.
+//!
+//! A request is retried only if that cannot repeat a side effect: either none of it was sent, or it is idempotent, has no
+//! body and received no response bytes.
+
+use std::io;
+use std::rc::Rc;
+
+use orca_cluster::id::{NodeId, ReplicaId};
+use orca_cluster::route::Absence;
+use orca_cluster::traffic::Fault;
+
+use super::attempt::AttemptError;
+use super::outgoing::OutgoingRequest;
+use super::ProxyResponse;
+use super::ProxyRequest;
+use crate::proxy::protocol::body::BodyError;
+use crate::proxy::middleware::error_page::Refusal;
+use crate::proxy::routing::retry::Attempts;
+use crate::proxy::middleware::rules::ClientInfo;
+use crate::proxy::middleware::sticky::Affinity;
+use crate::proxy::routing::table::Service;
+use crate::proxy::upstream::target::Target;
+use crate::proxy::upstream::wasm::ModuleError;
+use crate::proxy::upstream::wasm::WhenBusy;
+use crate::mesh::RESTARTING;
+
+/// The replica and location of the last attempt.
+struct AttemptTarget {
+    replica: ReplicaId,
+    at: Target,
+}
+
+impl ProxyRequest<'_> {
+    /// Tries replicas until one answers or there is no sense in it any more.
+    pub(super) async fn deliver(
+        &mut self,
+        mut service: Rc<Service>,
+        outgoing: &mut OutgoingRequest,
+        asker: Option<&ClientInfo>,
+    ) -> Result<ProxyResponse, Refusal> {
+        let worker = Rc::clone(self.turn.worker());
+        let mut retries = 0;
+        let mut attempts = Attempts::default();
+        loop {
+            self.service = Some(Rc::clone(&service));
+            let when_busy = if service.backends.len() == 1 { WhenBusy::Wait } else { attempts.when_busy() };
+            let wish = service.rules.as_ref().zip(asker).map_or(Affinity::Any, |(rules, asker)| rules.wish(asker));
+            let chosen = service.choose(worker.now(), worker.random_pair(), attempts.avoided(), wish);
+            let is_last = chosen.is_none_or(|backend| attempts.is_last(service.tries_max(backend.target)));
+            let failed = match chosen {
+                None if !service.absence.may_end_soon() => return Err(Refusal::Absent(service.absence)),
+                None => None,
+                Some(backend) => match self.attempt(&service, backend, when_busy, outgoing).await {
+                    Ok(passed) => return Ok(passed),
+                    Err(failed) => Some((AttemptTarget { replica: backend.replica.id, at: backend.target }, failed)),
+                },
+            };
+            let is_held = match failed {
+                None => true,
+                Some((_, AttemptError::Stale)) => false,
+                Some((AttemptTarget { replica, at }, AttemptError::Refused(error))) => {
+                    tracing::debug!(%replica, %at, %error, "failed to connect to a replica");
+                    attempts.avoid(replica);
+                    self.hold.awaits_restart |= error.kind() == RESTARTING;
+                    // Nor will the others that are there.
+                    if let (Some(node), io::ErrorKind::HostUnreachable | RESTARTING) = (at.node(), error.kind()) {
+                        for other in service.on_node(node).filter(|other| *other != replica) {
+                            attempts.avoid(other);
+                        }
+                    }
+                    is_last
+                }
+                Some((AttemptTarget { replica, .. }, AttemptError::GivenBack)) => {
+                    let all_busy = is_last && when_busy == WhenBusy::GiveBack;
+                    attempts.given_back(replica, all_busy);
+                    is_last && !all_busy
+                }
+                Some((AttemptTarget { replica, at }, AttemptError::Broken { reused, error })) => {
+                    tracing::debug!(%replica, %at, reused, %error, "a replica closed the connection before it responded");
+                    if !outgoing.is_repeatable || retries >= worker.limits.retries_max {
+                        self.exchange.fault(Fault::NoResponse);
+                        return Err(Refusal::Broken);
+                    }
+                    retries += 1;
+                    self.exchange.retried();
+                    if !reused {
+                        attempts.avoid(replica);
+                    }
+                    false
+                }
+                Some((AttemptTarget { replica, at }, AttemptError::Fault(fault))) => {
+                    tracing::warn!(service = %service.name, %replica, %at, why = %fault, "a replica sent a response that cannot be forwarded");
+                    self.exchange.fault(fault);
+                    return Err(Refusal::Fault(fault));
+                }
+                Some((AttemptTarget { replica, at }, AttemptError::Late)) => {
+                    self.exchange.fault(Fault::Late);
+                    tracing::debug!(%replica, %at, "a replica did not respond within the timeout");
+                    return Err(Refusal::Late(service.response_timeout));
+                }
+                Some((_, AttemptError::Client(BodyError::TooLarge))) => {
+                    let body_max = service.rules.as_ref().and_then(|rules| rules.body_max);
+                    return Err(Refusal::TooLarge(body_max.unwrap_or_default()));
+                }
+                Some((_, AttemptError::Client(error))) => {
+                    tracing::debug!(%error, "a client closed the connection before its request was complete");
+                    return Err(Refusal::Incomplete);
+                }
+                // As when a connection is refused: it has just been stopped.
+                Some((AttemptTarget { replica, .. }, AttemptError::Module(ModuleError::Unavailable))) if outgoing.is_repeatable => {
+                    attempts.avoid(replica);
+                    is_last
+                }
+                Some((_, AttemptError::Module(error))) => return Err(Refusal::Module(error)),
+            };
+            if is_held {
+                let is_absent = service.backends.is_empty();
+                self.exchange.routed(&service);
+                if !self.hold.pause(&service, || outgoing.bytes_here()).await {
+                    return Err(if is_absent { service.absent() } else { Refusal::Refusing });
+                }
+                attempts.next_round();
+            }
+            // Time has passed: only what the table says now may be chosen.
+            service = worker.table().services.get(&service.name).cloned().ok_or(Refusal::NoRoute)?;
+        }
+    }
+}
+
+impl Service {
+    /// Why it answers nothing, when it has no replica.
+    fn absent(&self) -> Refusal {
+        let is_replacing = self.hold.is_some() && self.absence == Absence::Failing;
+        if is_replacing { Refusal::Replacing } else { Refusal::Absent(self.absence) }
+    }
+
+    fn on_node(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> {
+        let there = self.backends.iter().filter(move |backend| backend.target.node() == Some(node));
+        there.map(|backend| backend.replica.id)
+    }
+
+    /// Replicas of this kind that a round tries: asking a module for a place costs nothing.
+    fn tries_max(&self, target: Target) -> usize {
+        match target {
+            Target::Address(_) | Target::Via(_) => Attempts::CONNECTS_MAX.min(self.backends.len()),
+            Target::Module => self.backends.len(),
+        }
+    }
+}

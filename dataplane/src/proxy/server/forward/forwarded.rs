@@ -1,0 +1,52 @@
+//! The `X-Forwarded-*` and `X-Request-Id` headers that the proxy adds to a request, and the values that it accepts from a
+//! trusted proxy.
+
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+
+use crate::proxy::protocol::header::X_FORWARDED_FOR;
+use crate::proxy::protocol::header::X_FORWARDED_HOST;
+use crate::proxy::protocol::header::X_FORWARDED_PROTO;
+use crate::proxy::protocol::header::X_REQUEST_ID;
+
+/// The headers that the proxy adds. They are merged into the header map only for a module; otherwise they are encoded
+/// directly.
+pub(super) struct ProxyHeaders {
+    pub(super) forwarded_for: HeaderValue,
+    pub(super) proto: HeaderValue,
+    pub(super) id: HeaderValue,
+    pub(super) host: Option<HeaderValue>,
+}
+
+/// The client information that a trusted proxy reports.
+#[derive(Default)]
+pub(super) struct ForwardedInfo {
+    /// All that it has passed through, nearest last.
+    path: Vec<u8>,
+    pub(super) proto: Option<HeaderValue>,
+    pub(super) host: Option<HeaderValue>,
+}
+
+impl ProxyHeaders {
+    pub(super) fn fields(&self) -> impl Iterator<Item = (&HeaderName, &HeaderValue)> {
+        let always =
+            [(&X_FORWARDED_FOR, &self.forwarded_for), (&X_FORWARDED_PROTO, &self.proto), (&X_REQUEST_ID, &self.id)];
+        always.into_iter().chain(self.host.iter().map(|host| (&X_FORWARDED_HOST, host)))
+    }
+}
+
+impl ForwardedInfo {
+    pub(super) fn by(headers: &HeaderMap) -> ForwardedInfo {
+        let paths: Vec<&[u8]> = headers.get_all(&X_FORWARDED_FOR).iter().map(HeaderValue::as_bytes).collect();
+        let proto = headers.get(&X_FORWARDED_PROTO).filter(|proto| matches!(proto.as_bytes(), b"http" | b"https"));
+        ForwardedInfo { path: paths.join(&b", "[..]), proto: proto.cloned(), host: headers.get(&X_FORWARDED_HOST).cloned() }
+    }
+
+    /// The same with whoever told it at the end.
+    pub(super) fn before(&self, peer: &HeaderValue) -> HeaderValue {
+        if self.path.is_empty() {
+            return peer.clone();
+        }
+        let path = [self.path.as_slice(), peer.as_bytes()].join(&b", "[..]);
+        HeaderValue::from_bytes(&path).expect("two values of fields and a comma are one")
+    }
+}

@@ -1,0 +1,90 @@
+//! Holds a request for a short time, instead of rejecting it, while its service has no replica that accepts connections.
+//! This happens, for example, when the only replica restarts.
+
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::proxy::telemetry::metrics::HoldSlot;
+use crate::proxy::server::pacing::Paced;
+use crate::proxy::routing::table::Service;
+use crate::proxy::server::context::RequestContext;
+use crate::mesh::RESTART_WAIT_MAX;
+
+/// Between two rounds of trying a service's replicas: at first short beside the start of a process, then longer, since
+/// many may be waiting. Whichever gets through first wakes the others.
+const HOLD_PAUSE_MIN: Duration = Duration::from_millis(10);
+const HOLD_PAUSE_MAX: Duration = Duration::from_millis(160);
+
+/// A request that waits until its service can be reached.
+pub(super) struct Hold<'a> {
+    turn: &'a RequestContext,
+    arrived: Instant,
+    /// Since when it waits, or has waited before it was broken off.
+    since: Option<Instant>,
+    /// While it waits.
+    place: Option<HoldSlot>,
+    /// While it goes on and has no response.
+    paced: Option<Paced>,
+    pause: Duration,
+    /// A replica is on a node that restarts.
+    pub(super) awaits_restart: bool,
+}
+
+impl<'a> Hold<'a> {
+    pub(super) fn new(turn: &'a RequestContext, arrived: Instant) -> Hold<'a> {
+        Hold { turn, arrived, since: None, place: None, paced: None, pause: HOLD_PAUSE_MIN, awaits_restart: false }
+    }
+
+    /// A replica has taken it: another request may wait in its place.
+    pub(super) fn goes_on(&mut self) {
+        self.place = None;
+    }
+
+    /// Waits for a new table, or, unless only that can help, a little while; then until those before it have gone on. Says
+    /// whether to try again.
+    pub(super) async fn pause(&mut self, service: &Service, bytes: impl Fn() -> usize) -> bool {
+        let (turn, worker) = (self.turn, self.turn.worker());
+        let limits = &worker.limits;
+        let now = Instant::now();
+        let only_a_table_helps = service.backends.is_empty();
+        self.paced = None;
+        if self.place.is_none() {
+            self.place = worker.book.hold(bytes(), limits.held_max, limits.held_bytes_max);
+            if self.place.is_none() {
+                return false;
+            }
+        }
+        let since = *self.since.get_or_insert(now);
+        // What a swap has broken off may be older than it may wait, and has not waited yet.
+        let at_least = |hold: Duration| since + hold.min(limits.hold_time_max);
+        let until = match service.hold {
+            Some(hold) => (self.arrived + hold).max(at_least(hold)),
+            None => since + limits.hold_time_max,
+        };
+        let until = if self.awaits_restart { until.max(since + RESTART_WAIT_MAX) } else { until };
+        if now >= until {
+            return false;
+        }
+        let pause = if only_a_table_helps { until } else { until.min(now + self.pause) };
+        self.pause = (self.pause * 2).min(HOLD_PAUSE_MAX);
+        // Whether somebody still reads is not known of a client that sends nothing more: it waits, but not through a swap.
+        let left_at = since + limits.hold_time_max;
+        let has_left = poll_fn(|_| match turn.is_half_closed() && Instant::now() >= left_at {
+            true => Poll::Ready(()),
+            // The worker's tick sees to it that this is polled again.
+            false => Poll::Pending,
+        });
+        let goes_on = tokio::select! {
+            () = worker.reachable.notified() => true,
+            () = tokio::time::sleep_until(pause) => !only_a_table_helps,
+            () = has_left => false,
+        };
+        if goes_on {
+            self.paced = worker.pacing.wait(&service.name, until).await;
+        }
+        goes_on
+    }
+}

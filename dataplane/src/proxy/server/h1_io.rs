@@ -1,0 +1,354 @@
+//! The I/O object through which hyper reads and writes an HTTP/1.1 client connection. [`Framing`] validates every byte
+//! before hyper sees it, and output that hyper cannot produce is written here.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, Bytes};
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::proxy::transport::side_channel::SideChannel;
+use crate::proxy::transport::side_channel::CONTINUE;
+use crate::proxy::protocol::framing::Framing;
+use crate::proxy::protocol::framing::Violation;
+use crate::proxy::protocol::framing::put_stand_ins;
+use crate::proxy::transport::activity::ActivityTracker;
+use crate::proxy::transport::socket::End;
+use crate::proxy::transport::socket::Socket;
+use crate::proxy::transport::splice;
+use crate::proxy::transport::splice::Bypass;
+
+/// Read before the library is asked to serve: as much as it would read first.
+const READ_AHEAD_BYTES: usize = 8 << 10;
+
+/// The client's socket. Every byte that is read goes through [`Framing`] first.
+#[derive(Debug)]
+pub struct H1Io {
+    pub stream: Socket,
+    pub framing: Framing,
+    pulse: Arc<ActivityTracker>,
+    /// For large bodies, unless they have to be encrypted.
+    bypass: Option<Arc<Bypass>>,
+    aside: Arc<SideChannel>,
+    pub violation: Option<Violation>,
+    /// What has come and been looked at, and the library has not asked for yet.
+    ahead: Bytes,
+    /// What came in one piece with a request that asks for another protocol, from behind it. The library sees it only if
+    /// it is HTTP.
+    behind: Bytes,
+}
+
+impl H1Io {
+    pub fn new(
+        stream: Socket,
+        framing: Framing,
+        pulse: Arc<ActivityTracker>,
+        bypass: Option<Arc<Bypass>>,
+        aside: Arc<SideChannel>,
+    ) -> H1Io {
+        let (ahead, behind) = Default::default();
+        H1Io { stream, framing, pulse, bypass, aside, violation: None, ahead, behind }
+    }
+
+    /// The socket of a connection that is no longer HTTP, and what was read from it since.
+    pub fn into_end(self) -> End<Socket> {
+        End { stream: self.stream, early: self.behind }
+    }
+
+    /// Waits until it is known whether what comes next is HTTP. It stays in the socket; only the client's end is seen.
+    fn poll_paused(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.behind.is_empty() {
+            return Poll::Pending;
+        }
+        match ready!(self.stream.poll_peek(context))? {
+            false => self.poll_end(),
+            true => Poll::Pending,
+        }
+    }
+
+    /// Reads from the socket, or what was read from it and not looked at yet.
+    fn poll_stream(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.behind.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(context, buffer);
+        }
+        let count = self.behind.len().min(buffer.remaining());
+        buffer.put_slice(&self.behind[..count]);
+        self.behind.advance(count);
+        Poll::Ready(Ok(()))
+    }
+
+    /// Waits for bytes where nothing else is under way, and says how many have come.
+    pub fn poll_behind(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if !self.behind.is_empty() {
+            return Poll::Ready(Ok(self.behind.len()));
+        }
+        let mut bytes = [MaybeUninit::uninit(); READ_AHEAD_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut bytes);
+        ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
+        self.behind = Bytes::copy_from_slice(buffer.filled());
+        Poll::Ready(Ok(self.behind.len()))
+    }
+
+    /// Between a request and the end of its response the library reads nothing. What the client does meanwhile has to be
+    /// noticed all the same: it may leave. Ready when it has.
+    fn look_ahead(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let is_busy = self.pulse.busy.load(Ordering::Relaxed) && !self.pulse.upgraded.load(Ordering::Relaxed);
+        if !is_busy || self.framing.is_in_body() || !self.ahead.is_empty() {
+            return Poll::Pending;
+        }
+        let mut bytes = [MaybeUninit::uninit(); READ_AHEAD_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut bytes);
+        ready!(self.poll_framed(context, &mut buffer))?;
+        if buffer.filled().is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+        self.pulse.drained.store(false, Ordering::Relaxed);
+        self.ahead = Bytes::copy_from_slice(buffer.filled());
+        Poll::Pending
+    }
+
+    /// Whether what has come begins a connection of HTTP/2 (RFC 9113, section 3.4). No request of HTTP/1.1 begins so.
+    pub fn begins_http2(&self) -> bool {
+        self.behind.starts_with(b"PRI * HTTP/2")
+    }
+
+    /// Lets go of what only the last request needed.
+    pub fn rest(&mut self) {
+        self.framing.rest();
+        self.aside.rest();
+    }
+
+    /// Takes note of a client's end. While it waits for a response that is no reason to break off: it may have closed only
+    /// the side it sends on. The library would, so it is told when there is nothing to wait for.
+    fn poll_end(&mut self) -> Poll<io::Result<()>> {
+        // The end of a response may still be on its way when its request has ended.
+        let is_asking = self.pulse.busy.load(Ordering::Relaxed)
+            || self.pulse.is_blocked()
+            || self.framing.arrived().0 > self.aside.request();
+        let is_waiting = is_asking && !self.framing.is_in_body();
+        if !is_waiting || self.pulse.upgraded.load(Ordering::Relaxed) {
+            return Poll::Ready(Ok(()));
+        }
+        // Nothing wakes us for what happens now; the worker's tick does.
+        self.pulse.half_closed.store(true, Ordering::Relaxed);
+        match self.stream.take_error() {
+            Ok(Some(error)) | Err(error) => Poll::Ready(Err(error)),
+            Ok(None) => Poll::Pending,
+        }
+    }
+
+    /// Writes what goes past the library, which has nothing to write left.
+    fn poll_aside(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_interim(context))?;
+        ready!(self.poll_flush_stream(context))?;
+        self.aside.flushed();
+        // The part that waits for it is polled by the same task, before this one.
+        context.waker().wake_by_ref();
+        Poll::Ready(Ok(()))
+    }
+
+    /// Writes a response that precedes the response, or what is left of it.
+    fn poll_interim(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut interim = self.aside.interim();
+        self.aside.begun(!interim.is_empty());
+        while !interim.is_empty() {
+            let result = Pin::new(&mut self.stream).poll_write(context, &interim);
+            self.note_write(&result);
+            match ready!(result)? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => drop(interim.drain(..written)),
+            }
+        }
+        self.aside.begun(false);
+        Poll::Ready(Ok(()))
+    }
+
+    /// Looks whether a body comes that the client announced and nobody has asked for yet: the library reads none before.
+    fn look_for_body(&mut self, context: &mut Context<'_>) {
+        let (heads, body_of) = self.framing.arrived();
+        let peeked = self.stream.poll_peek(context);
+        if body_of < heads && peeked.is_ready() {
+            self.aside.arrived(heads, heads);
+            context.waker().wake_by_ref();
+        }
+    }
+
+    /// With TLS, what is written may lie here until the client takes it.
+    fn poll_flush_stream(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Socket::Plain(_) = self.stream {
+            return Poll::Ready(Ok(()));
+        }
+        let result = Pin::new(&mut self.stream).poll_flush(context);
+        self.note_write(&result);
+        result
+    }
+
+    fn note_write<T>(&self, result: &Poll<io::Result<T>>) {
+        let blocked = result.is_pending();
+        self.pulse.blocked.store(blocked, Ordering::Relaxed);
+        if !blocked {
+            self.pulse.moved.store(self.pulse.now(), Ordering::Relaxed);
+        }
+    }
+
+    /// Reads what has come, and looks at it.
+    fn poll_framed(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let gate = self;
+        if gate.pulse.is_half_closed() {
+            return gate.poll_end();
+        }
+        if gate.framing.is_paused() {
+            if !gate.aside.resumes() {
+                return gate.poll_paused(context);
+            }
+            gate.framing.resume();
+        }
+        let before = buffer.filled().len();
+        let result = gate.poll_stream(context, buffer);
+        let read = &buffer.filled()[before..];
+        if read.is_empty() {
+            let is_end = matches!(result, Poll::Ready(Ok(()))) && buffer.remaining() > 0;
+            return if is_end { gate.poll_end() } else { result };
+        }
+        let now = gate.pulse.now();
+        gate.pulse.moved.store(now, Ordering::Relaxed);
+        if gate.pulse.upgraded.load(Ordering::Relaxed) {
+            return result;
+        }
+        match gate.framing.feed(read) {
+            Ok(taken) if taken == read.len() => {}
+            Ok(taken) => {
+                let rest = &read[taken..];
+                // Some more may lie there if this came from there.
+                gate.behind = if gate.behind.is_empty() {
+                    Bytes::copy_from_slice(rest)
+                } else {
+                    [rest, &gate.behind].concat().into()
+                };
+                buffer.set_filled(before + taken);
+            }
+            Err(violation) => {
+                buffer.set_filled(before);
+                gate.violation = Some(violation);
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, violation)));
+            }
+        }
+        let (heads, body_of) = gate.framing.arrived();
+        gate.aside.arrived(heads, body_of);
+        if gate.framing.is_paused() {
+            gate.aside.pause(heads);
+        }
+        let odd = gate.framing.odd();
+        if !odd.places.is_empty() {
+            let read = &mut buffer.filled_mut()[before..];
+            odd.places.drain(..).for_each(|place| put_stand_ins(&mut read[place]));
+        }
+        // Known when its line has ended, perhaps long after its odd bytes came.
+        odd.targets.drain(..).for_each(|(request, target)| gate.aside.put_target(request, target));
+        gate.pulse.uploading.store(gate.framing.is_in_body(), Ordering::Relaxed);
+        gate.pulse.set_in_head(gate.framing.is_in_head());
+        result
+    }
+}
+
+impl AsyncRead for H1Io {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let gate = &mut *self;
+        if !gate.ahead.is_empty() {
+            let count = gate.ahead.len().min(buffer.remaining());
+            buffer.put_slice(&gate.ahead.split_to(count));
+            return Poll::Ready(Ok(()));
+        }
+        let result = gate.poll_framed(context, buffer);
+        // It asks for more only when it has nothing left, or the beginning of a message.
+        let is_between = !gate.framing.is_in_head() && !gate.framing.is_in_body() && !gate.framing.is_paused();
+        gate.pulse.drained.store(result.is_pending() && is_between, Ordering::Relaxed);
+        result
+    }
+}
+
+impl AsyncWrite for H1Io {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if self.aside.mutes(bytes) {
+            return Poll::Ready(Ok(CONTINUE.len()));
+        }
+        if self.aside.has_begun() {
+            ready!(self.poll_interim(context))?;
+        }
+        let result = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.note_write(&result);
+        result
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if slices.first().is_some_and(|first| self.aside.mutes(first)) {
+            return Poll::Ready(Ok(CONTINUE.len()));
+        }
+        if self.aside.has_begun() {
+            ready!(self.poll_interim(context))?;
+        }
+        let gate = &mut *self;
+        let result = match (&mut gate.stream, &gate.bypass) {
+            (Socket::Plain(stream), Some(bypass)) => match splice::ahead_of_stand_in(slices) {
+                ahead if ahead.len() == slices.len() => Pin::new(stream).poll_write_vectored(context, slices),
+                [] => bypass.poll_drain(stream, &slices[0], context),
+                ahead => splice::poll_write_more(stream, ahead, context),
+            },
+            (stream, _) => Pin::new(stream).poll_write_vectored(context, slices),
+        };
+        self.note_write(&result);
+        result
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let gate = &mut *self;
+        if gate.aside.is_wanted() {
+            ready!(gate.poll_aside(context))?;
+        }
+        if gate.pulse.is_expecting() {
+            gate.look_for_body(context);
+        } else if gate.look_ahead(context)?.is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+        }
+        gate.poll_flush_stream(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.violation.is_some() {
+            // The answer to it is still to be written.
+            return Poll::Ready(Ok(()));
+        }
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+/// Where a client's bytes come from that are no longer HTTP. Nothing that came behind its request was shown to the library.
+pub fn end_of(upgraded: Upgraded) -> End<Socket> {
+    match upgraded.downcast::<TokioIo<H1Io>>() {
+        Ok(parts) => parts.io.into_inner().into_end(),
+        Err(upgraded) => End { stream: Socket::Stream(TokioIo::new(upgraded)), early: Bytes::new() },
+    }
+}
+
+/// What the library had of a connection, when it gives that away.
+pub fn socket_of(upgraded: Upgraded) -> Option<H1Io> {
+    Some(upgraded.downcast::<TokioIo<H1Io>>().ok()?.io.into_inner())
+}

@@ -1,0 +1,69 @@
+//! Serves a client connection from accept to close. Protocol differences end here: [`forward`](super::forward) handles
+//! all requests alike.
+
+pub mod h1;
+pub mod h2;
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use tokio::net::TcpStream;
+
+use super::connection::{Connection, Security};
+use crate::proxy::telemetry::metrics::RequestSource;
+use crate::proxy::transport::socket::End;
+use crate::proxy::transport::socket::Socket;
+use crate::proxy::tls::handshake::HandshakeResult;
+use crate::proxy::tls::handshake::shake_hands;
+
+/// The protocol of a listening port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scheme {
+    Http,
+    Https,
+}
+
+/// Serves one connection to its end.
+pub async fn serve(mut connection: Connection, stream: TcpStream, scheme: Scheme, chooser: RequestSource) {
+    let stream = match scheme {
+        Scheme::Http => Socket::Plain(stream),
+        // In a box of its own: it takes more room than all that follows.
+        Scheme::Https => match Box::pin(secure(&mut connection, stream)).await {
+            Some(stream) => stream,
+            None => return,
+        },
+    };
+    if connection.secured().is_some_and(|secured| secured.is_http2) {
+        let end = End { stream, early: Bytes::new() };
+        Box::pin(h2::serve(Rc::new(connection), end, chooser)).await;
+    } else if let Some(h1::H2Handoff { connection, end, chooser }) = h1::serve(connection, stream, chooser).await {
+        Box::pin(h2::serve(connection, end, chooser)).await;
+    }
+}
+
+async fn secure(connection: &mut Connection, stream: TcpStream) -> Option<Socket> {
+    let worker = &connection.worker;
+    let address = stream.local_addr().ok()?.ip().to_canonical();
+    let config = worker.tls_config(address)?;
+    let shaken = tokio::select! {
+        biased;
+        () = worker.cut() => return None,
+        shaken = shake_hands(stream, config) => shaken,
+    };
+    match shaken {
+        Ok(HandshakeResult::Secured(stream, secured)) => {
+            connection.security = Security::Tls(secured);
+            Some(Socket::Tls(stream))
+        }
+        Ok(HandshakeResult::Plain(stream)) => {
+            connection.security = Security::Missing;
+            Some(Socket::Plain(stream))
+        }
+        Ok(HandshakeResult::Proven) => None,
+        Err(failure) => {
+            worker.book.refused(failure.reason());
+            tracing::debug!(client = %connection.peer, why = failure.reason(), "a TLS handshake failed");
+            None
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Serves an HTTP/1.1 connection: hyper runs between the strict [`Framing`] check and [`forward`], with timeouts for
+//! slow and idle clients.
+//!
+//! hyper's buffers take 16 KiB, and most connections are idle most of the time. Between requests hyper has no state
+//! that [`Framing`] lacks, so it is dropped and re-created when the next request arrives.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use http::{StatusCode, Version};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
+
+use crate::config::Limits;
+use crate::proxy::telemetry::access_log::LogEntry;
+use crate::proxy::transport::side_channel::SideChannel;
+use crate::proxy::server::connection::Connection;
+use crate::proxy::server::connection::Security;
+use crate::proxy::telemetry::metrics::RequestSource;
+use crate::proxy::protocol::framing::Framing;
+use crate::proxy::server::h1_io::H1Io;
+use crate::proxy::server::h1_io::socket_of;
+use crate::proxy::transport::activity::TimeoutKind;
+use crate::proxy::transport::activity::ActivityTracker;
+use crate::proxy::transport::socket;
+use crate::proxy::transport::socket::Socket;
+use crate::proxy::server::context::RequestChannel;
+use crate::proxy::server::context::RequestContext;
+use crate::proxy::server::context::ChannelKind;
+use crate::proxy::server::forward;
+use crate::proxy::middleware::error_page;
+use crate::now;
+
+/// After an answer that ends a connection, what the client still sends is read and dropped for this long and this
+/// much: closing on unread bytes resets the connection, and the answer may be lost with it.
+const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
+const LINGER_BYTES_MAX: usize = 1 << 20;
+/// What hyper takes without an allocation for each request, and by default at most.
+const LIBRARY_FIELDS: usize = 100;
+/// The least hyper accepts.
+const LIBRARY_BUFFER_MIN: usize = 8 << 10;
+
+/// How the library's part in a connection ended.
+enum End {
+    /// Nothing is under way, and what the library keeps for the next request is worth more elsewhere.
+    Idle,
+    /// The library is through with it, for better or worse.
+    Finished,
+    Overdue(TimeoutKind),
+    /// The grace of a shutdown is over.
+    Cut,
+}
+
+/// A connection that turned out to use HTTP/2, with the bytes already read from it.
+pub struct H2Handoff {
+    pub connection: Rc<Connection>,
+    pub end: socket::End<Socket>,
+    pub chooser: RequestSource,
+}
+
+/// Serves one connection to its end, unless it is another's to serve.
+pub async fn serve(connection: Connection, stream: Socket, chooser: RequestSource) -> Option<H2Handoff> {
+    let worker = Rc::clone(&connection.worker);
+    let pulse = Arc::new(ActivityTracker::new(worker.clock()));
+    let bypass = matches!(stream, Socket::Plain(_)).then(|| Arc::new(worker.bypass()));
+    let aside = Arc::new(SideChannel::default());
+    let framing = Framing::new(worker.bounds());
+    let mut gate = H1Io::new(stream, framing, Arc::clone(&pulse), bypass.clone(), Arc::clone(&aside));
+    let carrier = Rc::new(RequestChannel::new(Rc::new(connection), Arc::clone(&pulse), bypass, ChannelKind::Http1(aside)));
+    let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+    let _watch = worker.watch(pulse, waker);
+    let mut chooser = Some(chooser);
+    // In a box of its own: it is what a connection that waits does not keep.
+    let mut is_new = carrier.connection.security == Security::None;
+    while wait(&carrier, &mut gate).await {
+        if std::mem::take(&mut is_new) && gate.begins_http2() {
+            let connection = Rc::clone(&carrier.connection);
+            return Some(H2Handoff { connection, end: gate.into_end(), chooser: chooser.take()? });
+        }
+        match Box::pin(talk(Rc::clone(&carrier), gate, &mut chooser)).await {
+            Some(idle) => gate = idle,
+            None => return None,
+        }
+    }
+    if let Socket::Tls(stream) = &mut gate.stream {
+        // Some clients take an end without a word for a fault. One that does not take it at once sees that.
+        let _ = poll_fn(|context| Poll::Ready(Pin::new(&mut **stream).poll_shutdown(context))).await;
+    }
+    None
+}
+
+/// Waits for a client to say something, with its socket and little else. Says whether it has; if not, it is time to close.
+async fn wait(carrier: &RequestChannel, gate: &mut H1Io) -> bool {
+    let worker = &carrier.connection.worker;
+    poll_fn(|context| {
+        if worker.is_cut() {
+            return Poll::Ready(false);
+        }
+        match gate.poll_behind(context) {
+            Poll::Ready(Ok(read)) => Poll::Ready(read > 0),
+            Poll::Ready(Err(_)) => Poll::Ready(false),
+            // Only now: what had just arrived makes the connection no longer idle.
+            Poll::Pending if carrier.connection.is_closing_idle() => Poll::Ready(false),
+            Poll::Pending if carrier.pulse.overdue(worker.patience()).is_some() => Poll::Ready(false),
+            Poll::Pending => Poll::Pending,
+        }
+    })
+    .await
+}
+
+/// Serves requests until the connection is idle, and gives its socket back, or until it has ended.
+async fn talk(carrier: Rc<RequestChannel>, gate: H1Io, chooser: &mut Option<RequestSource>) -> Option<H1Io> {
+    let (worker, pulse) = (Rc::clone(&carrier.connection.worker), Arc::clone(&carrier.pulse));
+    let service = service_fn({
+        let carrier = Rc::clone(&carrier);
+        move |request| {
+            let carrier = Rc::clone(&carrier);
+            async move { Ok::<_, Infallible>(forward::serve(RequestContext::begin(carrier), request).await) }
+        }
+    });
+    let served = worker.served();
+    pulse.served.store(true, Ordering::Relaxed);
+    let mut connection = http(&worker.limits).serve_connection(TokioIo::new(gate), service).with_upgrades();
+
+    let mut is_closing = false;
+    let mut is_refused_by_library = false;
+    let end = poll_fn(|context| {
+        if worker.is_cut() {
+            return Poll::Ready(End::Cut);
+        }
+        if !is_closing && worker.is_closing() && carrier.connection.is_busy() {
+            is_closing = true;
+            Pin::new(&mut connection).graceful_shutdown();
+        }
+        let mut polled = Pin::new(&mut connection).poll(context);
+        // Only now: a request that had just arrived has been taken up, and makes the connection no longer idle.
+        if polled.is_pending() && !is_closing && carrier.connection.is_closing_idle() {
+            is_closing = true;
+            Pin::new(&mut connection).graceful_shutdown();
+            polled = Pin::new(&mut connection).poll(context);
+        }
+        carrier.poll_rest(context);
+        // No request comes any more, and those that came are given to no other replica.
+        if is_closing && !carrier.connection.is_asking() {
+            *chooser = None;
+        }
+        match (polled, pulse.overdue(worker.patience())) {
+            // Nothing should get past `Framing` that the library does not take. If something does, it is known at least.
+            (Poll::Ready(Err(error)), _) if error.is_parse() && !error.is_incomplete_message() => {
+                is_refused_by_library = true;
+                Poll::Ready(End::Finished)
+            }
+            (Poll::Ready(_), _) => Poll::Ready(End::Finished),
+            (Poll::Pending, Some(overdue)) => Poll::Ready(End::Overdue(overdue)),
+            (Poll::Pending, None) => {
+                let is_let_go = pulse.is_hoarding(worker.patience()) || served.are_many() && pulse.is_idle();
+                if is_let_go && !is_closing { Poll::Ready(End::Idle) } else { Poll::Pending }
+            }
+        }
+    })
+    .await;
+    drop(served);
+    pulse.served.store(false, Ordering::Relaxed);
+    if !matches!(end, End::Idle) {
+        *chooser = None;
+    }
+    // A client that has left has not been cut, however late that was noticed.
+    let has_left = pulse.is_half_closed();
+    carrier.is_ended_by_us.set(matches!(end, End::Cut) || matches!(end, End::Overdue(_)) && !has_left);
+
+    // Before the connection is taken apart, which ends what is under way.
+    let is_through = carrier.is_through();
+    let mut gate: H1Io = match connection.into_parts() {
+        Some(parts) if matches!(end, End::Idle) => {
+            let mut gate = parts.io.into_inner();
+            gate.rest();
+            // An empty line between two requests means nothing. Anything else is not there; if it were, the next request
+            // would begin in the wrong place.
+            let is_at_boundary = parts.read_buf.iter().all(|byte| matches!(byte, b'\r' | b'\n'));
+            return is_at_boundary.then_some(gate);
+        }
+        Some(parts) => parts.io.into_inner(),
+        // Without one, somebody else has the socket: the connection goes on in another protocol.
+        None => {
+            let upgrade = carrier.take_upgrade()?;
+            upgrade.await.ok().and_then(socket_of)?
+        }
+    };
+    // A violation inside of a body belongs to a request, which has its line.
+    let is_of_no_request = !gate.framing.is_in_body() || gate.violation.is_some_and(|_| !pulse.is_uploading());
+    let refused = match (&end, gate.violation) {
+        (End::Finished, Some(violation)) if is_of_no_request => Some((violation.status(), violation.reason())),
+        (End::Finished, None) if is_refused_by_library => Some((StatusCode::BAD_REQUEST, "bad_request")),
+        (End::Overdue(TimeoutKind::Head), _) if gate.framing.is_in_head() => {
+            Some((StatusCode::REQUEST_TIMEOUT, "slow_head"))
+        }
+        (End::Idle | End::Finished | End::Overdue(_) | End::Cut, _) => None,
+    };
+    if let Some((status, reason)) = refused {
+        note_refused(&carrier.connection, gate.framing.request_line(), status, reason);
+    }
+    let answer = match (end, gate.violation) {
+        (End::Idle | End::Cut, _) | (End::Overdue(TimeoutKind::Idle | TimeoutKind::Body), _) => return None,
+        (End::Overdue(TimeoutKind::Head), _) if gate.framing.is_in_head() => Some(error_page::timed_out()),
+        (End::Overdue(TimeoutKind::Head), _) => return None,
+        // A page would be taken for more of a response that is under way, or for the response to a request that was whole
+        // before the violation came: the break has to speak for itself.
+        (End::Finished, Some(_)) if !is_through => return None,
+        // The request whose body it is in has had its response.
+        (End::Finished, Some(_)) if pulse.is_uploading() => None,
+        (End::Finished, Some(violation)) => Some(error_page::violation(violation)),
+        (End::Finished, None) if gate.framing.is_in_body() => None,
+        (End::Finished, None) => return None,
+    };
+    let _ = tokio::time::timeout(LINGER_TIME_MAX, linger(&mut gate.stream, answer)).await;
+    None
+}
+
+/// How the library serves a connection.
+fn http(limits: &Limits) -> http1::Builder {
+    let mut http = http1::Builder::new();
+    // Room for the body's first piece behind the largest head. Its time-out for heads stays off: the pulse of a
+    // connection sees to that, and tells a slow head from an idle connection.
+    http.max_buf_size((limits.head_bytes_max * 2).max(LIBRARY_BUFFER_MIN)).header_read_timeout(None);
+    // Otherwise it would read during each request, to see whether the client leaves, and make room for that anew each
+    // time. What is below it sees that without.
+    http.half_close(true);
+    if limits.fields_max > LIBRARY_FIELDS {
+        http.max_headers(limits.fields_max);
+    }
+    http
+}
+
+/// Counts what never became a request, and writes its line.
+fn note_refused(connection: &Connection, request_line: &[u8], status: StatusCode, reason: &'static str) {
+    connection.worker.book.refused(reason);
+    let Some(log) = &connection.worker.log else { return };
+    let mut words = request_line.split(|byte| *byte == b' ').map(|word| String::from_utf8_lossy(word).into_owned());
+    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let path = target.split('?').next().unwrap_or_default().to_owned();
+    let line = LogEntry::begun(now(), connection.peer, Version::HTTP_11, method, path);
+    log.write(Box::new(LogEntry { tls: connection.secured().cloned(), ..line }.refused(status, reason)));
+}
+
+async fn linger(stream: &mut Socket, answer: Option<Vec<u8>>) -> io::Result<()> {
+    if let Some(answer) = answer {
+        stream.write_all(&answer).await?;
+    }
+    stream.shutdown().await?;
+    let mut rest = BytesMut::with_capacity(16 << 10);
+    let mut total = 0;
+    while total < LINGER_BYTES_MAX {
+        rest.clear();
+        match stream.read_buf(&mut rest).await? {
+            0 => break,
+            read => total += read,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,353 @@
+//! Relays upgraded connections, such as WebSockets, after a replica responds with 101. Bytes are copied in both
+//! directions through one buffer for each worker, so an idle connection costs two sockets and no buffer.
+//!
+//! A connection lasts until either side closes it. A table update affects it only if its replica is draining: a
+//! WebSocket is then closed cleanly between two frames, so that the client reconnects to another replica. Other
+//! protocols are opaque and stay open.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Poll, ready};
+
+use hyper::upgrade::OnUpgrade;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::time::timeout_at;
+
+use super::exchange::Exchange;
+use super::h1_io::end_of;
+use crate::proxy::transport::socket::End;
+use crate::proxy::transport::socket::Socket;
+use crate::proxy::routing::table::Replica;
+use crate::proxy::upstream::stream::ReadHalf;
+use crate::proxy::upstream::stream::Stream;
+use crate::proxy::upstream::stream::WriteHalf;
+use crate::proxy::protocol::websocket::Frames;
+use crate::proxy::protocol::websocket::close_to_client;
+use crate::proxy::protocol::websocket::close_to_replica;
+use super::worker::Worker;
+
+/// Which side ended the connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Client,
+    Replica,
+}
+
+/// Carries an upgraded connection to its end. Of a WebSocket the replica is given: it is known which side asked for the
+/// end, and it ends when the replica leaves.
+pub async fn run(client: OnUpgrade, replica: End<Stream>, websocket_of: Option<Rc<Replica>>, exchange: Exchange) {
+    let worker = Rc::clone(exchange.turn.worker());
+    let _open = worker.open();
+    let client = match client.await {
+        Ok(client) => end_of(client),
+        Err(error) => {
+            tracing::debug!(%error, "a protocol upgrade failed after the replica accepted it");
+            return;
+        }
+    };
+    let ended = tokio::select! {
+        biased;
+        () = worker.cut() => None,
+        ended = copy(&worker, client, replica, websocket_of.as_deref()) => Some(ended),
+    };
+    let is_cut = match ended {
+        None => true,
+        Some(CloseReason::Moved) => return exchange.moved_on(),
+        Some(CloseReason::Late) => true,
+        Some(CloseReason::Over { asked, first, clean }) => match (asked.unwrap_or(first), asked) {
+            (Side::Client, _) => false,
+            // It may end a connection in good order like anyone; one that is being stopped does so before its time.
+            (Side::Replica, Some(_)) => exchange.is_draining(),
+            (Side::Replica, None) => !clean || exchange.is_draining(),
+        },
+    };
+    if is_cut { exchange.cut() } else { exchange.done() }
+}
+
+enum CloseReason {
+    Over {
+        /// Whose bytes ended first.
+        first: Side,
+        clean: bool,
+        /// Who sent the first Close frame, if anyone did.
+        asked: Option<Side>,
+    },
+    /// The replica leaves, and the client was asked to connect again.
+    Moved,
+    /// The same, and no frame ended in time.
+    Late,
+}
+
+/// What both directions know of the connection.
+#[derive(Default)]
+struct RelayState {
+    /// Who sent the first Close frame, if one of the two did.
+    asked: Cell<Option<Side>>,
+    /// We are to end it, as soon as no frame is under way.
+    closes: Cell<bool>,
+    /// The client gets nothing more of what the replica sends: the next is our Close frame.
+    cuts: Cell<bool>,
+    /// We have asked the client for the end: that frame is on its way, whole.
+    told: Cell<bool>,
+    /// What the replica was sent ends with a frame.
+    is_between: Cell<bool>,
+}
+
+async fn copy(worker: &Worker, mut client: End<Socket>, replica: End<Stream>, websocket_of: Option<&Replica>) -> CloseReason {
+    let talk = RelayState::default();
+    let (from_replica, mut to_replica) = replica.stream.into_split();
+    let mut replica = Halves { read: from_replica, write: &mut to_replica, early: &replica.early };
+    let early = &client.early;
+    let ended = match &mut client.stream {
+        Socket::Plain(stream) => {
+            let (read, write) = stream.split();
+            carry(worker, Halves { read, write, early }, &mut replica, websocket_of, &talk).await
+        }
+        stream @ (Socket::Tls(_) | Socket::Stream(_)) => {
+            let (read, write) = tokio::io::split(stream);
+            carry(worker, Halves { read, write, early }, &mut replica, websocket_of, &talk).await
+        }
+    };
+    if !talk.told.get() {
+        return ended;
+    }
+    // A client that has answered has closed it itself, by way of us.
+    if talk.asked.get() != Some(Side::Client) && talk.is_between.get() {
+        let [.., a, b, c, d] = worker.random().to_be_bytes();
+        // If it does not take that at once it sees the end of the connection.
+        let _ = to_replica.try_write(&close_to_replica([a, b, c, d]));
+    }
+    let _ = tokio::join!(client.stream.shutdown(), to_replica.shutdown());
+    CloseReason::Moved
+}
+
+/// One side's connection, and what was read from it before.
+struct Halves<'a, R, W> {
+    read: R,
+    write: W,
+    early: &'a [u8],
+}
+
+async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+    worker: &Worker,
+    client: Halves<'_, R, W>,
+    replica: &mut Halves<'_, ReadHalf, &mut WriteHalf>,
+    websocket_of: Option<&Replica>,
+    talk: &RelayState,
+) -> CloseReason {
+    let Halves { read: from_replica, write: to_replica, early } = replica;
+    let lane = |side| Direction { side, talk, frames: websocket_of.map(|_| Frames::default()) };
+    let up = pump(worker, client.read, &mut **to_replica, client.early, lane(Side::Client));
+    let down = pump(worker, from_replica, client.write, early, lane(Side::Replica));
+    let left = async {
+        match websocket_of {
+            Some(replica) => replica.left(worker.random() as f64 / u64::MAX as f64).await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::pin!(up, down);
+    // When one direction has ended well the other goes on: that side may still have something to say.
+    let both = async {
+        let (first, result) = tokio::select! {
+            result = &mut up => (Side::Client, result),
+            result = &mut down => (Side::Replica, result),
+        };
+        let broken = match result {
+            Ok(()) => {
+                let _ = match first {
+                    Side::Client => down.await,
+                    Side::Replica => up.await,
+                };
+                return CloseReason::Over { first, clean: true, asked: talk.asked.get() };
+            }
+            Err(broken) => broken,
+        };
+        let (at, error) = match (first, broken) {
+            (Side::Client, RelayError::Reading(error)) | (Side::Replica, RelayError::Writing(error)) => (Side::Client, error),
+            (Side::Replica, RelayError::Reading(error)) | (Side::Client, RelayError::Writing(error)) => (Side::Replica, error),
+        };
+        tracing::debug!(?at, %error, "an upgraded connection failed");
+        CloseReason::Over { first: at, clean: false, asked: talk.asked.get() }
+    };
+    tokio::pin!(both);
+    let until = tokio::select! {
+        ended = &mut both => return ended,
+        until = left => until,
+    };
+    talk.closes.set(true);
+    timeout_at(until, both).await.unwrap_or(CloseReason::Late)
+}
+
+/// One direction of a connection.
+struct Direction<'a> {
+    /// Where its bytes come from.
+    side: Side,
+    talk: &'a RelayState,
+    /// Of a WebSocket.
+    frames: Option<Frames>,
+}
+
+impl Direction<'_> {
+    /// Follows what has come, and says how much of it is to be passed on.
+    fn see(&mut self, bytes: &[u8]) -> usize {
+        let RelayState { asked, closes, cuts, .. } = self.talk;
+        let Some(frames) = &mut self.frames else { return bytes.len() };
+        let passed_on = match self.side {
+            Side::Replica if cuts.get() => return 0,
+            Side::Replica if closes.get() && asked.get().is_none() => frames.read_rest(bytes),
+            Side::Client | Side::Replica => {
+                frames.read(bytes);
+                bytes.len()
+            }
+        };
+        if frames.is_closed() {
+            // The answer to a Close frame is one too.
+            asked.set(asked.get().or(Some(self.side)));
+            return bytes.len();
+        }
+        // Whatever the client says meanwhile: what comes behind a frame that it has not got means something else to it.
+        cuts.set(cuts.get() || passed_on < bytes.len());
+        passed_on
+    }
+
+    /// All that was to be passed on has been.
+    fn passed(&self) {
+        if let (Side::Client, Some(frames)) = (self.side, &self.frames) {
+            self.talk.is_between.set(frames.is_between());
+        }
+    }
+
+    /// Whether this is the moment to ask the client for the end.
+    fn tells(&self) -> bool {
+        let RelayState { asked, closes, cuts, told, .. } = self.talk;
+        let is_due = || {
+            let is_between = self.frames.as_ref().is_some_and(Frames::is_between);
+            closes.get() && asked.get().is_none() && is_between
+        };
+        self.side == Side::Replica && !told.get() && (cuts.get() || is_due())
+    }
+
+    /// Whether the client has answered that.
+    fn is_answered(&self) -> bool {
+        self.side == Side::Client && self.talk.told.get() && self.frames.as_ref().is_some_and(Frames::is_over)
+    }
+}
+
+/// Where a direction broke.
+enum RelayError {
+    Reading(io::Error),
+    Writing(io::Error),
+}
+
+/// What comes next in one direction.
+enum Step {
+    /// The client is to be sent a close frame.
+    Tell,
+    /// The source has ended.
+    End,
+    /// Bytes were passed on, all but these.
+    Left(Vec<u8>),
+}
+
+/// Copies one direction until its source ends, then says so to the other side.
+async fn pump<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+    worker: &Worker,
+    mut from: R,
+    mut to: W,
+    early: &[u8],
+    mut lane: Direction<'_>,
+) -> Result<(), RelayError> {
+    let passed_on = lane.see(early);
+    to.write_all(&early[..passed_on]).await.map_err(RelayError::Writing)?;
+    to.flush().await.map_err(RelayError::Writing)?;
+    lane.passed();
+    loop {
+        let step = poll_fn(|context| {
+            if lane.tells() {
+                return Poll::Ready(Ok(Step::Tell));
+            }
+            let mut scratch = worker.scratch();
+            let mut buffer = ReadBuf::new(&mut scratch);
+            // Not `try_read`: this knows that a socket which gave less than there was room for is empty, and spares the
+            // read that would say so.
+            ready!(Pin::new(&mut from).poll_read(context, &mut buffer)).map_err(RelayError::Reading)?;
+            let read = buffer.filled();
+            if read.is_empty() {
+                return Poll::Ready(Ok(Step::End));
+            }
+            let passed_on = lane.see(read);
+            let written = match Pin::new(&mut to).poll_write(context, &read[..passed_on]) {
+                Poll::Ready(written) => written.map_err(RelayError::Writing)?,
+                Poll::Pending => 0,
+            };
+            // Rarely: the other side is slower. Then nothing more is read until it has taken this.
+            Poll::Ready(Ok(Step::Left(read[written..passed_on].to_vec())))
+        });
+        let left = match step.await? {
+            Step::Tell => {
+                lane.talk.cuts.set(true);
+                to.write_all(&close_to_client()).await.map_err(RelayError::Writing)?;
+                to.flush().await.map_err(RelayError::Writing)?;
+                lane.talk.told.set(true);
+                continue;
+            }
+            Step::End => break,
+            Step::Left(left) => left,
+        };
+        if !left.is_empty() {
+            lane.talk.is_between.set(lane.side == Side::Replica && lane.talk.is_between.get());
+            to.write_all(&left).await.map_err(RelayError::Writing)?;
+        }
+        // With TLS it may not be on its way yet.
+        to.flush().await.map_err(RelayError::Writing)?;
+        lane.passed();
+        if lane.is_answered() {
+            return Ok(());
+        }
+    }
+    if lane.talk.told.get() {
+        return Ok(());
+    }
+    to.shutdown().await.map_err(RelayError::Writing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FRAME: &[u8] = &[0x82, 3, 1, 2, 3];
+    const CLOSE_OF_CLIENT: &[u8] = &[0x88, 0x80, 0, 0, 0, 0];
+
+    #[test]
+    fn nothing_is_passed_on_behind_what_was_left_out() {
+        let talk = RelayState::default();
+        let mut down = Direction { side: Side::Replica, talk: &talk, frames: Some(Frames::default()) };
+        let mut up = Direction { side: Side::Client, talk: &talk, frames: Some(Frames::default()) };
+        assert_eq!(down.see(&FRAME[..3]), 3);
+        talk.closes.set(true);
+        // The end of a frame, and the beginning of one that the client is not to get.
+        assert_eq!(down.see(&[&FRAME[3..], &FRAME[..3]].concat()), 2);
+        // The client asks for the end while the first is on its way.
+        assert_eq!(up.see(CLOSE_OF_CLIENT), CLOSE_OF_CLIENT.len());
+        assert_eq!(down.see(&FRAME[3..]), 0);
+        assert!(down.tells(), "the client gets its answer from us");
+        assert_eq!(down.see(FRAME), 0);
+    }
+
+    #[test]
+    fn a_close_frame_of_the_replica_is_passed_on_and_no_other_behind_it() {
+        let close = [0x88, 2, 3, 0xe8];
+        for cut in 1..close.len() {
+            let talk = RelayState::default();
+            let mut down = Direction { side: Side::Replica, talk: &talk, frames: Some(Frames::default()) };
+            assert_eq!(down.see(&close[..cut]), cut);
+            talk.closes.set(true);
+            assert!(!down.tells());
+            assert_eq!(down.see(&close[cut..]), close.len() - cut);
+            assert_eq!((talk.asked.get(), down.tells()), (Some(Side::Replica), false));
+        }
+    }
+}

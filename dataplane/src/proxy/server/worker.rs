@@ -1,0 +1,514 @@
+//! A proxy worker: a thread with its own runtime, listeners, routing table, pools and counters. On the request path,
+//! only the load of replicas is shared with other workers.
+//!
+//! Commands arrive on a channel and run between polls, so a worker never mixes two tables. After it has acknowledged a
+//! table, it selects replicas only from that table.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use orca_cluster::id::{ReplicaId, ServiceName};
+use orca_cluster::route::Tables;
+use rustls::ServerConfig;
+use tokio::sync::Notify;
+
+use crate::proxy::telemetry::access_log::Log;
+use crate::proxy::tls::certificate::Certificates;
+use crate::proxy::telemetry::metrics::MetricsRegistry;
+use crate::proxy::protocol::framing::HeadLimits;
+use super::pacing::Pacing;
+use crate::proxy::transport::activity::Timeouts;
+use crate::proxy::transport::activity::ActivityTracker;
+use crate::proxy::middleware::rules::Rules;
+use crate::proxy::transport::splice::Bypass;
+use crate::proxy::transport::splice::Pipes;
+use crate::proxy::routing::table::Replica;
+use crate::proxy::routing::table::Replicas;
+use crate::proxy::routing::table::Table;
+use crate::proxy::tls::handshake::Tls;
+use crate::config::Limits;
+use crate::proxy::upstream::wasm::Modules;
+use crate::mesh::MeshConnector;
+
+/// How often connections that are kept for replicas are looked at.
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// When we close, an idle connection stays this long: a client that is about to send on it learns from the response
+/// that it is the last, where closing at once could lose its request on the way.
+pub const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(1);
+/// What a client may send by HTTP/2 before somebody has taken it, on one connection: enough for an upload at 80 Mbit/s over
+/// 100 ms.
+const WINDOW_BYTES_MAX: u32 = 1 << 20;
+/// The least that HTTP/2 allows.
+const WINDOW_BYTES_MIN: u32 = 65_535;
+/// On all connections of the process. Past it, each new one has the least.
+const WINDOWS_BYTES_MAX: usize = 32 << 20;
+/// Bytes moved at once on an upgraded connection.
+const SCRATCH_BYTES: usize = 64 << 10;
+/// How long an idle connection keeps the library's buffers, of which it has two of 8 KiB.
+const BUFFERS_KEPT: Duration = Duration::from_secs(1);
+/// Connections that keep them so. With more, each lets go of them as soon as it is idle.
+const SERVED_MANY: usize = 256;
+/// Between two lines in the log about connections that are refused.
+const REFUSALS_SAID_MS: u64 = 60_000;
+
+/// The inputs for creating a worker.
+pub struct WorkerConfig {
+    pub limits: Limits,
+    pub trusted_proxies: Vec<IpNet>,
+    pub modules: Arc<dyn Modules>,
+    pub neighbours: Arc<dyn MeshConnector>,
+    pub book: Arc<MetricsRegistry>,
+    pub sources: Arc<ConnectionCounts>,
+    pub log: Option<Log>,
+    /// Where clients are sent that come without TLS.
+    pub https_port: Option<u16>,
+    /// Where the cluster's HTTP API is.
+    pub api: Option<SocketAddr>,
+}
+
+pub struct Worker {
+    pub limits: Limits,
+    trusted_proxies: Vec<IpNet>,
+    pub modules: Arc<dyn Modules>,
+    pub neighbours: Arc<dyn MeshConnector>,
+    pub log: Option<Log>,
+    pub book: Arc<MetricsRegistry>,
+    sources: Arc<ConnectionCounts>,
+    pub https_port: Option<u16>,
+    tls: RefCell<Option<Tls>>,
+    api: Option<Rc<Replica>>,
+    table: RefCell<Rc<Table>>,
+    replicas: RefCell<Replicas>,
+    /// How many replicas the table names. The others have left it, and wait for what they have in progress.
+    named: Cell<usize>,
+    /// When the connections that are kept for replicas were last looked at.
+    swept: Cell<u64>,
+    /// Rings when a request that is held may have somewhere to go: a new table is used, or a replica takes
+    /// connections again.
+    pub reachable: Notify,
+    /// Those of the requests that were held.
+    pub pacing: Pacing,
+    began: Instant,
+    /// Milliseconds since `began`, as of the last tick.
+    clock: Arc<AtomicU64>,
+    watched: RefCell<HashMap<u64, Watched>>,
+    /// Connections ever watched: the next one's key.
+    watched_count: Cell<u64>,
+    random: Cell<u64>,
+    phase: Cell<Phase>,
+    closing_since: Cell<Option<u64>>,
+    phase_changed: Notify,
+    /// Connections and upgraded connections, so that the last one out ends a shutdown.
+    open: Cell<usize>,
+    closed_one: Notify,
+    /// Connections that the library serves now.
+    served: Cell<usize>,
+    /// Connections refused for their number, and when that was last said.
+    refused: Cell<u64>,
+    refused_said: Cell<Option<u64>>,
+    scratch: RefCell<Vec<u8>>,
+    pipes: Arc<Pipes>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    Serving,
+    /// Still accepts, but keeps no connection alive.
+    LastRequests,
+    Closing,
+    Cut,
+}
+
+struct Watched {
+    pulse: Arc<ActivityTracker>,
+    waker: Waker,
+}
+
+/// Removes a connection from those the tick looks at.
+pub struct Watch {
+    worker: Rc<Worker>,
+    key: u64,
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.worker.watched.borrow_mut().remove(&self.key);
+    }
+}
+
+impl std::fmt::Debug for Worker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Worker").field("open", &self.open).field("phase", &self.phase).finish_non_exhaustive()
+    }
+}
+
+impl Worker {
+    pub fn new(parts: WorkerConfig) -> Worker {
+        Worker {
+            pacing: Pacing::new(parts.limits.paced_max, parts.limits.paced_time_max),
+            limits: parts.limits,
+            trusted_proxies: parts.trusted_proxies,
+            modules: parts.modules,
+            neighbours: parts.neighbours,
+            log: parts.log,
+            book: parts.book,
+            sources: parts.sources,
+            https_port: parts.https_port,
+            tls: RefCell::default(),
+            api: parts.api.map(|address| Rc::new(Replica::of_api(address))),
+            table: RefCell::default(),
+            replicas: RefCell::default(),
+            named: Cell::new(0),
+            swept: Cell::new(0),
+            reachable: Notify::new(),
+            began: Instant::now(),
+            clock: Arc::new(AtomicU64::new(0)),
+            watched: RefCell::default(),
+            watched_count: Cell::new(0),
+            random: Cell::new(rand::random()),
+            phase: Cell::new(Phase::Serving),
+            closing_since: Cell::new(None),
+            refused: Cell::new(0),
+            refused_said: Cell::new(None),
+            phase_changed: Notify::new(),
+            open: Cell::new(0),
+            closed_one: Notify::new(),
+            served: Cell::new(0),
+            scratch: RefCell::default(),
+            pipes: Arc::default(),
+        }
+    }
+
+    pub fn trusts(&self, peer: IpAddr) -> bool {
+        self.trusted_proxies.iter().any(|network| network.contains(&peer))
+    }
+
+    pub fn table(&self) -> Rc<Table> {
+        Rc::clone(&self.table.borrow())
+    }
+
+    /// What hands are shaken with on a connection to this address of ours.
+    pub fn tls_config(&self, address: IpAddr) -> Option<Arc<ServerConfig>> {
+        Some(self.tls.borrow_mut().as_mut()?.config(address))
+    }
+
+    pub fn now(&self) -> u64 {
+        self.clock.load(Ordering::Relaxed)
+    }
+
+    /// The earliest time at which a replica's connection may have become idle, for a request that cannot be retried.
+    pub fn recently(&self) -> u64 {
+        let idle_max = self.limits.replica_idle_time_unretried_max.as_millis();
+        (self.now() + 1).saturating_sub(u64::try_from(idle_max).unwrap_or(u64::MAX))
+    }
+
+    pub fn clock(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.clock)
+    }
+
+    pub fn bounds(&self) -> HeadLimits {
+        HeadLimits { head_bytes_max: self.limits.head_bytes_max, fields_max: self.limits.fields_max }
+    }
+
+    pub fn patience(&self) -> Timeouts {
+        Timeouts {
+            head: millis(self.limits.head_time_max),
+            idle: millis(self.limits.idle_time_max),
+            body: millis(self.limits.body_idle_time_max),
+            buffers: millis(BUFFERS_KEPT),
+        }
+    }
+
+    pub fn watch(self: &Rc<Worker>, pulse: Arc<ActivityTracker>, waker: Waker) -> Watch {
+        let key = self.watched_count.get();
+        self.watched_count.set(key + 1);
+        self.watched.borrow_mut().insert(key, Watched { pulse, waker });
+        Watch { worker: Rc::clone(self), key }
+    }
+
+    /// SplitMix64: good enough to choose replicas and to name requests, and a handful of instructions.
+    pub fn random(&self) -> u64 {
+        let state = self.random.get().wrapping_add(0x9E37_79B9_7F4A_7C15);
+        self.random.set(state);
+        let mixed = (state ^ (state >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        mixed ^ (mixed >> 31)
+    }
+
+    pub fn random_pair(&self) -> [u32; 2] {
+        let random = self.random();
+        [random as u32, (random >> 32) as u32]
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.phase.get() != Phase::Serving
+    }
+
+    pub fn is_accepting(&self) -> bool {
+        matches!(self.phase.get(), Phase::Serving | Phase::LastRequests)
+    }
+
+    /// Whether a connection that was accepted at this time is closed now if it is idle.
+    pub fn is_closing_idle(&self, accepted: u64) -> bool {
+        let is_due = |since: u64| self.now().saturating_sub(since.max(accepted)) >= millis(CLOSE_IDLE_AFTER);
+        self.closing_since.get().is_some_and(is_due)
+    }
+
+    pub fn is_cut(&self) -> bool {
+        self.phase.get() == Phase::Cut
+    }
+
+    /// Completes when no more is to be accepted.
+    pub async fn closing(&self) {
+        while self.is_accepting() {
+            self.phase_changed.notified().await;
+        }
+    }
+
+    /// Completes when what is still open has to end.
+    pub async fn cut(&self) {
+        while !self.is_cut() {
+            self.phase_changed.notified().await;
+        }
+    }
+
+    pub fn scratch(&self) -> std::cell::RefMut<'_, Vec<u8>> {
+        let mut scratch = self.scratch.borrow_mut();
+        scratch.resize(SCRATCH_BYTES, 0);
+        scratch
+    }
+
+    pub fn window(&self) -> Window {
+        ConnectionCounts::window(&self.sources)
+    }
+
+    pub fn bypass(&self) -> Bypass {
+        Bypass::new(Arc::clone(&self.pipes))
+    }
+
+    pub fn served(self: &Rc<Worker>) -> ServedGuard {
+        self.served.set(self.served.get() + 1);
+        ServedGuard(Rc::clone(self))
+    }
+
+    pub fn has_open(&self) -> bool {
+        self.open.get() > 0
+    }
+
+    /// Completes when something that was open is not any more.
+    pub async fn closed_one(&self) {
+        self.closed_one.notified().await;
+    }
+
+    pub fn open(self: &Rc<Worker>) -> ShutdownGuard {
+        self.open.set(self.open.get() + 1);
+        ShutdownGuard(Rc::clone(self))
+    }
+
+    pub fn apply(
+        &self,
+        tables: &Tables,
+        certificates: Option<Arc<Certificates>>,
+        rules: &HashMap<ServiceName, Arc<Rules>>,
+    ) {
+        self.tls.replace(certificates.clone().map(Tls::new));
+        let mut replicas = self.replicas.borrow_mut();
+        let table = Table::new(tables, rules, certificates, self.api.as_ref(), &mut replicas, &self.book);
+        drop(replicas);
+        let named = table.services.values().flat_map(|service| &service.backends).map(|backend| backend.replica.id);
+        self.named.set(named.collect::<HashSet<_>>().len());
+        drop(self.table.replace(Rc::new(table)));
+        self.replicas.borrow().see_off(tables);
+        self.prune();
+        self.reachable.notify_waiters();
+    }
+
+    pub fn tick(&self) {
+        let now = millis(self.began.elapsed());
+        self.clock.store(now, Ordering::Relaxed);
+        let patience = self.patience();
+        for watched in self.watched.borrow().values() {
+            watched.pulse.tick();
+            if self.is_closing() || watched.pulse.is_due(patience) {
+                watched.waker.wake_by_ref();
+            }
+        }
+        let idle_max = millis(self.limits.replica_idle_time_max);
+        // Where there are hundreds of replicas this is most of what an idle proxy does.
+        if now.saturating_sub(self.swept.get()) >= millis(SWEEP_EVERY).min(idle_max / 10) {
+            self.swept.set(now);
+            for replica in self.replicas.borrow().iter().chain(&self.api) {
+                replica.sweep(now, idle_max);
+            }
+        }
+        if self.replicas.borrow().iter().len() > self.named.get() {
+            self.prune();
+        }
+    }
+
+    /// Lets go of replicas that have left the tables and have nothing in progress, and of the connections kept for
+    /// them: a server that is stopping waits for those.
+    fn prune(&self) {
+        if self.replicas.borrow_mut().prune() {
+            self.book.prune();
+        }
+    }
+
+    /// Closes the connections that are kept for replicas.
+    pub fn disconnect(&self) {
+        for replica in self.replicas.borrow().iter().chain(&self.api) {
+            replica.disconnect();
+        }
+    }
+
+    /// Whether a replica is in the tables.
+    pub fn routes_to(&self, replica: ReplicaId) -> bool {
+        let table = self.table.borrow();
+        table.services.values().any(|service| service.backends.iter().any(|backend| backend.replica.id == replica))
+    }
+
+    pub fn enter(&self, phase: Phase) {
+        self.phase.set(phase);
+        self.closing_since.set(self.closing_since.get().or(Some(self.now())));
+        self.phase_changed.notify_waiters();
+        for watched in self.watched.borrow().values() {
+            watched.waker.wake_by_ref();
+        }
+    }
+
+    /// A place for a client's connection, unless there are too many.
+    pub fn admit(&self, peer: SocketAddr) -> Option<Permit> {
+        let permit = ConnectionCounts::admit(&self.sources, peer.ip().to_canonical(), &self.limits, 1);
+        if permit.is_none() {
+            self.say_refused(peer);
+        }
+        permit
+    }
+
+    /// Places for so many more requests at once, on a connection from there. Each takes what a connection takes that carries
+    /// one request after the other, and counts as one.
+    pub fn admit_more(&self, source: IpAddr, count: u32) -> Option<Permit> {
+        ConnectionCounts::admit(&self.sources, source, &self.limits, count)
+    }
+
+    /// Once a minute at most: an attack must not fill the log too.
+    fn say_refused(&self, peer: SocketAddr) {
+        let refused = self.refused.get() + 1;
+        self.refused.set(refused);
+        let now = self.now();
+        if self.refused_said.get().is_none_or(|said| now.saturating_sub(said) >= REFUSALS_SAID_MS) {
+            self.refused_said.set(Some(now));
+            tracing::warn!(%peer, refused, "refusing connections: the total or per-address connection limit is reached");
+        }
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1)
+}
+
+/// Delays a shutdown until it is dropped.
+pub struct ShutdownGuard(Rc<Worker>);
+
+impl Drop for ShutdownGuard {
+    fn drop(&mut self) {
+        self.0.open.set(self.0.open.get() - 1);
+        self.0.closed_one.notify_waiters();
+    }
+}
+
+/// A connection that currently has a hyper instance.
+pub struct ServedGuard(Rc<Worker>);
+
+impl ServedGuard {
+    pub fn are_many(&self) -> bool {
+        self.0.served.get() > SERVED_MANY
+    }
+}
+
+impl Drop for ServedGuard {
+    fn drop(&mut self) {
+        self.0.served.set(self.0.served.get() - 1);
+    }
+}
+
+/// Connection counts of all workers, in total and by source address. They are checked once for each connection, so a
+/// lock is sufficient.
+#[derive(Debug, Default)]
+pub struct ConnectionCounts {
+    total: AtomicUsize,
+    by_address: Mutex<HashMap<IpAddr, u32>>,
+    /// Bytes that clients may send by HTTP/2 before somebody has taken them.
+    windows: AtomicUsize,
+}
+
+/// Slots in [`ConnectionCounts`] for a connection or for its additional concurrent requests.
+#[derive(Debug)]
+pub struct Permit {
+    sources: Arc<ConnectionCounts>,
+    source: IpAddr,
+    count: u32,
+}
+
+/// A reservation of HTTP/2 receive window.
+#[derive(Debug)]
+pub struct Window {
+    sources: Arc<ConnectionCounts>,
+    pub bytes: u32,
+}
+
+impl Drop for Window {
+    fn drop(&mut self) {
+        self.sources.windows.fetch_sub(self.bytes as usize, Ordering::Relaxed);
+    }
+}
+
+impl ConnectionCounts {
+    /// For one connection: much, or little once there is no more room for much.
+    fn window(sources: &Arc<ConnectionCounts>) -> Window {
+        let before = sources.windows.fetch_add(WINDOW_BYTES_MAX as usize, Ordering::Relaxed);
+        let mut window = Window { sources: Arc::clone(sources), bytes: WINDOW_BYTES_MAX };
+        if before + WINDOW_BYTES_MAX as usize > WINDOWS_BYTES_MAX {
+            sources.windows.fetch_sub((WINDOW_BYTES_MAX - WINDOW_BYTES_MIN) as usize, Ordering::Relaxed);
+            window.bytes = WINDOW_BYTES_MIN;
+        }
+        window
+    }
+
+    fn admit(sources: &Arc<ConnectionCounts>, source: IpAddr, limits: &Limits, more: u32) -> Option<Permit> {
+        let places = more as usize;
+        if sources.total.fetch_add(places, Ordering::Relaxed) + places > limits.connections_max {
+            sources.total.fetch_sub(places, Ordering::Relaxed);
+            return None;
+        }
+        let mut by_address = sources.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = by_address.entry(source).or_insert(0);
+        if count.saturating_add(more) > limits.connections_per_source_max {
+            sources.total.fetch_sub(places, Ordering::Relaxed);
+            return None;
+        }
+        *count += more;
+        drop(by_address);
+        Some(Permit { sources: Arc::clone(sources), source, count: more })
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.sources.total.fetch_sub(self.count as usize, Ordering::Relaxed);
+        let mut by_address = self.sources.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = by_address.get_mut(&self.source) {
+            *count -= self.count;
+            if *count == 0 {
+                by_address.remove(&self.source);
+            }
+        }
+    }
+}

@@ -1,0 +1,382 @@
+//! Writes one line of JSON for each request. A dedicated thread does the writing, so a slow disk never delays a
+//! request. If the writer falls behind or the disk fails, lines are dropped, and the next written line reports how
+//! many.
+//!
+//! To rotate the log, rename or remove it. Before each write, the writer checks that the path still refers to the open
+//! file and otherwise opens or creates a new one. No signal is needed and no line is lost.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::net::IpAddr;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use http::Version;
+use orca_cluster::id::{NodeId, ReplicaId, Revision, ServiceName};
+use orca_cluster::time::Timestamp;
+use serde::Serialize;
+
+use crate::proxy::tls::handshake::TlsInfo;
+
+/// Lines between the workers and the writer: a second of a fast service, a few MiB.
+const LINES_WAITING_MAX: usize = 8192;
+/// Bytes that are written at once. With a disk that fails, these lines wait and the next ones are dropped.
+const PENDING_BYTES_MAX: usize = 64 << 10;
+/// A line is on disk after this long at most.
+const FLUSH_AFTER: Duration = Duration::from_millis(500);
+
+/// The log entry of one request.
+#[derive(Debug, Serialize)]
+pub struct LogEntry {
+    /// Milliseconds since 1970 at which it began.
+    pub at: u64,
+    pub id: String,
+    pub client: IpAddr,
+    /// The trusted proxy that says so; absent if the client's connection is ours.
+    pub via: Option<IpAddr>,
+    pub protocol: &'static str,
+    /// Absent if the client's connection is not encrypted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls: Option<TlsInfo>,
+    pub method: String,
+    pub host: Option<String>,
+    pub path: String,
+    /// Absent if the client left before there was one.
+    pub status: Option<u16>,
+    pub bytes: u64,
+    pub micros: u64,
+    /// How it ended: `done`, `cut` by us or the replica, or `left` by the client.
+    pub end: &'static str,
+    pub service: Option<ServiceName>,
+    pub revision: Option<Revision>,
+    pub replica: Option<ReplicaId>,
+    /// Absent if the replica is on this node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeId>,
+    /// Attempts beyond the first.
+    pub retries: u32,
+    /// Why we answered and no replica did, or what was wrong with what it answered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<&'static str>,
+}
+
+impl LogEntry {
+    /// One of which nothing more is known yet.
+    pub fn begun(at: Timestamp, client: IpAddr, protocol: Version, method: String, path: String) -> LogEntry {
+        LogEntry {
+            at: at.0,
+            id: String::new(),
+            client,
+            via: None,
+            protocol: match protocol {
+                Version::HTTP_10 => "HTTP/1.0",
+                Version::HTTP_2 => "HTTP/2",
+                _ => "HTTP/1.1",
+            },
+            tls: None,
+            method,
+            host: None,
+            path,
+            status: None,
+            bytes: 0,
+            micros: 0,
+            end: "left",
+            service: None,
+            revision: None,
+            replica: None,
+            node: None,
+            retries: 0,
+            reason: None,
+        }
+    }
+
+    pub fn refused(self, status: http::StatusCode, reason: &'static str) -> LogEntry {
+        LogEntry { status: Some(status.as_u16()), end: "done", reason: Some(reason), ..self }
+    }
+}
+
+/// The handle through which workers submit entries.
+#[derive(Debug, Clone)]
+pub struct Log {
+    lines: SyncSender<Box<LogEntry>>,
+    dropped: Arc<AtomicU64>,
+    fault: WriteStatus,
+}
+
+/// The current write error of the log, if any.
+pub type WriteStatus = Arc<Mutex<Option<String>>>;
+
+impl Log {
+    /// Starts the writer; it ends when the last [`Log`] is dropped and everything is written. A file that cannot be opened
+    /// is tried again: no request is refused for want of a log.
+    pub fn start(path: PathBuf) -> io::Result<Log> {
+        let (lines, waiting) = sync_channel(LINES_WAITING_MAX);
+        let dropped = Arc::new(AtomicU64::new(0));
+        let fault = WriteStatus::default();
+        let mut writer = Writer {
+            path,
+            file: None,
+            pending: Vec::new(),
+            since: None,
+            is_cut: false,
+            is_failing: false,
+            told: 0,
+            dropped: Arc::clone(&dropped),
+            fault: Arc::clone(&fault),
+        };
+        // Whether it can be written is said at once, and not when the first request has come.
+        writer.flush();
+        std::thread::Builder::new().name("access-log".to_owned()).spawn(move || writer.run(&waiting))?;
+        Ok(Log { lines, dropped, fault })
+    }
+
+    pub fn fault(&self) -> WriteStatus {
+        Arc::clone(&self.fault)
+    }
+
+    pub fn write(&self, line: Box<LogEntry>) {
+        match self.lines.try_send(line) {
+            Ok(()) => {}
+            Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
+                self.dropped.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+/// The file to append to. Addresses of people and what they asked for are nobody's business: a new one is for its owner,
+/// whatever the umask says. The permissions of one that is there are whoever made it's choice.
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).mode(0o600).open(path)
+}
+
+struct Writer {
+    path: PathBuf,
+    /// Nothing until it could be opened for the first time.
+    file: Option<File>,
+    /// Lines that are not written yet. The first may be the rest of one.
+    pending: Vec<u8>,
+    /// When the first of them came.
+    since: Option<Instant>,
+    /// Whether the file ends inside a line.
+    is_cut: bool,
+    /// Whether the last try failed: that is said once, and not of every line.
+    is_failing: bool,
+    /// How many dropped lines the log speaks of.
+    told: u64,
+    /// How many there are.
+    dropped: Arc<AtomicU64>,
+    fault: WriteStatus,
+}
+
+impl Writer {
+    fn run(mut self, lines: &Receiver<Box<LogEntry>>) {
+        loop {
+            let waited = self.since.map_or(Duration::ZERO, |since| since.elapsed());
+            match lines.recv_timeout(FLUSH_AFTER.saturating_sub(waited)) {
+                Ok(line) => self.take(&line),
+                Err(RecvTimeoutError::Timeout) => self.flush(),
+                Err(RecvTimeoutError::Disconnected) => return self.flush(),
+            }
+        }
+    }
+
+    fn take(&mut self, line: &LogEntry) {
+        let mut record = Vec::new();
+        let dropped = self.dropped.load(Ordering::Relaxed);
+        if dropped > self.told {
+            record.extend_from_slice(format!("{{\"dropped\":{}}}\n", dropped - self.told).as_bytes());
+        }
+        serde_json::to_writer(&mut record, line).expect("a line has a form in JSON, and memory takes it");
+        record.push(b'\n');
+        if self.pending.len() + record.len() > PENDING_BYTES_MAX {
+            self.flush();
+        }
+        // A line that is longer than all that waits together is written all the same.
+        if !self.pending.is_empty() && self.pending.len() + record.len() > PENDING_BYTES_MAX {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+            return;
+        }
+        self.told = dropped;
+        self.pending.extend_from_slice(&record);
+        self.since.get_or_insert_with(Instant::now);
+    }
+
+    /// Writes what waits. What cannot be written waits on.
+    fn flush(&mut self) {
+        let result = self.follow_path().and_then(|()| self.write_pending());
+        self.since = (!self.pending.is_empty()).then(Instant::now);
+        let log = self.path.display();
+        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) =
+            result.as_ref().err().map(|error| format!("the access log {log}: {error}"));
+        match result {
+            Ok(()) if self.is_failing => tracing::info!(%log, "the access log is writable again"),
+            Ok(()) => {}
+            Err(error) if !self.is_failing => {
+                tracing::error!(%log, %error, "cannot write the access log; lines are dropped and counted until it recovers");
+                self.is_failing = true;
+                return;
+            }
+            Err(_) => return,
+        }
+        self.is_failing = false;
+    }
+
+    fn write_pending(&mut self) -> io::Result<()> {
+        let Some(file) = &mut self.file else { return Ok(()) };
+        while !self.pending.is_empty() {
+            let written = match file.write(&self.pending) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => written,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(error),
+            };
+            self.is_cut = self.pending.get(written - 1) != Some(&b'\n');
+            self.pending.drain(..written);
+        }
+        Ok(())
+    }
+
+    /// Goes over to the file that the path names now. Where none can be had, the old one is better than nothing.
+    fn follow_path(&mut self) -> io::Result<()> {
+        let Some(old) = &mut self.file else {
+            self.file = Some(open(&self.path)?);
+            return Ok(());
+        };
+        let ours = old.metadata()?;
+        match fs::metadata(&self.path) {
+            Ok(named) if (named.dev(), named.ino()) == (ours.dev(), ours.ino()) => return Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Ok(()),
+            Ok(_) | Err(_) => {}
+        }
+        let Ok(file) = open(&self.path) else { return Ok(()) };
+        if self.is_cut {
+            // The rest of a line belongs to its beginning, or nowhere.
+            let rest = self.pending.iter().position(|byte| *byte == b'\n').map_or(self.pending.len(), |end| end + 1);
+            let rest: Vec<u8> = self.pending.drain(..rest).collect();
+            if old.write_all(&rest).is_err() {
+                self.dropped.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        self.is_cut = false;
+        self.file = Some(file);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(20);
+
+    fn line(number: u64) -> Box<LogEntry> {
+        Box::new(LogEntry {
+            at: number,
+            id: "x".repeat(100),
+            client: std::net::Ipv4Addr::LOCALHOST.into(),
+            via: None,
+            protocol: "HTTP/1.1",
+            tls: None,
+            method: "GET".to_owned(),
+            host: None,
+            path: "/".to_owned(),
+            status: Some(200),
+            bytes: 0,
+            micros: 0,
+            end: "done",
+            service: None,
+            revision: None,
+            replica: None,
+            node: None,
+            retries: 0,
+            reason: None,
+        })
+    }
+
+    /// The lines of a file, whole ones only: numbers of requests, and how many are said to have been dropped.
+    fn read(path: &Path) -> (Vec<u64>, u64) {
+        let text = fs::read_to_string(path).unwrap_or_default();
+        // The last may be in the middle of being written.
+        let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
+        let values = whole.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
+        let (mut numbers, mut dropped) = (Vec::new(), 0);
+        for value in values {
+            numbers.extend(value["at"].as_u64());
+            dropped += value["dropped"].as_u64().unwrap_or(0);
+        }
+        (numbers, dropped)
+    }
+
+    fn until(what: &str, mut holds: impl FnMut() -> bool) {
+        let start = Instant::now();
+        while !holds() {
+            assert!(start.elapsed() < PATIENCE, "never: {what}");
+            std::thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn a_new_file_is_for_its_owner_only_and_one_that_is_there_stays_as_it_is() {
+        let directory = tempfile::tempdir().unwrap();
+        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        let new = directory.path().join("new");
+        open(&new).unwrap().write_all(b"one").unwrap();
+        assert_eq!(mode(&new), 0o600);
+        fs::set_permissions(&new, Permissions::from_mode(0o640)).unwrap();
+        open(&new).unwrap().write_all(b"two").unwrap();
+        assert_eq!((mode(&new), fs::read(&new).unwrap()), (0o640, b"onetwo".to_vec()));
+    }
+
+    #[test]
+    fn a_log_that_is_rotated_goes_on_in_the_new_file_and_loses_no_line() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, old) = (directory.path().join("log"), directory.path().join("log.1"));
+        let log = Log::start(path.clone()).unwrap();
+        (0..3).for_each(|number| log.write(line(number)));
+        until("the first lines are written", || read(&path).0.len() == 3);
+        fs::rename(&path, &old).unwrap();
+        (3..6).for_each(|number| log.write(line(number)));
+        until("the next ones are written", || read(&path).0.len() == 3);
+        assert_eq!((read(&old), read(&path)), ((vec![0, 1, 2], 0), (vec![3, 4, 5], 0)));
+    }
+
+    #[test]
+    fn a_disk_that_is_full_for_a_while_costs_lines_and_their_number_is_told() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, disk) = (directory.path().join("log"), directory.path().join("disk"));
+        symlink("/dev/full", &path).unwrap();
+        let log = Log::start(path.clone()).unwrap();
+        let mut count = 0;
+        let mut write = || {
+            log.write(line(count));
+            count += 1;
+            count
+        };
+        until("lines are dropped", || {
+            write();
+            std::thread::yield_now();
+            log.dropped.load(Ordering::Relaxed) > 10
+        });
+        let other = directory.path().join("other");
+        symlink(&disk, &other).unwrap();
+        fs::rename(&other, &path).unwrap();
+        until("it is written again", || {
+            write();
+            !read(&disk).0.is_empty()
+        });
+        let last = write();
+        drop(log);
+        until("all is told", || {
+            let (numbers, dropped) = read(&disk);
+            numbers.len() as u64 + dropped == last && numbers.is_sorted()
+        });
+    }
+}

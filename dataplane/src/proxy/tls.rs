@@ -1,0 +1,5 @@
+//! TLS termination: handshakes, certificates and session tickets.
+
+pub mod certificate;
+pub mod handshake;
+pub mod ticket;

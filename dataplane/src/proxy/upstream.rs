@@ -1,0 +1,10 @@
+//! The clients and connection pools through which the proxy reaches replicas.
+
+pub mod h1;
+pub mod h2;
+pub mod pool;
+pub mod request;
+pub mod response;
+pub mod stream;
+pub mod target;
+pub mod wasm;

@@ -1,0 +1,419 @@
+//! The HTTP/1.1 client for replicas. It runs in the task of the client connection, so a request needs no wake-ups
+//! between tasks, and response bytes move directly from one socket to the other.
+//!
+//! The rest of the request body ([`PendingUpload`]) is still sent while the response arrives, whether or not the client reads
+//! the response. When the response is complete, any unsent part of the request is discarded.
+
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http::{HeaderMap, StatusCode, header};
+use http_body::{Frame, SizeHint};
+use orca_cluster::traffic::Fault;
+use tokio_util::io::poll_read_buf;
+
+use super::stream::Destination;
+use super::stream::ReadHalf;
+use super::stream::Stream;
+use super::stream::WriteHalf;
+use super::stream::reunite;
+use crate::proxy::transport::side_channel::SideChannel;
+use super::response::Chunks;
+use super::response::BodyLength;
+use super::response::Head;
+use super::response::Piece;
+use super::response::take_head;
+use crate::proxy::transport::splice;
+use crate::proxy::transport::splice::Bypass;
+use crate::proxy::transport::splice::Filled;
+use super::target::Target;
+use super::request;
+use super::request::Upload;
+use crate::proxy::protocol::header::strip;
+use crate::proxy::protocol::body::BodyError;
+use crate::mesh::Lease;
+
+/// Room for a usual response. What is larger is read in larger pieces, or not read at all but spliced.
+const READ_BYTES_MIN: usize = 8 << 10;
+/// Room for a usual head: what comes behind it can be spliced only as long as it was not read.
+const HEAD_BYTES_USUAL: usize = 1 << 10;
+const READ_BYTES_MAX: usize = 64 << 10;
+
+/// A connection that carries one request at a time.
+#[derive(Debug)]
+pub struct H1Connection {
+    /// What it leads to.
+    pub target: Target,
+    lease: Option<Lease>,
+    from: ReadHalf,
+    to: WriteHalf,
+    /// Read and not yet taken.
+    read: BytesMut,
+    /// How much is read at first of the next response: the last one says what to expect.
+    first_read: usize,
+    /// Whether a request was answered on it before.
+    pub reused: bool,
+}
+
+/// A replica's response.
+#[derive(Debug)]
+pub enum UpstreamResponse {
+    Response(StatusCode, Option<Bytes>, HeaderMap, Box<Incoming>),
+    /// It agreed to change protocols: from here on the bytes are the users' own.
+    Switched(HeaderMap, Stream, Bytes),
+}
+
+/// The properties of a request that affect how its response is read.
+#[derive(Debug, Clone, Copy)]
+pub struct ResponseOptions<'a> {
+    /// It was `HEAD`.
+    pub is_head: bool,
+    /// Most bytes in the head of its response.
+    pub head_bytes_max: usize,
+    /// For a large body, where the client's socket takes it.
+    pub bypass: Option<&'a Arc<Bypass>>,
+    /// Where its client can be sent responses that precede the response, and which of its requests this is.
+    pub aside: Option<(&'a SideChannel, u64)>,
+}
+
+/// Why there was no response.
+#[derive(Debug)]
+pub enum H1Error {
+    /// Nothing of the request was sent.
+    Unsent(io::Error),
+    /// It was sent, and the connection broke without a byte of a response.
+    Broken(io::Error),
+    Fault(Fault),
+    /// The client broke off inside the request's body.
+    Client(BodyError),
+}
+
+impl H1Connection {
+    pub async fn connect(to: &Destination, time_max: Duration) -> io::Result<H1Connection> {
+        let (target, lease) = (to.target, to.lease());
+        let stream = match tokio::time::timeout(time_max, to.connect()).await {
+            Ok(stream) => stream?,
+            Err(_) => return Err(io::ErrorKind::TimedOut.into()),
+        };
+        let (from, to) = stream.into_split();
+        Ok(H1Connection { target, lease, from, to, read: BytesMut::new(), first_read: READ_BYTES_MIN, reused: false })
+    }
+
+    /// Whether it is as it was left. A server that has closed it, or said something nobody asked for, is not to be
+    /// sent a request on it.
+    pub fn is_quiet(&mut self) -> bool {
+        self.read.is_empty() && !self.lease.as_ref().is_some_and(Lease::is_revoked) && self.from.is_quiet()
+    }
+
+    /// Sends a request and waits for the head of its response. The request is taken only when there is one.
+    pub async fn exchange(self, upload: &mut Option<Upload>, ask: ResponseOptions<'_>) -> Result<UpstreamResponse, H1Error> {
+        let mut link = Some(self);
+        let mut sending = Ok(());
+        // What the replica said before its response, on its way to the client.
+        let mut said = None;
+        poll_fn(|context| {
+            let head = loop {
+                let (Some(this), Some(request)) = (&mut link, &mut *upload) else {
+                    unreachable!("polled after its end");
+                };
+                // Its client does not wait: neither will we.
+                if request.is_held()
+                    && let Some((aside, number)) = ask.aside
+                    && aside.has_body_of(number)
+                {
+                    aside.mute(true);
+                    request.release();
+                }
+                if sending.is_ok() {
+                    match request.poll(&mut this.to, context) {
+                        Poll::Ready(Err(request::UploadError::Reading(error))) => {
+                            return Poll::Ready(Err(H1Error::Client(error)));
+                        }
+                        Poll::Ready(Err(request::UploadError::Writing(error))) if !request.has_begun => {
+                            return Poll::Ready(Err(H1Error::Unsent(error)));
+                        }
+                        // It may have said why before it closed.
+                        Poll::Ready(Err(request::UploadError::Writing(error))) => sending = Err(error),
+                        Poll::Ready(Ok(())) | Poll::Pending => {}
+                    }
+                }
+                if let (Some(mark), Some((aside, _))) = (said, ask.aside) {
+                    if !aside.is_past(mark) {
+                        return Poll::Pending;
+                    }
+                    said = None;
+                }
+                let mut head = ready!(this.read_head(&ask, context))?;
+                match head.status {
+                    // Read as the library reads it: it tells the client, as soon as the body is asked for.
+                    StatusCode::CONTINUE => request.release(),
+                    status if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS => break head,
+                    status => {
+                        if let Some((aside, _)) = ask.aside {
+                            strip(&mut head.headers);
+                            head.headers.remove(header::CONTENT_LENGTH);
+                            said = Some(aside.say(status, &head.headers));
+                        }
+                    }
+                }
+            };
+            let (Some(link), Some(upload)) = (link.take(), upload.take()) else {
+                unreachable!("both were there a moment ago");
+            };
+            Poll::Ready(link.answer(head, upload, ask.bypass))
+        })
+        .await
+    }
+
+    fn read_head(&mut self, ask: &ResponseOptions<'_>, context: &mut Context<'_>) -> Poll<Result<Head, H1Error>> {
+        loop {
+            if !self.read.is_empty()
+                && let Some(head) = take_head(&mut self.read, ask.head_bytes_max, ask.is_head).map_err(H1Error::Fault)?
+            {
+                return Poll::Ready(Ok(head));
+            }
+            let error = match ready!(poll_read(&mut self.from, &mut self.read, self.first_read, context)) {
+                Ok(0) => io::ErrorKind::UnexpectedEof.into(),
+                Ok(_) => continue,
+                Err(error) => error,
+            };
+            let is_silent = self.read.is_empty();
+            return Poll::Ready(Err(if is_silent { H1Error::Broken(error) } else { H1Error::Fault(Fault::HeadCut) }));
+        }
+    }
+
+    fn answer(self, head: Head, upload: Upload, bypass: Option<&Arc<Bypass>>) -> Result<UpstreamResponse, H1Error> {
+        let Head { status, reason, headers, extent, keeps_alive } = head;
+        let H1Connection { target, lease, from, to, read, .. } = self;
+        if status == StatusCode::SWITCHING_PROTOCOLS {
+            let stream = reunite(from, to).map_err(H1Error::Broken)?;
+            return Ok(UpstreamResponse::Switched(headers, stream, read.freeze()));
+        }
+        let left = match extent {
+            BodyLength::Sized(size) => Left::Sized(size),
+            BodyLength::Chunked => Left::Chunked(Chunks::default()),
+            BodyLength::Open => Left::Open,
+        };
+        let is_worth_it = from.socket().is_some() && matches!(left, Left::Sized(size) if size >= splice::WORTH_IT);
+        let bypass = bypass.filter(|_| is_worth_it).cloned();
+        // A body that the replica did not ask for is never sent, and the replica may wait for it.
+        let is_unasked = upload.is_held();
+        let keeps_alive = keeps_alive && !is_unasked;
+        let is_over = upload.is_done() || is_unasked;
+        let request = if is_over { Request::Sent(to) } else { Request::Going(PendingUpload::new(upload, to)) };
+        let incoming = Incoming { target, lease, from, read, request, left, keeps_alive, bypass, is_unasked };
+        Ok(UpstreamResponse::Response(status, reason, headers, Box::new(incoming)))
+    }
+}
+
+fn malformed(fault: Fault) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, fault)
+}
+
+/// Reads what has arrived, up to so many bytes and perhaps a few more.
+fn poll_read(
+    from: &mut ReadHalf,
+    read: &mut BytesMut,
+    most: usize,
+    context: &mut Context<'_>,
+) -> Poll<io::Result<usize>> {
+    read.reserve(most);
+    poll_read_buf(Pin::new(from), context, read)
+}
+
+/// The unsent part of a request whose response has started. It is sent even while the client is not reading, because
+/// both sides would otherwise deadlock. Only the client's task uses it.
+#[derive(Debug, Clone)]
+pub struct PendingUpload(Rc<RefCell<(Upload, Option<WriteHalf>)>>);
+
+impl PendingUpload {
+    fn new(upload: Upload, to: WriteHalf) -> PendingUpload {
+        PendingUpload(Rc::new(RefCell::new((upload, Some(to)))))
+    }
+
+    /// Sends what there is.
+    pub fn poll(&self, context: &mut Context<'_>) {
+        let (upload, to) = &mut *self.0.borrow_mut();
+        let Some(open) = to.as_mut().filter(|_| !upload.is_done()) else { return };
+        match upload.poll(open, context) {
+            // The replica is told, or it would wait for the rest, and the client for the replica.
+            Poll::Ready(Err(request::UploadError::Reading(_))) => *to = None,
+            // The response is what counts now, and says itself if it breaks off.
+            Poll::Ready(Ok(()) | Err(request::UploadError::Writing(_))) | Poll::Pending => {}
+        }
+    }
+
+    /// The writing half, if all was sent and nobody else holds the rest.
+    fn sent(self) -> Option<WriteHalf> {
+        let (upload, to) = Rc::try_unwrap(self.0).ok()?.into_inner();
+        to.filter(|_| upload.is_done())
+    }
+}
+
+/// A response's body as it comes from a replica.
+#[derive(Debug)]
+pub struct Incoming {
+    target: Target,
+    lease: Option<Lease>,
+    from: ReadHalf,
+    /// Read and not yet taken.
+    read: BytesMut,
+    request: Request,
+    left: Left,
+    keeps_alive: bool,
+    /// For a body that is worth it.
+    bypass: Option<Arc<Bypass>>,
+    /// The replica has answered and has not asked for the body, which the client was to wait with.
+    pub is_unasked: bool,
+}
+
+#[derive(Debug)]
+enum Request {
+    Sent(WriteHalf),
+    Going(PendingUpload),
+}
+
+#[derive(Debug)]
+enum Left {
+    Sized(u64),
+    Chunked(Chunks),
+    /// Until the connection ends.
+    Open,
+    Nothing,
+}
+
+impl Incoming {
+    /// What is still to be sent of the request, for whoever sees to it that it goes on.
+    pub fn rest(&self) -> Option<PendingUpload> {
+        match &self.request {
+            Request::Sent(_) => None,
+            Request::Going(rest) => Some(rest.clone()),
+        }
+    }
+
+    /// All of its bytes will be looked at: none go from socket to socket.
+    pub fn pass_through_us(&mut self) {
+        self.bypass = None;
+    }
+
+    /// The connection, if another request can be sent on it. The rest of the request must be nobody else's any more.
+    pub fn into_link(self) -> Option<H1Connection> {
+        let is_revoked = self.lease.as_ref().is_some_and(Lease::is_revoked);
+        if is_revoked || !self.keeps_alive || !self.is_at_end() || !self.read.is_empty() {
+            return None;
+        }
+        let to = match self.request {
+            Request::Sent(to) => to,
+            Request::Going(rest) => rest.sent()?,
+        };
+        // Room is kept for a usual response, and not for the largest there was. What a buffer has room for is read, so one
+        // for heads alone is made anew.
+        let (read, first_read) = match self.bypass {
+            Some(_) => (BytesMut::new(), HEAD_BYTES_USUAL),
+            None if self.read.capacity() <= READ_BYTES_MIN => (self.read, READ_BYTES_MIN),
+            None => (BytesMut::new(), READ_BYTES_MIN),
+        };
+        Some(H1Connection { target: self.target, lease: self.lease, from: self.from, to, read, first_read, reused: true })
+    }
+
+    fn is_at_end(&self) -> bool {
+        match &self.left {
+            Left::Nothing | Left::Sized(0) => true,
+            Left::Chunked(chunks) => chunks.is_at_end(),
+            Left::Sized(_) | Left::Open => false,
+        }
+    }
+
+    fn poll_sized(&mut self, left: u64, context: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
+        let data = if !self.read.is_empty() {
+            let here = self.read.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+            self.read.split_to(here).freeze()
+        } else if left >= splice::WORTH_IT
+            && let (Some(bypass), Some(socket)) = (&self.bypass, self.from.socket())
+        {
+            match ready!(bypass.poll_fill(socket, left, context))? {
+                Filled::With(stand_in) => stand_in,
+                Filled::Ended => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+                Filled::Unavailable => {
+                    self.bypass = None;
+                    return self.poll_sized(left, context);
+                }
+            }
+        } else {
+            let most = usize::try_from(left).unwrap_or(usize::MAX).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+            if ready!(poll_read(&mut self.from, &mut self.read, most, context))? == 0 {
+                return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+            }
+            return self.poll_sized(left, context);
+        };
+        self.left = Left::Sized(left - data.len() as u64);
+        Poll::Ready(Ok(data))
+    }
+
+    fn poll_chunked(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<Frame<Bytes>>>> {
+        let Left::Chunked(chunks) = &mut self.left else {
+            return Poll::Ready(Ok(None));
+        };
+        loop {
+            match chunks.next(&mut self.read).map_err(malformed)? {
+                Some(Piece::Data(data)) => return Poll::Ready(Ok(Some(Frame::data(data)))),
+                Some(Piece::Trailers(trailers)) => return Poll::Ready(Ok(Some(Frame::trailers(trailers)))),
+                Some(Piece::End) => return Poll::Ready(Ok(None)),
+                None if ready!(poll_read(&mut self.from, &mut self.read, READ_BYTES_MAX, context))? == 0 => {
+                    return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+                }
+                None => {}
+            }
+        }
+    }
+
+    fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
+        if self.read.is_empty() && ready!(poll_read(&mut self.from, &mut self.read, READ_BYTES_MAX, context))? == 0 {
+            self.left = Left::Nothing;
+            return Poll::Ready(Ok(None));
+        }
+        Poll::Ready(Ok(Some(self.read.split().freeze())))
+    }
+}
+
+impl http_body::Body for Incoming {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let this = &mut *self;
+        if let Request::Going(rest) = &this.request {
+            rest.poll(context);
+        }
+        let frame = match this.left {
+            Left::Nothing | Left::Sized(0) => return Poll::Ready(None),
+            Left::Sized(left) => ready!(this.poll_sized(left, context)).map(|data| Some(Frame::data(data))),
+            Left::Chunked(_) => ready!(this.poll_chunked(context)),
+            Left::Open => ready!(this.poll_open(context)).map(|data| data.map(Frame::data)),
+        };
+        Poll::Ready(frame.map_err(BodyError::Replica).transpose())
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.is_at_end()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self.left {
+            Left::Nothing => SizeHint::with_exact(0),
+            Left::Sized(left) => SizeHint::with_exact(left),
+            Left::Chunked(_) | Left::Open => SizeHint::default(),
+        }
+    }
+}

@@ -1,0 +1,488 @@
+//! Parses HTTP/1.1 responses from replicas (RFC 9112), without I/O. As with [requests](super::framing), a response with
+//! ambiguous framing is rejected: leftover bytes would otherwise become the next client's response.
+
+use std::mem::MaybeUninit;
+
+use bytes::{Buf, Bytes, BytesMut};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::{StatusCode, Version};
+use orca_cluster::traffic::Fault;
+
+use crate::proxy::protocol::framing::decimal;
+
+/// Fields of a head for which nothing has to be allocated.
+const FIELDS_USUAL: usize = 128;
+/// Most fields of any head. How many bytes a head may have is said of each service; the shortest fields have four.
+const FIELDS_MAX: usize = 8192;
+/// Most bytes in the line that gives a chunk's size.
+const CHUNK_LINE_BYTES_MAX: usize = 256;
+const TRAILERS_BYTES_MAX: usize = 16 << 10;
+const TRAILER_FIELDS_MAX: usize = 32;
+
+#[derive(Debug)]
+pub struct Head {
+    pub status: StatusCode,
+    /// What stands behind it, if it is not what usually does.
+    pub reason: Option<Bytes>,
+    pub headers: HeaderMap,
+    pub extent: BodyLength,
+    /// The connection can carry another request behind this response.
+    pub keeps_alive: bool,
+}
+
+/// Where a body ends (RFC 9112, section 6.3).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BodyLength {
+    Sized(u64),
+    Chunked,
+    /// With the connection.
+    Open,
+}
+
+/// Takes a head off the front of what was read, if all of it is there.
+pub fn take_head(read: &mut BytesMut, bytes_max: usize, is_answer_to_head: bool) -> Result<Option<Head>, Fault> {
+    let mut places = [[0_u32; 4]; FIELDS_USUAL];
+    let mut fields = [const { MaybeUninit::uninit() }; FIELDS_USUAL];
+    match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut places) {
+        Ok(Some(line)) => made(read, line, &places, is_answer_to_head).map(Some),
+        Ok(None) if read.len() >= bytes_max => Err(Fault::HeadTooLarge),
+        Ok(None) => Ok(None),
+        Err(httparse::Error::TooManyHeaders) => take_large_head(read, bytes_max, is_answer_to_head),
+        Err(_) => Err(what_is_wrong(read)),
+    }
+}
+
+/// The same for one with more fields than usual.
+#[cold]
+fn take_large_head(read: &mut BytesMut, bytes_max: usize, is_answer_to_head: bool) -> Result<Option<Head>, Fault> {
+    let mut places = vec![[0_u32; 4]; FIELDS_MAX];
+    let mut fields = vec![MaybeUninit::uninit(); FIELDS_MAX];
+    match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut places) {
+        Ok(Some(line)) => made(read, line, &places, is_answer_to_head).map(Some),
+        Ok(None) if read.len() >= bytes_max => Err(Fault::HeadTooLarge),
+        Ok(None) => Ok(None),
+        Err(httparse::Error::TooManyHeaders) => Err(Fault::HeadTooLarge),
+        Err(_) => Err(what_is_wrong(read)),
+    }
+}
+
+/// What a parser that only says that it could not go on was given: the fault that people make most often has a name.
+#[cold]
+fn what_is_wrong(read: &[u8]) -> Fault {
+    let mut lines = read.split(|byte| *byte == b'\n');
+    let is_http = lines.next().is_some_and(|line| line.starts_with(b"HTTP/1."));
+    let name = |line: &[u8]| line.iter().position(|byte| *byte == b':').map(|colon| line[..colon].to_vec());
+    let has_space = lines.take_while(|line| !line.trim_ascii().is_empty()).filter_map(name).any(|name| {
+        let is_token = !name.trim_ascii_end().contains(&b' ');
+        is_token && matches!(name.last(), Some(b' ' | b'\t'))
+    });
+    if is_http && has_space { Fault::SpaceBeforeColon } else { Fault::Syntax }
+}
+
+/// What a parsed head says, but for its fields.
+struct Line {
+    status: Option<u16>,
+    reason: Option<Bytes>,
+    version: Option<u8>,
+    length: usize,
+    fields: usize,
+}
+
+/// Nothing if more has to be read.
+fn parse<'a>(
+    bytes: &'a [u8],
+    fields: &mut [MaybeUninit<httparse::Header<'a>>],
+    places: &mut [[u32; 4]],
+) -> Result<Option<Line>, httparse::Error> {
+    let mut response = httparse::Response::new(&mut []);
+    let parsed = httparse::ParserConfig::default().parse_response_with_uninit_headers(&mut response, bytes, fields)?;
+    let httparse::Status::Complete(length) = parsed else { return Ok(None) };
+    // No head is as long as 32 bits can say.
+    let offset = |part: &[u8]| (part.as_ptr() as usize - bytes.as_ptr() as usize) as u32;
+    for (place, field) in places.iter_mut().zip(response.headers.iter()) {
+        let (name, value) = (offset(field.name.as_bytes()), offset(field.value));
+        *place = [name, name + field.name.len() as u32, value, value + field.value.len() as u32];
+    }
+    let usual = response.code.and_then(|code| StatusCode::from_u16(code).ok()).and_then(|code| code.canonical_reason());
+    let is_unusual = |reason: &&str| usual != Some(*reason) && !(reason.is_empty() && usual.is_some());
+    let reason = response.reason.filter(is_unusual);
+    Ok(Some(Line {
+        status: response.code,
+        reason: reason.map(|reason| Bytes::copy_from_slice(reason.as_bytes())),
+        version: response.version,
+        length,
+        fields: response.headers.len(),
+    }))
+}
+
+fn made(read: &mut BytesMut, line: Line, places: &[[u32; 4]], is_answer_to_head: bool) -> Result<Head, Fault> {
+    let Line { status, reason, version, length, fields: count } = line;
+    let status = status.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(Fault::Syntax)?;
+    let version = if version == Some(0) { Version::HTTP_10 } else { Version::HTTP_11 };
+
+    let head = read.split_to(length).freeze();
+    // Room for what is put in on the way to the client.
+    let mut headers = HeaderMap::with_capacity(count + 4);
+    let mut said = FramingHeaders::default();
+    for place in &places[..count] {
+        let [name, name_end, value, value_end] = place.map(|offset| offset as usize);
+        let name = HeaderName::from_bytes(&head[name..name_end]).map_err(|_| Fault::Syntax)?;
+        let value = HeaderValue::from_maybe_shared(head.slice(value..value_end)).map_err(|_| Fault::Syntax)?;
+        if said.is_new(&name, &value)? {
+            headers.append(name, value);
+        }
+    }
+    // Chunks are not HTTP/1.0 (RFC 9112, section 6.1): who sends them there may mean something else by the rest.
+    let keeps_alive = !said.close && (version == Version::HTTP_11 || (said.keep_alive && !said.chunked));
+    let extent = if is_answer_to_head || status.is_informational() || matches!(status.as_u16(), 204 | 304) {
+        BodyLength::Sized(0)
+    } else {
+        said.extent()?
+    };
+    Ok(Head { status, reason, headers, extent, keeps_alive: keeps_alive && extent != BodyLength::Open })
+}
+
+/// What the fields say about the body's end and the connection's.
+#[derive(Debug, Default)]
+struct FramingHeaders {
+    length: Option<u64>,
+    chunked: bool,
+    close: bool,
+    keep_alive: bool,
+}
+
+impl FramingHeaders {
+    /// Takes note of a field, and says whether it says anything: the same length once more means that length.
+    fn is_new(&mut self, name: &HeaderName, value: &HeaderValue) -> Result<bool, Fault> {
+        if name == header::CONTENT_LENGTH {
+            let length = decimal(value.as_bytes()).ok_or(Fault::Length)?;
+            return match self.length.replace(length) {
+                None => Ok(true),
+                Some(before) if before == length => Ok(false),
+                Some(_) => Err(Fault::Length),
+            };
+        }
+        if name == header::TRANSFER_ENCODING {
+            if self.chunked || !value.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked") {
+                return Err(Fault::Encoding);
+            }
+            self.chunked = true;
+        } else if name == header::CONNECTION {
+            for token in value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
+                self.close |= token.eq_ignore_ascii_case(b"close");
+                self.keep_alive |= token.eq_ignore_ascii_case(b"keep-alive");
+            }
+        }
+        Ok(true)
+    }
+
+    fn extent(&self) -> Result<BodyLength, Fault> {
+        match (self.chunked, self.length) {
+            (true, Some(_)) => Err(Fault::LengthAndEncoding),
+            (true, None) => Ok(BodyLength::Chunked),
+            (false, Some(length)) => Ok(BodyLength::Sized(length)),
+            (false, None) => Ok(BodyLength::Open),
+        }
+    }
+}
+
+/// A decoder for the chunked transfer coding (RFC 9112, section 7.1).
+#[derive(Debug, Default)]
+pub struct Chunks(ChunkState);
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum ChunkState {
+    #[default]
+    Size,
+    Data(u64),
+    /// The CR LF behind a chunk's data.
+    DataEnd,
+    Trailers,
+    End,
+}
+
+/// The next item of a chunked body.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Piece {
+    Data(Bytes),
+    Trailers(HeaderMap),
+    End,
+}
+
+impl Chunks {
+    pub fn is_at_end(&self) -> bool {
+        self.0 == ChunkState::End
+    }
+
+    /// Takes the next piece off the front of what was read; nothing if more has to be read first.
+    pub fn next(&mut self, read: &mut BytesMut) -> Result<Option<Piece>, Fault> {
+        loop {
+            match self.0 {
+                // The library takes a line without a size for the last chunk's.
+                ChunkState::Size if read.first().is_some_and(|byte| !byte.is_ascii_hexdigit()) => {
+                    return Err(Fault::Chunk);
+                }
+                ChunkState::Size => match httparse::parse_chunk_size(read) {
+                    Ok(httparse::Status::Complete((line, size))) => {
+                        read.advance(line);
+                        self.0 = if size == 0 { ChunkState::Trailers } else { ChunkState::Data(size) };
+                    }
+                    Ok(httparse::Status::Partial) if read.len() < CHUNK_LINE_BYTES_MAX => return Ok(None),
+                    Ok(httparse::Status::Partial) | Err(_) => return Err(Fault::Chunk),
+                },
+                ChunkState::Data(_) if read.is_empty() => return Ok(None),
+                ChunkState::Data(left) => {
+                    let here = read.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+                    let left = left - here as u64;
+                    self.0 = if left == 0 { ChunkState::DataEnd } else { ChunkState::Data(left) };
+                    return Ok(Some(Piece::Data(read.split_to(here).freeze())));
+                }
+                ChunkState::DataEnd => match read.get(..2) {
+                    Some(b"\r\n") => {
+                        read.advance(2);
+                        self.0 = ChunkState::Size;
+                    }
+                    Some(_) => return Err(Fault::Chunk),
+                    None => return Ok(None),
+                },
+                ChunkState::Trailers => {
+                    let mut fields = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
+                    let (length, trailers) = match httparse::parse_headers(read, &mut fields) {
+                        Ok(httparse::Status::Complete((length, fields))) => (length, trailers(fields)?),
+                        Ok(httparse::Status::Partial) if read.len() < TRAILERS_BYTES_MAX => return Ok(None),
+                        Ok(httparse::Status::Partial) | Err(_) => return Err(Fault::Chunk),
+                    };
+                    read.advance(length);
+                    self.0 = ChunkState::End;
+                    return Ok(Some(if trailers.is_empty() { Piece::End } else { Piece::Trailers(trailers) }));
+                }
+                ChunkState::End => return Ok(Some(Piece::End)),
+            }
+        }
+    }
+}
+
+fn trailers(fields: &[httparse::Header<'_>]) -> Result<HeaderMap, Fault> {
+    let mut trailers = HeaderMap::with_capacity(fields.len());
+    for field in fields {
+        let name = HeaderName::from_bytes(field.name.as_bytes()).map_err(|_| Fault::Chunk)?;
+        let value = HeaderValue::from_bytes(field.value).map_err(|_| Fault::Chunk)?;
+        trailers.append(name, value);
+    }
+    Ok(trailers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const HEAD_BYTES_MAX: usize = 64 << 10;
+
+    fn head(text: &str) -> Result<Option<Head>, Fault> {
+        take_head(&mut BytesMut::from(text), HEAD_BYTES_MAX, false)
+    }
+
+    fn extent(fields: &str) -> Result<BodyLength, Fault> {
+        head(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n")).map(|head| head.expect("it is whole").extent)
+    }
+
+    #[test]
+    fn where_a_body_ends_has_one_reading() {
+        assert_eq!(extent(""), Ok(BodyLength::Open));
+        assert_eq!(extent("Content-Length: 0\r\n"), Ok(BodyLength::Sized(0)));
+        assert_eq!(extent("content-length:12 \r\n"), Ok(BodyLength::Sized(12)));
+        assert_eq!(extent("Content-Length: 12\r\nContent-Length: 12\r\n"), Ok(BodyLength::Sized(12)));
+        assert_eq!(extent("Transfer-Encoding: Chunked\r\n"), Ok(BodyLength::Chunked));
+        for (fields, expected) in [
+            ("Content-Length: 1\r\nContent-Length: 2\r\n", Fault::Length),
+            ("Content-Length: 1, 1\r\n", Fault::Length),
+            ("Content-Length: -1\r\n", Fault::Length),
+            ("Content-Length: +1\r\n", Fault::Length),
+            ("Content-Length: 0x1\r\n", Fault::Length),
+            ("Content-Length:\r\n", Fault::Length),
+            ("Content-Length: 99999999999999999999\r\n", Fault::Length),
+            ("Content-Length: 1\r\nTransfer-Encoding: chunked\r\n", Fault::LengthAndEncoding),
+            ("Transfer-Encoding: gzip, chunked\r\n", Fault::Encoding),
+            ("Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n", Fault::Encoding),
+            ("Transfer-Encoding: identity\r\n", Fault::Encoding),
+            ("A : b\r\n", Fault::SpaceBeforeColon),
+            ("A: b\r\nC\t: b\r\n", Fault::SpaceBeforeColon),
+            ("A: b\r\n c\r\n", Fault::Syntax),
+        ] {
+            assert_eq!(extent(fields), Err(expected), "{fields}");
+        }
+    }
+
+    #[test]
+    fn some_responses_have_no_body_whatever_they_say() {
+        for status in [100, 101, 204, 304] {
+            let head = head(&format!("HTTP/1.1 {status} X\r\nContent-Length: 5\r\n\r\n"));
+            assert_eq!(head.expect("valid").expect("whole").extent, BodyLength::Sized(0), "{status}");
+        }
+        let mut read = BytesMut::from("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nrest");
+        let head = take_head(&mut read, HEAD_BYTES_MAX, true).expect("valid").expect("whole");
+        assert_eq!((head.extent, &read[..]), (BodyLength::Sized(0), &b"rest"[..]));
+        assert_eq!(head.headers["content-length"], "5");
+    }
+
+    #[test]
+    fn a_connection_is_kept_where_both_sides_know_the_end() {
+        let keeps = |text: &str| head(text).expect("valid").expect("whole").keeps_alive;
+        assert!(keeps("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"));
+        assert!(!keeps("HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: x, Close\r\n\r\n"));
+        assert!(!keeps("HTTP/1.1 200 OK\r\n\r\n"));
+        assert!(!keeps("HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n"));
+        assert!(keeps("HTTP/1.0 200 OK\r\nContent-Length: 0\r\nConnection: keep-alive\r\n\r\n"));
+        assert!(!keeps("HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\nConnection: keep-alive\r\n\r\n"));
+    }
+
+    #[test]
+    fn a_large_head_is_read_as_a_small_one_is() {
+        for (count, size) in [(1, 60_000), (140, 1), (1000, 40), (8000, 2)] {
+            let fields: String = (0..count).map(|number| format!("a{number}:{}\r\n", "x".repeat(size))).collect();
+            let text = format!("HTTP/1.1 200 OK\r\n{fields}Content-Length: 4\r\n\r\n");
+            let mut read = BytesMut::from(&text[..]);
+            let head = take_head(&mut read, 1 << 20, false).expect("valid").expect("whole");
+            assert_eq!((head.headers.len(), head.extent, read.len()), (count + 1, BodyLength::Sized(4), 0));
+            assert_eq!(head.headers[format!("a{}", count - 1)].len(), size);
+        }
+    }
+
+    #[test]
+    fn a_reason_that_is_not_the_usual_one_is_kept() {
+        let reason = |line: &str| head(&format!("{line}\r\n\r\n")).expect("valid").expect("whole").reason;
+        for (line, expected) in [
+            ("HTTP/1.1 200 OK", None),
+            ("HTTP/1.1 200 ", None),
+            ("HTTP/1.1 200", None),
+            ("HTTP/1.1 200 Fine", Some("Fine")),
+            ("HTTP/1.1 599 Disk on fire", Some("Disk on fire")),
+            ("HTTP/1.1 599 ", Some("")),
+        ] {
+            assert_eq!(reason(line).as_deref(), expected.map(str::as_bytes), "{line}");
+        }
+    }
+
+    #[test]
+    fn heads_are_bounded() {
+        assert!(head("HTTP/1.1 200 OK\r\nA: b").expect("so far").is_none());
+        let endless = format!("HTTP/1.1 200 OK\r\nA: {}", "x".repeat(HEAD_BYTES_MAX));
+        assert_eq!(head(&endless).err(), Some(Fault::HeadTooLarge));
+        let many = format!("HTTP/1.1 200 OK\r\n{}\r\n", "A: b\r\n".repeat(FIELDS_MAX + 1));
+        assert_eq!(head(&many).err(), Some(Fault::HeadTooLarge));
+        for text in ["SSH-2.0-OpenSSH\r\n", "HTTP/2 200\r\n\r\n", "HTTP/1.1 99 X\r\n\r\n", "\u{16}\u{3}\u{1}"] {
+            assert_eq!(head(text).err(), Some(Fault::Syntax), "{text}");
+        }
+    }
+
+    /// A body, its trailers, and what came behind it.
+    type Unchunked = (Vec<u8>, Option<HeaderMap>, Vec<u8>);
+
+    /// All pieces of a body that comes in parts of this size.
+    fn unchunk(bytes: &[u8], size: usize) -> Result<Unchunked, Fault> {
+        let (mut chunks, mut read, mut body) = (Chunks::default(), BytesMut::new(), Vec::new());
+        let mut parts = bytes.chunks(size);
+        let mut trailers = None;
+        loop {
+            match chunks.next(&mut read)? {
+                Some(Piece::Data(data)) => body.extend_from_slice(&data),
+                Some(Piece::Trailers(fields)) => trailers = Some(fields),
+                Some(Piece::End) => {
+                    let rest = parts.fold(read.to_vec(), |rest, part| [&rest, part].concat());
+                    return Ok((body, trailers, rest));
+                }
+                None => match parts.next() {
+                    Some(part) => read.extend_from_slice(part),
+                    None => return Err(Fault::HeadCut),
+                },
+            }
+        }
+    }
+
+    #[test]
+    fn malformed_chunks_are_refused() {
+        for text in [
+            "x\r\n",
+            "\r\n\r\n",
+            ";x\r\n\r\n",
+            " \r\n",
+            "3\r\nabc\r\n\r\n\r\n",
+            "3\r\nabcd\r\n0\r\n\r\n",
+            "3 abc",
+            "-1\r\n",
+            "11111111111111111\r\n",
+            "3\nabc\r\n",
+        ] {
+            assert_eq!(unchunk(text.as_bytes(), 100).err(), Some(Fault::Chunk), "{text:?}");
+        }
+        let endless = format!("1;{}", "x".repeat(CHUNK_LINE_BYTES_MAX));
+        assert_eq!(unchunk(endless.as_bytes(), 100).err(), Some(Fault::Chunk));
+        let trailers = format!("0\r\n{}", "a: b\r\n".repeat(TRAILER_FIELDS_MAX + 1));
+        assert_eq!(unchunk(trailers.as_bytes(), 1000).err(), Some(Fault::Chunk));
+    }
+
+    proptest! {
+        #[test]
+        fn chunks_are_put_together_however_the_network_cuts_them(
+            data in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..300), 0..5),
+            has_trailers in any::<bool>(), size in 1_usize..400,
+        ) {
+            let mut coded = Vec::new();
+            for chunk in &data {
+                coded.extend(format!("{:X};ext=1\r\n", chunk.len()).bytes());
+                coded.extend(chunk);
+                coded.extend(b"\r\n");
+            }
+            coded.extend(if has_trailers { &b"0\r\nx-sum: 1\r\n\r\nrest"[..] } else { b"0\r\n\r\nrest" });
+            let (body, trailers, rest) = unchunk(&coded, size).expect("well formed");
+            prop_assert_eq!(body, data.concat());
+            prop_assert_eq!(trailers.is_some(), has_trailers);
+            prop_assert_eq!(rest, b"rest");
+        }
+
+        #[test]
+        fn heads_are_read_however_the_network_cuts_them(
+            fields in proptest::collection::vec(("[a-z][a-z0-9-]{0,20}", "[!-~]{0,30}"), 0..10), size in 1_usize..100,
+        ) {
+            let mut text = "HTTP/1.1 200 OK\r\n".to_owned();
+            for (name, value) in &fields {
+                text.push_str(&format!("x-{name}: {value}\r\n"));
+            }
+            text.push_str("Content-Length: 4\r\n\r\n");
+            let mut read = BytesMut::new();
+            let mut found = None;
+            for part in text.as_bytes().chunks(size) {
+                prop_assert!(found.is_none());
+                read.extend_from_slice(part);
+                found = take_head(&mut read, HEAD_BYTES_MAX, false).expect("valid");
+            }
+            let head = found.expect("whole");
+            prop_assert!(read.is_empty());
+            prop_assert_eq!(head.headers.len(), fields.len() + 1);
+            for (name, value) in &fields {
+                let all: Vec<_> = head.headers.get_all(format!("x-{name}")).iter().collect();
+                prop_assert!(all.iter().any(|found| found.as_bytes() == value.as_bytes()));
+            }
+        }
+
+        #[test]
+        fn how_chunks_are_cut_changes_no_verdict(
+            parts in proptest::collection::vec(proptest::sample::select(vec![
+                "3\r\nabc", "3\r\nabc\r\n", "A;x=y\r\n", "0\r\n", "0;\r\n", "x-sum: 1\r\n", "\r\n", "\r", "\n", " ", ";", "f", "-",
+            ]), 0..12),
+            size in 1_usize..8,
+        ) {
+            let bytes = parts.concat().into_bytes();
+            prop_assert_eq!(unchunk(&bytes, size), unchunk(&bytes, bytes.len().max(1)));
+        }
+
+        #[test]
+        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400), size in 1_usize..100) {
+            let _ = take_head(&mut BytesMut::from(&bytes[..]), HEAD_BYTES_MAX, false);
+            let _ = take_head(&mut BytesMut::from(&[b"HTTP/1.1 200 OK\r\n", &bytes[..]].concat()[..]), HEAD_BYTES_MAX, false);
+            let _ = unchunk(&bytes, size);
+            let _ = unchunk(&[b"3\r\nabc\r\n", &bytes[..]].concat(), size);
+        }
+    }
+}

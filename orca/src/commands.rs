@@ -1,0 +1,105 @@
+//! The commands. Each module defines the arguments of its commands and executes them. This module holds the helpers
+//! that they share: connecting to the cluster and printing common results.
+
+pub mod install;
+pub mod node;
+pub mod project;
+pub mod terminal;
+pub mod tui;
+mod wait;
+pub mod client;
+pub mod diagnostics;
+pub mod integrations;
+pub mod security;
+pub mod service;
+pub mod storage;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use orca_cluster::id::{Generation, ServiceName};
+use orca_cluster::state::Receipt;
+use orca_wire::message::client::{Request, Response, RevisionInfo};
+use serde::Serialize;
+
+use crate::context::ClusterTarget;
+use crate::context::ClientEnvironment;
+use crate::context::choose;
+use crate::exit::{Exit, Failure};
+use crate::options::GlobalOptions;
+use crate::output::Output;
+use crate::session::{Session, unexpected};
+
+/// Connects for a command whose `--timeout` applies to each response.
+async fn session(global: &GlobalOptions) -> Result<Session, Failure> {
+    opened(global, global.timeout).await
+}
+
+/// Connects for a command whose `--timeout` applies to the wait for a change to complete.
+async fn patient_session(global: &GlobalOptions) -> Result<Session, Failure> {
+    opened(global, None).await
+}
+
+async fn opened(global: &GlobalOptions, answer: Option<Duration>) -> Result<Session, Failure> {
+    let around = ClientEnvironment::read();
+    let session = Session::open(chosen(global, &around)?, answer).await?;
+    session.learn_servers(around);
+    Ok(session)
+}
+
+/// The cluster of the chosen context; without one, the cluster of the server on this machine.
+fn chosen(global: &GlobalOptions, around: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
+    match choose(global.context.as_deref(), around) {
+        Err(failure) if failure.exit == Exit::Unreachable => {
+            install::installed_server().or_else(project::up::own_server).ok_or(failure)
+        }
+        chosen => chosen,
+    }
+}
+
+async fn history_of(session: &Session, service: &ServiceName) -> Result<(Vec<RevisionInfo>, Vec<Receipt>), Failure> {
+    match session.ask(&Request::History { service: service.clone() }).await? {
+        Response::History { revisions, receipts, .. } => Ok((revisions, receipts)),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Prints the result of a change that the command does not wait for.
+fn changed(output: &Output, response: Response, text: &str) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct Changed {
+        index: Generation,
+        changed: bool,
+    }
+    let (index, changed) = match response {
+        Response::Done { generation } => (generation, true),
+        Response::Unchanged { generation } => (generation, false),
+        other => return Err(unexpected(&other)),
+    };
+    if output.json {
+        output.object("change", &Changed { index, changed });
+    } else if changed {
+        output.print(&format!("{text}.\n"));
+    } else {
+        output.print(&format!("Nothing to change (index {index})\n"));
+    }
+    done()
+}
+
+/// Prints the result of a command that was interrupted, and returns its exit code.
+fn stopped(output: &Output) -> ExitCode {
+    #[derive(Serialize)]
+    struct Stopped {
+        outcome: &'static str,
+        exit_code: u8,
+    }
+    let exit = Exit::Interrupted;
+    if output.json {
+        output.object("result", &Stopped { outcome: "interrupted", exit_code: exit.code() });
+    }
+    exit.into()
+}
+
+fn done() -> Result<ExitCode, Failure> {
+    Ok(Exit::Done.into())
+}

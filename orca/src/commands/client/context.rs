@@ -1,0 +1,174 @@
+//! `context`: manages the saved connections to clusters.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use orca_wire::Access;
+use orca_wire::identity::Identity;
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+
+use crate::commands::done;
+use crate::commands::terminal;
+use crate::context::ClusterTarget;
+use crate::context::Credential;
+use crate::context::Origin;
+use crate::context::ClientEnvironment;
+use crate::context::parse_token;
+use crate::context::with_port;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::output::Output;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
+use crate::session::Session;
+
+#[derive(Debug, Subcommand)]
+pub enum Contexts {
+    /// Add a context for a cluster; the token is read from standard input, a prompt or $ORCA_TOKEN
+    Add(ContextAddArgs),
+    /// Set the current context
+    Use(ContextUseArgs),
+    /// List contexts
+    List,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct ContextAddArgs {
+    /// Context name
+    pub name: String,
+    /// Address of any node in the cluster; can be repeated
+    #[arg(short, long = "address", value_name = "HOST:PORT", required = true)]
+    pub addresses: Vec<String>,
+    /// Authenticate with the identity in this directory instead of a token
+    #[arg(long, value_name = "DIR")]
+    pub identity: Option<PathBuf>,
+    /// Add the context without switching to it
+    #[arg(long)]
+    pub keep_current: bool,
+    /// Overwrite an existing context with the same name
+    #[arg(long)]
+    pub replace: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct ContextUseArgs {
+    /// Context name
+    pub name: String,
+}
+
+pub async fn run(command: Contexts, output: &Output) -> Result<ExitCode, Failure> {
+    match command {
+        Contexts::Add(args) => add(args, output).await,
+        Contexts::Use(ContextUseArgs { name }) => {
+            ClientEnvironment::read().file()?.make_current(&name)?;
+            said(output, &name, "this is now the current context")
+        }
+        Contexts::List => list(output),
+    }
+}
+
+async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure> {
+    let ContextAddArgs { name, addresses, identity, keep_current, replace } = args;
+    let addresses: Vec<String> = addresses.iter().map(|address| with_port(address)).collect();
+    let around = ClientEnvironment::read();
+    let file = around.file()?;
+    if !replace && file.load()?.contexts.contains_key(&name) {
+        return Err(Failure::new(Exit::Conflict, format!("the context `{name}` already exists"))
+            .fix("choose another name, or replace it with --replace"));
+    }
+    let access = match identity {
+        Some(directory) => {
+            let identity = Identity::load(&directory, None, moment::now())
+                .map_err(|error| Failure::from_error(Exit::Unauthorised, &error))?;
+            Access::Certificate(identity)
+        }
+        None => {
+            let text = match around.token {
+                Some(token) => token.into(),
+                None => terminal::secret("Token")?,
+            };
+            Access::Token(parse_token(&text)?)
+        }
+    };
+    let origin = Origin::Context(name.clone());
+    let chosen = ClusterTarget { origin, addresses: addresses.clone(), access: access.clone() };
+    let answer = async { Session::open(chosen, None).await?.ask(&Request::Whoami).await }.await;
+    let answer = match answer {
+        // The server may be down, and up tomorrow. That it is another one, or lets nobody in with this, will not pass.
+        Err(failure) if failure.exit != Exit::Unreachable || failure.stranger => {
+            return Err(failure.why(format!("the context `{name}` was not added")));
+        }
+        answer => answer,
+    };
+    let credential = match &access {
+        Access::Certificate(identity) => Credential::Identity(identity),
+        Access::Token(token) => Credential::Token(token),
+    };
+    file.add(&name, addresses, credential, answer.is_ok() && !keep_current)?;
+    match answer {
+        Ok(Response::Whoami { cluster, role, .. }) => {
+            let role = format!("{role:?}").to_lowercase();
+            said(output, &name, &format!("Added: cluster {cluster}, as {role}"))
+        }
+        Ok(_) => said(output, &name, "Added"),
+        Err(failure) => {
+            let when = format!("when the cluster is reachable, switch to it: orca context use {name}");
+            output.warn(&format!("`{name}` was added, but {}; {when}", failure.message));
+            done()
+        }
+    }
+}
+
+fn said(output: &Output, name: &str, text: &str) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct ContextOutput<'a> {
+        context: &'a str,
+    }
+    if output.json {
+        output.object("context", &ContextOutput { context: name });
+    } else {
+        output.print(&format!("{name}: {text}.\n"));
+    }
+    done()
+}
+
+fn list(output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct ContextList {
+        contexts: Vec<ContextRow>,
+    }
+    #[derive(Serialize)]
+    struct ContextRow {
+        name: String,
+        current: bool,
+        addresses: Vec<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        authority: Option<String>,
+    }
+    let file = ClientEnvironment::read().file()?;
+    let contexts = file.load()?;
+    let rows = contexts.contexts.into_iter().map(|(name, entry)| ContextRow {
+        current: contexts.current.as_ref() == Some(&name),
+        name,
+        addresses: entry.addresses,
+        authority: entry.authority,
+    });
+    let rows: Vec<ContextRow> = rows.collect();
+    if output.json {
+        output.object("contexts", &ContextList { contexts: rows });
+        return done();
+    }
+    if rows.is_empty() {
+        output.notice(&Text::plain(format!("There are no contexts in {}", file.path().display())));
+    }
+    let rows = rows.into_iter().map(|row| {
+        let mark = if row.current { Text::of(TextStyle::Green, "●") } else { Text::plain(" ") };
+        vec![mark.and(TextStyle::Plain, format!(" {}", row.name)), Text::of(TextStyle::Dim, row.addresses.join(", "))]
+    });
+    output.lines(&table(0, &[Align::Left, Align::Left], rows.collect()));
+    done()
+}

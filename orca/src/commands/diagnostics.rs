@@ -1,0 +1,4 @@
+//! Commands that diagnose this machine and the cluster.
+
+pub mod ask;
+pub mod doctor;

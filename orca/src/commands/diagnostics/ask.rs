@@ -1,0 +1,156 @@
+//! `ask` and `generate`: diagnose the cluster or generate a service.toml from plain-language input.
+
+pub mod output;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use orca_cluster::generate::{Draft, draft};
+use orca_cluster::id::Label;
+use orca_wire::message::client::{Answered, Ask, Conversation, Generate, Generated, Request, Response};
+use serde::Serialize;
+
+use crate::commands::done;
+use crate::commands::project::init;
+use crate::commands::opened;
+use crate::exit::{Exit, Failure};
+use crate::options::GlobalOptions;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+use crate::output::Output;
+use self::output as screen;
+use crate::session::unexpected;
+
+/// Longer than a server lets a model write.
+const ANSWER: Duration = Duration::from_secs(100);
+
+#[derive(Debug, Clone, Args)]
+pub struct AskArgs {
+    /// Question, which can mention services, nodes and domains
+    pub question: Vec<String>,
+    /// Use only the built-in diagnosis, even if cluster.toml configures a language model
+    #[arg(long)]
+    pub no_model: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct GenerateArgs {
+    /// Description of the services to run
+    #[arg(required = true)]
+    pub wanted: Vec<String>,
+    /// Write the result to this file instead of standard output
+    #[arg(short, long, value_name = "FILE")]
+    pub file: Option<PathBuf>,
+    /// Overwrite the file if it exists
+    #[arg(long, requires = "file")]
+    pub force: bool,
+    /// Project name [default: the directory name]
+    #[arg(short, long)]
+    pub project: Option<Label>,
+    /// Use only templates, even if cluster.toml configures a language model
+    #[arg(long)]
+    pub no_model: bool,
+}
+
+pub async fn ask(args: AskArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = opened(global, global.timeout.or(Some(ANSWER))).await?;
+    let mut question = args.question.join(" ");
+    let mut before: Option<Conversation> = None;
+    loop {
+        let ask = Ask { question: question.clone(), before: before.clone(), without_model: args.no_model };
+        let answered = match session.ask(&Request::Ask(Box::new(ask))).await? {
+            Response::Answered(answered) => *answered,
+            other => return Err(unexpected(&other)),
+        };
+        if output.json {
+            output.object("answer", &answered);
+            return done();
+        }
+        let at = output.screen(answered.answer.at);
+        output.lines(&screen::answered(&at, &answered, before.is_none()));
+        if let Some(why) = &answered.model_failed {
+            output.warn(&format!("this is the built-in answer, because the model did not write one: {why}"));
+        }
+        // Only a model understands what goes on from an answer.
+        let Answered { answer, prose: Some(prose), .. } = answered else { return done() };
+        if !output.can_ask || !output.out_is_terminal || output.quiet {
+            return done();
+        }
+        let said: Vec<String> = prose.claims.iter().map(|claim| claim.text.clone()).collect();
+        let mut turns = before.map(|before| before.turns).unwrap_or_default();
+        turns.push((question, said.join(" ")));
+        before = Some(Conversation { answer, turns });
+        output.complain("\nask more, or press Enter to end: ");
+        question = match read_line().await {
+            Some(line) if !line.trim().is_empty() => line.trim().to_owned(),
+            Some(_) | None => return done(),
+        };
+    }
+}
+
+async fn read_line() -> Option<String> {
+    let read = tokio::task::spawn_blocking(|| {
+        let mut line = String::new();
+        io::stdin().read_line(&mut line).ok().filter(|read| *read > 0).map(|_| line)
+    });
+    read.await.ok()?
+}
+
+pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let wanted = args.wanted.join(" ");
+    let path = args.file.as_deref();
+    let project = match &args.project {
+        Some(project) => project.clone(),
+        None => init::project_of(path.unwrap_or(Path::new("service.toml")))?,
+    };
+    let generated = match (args.no_model, opened(global, global.timeout.or(Some(ANSWER))).await) {
+        // Templates need no cluster.
+        (true, _) => built_in(&wanted, &project)?,
+        (false, Err(failure)) if failure.exit == Exit::Unreachable => built_in(&wanted, &project)?,
+        (false, Err(failure)) => return Err(failure),
+        (false, Ok(session)) => {
+            let generate = Generate { wanted, project, without_model: false };
+            match session.ask(&Request::Generate(generate)).await? {
+                Response::Generated(generated) => generated,
+                other => return Err(unexpected(&other)),
+            }
+        }
+    };
+    #[derive(Serialize)]
+    struct GenerateOutput<'a> {
+        #[serde(flatten)]
+        generated: &'a Generated,
+        written: Option<&'a Path>,
+    }
+    if let Some(path) = path {
+        init::write(path, &generated.file, args.force)?;
+    }
+    if output.json {
+        output.object("generated", &GenerateOutput { generated: &generated, written: path });
+        return done();
+    }
+    match path {
+        Some(path) => output.print(&format!("Wrote {}.\n", path.display())),
+        None => output.print(&generated.file),
+    }
+    if let Some(why) = &generated.model_failed {
+        output.warn(&format!("this file is made of templates, because the model did not write one: {why}"));
+    }
+    for note in &generated.notes {
+        output.notice(&Text::of(TextStyle::Dim, "  note  ").and(TextStyle::Plain, note));
+    }
+    done()
+}
+
+fn built_in(wanted: &str, project: &Label) -> Result<Generated, Failure> {
+    let Draft { file, notes } = draft(wanted, project);
+    let Some(file) = file else {
+        return Err(Failure::input("nothing in this is known").fix(
+            "name what should run, for example \"postgres and a web app on example.com\"; `orca init` lists templates",
+        ));
+    };
+    Ok(Generated { file, notes, model: None, model_failed: None })
+}

@@ -1,0 +1,133 @@
+//! The findings of `orca doctor` about the installed unit and the host firewall.
+
+use orca_cluster::doctor::Finding;
+use rustix::process::geteuid;
+
+use super::firewall::{self, Gap, Purpose, Verdict};
+use super::installed;
+use super::installed::InstalledUnit;
+use super::unit::{self, Unit};
+use super::{settings, syntax};
+use crate::daemon::arguments::ServerArgs;
+use crate::daemon::data_dir;
+use crate::exit::Failure;
+
+const UNIT: &str = "unit";
+const FIREWALL: &str = "firewall";
+
+/// The node that is installed on this machine.
+#[derive(Debug, Default)]
+pub struct InstallFindings {
+    pub findings: Vec<Finding>,
+    pub is_running: bool,
+    pub is_agent: bool,
+}
+
+pub fn machine() -> InstallFindings {
+    let read = || {
+        let Some(installed) = InstalledUnit::find()? else { return Ok(hand_started()) };
+        let (program, server) = installed.command()?;
+        let data = server.data_dir.clone().unwrap_or_else(|| super::DATA.into());
+        let (name, arguments) = (installed.name, settings::arguments(&server));
+        let expected = Unit { name, program, arguments, data, environment: Vec::new(), migration: Vec::new() };
+        let process = installed.process();
+        let mut findings = vec![unit_finding(&installed, &expected, &server, process.as_ref())];
+        findings.extend(firewall_findings(&server, &expected.data, true));
+        Ok::<_, Failure>(InstallFindings { findings, is_running: process.is_some(), is_agent: name == unit::AGENT })
+    };
+    read().unwrap_or_else(|failure| InstallFindings { findings: vec![unchecked(UNIT, &failure)], ..InstallFindings::default() })
+}
+
+/// Without a unit, the flags of a server are unknown, but it has recorded its address.
+fn hand_started() -> InstallFindings {
+    let data = std::path::Path::new(super::DATA);
+    let (Some(address), Ok(server)) = (data_dir::written_address(data), settings::parse(&[])) else {
+        return InstallFindings::default();
+    };
+    let findings = firewall_findings(&ServerArgs { listen: Some(address), ..server }, data, false);
+    InstallFindings { findings, ..InstallFindings::default() }
+}
+
+fn unit_finding(
+    installed: &InstalledUnit,
+    expected: &Unit,
+    server: &ServerArgs,
+    process: Option<&installed::UnitProcess>,
+) -> Finding {
+    let (name, file) = (installed.name, installed::file(installed.name));
+    let (file, restart) = (file.display(), format!("systemctl restart {name}"));
+    let update = format!("orca install-service && {restart} (settings are kept, and containers keep running)");
+    if let Some(user) = syntax::value(&installed.text, "User").filter(|user| user != "root") {
+        let message = format!(
+            "{file} is outdated: it runs Orca as the user `{user}`, so volume backups, file owners and some host mounts fail"
+        );
+        return Finding::bad(UNIT, message, update);
+    }
+    let present = unit::directives(&installed.text);
+    let is_missing = |line: &String| !line.starts_with("ExecStart=") && !present.contains(line);
+    if let Some(line) = unit::directives(&expected.text()).into_iter().find(is_missing) {
+        return Finding::bad(UNIT, format!("{file} is outdated: it lacks `{line}`"), update);
+    }
+    if let Some(drop_in) = installed.overrides().first() {
+        let message = format!("{drop_in} overrides the command or the user of {file}");
+        return Finding::note(UNIT, message, "pass the flags to `orca install-service`, and remove the override");
+    }
+    match process {
+        None => Finding::bad(UNIT, format!("{name} is not running"), format!("systemctl start {name}")),
+        Some(process) if process.differs_from(server) => {
+            Finding::bad(UNIT, format!("{name} still runs with the settings of an earlier unit"), restart)
+        }
+        // Only root can read the binary of the process.
+        Some(process) if geteuid().is_root() && !process.runs(&expected.program) => {
+            let message = format!("{name} runs another binary than {}", expected.program.display());
+            Finding::note(UNIT, message, format!("systemctl reload {name}"))
+        }
+        Some(_) => Finding::good(UNIT, format!("{file} is up to date, and {name} is running")),
+    }
+}
+
+fn firewall_findings(server: &ServerArgs, data: &std::path::Path, has_unit: bool) -> Vec<Finding> {
+    if !geteuid().is_root() {
+        return vec![Finding::note(FIREWALL, "not checked, because only root can read its rules", "sudo orca doctor")];
+    }
+    let tables = super::tables(data);
+    let found = match firewall::inspect(&firewall::needs(server, data_dir::listen(server, data), tables.as_ref())) {
+        Ok(found) => found,
+        Err(failure) => return vec![unchecked(FIREWALL, &failure)],
+    };
+    let active = found.active.join(" and ");
+    if found.gaps.is_empty() {
+        let message = match found.active.is_empty() {
+            true => "neither ufw nor firewalld is active".to_owned(),
+            false => format!("the rules of {active} allow the traffic of this node"),
+        };
+        return vec![Finding::good(FIREWALL, message)];
+    }
+    let has_peers =
+        data.join(data_dir::LISTEN_FILE).exists() || tables.is_some_and(|tables| !tables.neighbours.is_empty());
+    let finding = |Gap { need, verdict, rule }: &Gap| {
+        let is_required = match need.purpose {
+            Purpose::Nodes => has_peers,
+            Purpose::Proxy => has_unit,
+            Purpose::ServiceNames => true,
+            Purpose::Api | Purpose::ExposedPort => false,
+        };
+        let traffic = format!("{} ({})", need.traffic, need.purpose);
+        let all = if has_unit { "; or for all rules: orca install-service --open-firewall" } else { "" };
+        let fix = format!("{}{all}", rule.shown());
+        match verdict {
+            Verdict::Blocked if is_required => Finding::bad(FIREWALL, format!("{active} blocks {traffic}"), fix),
+            Verdict::Blocked => Finding::note(FIREWALL, format!("{active} blocks {traffic}"), fix),
+            Verdict::Uncertain | Verdict::Allowed => {
+                Finding::note(FIREWALL, format!("{active} allows {traffic} only from some sources"), fix)
+            }
+        }
+    };
+    found.gaps.iter().map(finding).collect()
+}
+
+fn unchecked(subject: &str, failure: &Failure) -> Finding {
+    let causes: Vec<&str> = std::iter::once(&failure.message).chain(&failure.why).map(String::as_str).collect();
+    let fix = failure.fix.first().map_or("correct the cause, and repeat `orca doctor` as root", String::as_str);
+    Finding::note(subject, format!("not checked: {}", causes.join(": ")), fix)
+}

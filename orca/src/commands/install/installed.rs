@@ -1,0 +1,104 @@
+//! The unit that is installed on this machine, and its running process.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use super::{settings, syntax, system, unit};
+use crate::daemon::arguments::ServerArgs;
+use crate::exit::Failure;
+
+const UNITS: &str = "/etc/systemd/system";
+
+#[derive(Debug)]
+pub struct InstalledUnit {
+    pub name: &'static str,
+    pub text: String,
+}
+
+/// The main process of an active unit.
+#[derive(Debug)]
+pub struct UnitProcess {
+    directory: PathBuf,
+}
+
+pub fn file(name: &str) -> PathBuf {
+    Path::new(UNITS).join(format!("{name}.service"))
+}
+
+impl InstalledUnit {
+    pub fn find() -> Result<Option<InstalledUnit>, Failure> {
+        // The other name is a symbolic link.
+        let is_unit = |name: &&str| fs::symlink_metadata(file(name)).is_ok_and(|found| found.is_file());
+        let Some(name) = unit::NAMES.into_iter().find(is_unit) else { return Ok(None) };
+        let text = fs::read_to_string(file(name)).map_err(|error| {
+            Failure::general(format!("cannot read {}", file(name).display())).why(error.to_string())
+        })?;
+        Ok(Some(InstalledUnit { name, text }))
+    }
+
+    /// The program and the settings in the `ExecStart=` line.
+    pub fn command(&self) -> Result<(PathBuf, ServerArgs), Failure> {
+        let read = || {
+            let line = syntax::value(&self.text, "ExecStart").ok_or("there is no ExecStart= line")?;
+            server_command(&syntax::words(&line)?)
+        };
+        read().map_err(|why| {
+            Failure::general(format!("cannot read the settings in {}", file(self.name).display()))
+                .why(why)
+                .fix("write its command as `ExecStart=/usr/local/bin/orca server FLAGS` with literal values, and repeat this")
+        })
+    }
+
+    /// The lines with environment variables that an operator added. One of them may hold the unseal key.
+    pub fn environment(&self) -> Vec<String> {
+        let is_generated =
+            |line: &str| line.trim_start_matches("Environment=").trim_start_matches('"').starts_with(unit::CONTEXTS);
+        syntax::lines(&self.text)
+            .into_iter()
+            .filter(|line| line.starts_with("Environment") && !is_generated(line))
+            .collect()
+    }
+
+    pub fn process(&self) -> Option<UnitProcess> {
+        let id = system::run(&["systemctl", "show", "--property=MainPID", "--value", self.name]).ok()?;
+        let id = id.trim().parse::<u32>().ok().filter(|id| *id != 0)?;
+        Some(UnitProcess { directory: format!("/proc/{id}").into() })
+    }
+
+    /// The drop-in files that replace the command or the user of the unit.
+    pub fn overrides(&self) -> Vec<String> {
+        let files = system::run(&["systemctl", "show", "--property=DropInPaths", "--value", self.name]);
+        let overrides = |file: &&str| {
+            let text = fs::read_to_string(file).unwrap_or_default();
+            syntax::value(&text, "ExecStart").is_some()
+                || syntax::value(&text, "User").is_some_and(|user| user != "root")
+        };
+        files.unwrap_or_default().split_whitespace().filter(overrides).map(str::to_owned).collect()
+    }
+}
+
+impl UnitProcess {
+    /// Whether it was started by an earlier unit: as another user than root, or with other settings.
+    pub fn differs_from(&self, server: &ServerArgs) -> bool {
+        let is_other_user = fs::metadata(&self.directory).is_ok_and(|found| found.uid() != 0);
+        let line = fs::read_to_string(self.directory.join("cmdline")).unwrap_or_default();
+        let words: Vec<String> = line.split_terminator('\0').map(str::to_owned).collect();
+        let running = server_command(&words).map(|(_, running)| settings::arguments(&running));
+        is_other_user || running.is_ok_and(|running| running != settings::arguments(server))
+    }
+
+    /// Whether its binary has the same content as this one.
+    pub fn runs(&self, program: &Path) -> bool {
+        let running = self.directory.join("exe");
+        let inode = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
+        inode(&running) == inode(program) || fs::read(&running).ok() == fs::read(program).ok()
+    }
+}
+
+fn server_command(words: &[String]) -> Result<(PathBuf, ServerArgs), String> {
+    match words {
+        [program, command, arguments @ ..] if command == "server" => Ok((program.into(), settings::parse(arguments)?)),
+        _ => Err("its command is not `orca server`".to_owned()),
+    }
+}

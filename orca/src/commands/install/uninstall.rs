@@ -1,0 +1,166 @@
+//! `uninstall`: removes the unit, and the route, eBPF programs and firewall rules of its node. It never removes containers or
+//! volumes, and removes the data directory only with `--purge`. Every step can be repeated.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use orca_agent::EbpfSwitch;
+use orca_cluster::network::SERVICE_CIDR;
+use orca_cluster::time::Timestamp;
+use orca_control::{Layout, UnsealSource};
+use orca_wire::identity::{Identity, SealingKey};
+use rustix::process::geteuid;
+use serde::Serialize;
+
+use super::installed;
+use super::installed::InstalledUnit;
+use super::{firewall, migrate, settings, sudo, system};
+use crate::commands::install::arguments::UninstallArgs;
+use crate::daemon::arguments::ServerArgs;
+use crate::commands::done;
+use crate::daemon::data_dir;
+use crate::exit::{Exit, Failure};
+use crate::output::Output;
+
+#[derive(Serialize)]
+struct UninstallReport {
+    /// The unit that was removed.
+    unit: Option<&'static str>,
+    /// The arguments of `orca server` that it had.
+    arguments: Vec<String>,
+    data: PathBuf,
+    purged: bool,
+    /// The new name of the unseal key.
+    unseal_key: Option<PathBuf>,
+    firewall_rules_removed: usize,
+    cluster_id: Option<String>,
+}
+
+pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
+    if !geteuid().is_root() {
+        return sudo::repeat(&[], None, output);
+    }
+    let installed = InstalledUnit::find()?;
+    let mut server = match installed.as_ref().map(InstalledUnit::command) {
+        Some(Ok((_, server))) => server,
+        Some(Err(failure)) if args.data_dir.is_none() => return Err(failure.fix("or specify --data-dir DIR")),
+        Some(Err(_)) | None => settings::parse(&[]).map_err(Failure::general)?,
+    };
+    if let (Some(own), Some(given)) = (&server.data_dir, &args.data_dir)
+        && fs::canonicalize(own).ok() != fs::canonicalize(given).ok()
+    {
+        return Err(Failure::input(format!("the installed unit uses {}, not {}", own.display(), given.display()))
+            .fix("omit --data-dir"));
+    }
+    server.data_dir = server.data_dir.or_else(|| args.data_dir.clone());
+    let data = server.data_dir.clone().unwrap_or_else(|| super::DATA.into());
+    let switch = EbpfSwitch::of(data.join("agent"));
+    let cluster =
+        Identity::load(&Layout::new(&data).node(), None, Timestamp(0)).ok().map(|node| node.cluster().to_string());
+    if installed.is_none() && cluster.is_none() && !switch.has_node() && !firewall::has_rules() {
+        return Err(Failure::new(Exit::NotFound, "Orca is not installed on this machine")
+            .why(format!("there is no unit, and no node in {}", data.display()))
+            .fix("if its data is elsewhere, specify --data-dir DIR"));
+    }
+    // A directory without the identity of a node may be anything.
+    let purged = args.purge && cluster.is_some();
+    if purged {
+        output
+            .confirm(&format!("Delete {} with this node's copy of the cluster state and secrets?", data.display()))?;
+    } else if args.purge {
+        output.warn(&format!("{} contains no node, so it is not deleted", data.display()));
+    }
+
+    if let Some(installed) = &installed {
+        system::run(&["systemctl", "--quiet", "disable", "--now", installed.name])?;
+    }
+    super::check_unused(&data)?;
+    switch.clear().map_err(|error| Failure::general("cannot remove the eBPF programs").why(error.to_string()))?;
+    // These fail while another node on this machine has files there.
+    let _ = (fs::remove_dir(migrate::PINS), fs::remove_dir(migrate::RUNTIME));
+    remove_route(&data)?;
+    // Late, because a repeated run finds the data directory in the unit.
+    let firewall_rules_removed = firewall::remove(|_| true)?;
+    let unseal_key = cluster.as_deref().filter(|_| purged).map(|id| purge(&server, &data, id)).transpose()?.flatten();
+    if let Some(installed) = &installed {
+        system::remove(&installed::file(installed.name))?;
+        migrate::remove_obsolete_files()?;
+        system::run(&["systemctl", "daemon-reload"])?;
+    }
+    let (unit, arguments) = (installed.map(|installed| installed.name), settings::arguments(&server));
+    show(&UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id: cluster }, output);
+    done()
+}
+
+/// Removes the route that makes the service range local.
+fn remove_route(data: &Path) -> Result<(), Failure> {
+    let range = super::tables(data).and_then(|tables| tables.service_cidr).unwrap_or(SERVICE_CIDR).to_string();
+    if system::run(&["ip", "route", "show", "table", "local", "exact", &range, "dev", "lo"])?.trim().is_empty() {
+        return Ok(());
+    }
+    system::run(&["ip", "route", "delete", "local", &range, "dev", "lo", "table", "local"]).map(drop)
+}
+
+/// Deletes the data directory and the sealing key. Backups of the cluster state need the unseal key, so it is only renamed,
+/// which lets a new cluster start here. Returns its new name.
+fn purge(server: &ServerArgs, data: &Path, cluster: &str) -> Result<Option<PathBuf>, Failure> {
+    let failed = |path: &Path, error: io::Error| {
+        Failure::general(format!("cannot remove {}", path.display())).why(error.to_string())
+    };
+    let mut renamed = None;
+    if let UnsealSource::File(key) = data_dir::unseal_source(server, data)?
+        && key.exists()
+    {
+        let name = PathBuf::from(format!("{}.{cluster}", key.display()));
+        fs::rename(&key, &name).map_err(|error| failed(&key, error))?;
+        renamed = Some(name);
+    }
+    let node = Layout::new(data).node();
+    if let Ok(sealing) = fs::read_link(SealingKey::file(&node)) {
+        system::remove(&sealing)?;
+    }
+    let entries =
+        fs::read_dir(data).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>());
+    let mut entries = entries.map_err(|error| failed(data, error))?;
+    // The identity goes last, so that a repeated run still recognizes the directory.
+    entries.sort_by_key(|entry| *entry == node);
+    for entry in entries {
+        let removed = if entry.is_dir() { fs::remove_dir_all(&entry) } else { fs::remove_file(&entry) };
+        removed.map_err(|error| failed(&entry, error))?;
+    }
+    // The first may be a mount point, and the second may hold the unseal key.
+    let _ = (fs::remove_dir(data), fs::remove_dir(migrate::KEYS));
+    Ok(renamed)
+}
+
+fn show(report: &UninstallReport, output: &Output) {
+    if output.json {
+        return output.object("uninstalled", report);
+    }
+    let UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id } = report;
+    let mut lines: Vec<String> = unit.iter().map(|unit| format!("Stopped and removed the unit {unit}.")).collect();
+    lines.push(format!("Removed the service route, the eBPF programs and {firewall_rules_removed} firewall rules."));
+    lines.push(match purged {
+        true => format!("Deleted {}.", data.display()),
+        false => format!(
+            "Kept {} (--purge deletes it). To run this node again: orca install-service {}",
+            data.display(),
+            system::shell_line(arguments)
+        ),
+    });
+    lines.extend(
+        unseal_key
+            .iter()
+            .map(|key| format!("Kept the unseal key as {}: backups of the cluster state need it.", key.display())),
+    );
+    if let Some(id) = cluster_id {
+        lines.push(format!(
+            "Containers and volumes were not removed; containers keep running without the proxy and service names.\n\
+             To list them: docker ps --all --filter label=orca.cluster={id}\n\
+             Cluster membership is unchanged. If there are other servers, run on one of them: orca node rm NODE"
+        ));
+    }
+    output.print(&(lines.join("\n") + "\n"));
+}

@@ -1,0 +1,4 @@
+//! Commands for Git webhooks and notification channels.
+
+pub mod notifications;
+pub mod webhooks;

@@ -1,0 +1,460 @@
+//! `nodes`, `drain`, `undrain` and `node rm`. The cluster moves the replicas; the command only follows the progress and
+//! can be interrupted at any time.
+
+pub mod dataplane;
+pub mod join;
+pub mod rebalance;
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use orca_cluster::human::count;
+use orca_cluster::id::{Generation, ServiceName};
+use orca_cluster::state::NodeDuty;
+use orca_cluster::status::volume_list::ListedVolume;
+use orca_cluster::status::{NodeCondition, NodeStatus, ServiceStatus, Status};
+use orca_cluster::version::ClusterVersion;
+use orca_cluster::volume::VolumeKind;
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+use tokio::time::sleep;
+
+use super::wait::StopReason;
+use super::wait::WaitLimit;
+use super::changed;
+use super::done;
+use super::patient_session;
+use super::session;
+use super::stopped;
+use super::storage::volume;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::options::Wait;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+use crate::output::{Output, status as screen};
+use crate::session::{Session, unexpected};
+
+/// Between two looks at a node that is being drained.
+const AGAIN: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Subcommand)]
+pub enum Nodes {
+    /// Remove a node after moving its replicas to other nodes
+    Rm(NodeRmArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct NodeArgs {
+    /// Node name or ID, as listed by `orca nodes`
+    pub node: String,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct DrainArgs {
+    /// Node name or ID, as listed by `orca nodes`
+    pub node: String,
+    /// Also move the node's volumes to other nodes; their services stop during the final copy
+    #[arg(long, conflicts_with = "detach")]
+    pub move_volumes: bool,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct NodeRmArgs {
+    /// Node name or ID, as listed by `orca nodes`
+    pub node: String,
+    /// Remove the node immediately, for example if it is lost or compromised
+    #[arg(long)]
+    pub force: bool,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct NodeList {
+        cluster_version: ClusterVersion,
+        nodes: Vec<NodeStatus>,
+    }
+    let nodes = match session(global).await?.ask(&Request::Nodes).await? {
+        Response::Nodes { nodes } => nodes,
+        other => return Err(unexpected(&other)),
+    };
+    let cluster_version = nodes.first().map(|node| node.cluster_version).unwrap_or_default();
+    if output.json {
+        output.object("nodes", &NodeList { cluster_version, nodes });
+    } else {
+        output.lines(&screen::members(&output.screen(moment::now()), &nodes));
+        output.lines(&[Text::of(TextStyle::Dim, version_line(cluster_version, &nodes))]);
+        if nodes.iter().filter(|node| node.votes).count() == 2 {
+            output.notice(&Text::of(
+                TextStyle::Dim,
+                "With two servers, the cluster is read-only while either of them is down. Add a third: orca token create --join",
+            ));
+        }
+    }
+    done()
+}
+
+/// The cluster version and, during an upgrade, the nodes that do not support the next one.
+fn version_line(current: ClusterVersion, nodes: &[NodeStatus]) -> String {
+    let supported = |node: &NodeStatus| node.facts.as_ref().map_or(current, |facts| facts.cluster_version_max);
+    let Some(newest) = nodes.iter().map(supported).max().filter(|newest| *newest > current) else {
+        return format!("Cluster version {current}");
+    };
+    let waits = |node: &&NodeStatus| supported(node) < newest || node.condition != NodeCondition::Alive;
+    let names: Vec<&str> = nodes.iter().filter(waits).map(|node| node.name.as_str()).collect();
+    match names.is_empty() {
+        true => format!("Cluster version {current}; it is about to be raised to {newest}"),
+        false => format!(
+            "Cluster version {current}; it will be raised to {newest} when the new version of Orca runs on {}",
+            names.join(", ")
+        ),
+    }
+}
+
+pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = patient_session(global).await?;
+    let status = session.status(None).await?;
+    let found = named(&status, &args.node)?;
+    let node = found.name.clone();
+    let mut volumes = match args.move_volumes || found.cluster_version >= ClusterVersion::V2 {
+        true => volumes_on(&session, &node).await?,
+        false => Vec::new(),
+    };
+    // An unused host directory cannot be moved, and keeps no service on the node.
+    volumes.retain(|one| !matches!(one.kind, VolumeKind::Host { .. }) || !one.services.is_empty());
+    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Drain }).await?;
+    let users = if args.move_volumes { BTreeSet::new() } else { named_volume_users(&volumes) };
+    let mut limit = WaitLimit::start(global.timeout);
+    if args.move_volumes {
+        let moved = move_volumes(&session, &node, volumes, &mut limit, output).await;
+        moved
+            .map_err(|failure| failure.why(format!("the drain of {node} continues, but no further volume is moved")))?;
+    } else if !volumes.is_empty() {
+        output.warn(&format!(
+            "these volumes stay on {node}, and their services block the drain: {}; to move them: orca drain {node} \
+             --move-volumes",
+            described(&volumes)
+        ));
+    }
+    if args.wait.detach {
+        return changed(output, response, &format!("{node} is being drained"));
+    }
+    let leaving = NodeDrain { node: &node, duty: NodeDuty::Drain, since: stored_at(&response)?, users };
+    wait(&session, output, &mut limit, &leaving).await
+}
+
+async fn volumes_on(session: &Session, node: &str) -> Result<Vec<ListedVolume>, Failure> {
+    let mut volumes = volume::listed(session).await?;
+    volumes.retain(|one| one.stored.node == node && !one.stored.node_removed && volume::is_current(one));
+    Ok(volumes)
+}
+
+fn named_volume_users(volumes: &[ListedVolume]) -> BTreeSet<ServiceName> {
+    let named = volumes.iter().filter(|volume| volume.kind == VolumeKind::Named);
+    named.flat_map(|volume| volume.services.iter().cloned()).collect()
+}
+
+/// The services on a node, if their volumes keep all of them there. `users` mount one of its named volumes.
+fn blocking_services(services: &[ServiceStatus], node: &str, users: &BTreeSet<ServiceName>) -> Option<Vec<String>> {
+    let mut names = Vec::new();
+    for service in services {
+        let here: Vec<_> = service.replicas.iter().filter(|replica| replica.node_name == node).collect();
+        if here.is_empty() {
+            continue;
+        }
+        let is_pinned = users.contains(&service.name) || service.pinned_by.iter().any(|pin| pin.node == node);
+        let may_leave = service.wanted == 0
+            || service.rollout.is_some()
+            || here.iter().any(|replica| replica.leaving || replica.once);
+        if !is_pinned || may_leave {
+            return None;
+        }
+        names.push(service.name.to_string());
+    }
+    (!names.is_empty()).then_some(names)
+}
+
+fn described(volumes: &[ListedVolume]) -> String {
+    let describe = |volume: &ListedVolume| {
+        let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
+        format!("{} ({})", volume.name, if services.is_empty() { "unused".to_owned() } else { services.join(", ") })
+    };
+    volumes.iter().map(describe).collect::<Vec<_>>().join(", ")
+}
+
+/// Moves one group of volumes at a time. One that cannot be moved does not hold up the others.
+async fn move_volumes(
+    session: &Session,
+    node: &str,
+    mut volumes: Vec<ListedVolume>,
+    limit: &mut WaitLimit,
+    output: &Output,
+) -> Result<(), Failure> {
+    let mut failures = Vec::new();
+    while let Some(ListedVolume { name, services, .. }) = volumes.pop() {
+        volumes.retain(|other| other.services.is_disjoint(&services));
+        let moved = match volume::plan_move(session, &name, None).await {
+            // It was moved with another volume.
+            Ok(plan) if plan.from != node => continue,
+            Ok(plan) => {
+                volumes.retain(|other| !plan.volumes.contains(&other.name));
+                Box::pin(volume::carry_out(session, &name, &plan, limit, output)).await
+            }
+            Err(failure) => Err(failure),
+        };
+        let failure = match moved {
+            Ok(Some(ended)) if ended.has_failed() => ended.tell(output).err(),
+            Ok(_) => None,
+            Err(failure) => Some(failure),
+        };
+        let has_given_up = failure.as_ref().is_some_and(|it| matches!(it.exit, Exit::Interrupted | Exit::TimedOut));
+        failures.extend(failure);
+        if has_given_up {
+            break;
+        }
+    }
+    Failure::of_all(failures).map_or(Ok(()), Err)
+}
+
+pub async fn undrain(args: &NodeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = session(global).await?;
+    let node = named(&session.status(None).await?, &args.node)?.name.clone();
+    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Serve }).await?;
+    changed(output, response, &format!("{node} accepts replicas again; replicas that were moved are not moved back"))
+}
+
+pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let NodeRmArgs { node, force, wait: Wait { detach, .. } } = args;
+    let session = patient_session(global).await?;
+    let status = session.status(None).await?;
+    let NodeStatus { name: node, replicas, cluster_version, .. } = named(&status, &node)?.clone();
+    let volumes = if cluster_version >= ClusterVersion::V2 { volumes_on(&session, &node).await? } else { Vec::new() };
+    if !volumes.is_empty() {
+        output.warn(&format!(
+            "the only current copy of these volumes is on {node}: {}; if the node is reachable, move them first: orca \
+             drain {node} --move-volumes",
+            described(&volumes)
+        ));
+    }
+    let replicas = count(replicas, "replica");
+    if force {
+        let question = format!(
+            "Remove {node} immediately? The cluster starts its {replicas} on other nodes. If the machine is \
+             still running, it stops them as soon as it reaches a server, and keeps its volumes"
+        );
+        output.confirm(&question)?;
+        let response = session.ask(&Request::RemoveNode { node: node.clone() }).await?;
+        leftovers(output, &node);
+        return changed(output, response, &format!("Removed {node}"));
+    }
+    output.confirm(&format!("Remove {node}? Its {replicas} move to other nodes first"))?;
+    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Leave }).await?;
+    if detach {
+        return changed(output, response, &format!("{node} will be removed after its replicas have moved"));
+    }
+    let (since, users) = (stored_at(&response)?, named_volume_users(&volumes));
+    let leaving = NodeDrain { node: &node, duty: NodeDuty::Leave, since, users };
+    wait(&session, output, &mut WaitLimit::start(global.timeout), &leaving).await
+}
+
+/// What is left on a machine that is no node any more.
+fn leftovers(output: &Output, node: &str) {
+    let text = format!("before {node} joins again, stop Orca on it and delete its data directory");
+    output.notice(&Text::of(TextStyle::Dim, text));
+}
+
+/// The node that is meant: by its name, else by its number.
+fn named<'a>(status: &'a Status, text: &str) -> Result<&'a NodeStatus, Failure> {
+    let by_name = status.nodes.iter().find(|node| node.name == text);
+    let by_number = || status.nodes.iter().find(|node| node.id.to_string() == text || node.id.0.to_string() == text);
+    by_name.or_else(by_number).ok_or_else(|| {
+        let names = status.nodes.iter().map(|node| node.name.as_str());
+        let hint = orca_cluster::spec::toml::suggestion(text, names);
+        let failure = Failure::new(Exit::NotFound, format!("there is no node `{text}`"));
+        failure.fix(hint.unwrap_or_else(|| "`orca nodes` lists all nodes".to_owned()))
+    })
+}
+
+/// The number of replicas left on a draining node, and the reasons why they have not moved yet.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Progress {
+    /// None when the node is gone.
+    left: Option<u32>,
+    waits: Vec<String>,
+}
+
+impl Progress {
+    fn of(status: &Status, node: &str, output: &Output) -> Progress {
+        let Some(node) = status.nodes.iter().find(|one| one.name == node) else { return Progress::default() };
+        let here = status.services.iter().filter(|one| one.replicas.iter().any(|replica| replica.node == node.id));
+        let screen = output.side_screen(status.at);
+        let waits = here.flat_map(|service| {
+            let waits = screen::waits(&screen, &status.nodes, service).into_iter();
+            waits.map(|wait| format!("{} waits {wait}", service.name))
+        });
+        Progress { left: Some(node.replicas), waits: waits.collect() }
+    }
+}
+
+/// A drain or a removal that the cluster has accepted.
+struct NodeDrain<'a> {
+    node: &'a str,
+    duty: NodeDuty,
+    /// An older status does not show it yet.
+    since: Generation,
+    /// The services that mount one of the node's named volumes.
+    users: BTreeSet<ServiceName>,
+}
+
+impl NodeDrain<'_> {
+    /// Whether another command has cancelled it. A removal includes a drain.
+    fn is_cancelled(&self, status: &Status) -> bool {
+        let differs = |node: &NodeStatus| node.duty != self.duty && node.duty != NodeDuty::Leave;
+        status.generation >= self.since && status.nodes.iter().any(|node| node.name == self.node && differs(node))
+    }
+}
+
+fn stored_at(response: &Response) -> Result<Generation, Failure> {
+    match response {
+        Response::Done { generation } | Response::Unchanged { generation } => Ok(*generation),
+        other => Err(unexpected(other)),
+    }
+}
+
+/// Shows how replicas leave a node, until it is empty or removed, or until volumes keep all remaining replicas on it.
+async fn follow(session: &Session, output: &Output, leaving: &NodeDrain<'_>) -> Result<(), Failure> {
+    let NodeDrain { node, duty, .. } = *leaving;
+    let (mut last, mut silent) = (None, false);
+    loop {
+        match session.status(None).await {
+            Ok(status) => {
+                if leaving.is_cancelled(&status) {
+                    let what = if duty == NodeDuty::Leave { "removal" } else { "drain" };
+                    let message = format!("another command cancelled the {what} of {node}");
+                    return Err(Failure::new(Exit::Conflict, message).more("orca events"));
+                }
+                let progress = Progress::of(&status, node, output);
+                let is_over = match duty {
+                    NodeDuty::Leave => progress.left.is_none(),
+                    NodeDuty::Drain | NodeDuty::Serve => progress.left.unwrap_or(0) == 0,
+                };
+                if is_over {
+                    return Ok(());
+                }
+                if let Some(names) = blocking_services(&status.services, node, &leaving.users) {
+                    // The exit code of a drain that waits until its timeout, on which scripts may rely.
+                    return Err(Failure::new(Exit::TimedOut, format!("{node} still runs {}", names.join(", ")))
+                        .why(format!("their volumes are on {node}; all other replicas have moved"))
+                        .fix(format!("move the volumes: orca drain {node} --move-volumes"))
+                        .fix(format!("or cancel: orca undrain {node}")));
+                }
+                if last.as_ref() != Some(&progress) {
+                    tell(output, node, &progress);
+                }
+                (last, silent) = (Some(progress), false);
+            }
+            // The server that was asked may be the one that leaves: another takes over.
+            Err(failure) if failure.is_transient() => {
+                session.start_over();
+                if !silent {
+                    output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; trying again")));
+                }
+                silent = true;
+            }
+            Err(failure) => return Err(failure),
+        }
+        sleep(AGAIN).await;
+    }
+}
+
+/// Follows it within the limit, and prints the result.
+async fn wait(
+    session: &Session,
+    output: &Output,
+    limit: &mut WaitLimit,
+    leaving: &NodeDrain<'_>,
+) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct DrainResult<'a> {
+        node: &'a str,
+        duty: NodeDuty,
+        replicas: u32,
+    }
+    let NodeDrain { node, duty, .. } = *leaving;
+    match limit.run(Box::pin(follow(session, output, leaving))).await {
+        Ok(followed) => followed?,
+        Err(gave_up) => {
+            if gave_up == StopReason::Interrupted {
+                stopped(output);
+            }
+            let failure = gave_up.failure(&format!("the cluster continues to move replicas off {node}"));
+            return Err(failure.fix("follow it with `orca nodes`").fix(format!("or cancel: orca undrain {node}")));
+        }
+    }
+    if duty == NodeDuty::Leave {
+        leftovers(output, node);
+    }
+    if output.json {
+        output.object("node", &DrainResult { node, duty, replicas: 0 });
+    } else {
+        output.print(&match duty {
+            NodeDuty::Leave => format!("Removed {node}.\n"),
+            NodeDuty::Drain | NodeDuty::Serve => {
+                format!("{node} is drained and runs no replicas. To allow replicas again, run `orca undrain {node}`.\n")
+            }
+        });
+    }
+    done()
+}
+
+fn tell(output: &Output, node: &str, progress: &Progress) {
+    let left = progress.left.unwrap_or(0);
+    output.notice(&Text::plain(format!("{node}: {} to move", count(left, "replica"))));
+    for wait in &progress.waits {
+        output.notice(&Text::of(TextStyle::Dim, format!("  {wait}")));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_cluster::replica::Phase;
+
+    use super::*;
+    use crate::output::sample::{name, replica, service};
+
+    #[test]
+    fn a_drain_is_cancelled_by_undrain_but_not_by_a_removal() {
+        let cancelled = |duty, now, since| {
+            let mut status = crate::output::sample::status();
+            (status.nodes[0].duty, status.generation) = (now, Generation(10));
+            let node = status.nodes[0].name.clone();
+            NodeDrain { node: &node, duty, since: Generation(since), users: BTreeSet::new() }.is_cancelled(&status)
+        };
+        assert!(cancelled(NodeDuty::Drain, NodeDuty::Serve, 10));
+        assert!(!cancelled(NodeDuty::Drain, NodeDuty::Serve, 11), "the status is from before the drain");
+        assert!(!cancelled(NodeDuty::Drain, NodeDuty::Drain, 10));
+        assert!(!cancelled(NodeDuty::Drain, NodeDuty::Leave, 10));
+        assert!(cancelled(NodeDuty::Leave, NodeDuty::Drain, 10));
+    }
+
+    #[test]
+    fn a_drain_stops_waiting_when_only_services_with_volumes_remain() {
+        let running =
+            |text: &str| ServiceStatus { replicas: vec![replica(1, 1, Phase::Ready)], ..service(text, "app:1", 1) };
+        let users = BTreeSet::from([name("shop/db")]);
+        let mut services = [running("shop/db"), running("shop/web")];
+        assert_eq!(blocking_services(&services, "n1", &users), None, "web has not moved yet");
+        services[1].replicas[0].node_name = "n2".to_owned();
+        assert_eq!(blocking_services(&services, "n1", &users), Some(vec!["shop/db".to_owned()]));
+        assert_eq!(blocking_services(&services, "n3", &users), None);
+        services[0].wanted = 0;
+        assert_eq!(blocking_services(&services, "n1", &users), None, "db is stopping");
+    }
+}

@@ -1,0 +1,167 @@
+//! `orca rebalance`: shows the plan, asks for confirmation, and follows the moves. The cluster carries them out, so the
+//! command can be interrupted; running it again follows the same moves.
+
+pub mod output;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use orca_cluster::human::count;
+use orca_cluster::id::ReplicaId;
+use orca_cluster::status::moves::{MoveState, MoveStatus};
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+use tokio::time::sleep;
+
+use crate::commands::wait::StopReason;
+use crate::commands::wait::WaitLimit;
+use crate::commands::done;
+use crate::commands::patient_session;
+use crate::commands::stopped;
+use crate::exit::{Exit, Failure};
+use crate::options::GlobalOptions;
+use crate::options::Wait;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+use crate::output::Output;
+use self::output as screen;
+use crate::session::{Session, unexpected};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, Args)]
+pub struct RebalanceArgs {
+    #[command(flatten)]
+    pub wait: Wait,
+    /// Show the plan without moving replicas
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// The last line of `--json`.
+#[derive(Serialize)]
+struct Report<'a> {
+    outcome: &'static str,
+    exit_code: u8,
+    moves: &'a [MoveStatus],
+}
+
+pub async fn run(args: &RebalanceArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = patient_session(global).await?;
+    let earlier = moves(&session).await?;
+    if earlier.iter().any(MoveStatus::is_running) {
+        if args.dry_run || args.wait.detach {
+            if !output.json {
+                output.lines(&earlier.iter().map(screen::progress).collect::<Vec<_>>());
+            }
+            return finish(output, "running", &earlier, "A rebalance is in progress.");
+        }
+        output.notice(&Text::plain("Following the rebalance that is in progress."));
+        return wait(&session, global, output, earlier.iter().map(|one| one.replica).collect()).await;
+    }
+
+    let plan = match session.ask(&Request::PlanRebalance).await? {
+        Response::RebalancePlan(plan) => plan,
+        other => return Err(unexpected(&other)),
+    };
+    if output.json {
+        output.object("rebalance_plan", &plan);
+    } else {
+        output.lines(&screen::plan(&plan));
+    }
+    if plan.moves.is_empty() {
+        return finish(output, "unchanged", &[], "Nothing to move: no movable replica has a better node.");
+    }
+    if args.dry_run {
+        return finish(output, "planned", &[], "Dry run: nothing was moved.");
+    }
+    let replicas = count(plan.moves.len() as u64, "replica");
+    output.confirm(&format!("Move {replicas}? Each is drained when its replacement is ready"))?;
+    match session.ask(&Request::Rebalance { targets: plan.targets() }).await? {
+        Response::Done { .. } => {}
+        other => return Err(unexpected(&other)),
+    }
+    if args.wait.detach {
+        return finish(output, "started", &[], &format!("Moving {replicas}. To follow: orca rebalance"));
+    }
+    wait(&session, global, output, plan.moves.iter().map(|one| one.replica).collect()).await
+}
+
+async fn moves(session: &Session) -> Result<Vec<MoveStatus>, Failure> {
+    match session.ask(&Request::Moves).await? {
+        Response::Moves { moves } => Ok(moves),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Succeeds only if every one of these replicas has moved.
+async fn wait(
+    session: &Session,
+    global: &GlobalOptions,
+    output: &Output,
+    replicas: Vec<ReplicaId>,
+) -> Result<ExitCode, Failure> {
+    let moves = match WaitLimit::start(global.timeout).run(Box::pin(follow(session, output, &replicas))).await {
+        Ok(moves) => moves?,
+        Err(gave_up) => {
+            if gave_up == StopReason::Interrupted {
+                stopped(output);
+            }
+            return Err(gave_up.failure("the cluster continues the moves").fix("follow them with `orca rebalance`"));
+        }
+    };
+    let failed: Vec<&MoveStatus> = moves.iter().filter(|one| one.state == MoveState::Failed).collect();
+    let all = count(moves.len() as u64, "move");
+    let Some(first) = failed.first() else {
+        return finish(output, "done", &moves, &format!("Moved {}.", count(moves.len() as u64, "replica")));
+    };
+    if output.json {
+        output.object("result", &Report { outcome: "failed", exit_code: Exit::General.code(), moves: &moves });
+    }
+    let reasons: Vec<String> = failed.iter().map(|one| screen::progress(one).render(false)).collect();
+    Err(Failure::general(format!("{} of {all} failed", failed.len()))
+        .why(reasons.join("; "))
+        .fix("correct the cause, then run `orca rebalance` again")
+        .more(format!("orca events {}", first.service)))
+}
+
+/// Prints each change until no move is running.
+async fn follow(session: &Session, output: &Output, replicas: &[ReplicaId]) -> Result<Vec<MoveStatus>, Failure> {
+    let (mut shown, mut is_unreachable) = (Vec::new(), false);
+    loop {
+        match moves(session).await {
+            Ok(moves) if !moves.iter().map(|one| one.replica).eq(replicas.iter().copied()) => {
+                let failure = Failure::new(Exit::Conflict, "another rebalance started before the result was read");
+                return Err(failure.fix("`orca events` shows the result of each move"));
+            }
+            Ok(moves) => {
+                for one in moves.iter().filter(|one| one.state != MoveState::Pending && !shown.contains(*one)) {
+                    output.notice(&screen::progress(one));
+                }
+                if !moves.iter().any(MoveStatus::is_running) {
+                    return Ok(moves);
+                }
+                (shown, is_unreachable) = (moves, false);
+            }
+            // The next leader continues the moves.
+            Err(failure) if failure.is_transient() => {
+                session.start_over();
+                if !std::mem::replace(&mut is_unreachable, true) {
+                    output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; retrying")));
+                }
+            }
+            Err(failure) => return Err(failure),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn finish(output: &Output, outcome: &'static str, moves: &[MoveStatus], text: &str) -> Result<ExitCode, Failure> {
+    if output.json {
+        output.object("result", &Report { outcome, exit_code: Exit::Done.code(), moves });
+    } else {
+        output.print(&format!("{text}\n"));
+    }
+    done()
+}

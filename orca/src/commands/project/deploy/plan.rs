@@ -1,0 +1,475 @@
+//! The table of changes that a deploy would apply.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_cluster::certificate::Untrusted;
+use orca_cluster::command::put::ServiceOutcome;
+use orca_cluster::human::{count, short_source};
+use orca_cluster::id::{Generation, Label, ServiceName};
+use orca_cluster::spec::{Allowance, Deploy, Service, Source, Strategy};
+use orca_cluster::state::Failure;
+
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
+
+/// What will happen to each service, and what its file says about it (nothing if it is being removed).
+pub type Changes<'a> = BTreeMap<&'a ServiceName, (&'a ServiceOutcome, Option<&'a Service>)>;
+
+/// And what becomes different in the cluster's settings.
+pub fn plan(generation: Generation, changes: &Changes<'_>, settings: &[String]) -> Vec<Text> {
+    let of = |wanted: fn(&ServiceOutcome) -> bool| changes.values().filter(|(what, _)| wanted(what)).count() as u64;
+    let created = of(|what| matches!(what, ServiceOutcome::Created { .. }));
+    let removed = of(|what| matches!(what, ServiceOutcome::Removed));
+    let changed = of(|what| matches!(what, ServiceOutcome::Changed { .. }));
+    if created + removed + changed == 0 && settings.is_empty() {
+        return vec![Text::plain(format!("Nothing to change (index {generation})"))];
+    }
+    let replaced: Vec<&Service> =
+        changes.values().filter_map(|(what, spec)| replaces(what).then_some(*spec)?).collect();
+    let mut head = count(created + removed + changed, "service");
+    if !replaced.is_empty() {
+        let replicas: u64 = replaced.iter().map(|spec| u64::from(spec.replicas)).sum();
+        let pace = if replaced.iter().all(|spec| one_by_one(spec)) { " one at a time" } else { "" };
+        head.push_str(&format!(", {} replaced{pace}", count(replicas, "replica")));
+    }
+    head.push_str(&format!(", {created} created, {removed} removed"));
+    let mut lines = vec![Text::of(TextStyle::Bold, "Plan").and(TextStyle::Plain, format!(" (index {generation}): {head}"))];
+    let of_cluster = (!settings.is_empty()).then(|| {
+        let name = Text::of(TextStyle::Yellow, "~ cluster.toml");
+        vec![name, Text::plain(settings.join(", ")), Text::of(TextStyle::Dim, "cluster-wide settings")]
+    });
+    let of_services = changes.iter().filter_map(|(name, (what, spec))| row(name, what, *spec));
+    let rows = of_cluster.into_iter().chain(of_services).collect();
+    lines.extend(table(2, &[Align::Left, Align::Left, Align::Left], rows));
+    let too_long = changes.iter().filter_map(|(name, (what, spec))| waits_too_long(name, what, (*spec)?));
+    lines.extend(too_long.map(|text| Text::of(TextStyle::Yellow, format!("  {text}"))));
+    lines.extend(opened(changes));
+    lines.extend(shared(changes));
+    lines
+}
+
+/// That some services stay without being in the files, if there are any.
+pub fn unlisted(names: &BTreeSet<ServiceName>) -> Option<Text> {
+    let them = if names.len() == 1 { "it" } else { "them" };
+    let all = names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let text = format!("not in the files, left unchanged: {all} (`orca deploy --prune` removes {them})");
+    (!names.is_empty()).then(|| Text::of(TextStyle::Yellow, text))
+}
+
+/// That new settings take away what services have, if they do.
+pub fn taken_away(lost: &BTreeMap<ServiceName, BTreeSet<Allowance>>) -> Option<String> {
+    if lost.is_empty() {
+        return None;
+    }
+    let words = |wanted: &BTreeSet<Allowance>| wanted.iter().map(Allowance::as_str).collect::<Vec<_>>().join(", ");
+    let each: Vec<String> = lost.iter().map(|(name, wanted)| format!("{name} ({})", words(wanted))).collect();
+    let (is, it) =
+        if lost.len() == 1 { ("a service uses", "it keeps running") } else { ("services use", "they keep running") };
+    Some(format!(
+        "cluster.toml no longer allows host access that {is}: {}; {it}, but the next deploy will be refused",
+        each.join(", ")
+    ))
+}
+
+/// That clients will not trust some hosts, and what to do about it: one line for each reason.
+pub fn untrusted(hosts: &BTreeMap<String, Untrusted>) -> Vec<Text> {
+    /// More names are no help: the first say what is meant.
+    const NAMED_MAX: usize = 3;
+    let mut by_reason: BTreeMap<Untrusted, Vec<&str>> = BTreeMap::new();
+    for (host, why) in hosts {
+        by_reason.entry(*why).or_default().push(host);
+    }
+    let line = |(why, hosts): (Untrusted, Vec<&str>)| {
+        let what = match why {
+            Untrusted::NoEmail => {
+                "no certificate is requested. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of \
+                 the certificate authority; behind a proxy that has a certificate, set `tls = \"off\"`"
+            }
+            Untrusted::NotPublic => {
+                "public CAs do not issue certificates for this name. Use a public domain, or set `tls` to your own certificate"
+            }
+            Untrusted::Wildcard => "wildcard certificates cannot be requested yet. Set `tls` to your own certificate",
+        };
+        let mut names = hosts.iter().take(NAMED_MAX).copied().collect::<Vec<_>>().join(", ");
+        if let more @ 1.. = hosts.len().saturating_sub(NAMED_MAX) {
+            names.push_str(&format!(" and {more} more"));
+        }
+        Text::of(TextStyle::Yellow, format!("browsers will not trust {names}: {what}"))
+    };
+    by_reason.into_iter().map(line).collect()
+}
+
+/// The ports that become open on every node, with who may connect.
+fn opened(changes: &Changes<'_>) -> Vec<Text> {
+    let mut lines = Vec::new();
+    for (name, (what, spec)) in changes {
+        let Some(spec) = spec else { continue };
+        for (port, exposure) in &spec.expose {
+            let is_news = match what {
+                ServiceOutcome::Created { .. } => true,
+                ServiceOutcome::Changed { differences, .. } => {
+                    let about = format!("exposed port {port} ");
+                    differences.iter().any(|difference| difference.starts_with(&about))
+                }
+                ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => false,
+            };
+            if is_news {
+                let clients = match exposure.from.is_empty() {
+                    true => "all clients; use `from` to restrict access".to_owned(),
+                    false => exposure.from.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
+                };
+                lines.push(Text::of(TextStyle::Yellow, format!("  {name} opens port {port} on every node, for {clients}")));
+            }
+        }
+    }
+    lines
+}
+
+/// The volumes that several services have: two that happen to be called alike are one, too.
+fn shared(changes: &Changes<'_>) -> Vec<Text> {
+    let is_news = |what: &ServiceOutcome| match what {
+        ServiceOutcome::Created { .. } => true,
+        ServiceOutcome::Changed { differences, .. } => differences.iter().any(|text| text.starts_with("volume ")),
+        ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => false,
+    };
+    let mut users: BTreeMap<(&Label, &Label), Vec<(&ServiceName, bool)>> = BTreeMap::new();
+    for (name, (what, spec)) in changes {
+        for volume in spec.iter().flat_map(|spec| spec.named_volumes()) {
+            users.entry((&name.project, volume)).or_default().push((name, is_news(what)));
+        }
+    }
+    let several = users.into_iter().filter(|(_, users)| users.len() > 1 && users.iter().any(|(_, is_news)| *is_news));
+    let line = |((_, volume), users): ((&Label, &Label), Vec<(&ServiceName, bool)>)| {
+        let names: Vec<String> = users.iter().map(|(name, _)| name.to_string()).collect();
+        Text::of(TextStyle::Yellow, format!("  {} share the volume {volume}, and run on one node", names.join(" and ")))
+    };
+    several.map(line).collect()
+}
+
+/// That some services have too few nodes to run on, with what keeps each node from it.
+pub fn unplaced(services: &BTreeMap<ServiceName, Failure>) -> Vec<Text> {
+    let lines = services.iter().flat_map(|(name, why)| {
+        let evidence = why.evidence.iter().map(|seen| format!("  {seen}"));
+        let fix = why.fix.iter().map(|fix| format!("  fix: {fix}"));
+        [format!("{name} cannot be placed now: {}", why.cause)].into_iter().chain(evidence).chain(fix)
+    });
+    lines.map(|line| Text::of(TextStyle::Yellow, line)).collect()
+}
+
+fn replaces(what: &ServiceOutcome) -> bool {
+    matches!(what, ServiceOutcome::Changed { replaces: true, stopped: false, .. })
+}
+
+fn stops_first(what: &ServiceOutcome, spec: &Service) -> bool {
+    spec.is_swapped() || matches!(what, ServiceOutcome::Changed { pinned: true, .. })
+}
+
+fn one_by_one(spec: &Service) -> bool {
+    matches!(spec.deploy.strategy, Strategy::Rolling) && spec.deploy.max_surge + spec.deploy.max_unavailable <= 1
+}
+
+fn row(name: &ServiceName, what: &ServiceOutcome, spec: Option<&Service>) -> Option<Vec<Text>> {
+    let (ink, sign, text, way) = match what {
+        ServiceOutcome::Unchanged { .. } => return None,
+        ServiceOutcome::Created { replicas, .. } => {
+            let way = match spec {
+                Some(spec) if spec.job.is_some() => job(spec),
+                Some(spec) => count(*replicas, "replica") + &after_release(spec),
+                None => count(*replicas, "replica"),
+            };
+            (TextStyle::Green, "+", spec.map(source).unwrap_or_default(), way)
+        }
+        ServiceOutcome::Removed => {
+            (TextStyle::Red, "-", "no longer in the files".to_owned(), "drain and stop; volumes are kept".to_owned())
+        }
+        ServiceOutcome::Changed { replaces, differences, stopped, gap_ms, .. } => {
+            let differences: Vec<String> = differences.iter().map(|difference| shorten(difference)).collect();
+            let way = match (stopped, replaces, spec) {
+                (true, ..) => "stopped; `orca start` runs it".to_owned(),
+                (false, _, Some(spec)) if spec.job.is_some() => job(spec),
+                (false, true, Some(spec)) if stops_first(what, spec) => swap(spec, *gap_ms) + &after_release(spec),
+                (false, true, Some(spec)) => strategy(spec.deploy.strategy) + &after_release(spec),
+                (false, true, None) => "replaced".to_owned(),
+                (false, false, _) => "nothing restarted".to_owned(),
+            };
+            (TextStyle::Yellow, "~", differences.join(", "), way)
+        }
+    };
+    Some(vec![Text::of(ink, format!("{sign} {name}")), Text::plain(text), Text::of(TextStyle::Dim, way)])
+}
+
+/// When a job runs.
+fn job(spec: &Service) -> String {
+    match spec.schedules.first() {
+        Some(schedule) => format!("job, scheduled `{}`", schedule.cron),
+        None => "job, runs on demand".to_owned(),
+    }
+}
+
+/// What runs before the new replicas, if something does.
+fn after_release(spec: &Service) -> String {
+    let command = spec.release.as_ref().map(|release| release.command.join(" "));
+    command.map_or_else(String::new, |command| format!(", after `{}`", shorten(&command)))
+}
+
+fn source(spec: &Service) -> String {
+    match &spec.source {
+        Source::Image(image) => short_source(image),
+        Source::Module(module) => module.path.clone(),
+    }
+}
+
+/// The old replica stops before the new one starts: what that costs requests, by how long it took the last time.
+fn swap(spec: &Service, gap_ms: Option<u64>) -> String {
+    let hold = spec.deploy.hold.as_secs();
+    let cost = match gap_ms {
+        _ if spec.routes.is_empty() => return strategy(Strategy::Recreate),
+        _ if hold == 0 => "requests get 503 in the meantime".to_owned(),
+        Some(gap_ms) => format!("requests wait for about {} s", seconds(gap_ms)),
+        None => format!("requests wait up to {hold} s in the meantime"),
+    };
+    format!("{}; {cost}", strategy(Strategy::Recreate))
+}
+
+/// That requests may have to wait longer than they are let, if so.
+fn waits_too_long(name: &ServiceName, what: &ServiceOutcome, spec: &Service) -> Option<String> {
+    let ServiceOutcome::Changed { gap_ms, .. } = what else { return None };
+    let (hold, grace) = (spec.deploy.hold, spec.deploy.stop_grace);
+    if !replaces(what) || !stops_first(what, spec) || spec.routes.is_empty() || hold.is_zero() {
+        return None;
+    }
+    let hold = hold.as_secs();
+    match gap_ms {
+        Some(gap_ms) if seconds(*gap_ms) > hold => Some(format!(
+            "{name}: the last stop and start took {} s, but requests wait for `hold_secs` = {hold} at most, so some \
+             will get 503. Raise it, up to {}",
+            seconds(*gap_ms),
+            Deploy::HOLD_MAX.as_secs()
+        )),
+        Some(_) => None,
+        None if grace.as_secs() > hold => Some(format!(
+            "{name}: stopping may take {} s (`stop_grace_secs`), but requests wait for `hold_secs` = {hold} at most",
+            grace.as_secs()
+        )),
+        None => None,
+    }
+}
+
+/// Of a span, the next whole number.
+fn seconds(millis: u64) -> u64 {
+    millis.div_ceil(1000)
+}
+
+fn strategy(strategy: Strategy) -> String {
+    match strategy {
+        Strategy::Rolling => "start new, move traffic, drain old".to_owned(),
+        Strategy::Recreate => "stop old, then start new".to_owned(),
+        Strategy::BlueGreen => "start all new, move all traffic at once, drain old".to_owned(),
+        Strategy::Canary { weight } => {
+            format!("start one new replica, send it {weight}% of the requests, wait for `orca promote`")
+        }
+    }
+}
+
+/// `image myorg/api:1.4.2 -> myorg/api:1.4.3` becomes `myorg/api:1.4.2 -> 1.4.3`.
+fn shorten(difference: &str) -> String {
+    let images = difference.strip_prefix("image ").and_then(|rest| rest.split_once(" -> "));
+    // No image's name has a space: the other words that begin so say what has happened to one.
+    let images = images.filter(|(old, _)| !old.contains(' '));
+    let Some((old, new)) = images else { return difference.to_owned() };
+    if new.starts_with("module ") {
+        return difference.to_owned();
+    }
+    let (old, new) = (short_source(old), short_source(new));
+    match (old.rsplit_once(':'), new.rsplit_once(':')) {
+        (Some((repository, _)), Some((other, tag))) if repository == other => format!("{old} -> {tag}"),
+        _ => format!("{old} -> {new}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::output::sample::name;
+    use crate::output::sample::show;
+    use super::*;
+    use expect_test::expect;
+    use orca_cluster::id::Revision;
+    use orca_cluster::spec::toml::{SourceFile, project};
+
+    #[test]
+    fn a_difference_is_short_and_says_what_it_is_about() {
+        for (difference, short) in [
+            ("image myorg/api:1.4.2 -> myorg/api:1.4.3", "myorg/api:1.4.2 -> 1.4.3"),
+            ("image moved: sha256:0123456789ab -> sha256:ba9876543210", ""),
+            ("port 80 -> 81", ""),
+        ] {
+            assert_eq!(shorten(difference), if short.is_empty() { difference } else { short });
+        }
+    }
+
+    #[test]
+    fn a_plan_says_what_happens_to_each_service_and_how() {
+        let text = "[[service]]\nname = \"api\"\nimage = \"myorg/api:1.4.3\"\nreplicas = 3\n\
+                    [[service]]\nname = \"db\"\nimage = \"docker.io/library/postgres:17\"\n";
+        let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
+        let project = project(&file, &Label::new("shop").unwrap()).unwrap();
+        let spec = |label: &str| project.services.get(&Label::new(label).unwrap());
+        let (api, cron, db, old) = (name("shop/api"), name("shop/cron"), name("shop/db"), name("shop/old"));
+        let changed = ServiceOutcome::Changed {
+            from: Revision(4),
+            revision: Revision(5),
+            replaces: true,
+            differences: vec!["image myorg/api:1.4.2 -> myorg/api:1.4.3".to_owned(), "env LEVEL changed".to_owned()],
+            stopped: false,
+            gap_ms: None,
+            pinned: false,
+        };
+        let same = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true };
+        let created = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
+        let changes: Changes<'_> = BTreeMap::from([
+            (&api, (&changed, spec("api"))),
+            (&cron, (&same, None)),
+            (&db, (&created, spec("db"))),
+            (&old, (&ServiceOutcome::Removed, None)),
+        ]);
+        expect![[r#"
+            Plan (index 4182): 3 services, 3 replicas replaced one at a time, 1 created, 1 removed
+              ~ shop/api  myorg/api:1.4.2 -> 1.4.3, env LEVEL changed  start new, move traffic, drain old
+              + shop/db   postgres:17                                  1 replica
+              - shop/old  no longer in the files                       drain and stop; volumes are kept
+        "#]]
+        .assert_eq(&show(&plan(Generation(4182), &changes, &[])));
+        let stopped = ServiceOutcome::Changed {
+            from: Revision(4),
+            revision: Revision(5),
+            replaces: true,
+            differences: vec!["replicas 1 -> 2".to_owned()],
+            stopped: true,
+            gap_ms: None,
+            pinned: false,
+        };
+        let changes: Changes<'_> = BTreeMap::from([(&api, (&stopped, spec("api")))]);
+        expect![[r#"
+            Plan (index 4182): 1 service, 0 created, 0 removed
+              ~ shop/api  replicas 1 -> 2  stopped; `orca start` runs it
+        "#]]
+        .assert_eq(&show(&plan(Generation(4182), &changes, &[])));
+        let widened = ["allow_host /srv added".to_owned()];
+        expect![[r#"
+            Plan (index 4182): 0 services, 0 created, 0 removed
+              ~ cluster.toml  allow_host /srv added  cluster-wide settings
+        "#]]
+        .assert_eq(&show(&plan(Generation(4182), &Changes::new(), &widened)));
+        let nothing: Changes<'_> = BTreeMap::from([(&cron, (&same, None))]);
+        expect![[r#"
+            Nothing to change (index 4182)
+        "#]]
+        .assert_eq(&show(&plan(Generation(4182), &nothing, &[])));
+    }
+
+    #[test]
+    fn a_plan_says_how_long_requests_wait_while_a_replica_is_replaced() {
+        let told = |deploy: &str, more: &str, gap_ms| {
+            let text = format!(
+                "[[service]]\nname = \"db\"\nimage = \"db:2\"\n{more}\nvolume = {{ name = \"d\", path = \"/d\" }}\n\
+                 [service.deploy]\n{deploy}\n"
+            );
+            let file = SourceFile { name: "service.toml".to_owned(), text };
+            let project = project(&file, &Label::new("shop").unwrap()).unwrap();
+            let differences = vec!["image db:1 -> db:2".to_owned()];
+            let (from, revision) = (Revision(1), Revision(2));
+            let what = ServiceOutcome::Changed {
+                from,
+                revision,
+                replaces: true,
+                differences,
+                stopped: false,
+                gap_ms,
+                pinned: false,
+            };
+            let db = name("shop/db");
+            let changes: Changes<'_> = BTreeMap::from([(&db, (&what, project.services.values().next()))]);
+            show(&plan(Generation(4), &changes, &[]).split_off(1))
+        };
+        let routed = "port = 80\ndomain = \"a.test\"";
+        let all = [
+            told("", routed, None),
+            told("", routed, Some(2_100)),
+            told("", routed, Some(14_100)),
+            told("stop_grace_secs = 30", routed, None),
+            told("hold_secs = 0", routed, Some(2_100)),
+            told("", "", Some(2_100)),
+        ];
+        expect![[r#"
+            plans
+              ~ shop/db  db:1 -> 2  stop old, then start new; requests wait up to 10 s in the meantime
+              ~ shop/db  db:1 -> 2  stop old, then start new; requests wait for about 3 s
+              ~ shop/db  db:1 -> 2  stop old, then start new; requests wait for about 15 s
+              shop/db: the last stop and start took 15 s, but requests wait for `hold_secs` = 10 at most, so some will get 503. Raise it, up to 60
+              ~ shop/db  db:1 -> 2  stop old, then start new; requests wait up to 10 s in the meantime
+              shop/db: stopping may take 30 s (`stop_grace_secs`), but requests wait for `hold_secs` = 10 at most
+              ~ shop/db  db:1 -> 2  stop old, then start new; requests get 503 in the meantime
+              ~ shop/db  db:1 -> 2  stop old, then start new
+        "#]].assert_eq(&format!("plans\n{}", all.concat()));
+    }
+
+    #[test]
+    fn a_pinned_service_is_shown_as_stop_first_whatever_its_strategy() {
+        let text = "[[service]]\nname = \"db\"\nimage = \"db:2\"\n".to_owned();
+        let file = SourceFile { name: "service.toml".to_owned(), text };
+        let project = project(&file, &Label::new("shop").unwrap()).unwrap();
+        let what = ServiceOutcome::Changed {
+            from: Revision(1),
+            revision: Revision(2),
+            replaces: true,
+            differences: vec!["image db:1 -> db:2".to_owned()],
+            stopped: false,
+            gap_ms: None,
+            pinned: true,
+        };
+        let db = name("shop/db");
+        let changes: Changes<'_> = BTreeMap::from([(&db, (&what, project.services.values().next()))]);
+        let shown = show(&plan(Generation(4), &changes, &[]));
+        assert!(shown.contains("stop old, then start new"), "{shown}");
+    }
+
+    #[test]
+    fn what_is_not_in_the_files_and_stays_is_named() {
+        let told = |names: &[&str]| unlisted(&names.iter().map(|text| name(text)).collect());
+        assert!(told(&[]).is_none());
+        expect![[r#"
+            not in the files, left unchanged: shop/old (`orca deploy --prune` removes it)
+            not in the files, left unchanged: shop/old, shop/older (`orca deploy --prune` removes them)
+        "#]]
+        .assert_eq(&show(&[told(&["shop/old"]).unwrap(), told(&["shop/old", "shop/older"]).unwrap()]));
+    }
+
+    #[test]
+    fn hosts_that_browsers_do_not_trust_are_told_by_what_to_do() {
+        let hosts = |why, names: &[&str]| names.iter().map(|name| ((*name).to_owned(), why)).collect::<Vec<_>>();
+        let all = [
+            hosts(Untrusted::NoEmail, &["a.example.com", "b.example.com", "c.example.com", "d.example.com"]),
+            hosts(Untrusted::NotPublic, &["shop.test"]),
+            hosts(Untrusted::Wildcard, &["*.example.com"]),
+        ];
+        expect![[r#"
+            browsers will not trust a.example.com, b.example.com, c.example.com and 1 more: no certificate is requested. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of the certificate authority; behind a proxy that has a certificate, set `tls = "off"`
+            browsers will not trust shop.test: public CAs do not issue certificates for this name. Use a public domain, or set `tls` to your own certificate
+            browsers will not trust *.example.com: wildcard certificates cannot be requested yet. Set `tls` to your own certificate
+        "#]].assert_eq(&show(&untrusted(&all.concat().into_iter().collect())));
+    }
+
+    #[test]
+    fn what_new_settings_take_away_is_named_with_who_has_it() {
+        let allowance = |text: &str| Allowance::from(text.to_owned());
+        assert_eq!(taken_away(&BTreeMap::new()), None);
+        let lost = BTreeMap::from([
+            (name("pola/w"), BTreeSet::from([allowance("/srv/share")])),
+            (name("shop/db"), BTreeSet::from([allowance("/srv/db"), allowance("network")])),
+        ]);
+        expect![[r#"cluster.toml no longer allows host access that services use: pola/w (/srv/share), shop/db (/srv/db, network); they keep running, but the next deploy will be refused"#]]
+            .assert_eq(&taken_away(&lost).unwrap());
+    }
+}

@@ -1,0 +1,84 @@
+//! The next runs of the schedules in a plan.
+
+use std::iter::successors;
+
+use orca_cluster::cron;
+use orca_cluster::id::ServiceName;
+use orca_cluster::spec::{Project, Settings};
+use orca_cluster::time::Timestamp;
+use serde::Serialize;
+
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+
+/// Enough to show both the interval and an uneven step.
+const RUNS: usize = 3;
+
+#[derive(Debug, Serialize)]
+pub struct NextRuns {
+    /// A service, `backup` or `backup drill`.
+    name: String,
+    schedule: String,
+    next: Vec<Timestamp>,
+}
+
+/// The schedules of the services that are part of the plan, then those of `[backup]`.
+pub fn next_runs(
+    projects: &[Project],
+    settings: Option<&Settings>,
+    is_planned: impl Fn(&ServiceName) -> bool,
+    now: Timestamp,
+) -> Vec<NextRuns> {
+    let mut all = Vec::new();
+    let mut add = |name: String, schedule: &str| {
+        let next = successors(cron::next_after(schedule, now), |due| cron::next_after(schedule, *due));
+        all.push(NextRuns { name, schedule: schedule.to_owned(), next: next.take(RUNS).collect() });
+    };
+    for project in projects {
+        for (label, spec) in &project.services {
+            let name = project.service_name(label);
+            if is_planned(&name) {
+                spec.schedules.iter().for_each(|schedule| add(name.to_string(), &schedule.cron));
+            }
+        }
+    }
+    if let Some(backup) = settings.and_then(|settings| settings.backup.as_ref()) {
+        backup.schedule.iter().for_each(|schedule| add("backup".to_owned(), schedule));
+        backup.drill.iter().for_each(|schedule| add("backup drill".to_owned(), schedule));
+    }
+    all
+}
+
+impl NextRuns {
+    pub fn line(&self) -> Text {
+        let NextRuns { name, schedule, next } = self;
+        let times: Vec<String> = next.iter().map(|due| cron::local_time(schedule, *due)).collect();
+        Text::of(TextStyle::Dim, format!("  next runs of {name} (`{schedule}`): {}", times.join(", ")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+    use orca_cluster::spec::toml::{SourceFile, project, settings};
+
+    use super::*;
+
+    #[test]
+    fn a_plan_lists_three_runs_of_each_schedule_in_its_time_zone() {
+        let file = |text: &str| SourceFile { name: "a.toml".to_owned(), text: text.to_owned() };
+        let job = |name: &str| format!("[[job]]\nname = '{name}'\nimage = 'a'\nschedule = '*/45 * * * *'\n");
+        let projects = [project(&file(&(job("tick") + &job("other"))), &"shop".parse().unwrap()).unwrap()];
+        let backup = "[backup]\nrepository = '/mnt/a'\nschedule = '@daily'\ntimezone = 'Europe/Berlin'\n";
+        let settings = settings(&file(backup)).unwrap();
+        // 2026-03-28 00:00 UTC, the day before summer time starts.
+        let now = Timestamp(1_774_656_000_000);
+        let runs = next_runs(&projects, Some(&settings), |name| name.service.as_str() == "tick", now);
+        let lines: String = runs.iter().map(|runs| runs.line().render(false).trim().to_owned() + "\n").collect();
+        expect![[r#"
+            next runs of shop/tick (`*/45 * * * *`): Sat 2026-03-28 00:45 UTC, Sat 2026-03-28 01:00 UTC, Sat 2026-03-28 01:45 UTC
+            next runs of backup (`CRON_TZ=Europe/Berlin @daily`): Sun 2026-03-29 00:00 CET, Mon 2026-03-30 00:00 CEST, Tue 2026-03-31 00:00 CEST
+        "#]]
+        .assert_eq(&lines);
+    }
+}

@@ -1,0 +1,463 @@
+//! `import`: converts projects of other tools. `orca-compose` performs the conversion; this module reads and writes the
+//! files.
+
+use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use orca_cluster::human::count;
+use orca_cluster::spec::toml::{FILE_BYTES_MAX, SourceFile};
+use orca_compose::{Files, Imported, Note, PathKind, Request, Weight, import, plain};
+use serde::Serialize;
+
+use crate::commands::done;
+use crate::exit::{Exit, Failure};
+use crate::files;
+use crate::moment;
+use crate::output::Output;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+
+/// What Compose looks for in a directory, and what it merges into that if it is there.
+const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDES: [&str; 4] =
+    ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+/// Largest file that becomes a part of the deploy.
+const CONTENT_BYTES_MAX: u64 = 256 << 10;
+
+#[derive(Debug, Subcommand)]
+pub enum Imports {
+    /// Convert a Compose project to a service.toml and list the differences in behaviour
+    Compose(ImportComposeArgs),
+}
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct ImportComposeArgs {
+    /// Compose file, or a directory that contains one [default: the current directory]
+    #[arg(value_name = "PATH", conflicts_with = "files")]
+    pub path: Option<PathBuf>,
+    /// Compose file; can be repeated, and later files override earlier ones
+    #[arg(short, long = "file", value_name = "FILE")]
+    pub files: Vec<PathBuf>,
+    /// Output file, or `-` for standard output [default: service.toml next to the Compose file]
+    #[arg(short, long, value_name = "FILE")]
+    pub output: Option<PathBuf>,
+    /// Include the services of this profile; `*` includes all profiles
+    #[arg(long = "profile", value_name = "NAME")]
+    pub profiles: Vec<String>,
+    /// Do not write the output file; exit with code 3 if it is out of date
+    #[arg(long, conflicts_with_all = ["force", "secrets"])]
+    pub check: bool,
+    /// Also write secret values to this new file, for `orca secrets import`
+    #[arg(long, value_name = "FILE")]
+    pub secrets: Option<PathBuf>,
+    /// Overwrite the file if it exists
+    #[arg(long)]
+    pub force: bool,
+}
+
+pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Failure> {
+    let paths = if args.files.is_empty() { find(args.path.as_deref())? } else { args.files.clone() };
+    let directory = paths[0].parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let sources = paths.iter().map(|path| source(path)).collect::<Result<Vec<SourceFile>, Failure>>()?;
+    let default_name = files::default_name(&paths[0])?.to_string();
+    let request = Request { sources: sources.clone(), profiles: args.profiles.clone(), default_name };
+    let beside = ProjectDirectory { directory: directory.to_owned() };
+    let imported = import(request, &beside).map_err(|problems| {
+        let read = |name: &str| {
+            let known = sources.iter().find(|source| source.name == name).map(|source| source.text.clone());
+            known.or_else(|| fs::read_to_string(name).ok()).unwrap_or_default()
+        };
+        let problems = problems.into_iter().map(|problem| {
+            let text = plain(read(&problem.file));
+            (problem, text)
+        });
+        files::refused(problems.collect(), "nothing was written", output.side_screen(moment::now()).colour)
+    })?;
+    let target = args.output.clone().unwrap_or_else(|| {
+        // As people would type it: without `./` in front.
+        if directory == Path::new(".") { PathBuf::from("service.toml") } else { directory.join("service.toml") }
+    });
+    if args.check {
+        return check(&target, &imported, output);
+    }
+    let to_output = target == Path::new("-");
+    if to_output {
+        if !output.json {
+            output.print(&imported.text);
+        }
+    } else {
+        write(&target, &imported.text, args.force, 0o666)?;
+    }
+    let secrets = match &args.secrets {
+        Some(path) => Some(write_secrets(path, &imported.secrets)?),
+        None => None,
+    };
+    let next = next(&args, &target, &imported);
+    if output.json {
+        output.object("import", &ImportOutput::new(&target, &imported, &next, to_output));
+        return done();
+    }
+    let mut lines = Vec::new();
+    if !to_output {
+        let jobs =
+            if imported.jobs > 0 { format!(" and {}", count(imported.jobs as u64, "job")) } else { String::new() };
+        let services = count(imported.services as u64, "service");
+        lines.push(Text::plain(format!("Wrote {}: {services}{jobs}.", target.display())));
+    }
+    lines.extend(secrets.map(Text::plain));
+    lines.extend(notes(&imported.notes, output.screen(moment::now()).width));
+    if !to_output {
+        lines.extend(unfit(&target));
+    }
+    lines.push(Text::new());
+    lines.extend(next.into_iter().map(|command| Text::of(TextStyle::Dim, "  then  ").and(TextStyle::Plain, command)));
+    if to_output {
+        // The file alone goes to standard output.
+        let colour = output.side_screen(moment::now()).colour;
+        let text: String = lines.iter().map(|line| line.render(colour) + "\n").collect();
+        output.complain(&text);
+    } else {
+        output.lines(&lines);
+    }
+    done()
+}
+
+#[derive(Serialize)]
+struct ImportOutput<'a> {
+    file: &'a Path,
+    project: &'a str,
+    services: usize,
+    jobs: usize,
+    notes: &'a [Note],
+    secrets: Vec<&'a str>,
+    next: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    text: Option<&'a str>,
+}
+
+impl<'a> ImportOutput<'a> {
+    fn new(file: &'a Path, imported: &'a Imported, next: &'a [String], with_text: bool) -> ImportOutput<'a> {
+        ImportOutput {
+            file,
+            project: &imported.project,
+            services: imported.services,
+            jobs: imported.jobs,
+            notes: &imported.notes,
+            secrets: imported.secrets.keys().map(String::as_str).collect(),
+            next,
+            text: with_text.then_some(&imported.text),
+        }
+    }
+}
+
+/// The files that Compose would take from this directory, or this file.
+fn find(path: Option<&Path>) -> Result<Vec<PathBuf>, Failure> {
+    let path = path.unwrap_or(Path::new("."));
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let join = |name: &&str| if path == Path::new(".") { PathBuf::from(name) } else { path.join(name) };
+    let first = |names: &[&str]| names.iter().map(join).find(|path| path.is_file());
+    let Some(file) = first(&FILES) else {
+        let message = format!("there is no Compose file in {}", path.display());
+        return Err(Failure::input(message)
+            .why(format!("expected one of {}", FILES.join(", ")))
+            .fix("specify the file: orca import compose -f FILE"));
+    };
+    Ok(std::iter::once(file).chain(first(&OVERRIDES)).collect())
+}
+
+fn source(path: &Path) -> Result<SourceFile, Failure> {
+    let text = read(path).map_err(|why| Failure::input(format!("{} cannot be read", path.display())).why(why))?;
+    Ok(SourceFile { name: path.display().to_string(), text })
+}
+
+fn read(path: &Path) -> Result<String, String> {
+    let text = files::text(path).map_err(|error| error.to_string())?;
+    if text.len() > FILE_BYTES_MAX {
+        return Err(format!("the file is larger than {} KiB", FILE_BYTES_MAX >> 10));
+    }
+    Ok(text)
+}
+
+/// Resolves the paths in the Compose files relative to the project directory.
+struct ProjectDirectory {
+    directory: PathBuf,
+}
+
+impl ProjectDirectory {
+    fn path(&self, path: &str) -> PathBuf {
+        match path.strip_prefix('~') {
+            Some(rest) => {
+                let home = std::env::var_os("HOME").unwrap_or_default();
+                PathBuf::from(home).join(rest.trim_start_matches('/'))
+            }
+            None => self.directory.join(path),
+        }
+    }
+}
+
+impl Files for ProjectDirectory {
+    fn read(&self, path: &str) -> Result<SourceFile, String> {
+        let path = self.path(path);
+        Ok(SourceFile { text: read(&path)?, name: path.display().to_string() })
+    }
+
+    fn kind(&self, path: &str) -> PathKind {
+        let path = self.path(path);
+        let Ok(about) = fs::metadata(&path) else { return PathKind::Missing };
+        if about.is_dir() {
+            return PathKind::Directory;
+        }
+        let is_text = || fs::read(&path).is_ok_and(|bytes| String::from_utf8(bytes).is_ok());
+        if !about.is_file() || about.len() > CONTENT_BYTES_MAX || !is_text() {
+            return PathKind::Other;
+        }
+        if about.permissions().mode() & 0o111 != 0 { PathKind::Program } else { PathKind::File }
+    }
+
+    fn absolute(&self, path: &str) -> String {
+        let path = self.path(path);
+        let full = std::path::absolute(&path).unwrap_or(path);
+        // `/srv/app/./data` and `/srv/app/../data`, as people write them.
+        let mut plain = PathBuf::new();
+        for part in full.components() {
+            match part {
+                std::path::Component::ParentDir => {
+                    plain.pop();
+                }
+                part => plain.push(part),
+            }
+        }
+        plain.display().to_string()
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        std::env::var(name).ok()
+    }
+}
+
+fn write(path: &Path, text: &str, force: bool, mode: u32) -> Result<(), Failure> {
+    let failed =
+        |error: io::Error| Failure::input(format!("{} cannot be written", path.display())).why(error.to_string());
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).create_new(!force).mode(mode);
+    let mut file = options.open(path).map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => Failure::input(format!("{} already exists", path.display()))
+            .fix("show the differences: orca import compose --check")
+            .fix("write another file with --output, or replace this one with --force"),
+        _ => failed(error),
+    })?;
+    file.write_all(text.as_bytes()).map_err(failed)
+}
+
+/// As `orca secrets import` reads them, for nobody else to see; never over another file.
+fn write_secrets(path: &Path, secrets: &BTreeMap<String, Option<String>>) -> Result<String, Failure> {
+    let mut text = String::new();
+    let mut unknown = Vec::new();
+    for (name, value) in secrets {
+        match value {
+            Some(value) => {
+                let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n").replace('\t', "\\t");
+                text.push_str(&format!("{name}=\"{value}\"\n"));
+            }
+            None => unknown.push(name.as_str()),
+        }
+    }
+    write(path, &text, false, 0o600)?;
+    let known = count((secrets.len() - unknown.len()) as u64, "secret");
+    let rest = if unknown.is_empty() {
+        String::new()
+    } else {
+        format!(" The Compose files contain no value for {}; set these manually.", unknown.join(", "))
+    };
+    Ok(format!("Wrote {} with {known}; delete the file after you import it.{rest}", path.display()))
+}
+
+/// The commands that make it run.
+fn next(args: &ImportComposeArgs, target: &Path, imported: &Imported) -> Vec<String> {
+    let mut next = Vec::new();
+    let project = &imported.project;
+    if !imported.secrets.is_empty() {
+        let names: Vec<&str> = imported.secrets.keys().map(String::as_str).collect();
+        match &args.secrets {
+            Some(path) => next.push(format!("orca secrets import {} --project {project}", path.display())),
+            None => next.push(format!(
+                "orca secrets import FILE --project {project}     with {}; `orca import compose --secrets FILE` writes it",
+                names.join(", ")
+            )),
+        }
+    }
+    if target == Path::new("service.toml") {
+        next.push("orca plan".to_owned());
+    } else if target != Path::new("-") {
+        next.push(format!("orca plan -f {}", target.display()));
+    }
+    next
+}
+
+/// The notes, those that say the same as one.
+fn notes(notes: &[Note], width: usize) -> Vec<Text> {
+    let mut lines = Vec::new();
+    for (weight, title, ink) in [
+        (Weight::ToDo, "To do", TextStyle::Yellow),
+        (Weight::Changed, "Different in Orca", TextStyle::Cyan),
+        (Weight::NotNeeded, "Not needed", TextStyle::Dim),
+    ] {
+        let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
+        for note in notes.iter().filter(|note| note.weight == weight) {
+            let place = format!("{} ({}:{})", note.key, note.file, note.line);
+            match groups.iter_mut().find(|(text, _)| *text == note.text) {
+                Some((_, places)) => places.push(place),
+                None => groups.push((&note.text, vec![place])),
+            }
+        }
+        if groups.is_empty() {
+            continue;
+        }
+        lines.extend([Text::new(), Text::of(ink, title)]);
+        for (text, places) in groups {
+            lines.extend(wrapped(&places.join(", "), width, 2).into_iter().map(|line| Text::of(TextStyle::Bold, line)));
+            lines.extend(wrapped(text, width, 6).into_iter().map(Text::plain));
+        }
+    }
+    lines
+}
+
+fn wrapped(text: &str, width: usize, indent: usize) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut line = " ".repeat(indent);
+    for word in text.split(' ') {
+        let is_empty = line.len() == indent;
+        if !is_empty && line.chars().count() + 1 + word.chars().count() > width {
+            lines.push(std::mem::replace(&mut line, " ".repeat(indent)));
+        } else if !is_empty {
+            line.push(' ');
+        }
+        line.push_str(word);
+    }
+    lines.push(line);
+    lines
+}
+
+/// What our own rules have against the file: it was right for Compose.
+fn unfit(target: &Path) -> Vec<Text> {
+    let Err(failure) = files::read(&[target.to_owned()], false) else { return Vec::new() };
+    let title = Text::of(TextStyle::Yellow, "Correct this before you deploy");
+    let problems = failure.problems.iter().map(|problem| Text::plain(format!("  {problem}")));
+    [Text::new(), title].into_iter().chain(problems).collect()
+}
+
+fn check(target: &Path, imported: &Imported, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct ImportCheckOutput<'a> {
+        file: &'a Path,
+        changed: bool,
+        notes: &'a [Note],
+    }
+    let now = match fs::read_to_string(target) {
+        Ok(text) => Some(text),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
+            return Err(Failure::input(format!("{} cannot be read", target.display())).why(error.to_string()));
+        }
+    };
+    let changed = now.as_deref() != Some(&imported.text);
+    if output.json {
+        output.object("import_check", &ImportCheckOutput { file: target, changed, notes: &imported.notes });
+    } else {
+        let mut lines = Vec::new();
+        let file = target.display();
+        match now {
+            None => lines.push(Text::plain(format!("{file} does not exist; the import would create it."))),
+            Some(_) if !changed => lines.push(Text::plain(format!("{file} is up to date."))),
+            Some(now) => {
+                lines.push(Text::plain(format!("{file} differs from the result of the import:")));
+                let (old, new): (Vec<&str>, Vec<&str>) = (now.lines().collect(), imported.text.lines().collect());
+                let only = |these: &[&str], those: &[&str], mark: char, ink: TextStyle| -> Vec<Text> {
+                    let missing = these.iter().filter(|line| !line.trim().is_empty() && !those.contains(line));
+                    missing.map(|line| Text::of(ink, format!("  {mark} {line}"))).collect()
+                };
+                lines.extend(only(&old, &new, '-', TextStyle::Red));
+                lines.extend(only(&new, &old, '+', TextStyle::Green));
+            }
+        }
+        lines.extend(notes(&imported.notes, output.screen(moment::now()).width));
+        output.lines(&lines);
+    }
+    Ok(if changed { Exit::Changes } else { Exit::Done }.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_imported_can_be_deployed() {
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../compose/tests/fixtures");
+        for entry in fs::read_dir(fixtures).unwrap() {
+            let directory = entry.unwrap().path();
+            let read = files::read(&[directory.join("service.toml")], false);
+            read.unwrap_or_else(|failure| panic!("{}: {failure}\n{}", directory.display(), failure.report));
+        }
+    }
+
+    fn args(path: &Path) -> ImportComposeArgs {
+        ImportComposeArgs { path: Some(path.to_owned()), ..ImportComposeArgs::default() }
+    }
+
+    #[test]
+    fn a_directory_is_read_as_compose_reads_it_and_nothing_is_overwritten() {
+        let tree = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(tree.path().join(name), text).unwrap();
+        let output = Output::new(&crate::options::GlobalOptions { quiet: true, ..Default::default() });
+        let none = compose(args(tree.path()), &output).unwrap_err();
+        assert!(none.message.contains("there is no Compose file"), "{none}");
+
+        write("docker-compose.yml", "services: {old: {image: old}}\n");
+        write(
+            "compose.yaml",
+            "name: shop\nservices:\n  web:\n    image: web:1\n    environment: {API_KEY: hidden-value}\n",
+        );
+        write("compose.override.yaml", "services:\n  web:\n    image: web:2\n");
+        let check = ImportComposeArgs { check: true, ..args(tree.path()) };
+        assert_eq!(compose(check.clone(), &output).unwrap(), Exit::Changes.into());
+        let secrets = tree.path().join("secrets.env");
+        let with_secrets = ImportComposeArgs { secrets: Some(secrets.clone()), ..args(tree.path()) };
+        assert_eq!(compose(with_secrets, &output).unwrap(), Exit::Done.into());
+        assert_eq!(compose(check, &output).unwrap(), Exit::Done.into());
+        let text = fs::read_to_string(tree.path().join("service.toml")).unwrap();
+        expect_test::expect![[r#"
+            project = "shop"
+
+            [[service]]
+            name = "web"
+            image = "web:2"
+            env = { API_KEY = "${secrets.API_KEY}" }
+        "#]]
+        .assert_eq(&text);
+        assert_eq!(fs::read_to_string(&secrets).unwrap(), "API_KEY=\"hidden-value\"\n");
+        assert_eq!(fs::metadata(&secrets).unwrap().permissions().mode() & 0o777, 0o600);
+        let again = compose(args(tree.path()), &output).unwrap_err();
+        assert!(again.message.contains("already exists"), "{again}");
+    }
+
+    #[test]
+    fn a_wrong_file_is_shown_with_its_mistake() {
+        let tree = tempfile::tempdir().unwrap();
+        fs::write(tree.path().join("compose.yaml"), "\u{feff}services:\r\n  web:\r\n    imgae: web\r\n").unwrap();
+        let output = Output::new(&crate::options::GlobalOptions::default());
+        let failure = compose(args(tree.path()), &output).unwrap_err();
+        assert_eq!(failure.exit, Exit::Input);
+        assert!(
+            failure.report.contains("3 |     imgae: web\n") && failure.report.contains("^^^^^"),
+            "{}",
+            failure.report
+        );
+    }
+}

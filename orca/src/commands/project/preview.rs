@@ -1,0 +1,211 @@
+//! `env`: preview environments.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use orca_cluster::human::age;
+use orca_cluster::id::{Generation, Label};
+use orca_cluster::preview::Wish;
+use orca_cluster::secret::SecretName;
+use orca_cluster::status::verdict::Awaited;
+use orca_wire::message::client::{PreviewInfo, PreviewRequest, Request, Response, SetSecret};
+use serde::Serialize;
+
+use crate::commands::security::secrets::GLOBAL;
+use crate::commands::security::secrets::import;
+use crate::commands::wait::rollout;
+use crate::commands::done;
+use crate::commands::patient_session;
+use crate::commands::session;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::options::Wait;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
+use crate::output::{Output, Screen};
+use crate::session::{Session, unexpected};
+
+#[derive(Debug, Subcommand)]
+pub enum Envs {
+    /// Create a preview of a project, or update an existing preview and renew its lifetime
+    Create(EnvCreateArgs),
+    /// List previews with their remaining lifetime
+    List,
+    /// Remove a preview and its volumes
+    Rm(EnvRmArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct EnvCreateArgs {
+    /// Preview name. With pr-123, project shop becomes shop-pr-123 and shop.example.com becomes pr-123.shop.example.com
+    pub name: Label,
+    /// Project to copy
+    #[arg(long, value_name = "PROJECT")]
+    pub from: Label,
+    /// Time until the preview is removed, such as 12h or 3d
+    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, default_value = "3d")]
+    pub ttl: Duration,
+    /// Override the image of a service; can be repeated
+    #[arg(long = "image", value_name = "SERVICE=IMAGE", value_parser = service_image)]
+    pub images: Vec<(Label, String)>,
+    /// Also run scheduled jobs and modules
+    #[arg(long)]
+    pub schedules: bool,
+    /// Read secrets for the preview from a .env file, or from standard input with `-`
+    #[arg(long, value_name = "FILE")]
+    pub secrets: Option<PathBuf>,
+    /// Inherit this secret even though it gives the preview access to the original project's data; can be repeated
+    #[arg(long, value_name = "SECRET")]
+    pub inherit: Vec<String>,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+/// Splits at the first `=`, which a service name cannot contain.
+fn service_image(text: &str) -> Result<(Label, String), String> {
+    let (service, image) = text.split_once('=').ok_or("expected SERVICE=IMAGE, such as api=myorg/api:pr-123")?;
+    Ok((Label::new(service).map_err(|error| error.to_string())?, image.to_owned()))
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct EnvRmArgs {
+    /// Name of the preview or of its project, as listed by `orca env list`
+    pub name: Label,
+    /// Original project, if several projects have a preview with this name
+    #[arg(long, value_name = "PROJECT")]
+    pub from: Option<Label>,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+pub async fn run(command: Envs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    match command {
+        Envs::Create(args) => create(args, global, output).await,
+        Envs::List => list(global, output).await,
+        Envs::Rm(args) => remove(args, global, output).await,
+    }
+}
+
+async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct PreviewOutput<'a> {
+        index: Generation,
+        #[serde(flatten)]
+        preview: &'a PreviewInfo,
+        notes: &'a [String],
+        inherited_secrets: &'a [SecretName],
+    }
+    let EnvCreateArgs { name, from, ttl, images, schedules, secrets, inherit, wait } = args;
+    let secrets = secrets.map(|file| import(&file, &GLOBAL)).transpose()?.unwrap_or_default();
+    let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
+    let session = patient_session(global).await?;
+    let wish = Wish { from, name, lifetime: ttl, images: images.into_iter().collect(), schedules };
+    let request = Request::PutPreview(PreviewRequest { wish, secrets, inherit });
+    let (index, preview, outcome, notes, inherited) = match session.ask(&request).await? {
+        Response::Previewed { generation, preview, outcome, notes, inherited_secrets } => {
+            (generation, preview, outcome, notes, inherited_secrets)
+        }
+        other => return Err(unexpected(&other)),
+    };
+    if output.json {
+        output.object("preview", &PreviewOutput { index, preview: &preview, notes: &notes, inherited_secrets: &inherited });
+    } else {
+        // What has passed since is no reason to say two days instead of three.
+        let left = age(preview.ends.since(moment::now()) + Duration::from_secs(1));
+        output.notice(&Text::of(TextStyle::Bold, preview.project.as_str()).and(TextStyle::Plain, format!(" expires in {left}")));
+        for note in &notes {
+            match note.strip_prefix("warning: ") {
+                Some(warning) => output.warn(warning),
+                None => output.notice(&Text::of(TextStyle::Dim, format!("  {note}"))),
+            }
+        }
+        if !inherited.is_empty() {
+            let names: Vec<String> = inherited.iter().map(ToString::to_string).collect();
+            output.notice(&Text::plain(format!(
+                "  inherited secrets: {}; override with --secrets FILE",
+                names.join(", ")
+            )));
+        }
+        preview.hosts.iter().for_each(|host| output.print(&format!("{host}\n")));
+    }
+    let services = outcome.services.iter();
+    let waiting = services.filter_map(|(name, what)| Some((name.clone(), rollout::awaited(what)?))).collect();
+    rollout::follow(&session, output, global, &wait, waiting, index).await.tell(output)
+}
+
+async fn previews(session: &Session) -> Result<Vec<PreviewInfo>, Failure> {
+    match session.ask(&Request::Previews).await? {
+        Response::Previews { previews } => Ok(previews),
+        other => Err(unexpected(&other)),
+    }
+}
+
+async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct PreviewList {
+        previews: Vec<PreviewInfo>,
+    }
+    let previews = previews(&session(global).await?).await?;
+    if output.json {
+        output.object("previews", &PreviewList { previews });
+    } else if previews.is_empty() {
+        output.notice(&Text::plain("There are no previews. Create one: orca env create NAME --from PROJECT"));
+    } else {
+        output.lines(&rows(&output.screen(moment::now()), &previews));
+    }
+    done()
+}
+
+fn rows(screen: &Screen, previews: &[PreviewInfo]) -> Vec<Text> {
+    let row = |preview: &PreviewInfo| {
+        let left = match preview.ending {
+            true => Text::of(TextStyle::Yellow, "being removed"),
+            false => Text::plain(format!("{} left", age(preview.ends.since(screen.now)))),
+        };
+        vec![
+            Text::of(TextStyle::Bold, preview.name.as_str()),
+            Text::plain(format!("of {}", preview.from)),
+            left,
+            Text::plain(preview.project.as_str()),
+            Text::of(TextStyle::Dim, preview.hosts.join(", ")),
+        ]
+    };
+    table(0, &[Align::Left; 5], previews.iter().map(row).collect())
+}
+
+async fn remove(args: EnvRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let EnvRmArgs { name, from, wait } = args;
+    let session = patient_session(global).await?;
+    let project = find(&previews(&session).await?, &name, from.as_ref())?;
+    output.confirm(&format!("Remove {project}, and its volumes with all their data?"))?;
+    let status = session.status(None).await?;
+    let services = status.services.iter().filter(|service| service.name.project == project);
+    let waiting = services.map(|service| (service.name.clone(), Awaited::Removed)).collect();
+    let index = match session.ask(&Request::RemovePreview { project }).await? {
+        Response::Done { generation } | Response::Unchanged { generation } => generation,
+        other => return Err(unexpected(&other)),
+    };
+    rollout::follow(&session, output, global, &wait, waiting, index).await.tell(output)
+}
+
+/// The project of the preview that is meant.
+fn find(previews: &[PreviewInfo], name: &Label, from: Option<&Label>) -> Result<Label, Failure> {
+    let is_meant = |preview: &&PreviewInfo| {
+        (preview.name == *name || preview.project == *name) && from.is_none_or(|from| preview.from == *from)
+    };
+    let meant: Vec<&PreviewInfo> = previews.iter().filter(is_meant).collect();
+    match meant.as_slice() {
+        [one] => Ok(one.project.clone()),
+        [] => Err(Failure::new(Exit::NotFound, format!("there is no preview {name}")).fix("orca env list")),
+        several => {
+            let all: Vec<&str> = several.iter().map(|preview| preview.project.as_str()).collect();
+            Err(Failure::input(format!("{name} is ambiguous: it matches {}", all.join(" and ")))
+                .fix("specify the project with --from"))
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! `certs`: lists each certificate's host, issuer, expiry and issuance errors, retries orders, and installs the cluster
+//! CA.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use clap::{Args, Subcommand};
+use orca_cluster::certificate::Untrusted;
+use orca_cluster::human::age;
+use orca_cluster::status::certificate::{CertificateStatus, Origin};
+use orca_cluster::time::Timestamp;
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+
+use crate::commands::changed;
+use crate::commands::done;
+use crate::commands::session;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
+use crate::output::{Output, Screen};
+use crate::session::{Session, unexpected};
+
+/// Where Debian, Ubuntu and Alpine look for authorities of this machine, and what reads them.
+const AUTHORITIES: &str = "/usr/local/share/ca-certificates";
+const UPDATE: &str = "update-ca-certificates";
+/// A certificate with less left is worth a look: it should have been renewed.
+const DAYS_LOW: u64 = 7;
+
+#[derive(Debug, Subcommand)]
+pub enum Certs {
+    /// Retry a failed certificate order immediately
+    Retry(CertsRetryArgs),
+    /// Trust the cluster's certificates for localhost on this machine
+    Trust(CertsTrustArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct CertsRetryArgs {
+    /// Host name, as listed by `orca certs` [default: all hosts whose last order failed]
+    pub host: Option<String>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct CertsTrustArgs {
+    /// Print the CA certificate (PEM) instead of installing it
+    #[arg(long)]
+    pub print: bool,
+    /// Print the CA certificate of the HTTP API, for `curl --cacert`
+    #[arg(long, conflicts_with = "print")]
+    pub api: bool,
+}
+
+pub async fn run(command: Option<Certs>, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = session(global).await?;
+    match command {
+        None => list(&session, output).await,
+        Some(Certs::Retry(args)) => {
+            let what = args.host.as_deref().unwrap_or("all hosts whose last order failed").to_owned();
+            let response = session.ask(&Request::RetryCertificates { host: args.host }).await?;
+            changed(output, response, &format!("Ordering a certificate for {what}; see `orca certs`"))
+        }
+        Some(Certs::Trust(args)) => trust(&session, &args, output).await,
+    }
+}
+
+async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct CertificateList {
+        certificates: Vec<CertificateStatus>,
+    }
+    let certificates = match session.ask(&Request::Certificates).await? {
+        Response::Certificates { certificates, .. } => certificates,
+        other => return Err(unexpected(&other)),
+    };
+    if output.json {
+        output.object("certificates", &CertificateList { certificates });
+    } else if certificates.is_empty() {
+        output.notice(&Text::plain("No service has a domain"));
+    } else {
+        output.lines(&rows(&output.screen(moment::now()), &certificates));
+    }
+    done()
+}
+
+pub fn issuer(certificate: &CertificateStatus) -> Text {
+    match (&certificate.issuer, certificate.origin) {
+        (Some(issuer), _) => Text::plain(issuer.clone()),
+        (None, Origin::Own) => Text::of(TextStyle::Red, "custom certificate (unreadable)"),
+        (None, _) => Text::of(TextStyle::Dim, "cluster CA"),
+    }
+}
+
+/// How its last order failed.
+pub fn trouble(screen: &Screen, certificate: &CertificateStatus) -> Option<Text> {
+    let failure = certificate.failure.as_ref()?;
+    let ago = screen.ago(failure.at);
+    Some(Text::of(TextStyle::Red, failure.problem.to_string()).and(TextStyle::Dim, format!(", {ago} ago: {}", failure.detail)))
+}
+
+fn rows(screen: &Screen, certificates: &[CertificateStatus]) -> Vec<Text> {
+    let rows = certificates.iter().map(|certificate| {
+        let issuer = issuer(certificate);
+        vec![Text::plain(certificate.host.clone()), issuer, left(screen, certificate), next(screen, certificate)]
+    });
+    let rows = table(0, &[Align::Left; 4], rows.collect());
+    let troubles =
+        certificates.iter().map(|certificate| trouble(screen, certificate).map(|text| Text::plain("  ").then(text)));
+    rows.into_iter().zip(troubles).flat_map(|(row, trouble)| std::iter::once(row).chain(trouble)).collect()
+}
+
+fn left(screen: &Screen, certificate: &CertificateStatus) -> Text {
+    match certificate.not_after {
+        None => Text::new(),
+        Some(at) if at <= screen.now => Text::of(TextStyle::Red, format!("expired {} ago", screen.ago(at))),
+        Some(at) => {
+            let days = at.since(screen.now).as_secs() / 86_400;
+            let ink = if days < DAYS_LOW { TextStyle::Yellow } else { TextStyle::Plain };
+            Text::of(ink, format!("{} left", age(at.since(screen.now))))
+        }
+    }
+}
+
+/// Whether the edge's own authority may stand for it.
+fn is_local(host: &str) -> bool {
+    host == "localhost" || host.ends_with(".localhost")
+}
+
+/// What happens next, or why nothing does.
+pub fn next(screen: &Screen, certificate: &CertificateStatus) -> Text {
+    let within = |at: Timestamp| match at <= screen.now {
+        true => "now".to_owned(),
+        false => format!("in {}", age(at.since(screen.now))),
+    };
+    match (certificate.origin, certificate.order_at) {
+        (Origin::Acme, _) if certificate.ordering => Text::of(TextStyle::Yellow, "order in progress"),
+        (Origin::Acme, Some(at)) if certificate.failure.is_some() => {
+            Text::of(TextStyle::Yellow, format!("next attempt {}", within(at)))
+        }
+        (Origin::Acme, Some(at)) if certificate.issuer.is_some() => {
+            Text::of(TextStyle::Dim, format!("renews {}", within(at)))
+        }
+        (Origin::Acme, _) => Text::of(TextStyle::Yellow, "order queued"),
+        (Origin::Own, _) => Text::of(TextStyle::Dim, "from the service's secrets"),
+        (Origin::Edge, _) => match certificate.untrusted {
+            None | Some(Untrusted::NotPublic) if is_local(&certificate.host) => {
+                Text::of(TextStyle::Dim, "local name; run `orca certs trust` to trust it on this machine")
+            }
+            None | Some(Untrusted::NotPublic) => Text::of(
+                TextStyle::Dim,
+                "no public CA issues certificates for this name; use NAME.localhost, or provide a certificate with `tls`",
+            ),
+            Some(Untrusted::NoEmail) => {
+                Text::of(TextStyle::Yellow, "set `acme_email` in cluster.toml to get a publicly trusted certificate")
+            }
+            Some(Untrusted::Wildcard) => {
+                Text::of(TextStyle::Yellow, "wildcard domains require a custom certificate: `tls = { cert, key }`")
+            }
+        },
+    }
+}
+
+async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct TrustOutput<'a> {
+        certificate: &'a str,
+        /// The file that this machine trusts it by from now on.
+        installed: Option<&'a Path>,
+    }
+    let authority = match session.ask(&Request::Certificates).await? {
+        Response::Certificates { api_authority, .. } if args.api => api_authority,
+        Response::Certificates { authority, .. } => authority,
+        other => return Err(unexpected(&other)),
+    };
+    let authority = authority.ok_or_else(|| {
+        Failure::new(Exit::Conflict, "the cluster CA has not been created yet").fix("try again in a moment")
+    })?;
+    let only_prints = args.print || args.api;
+    if only_prints && !output.json {
+        output.print(&authority);
+        return done();
+    }
+    let cluster = match session.ask(&Request::Whoami).await? {
+        Response::Whoami { cluster, .. } => cluster,
+        other => return Err(unexpected(&other)),
+    };
+    let file = Path::new(AUTHORITIES).join(format!("orca-{cluster}.crt"));
+    let can_install = !only_prints && rustix::process::geteuid().is_root() && Path::new(AUTHORITIES).is_dir();
+    let installed = if can_install { Some(install(file.clone(), &authority)?) } else { None };
+    if output.json {
+        output.object("authority", &TrustOutput { certificate: &authority, installed: installed.as_deref() });
+        return done();
+    }
+    match installed {
+        Some(file) => {
+            output.print(&format!("This machine now trusts the cluster's local certificates ({})\n", file.display()))
+        }
+        None => {
+            let file = file.display();
+            output.print(&format!(
+                "To trust the cluster's certificates for localhost on this machine:\n  orca certs trust --print | sudo \
+                 tee {file} >/dev/null && sudo {UPDATE}\nOn macOS:\n  orca certs trust --print >orca.pem && sudo security \
+                 add-trusted-cert -d -k /Library/Keychains/System.keychain orca.pem\n"
+            ));
+        }
+    }
+    output.notice(&Text::of(
+        TextStyle::Dim,
+        "Firefox and Chromium on Linux use their own trust store; import the file in their certificate settings",
+    ));
+    done()
+}
+
+fn install(file: PathBuf, authority: &str) -> Result<PathBuf, Failure> {
+    std::fs::write(&file, authority)
+        .map_err(|error| Failure::general(format!("{} cannot be written", file.display())).why(error.to_string()))?;
+    let failed = |why: String| Failure::general(format!("`{UPDATE}` failed")).why(why).fix("run it manually as root");
+    let updated = Command::new(UPDATE).output().map_err(|error| failed(error.to_string()))?;
+    match updated.status.success() {
+        true => Ok(file),
+        false => Err(failed(String::from_utf8_lossy(&updated.stderr).trim().to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use expect_test::expect;
+    use jiff::tz::TimeZone;
+    use orca_cluster::certificate::{Failure as Failed, Problem};
+
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    #[test]
+    fn each_host_says_who_vouches_for_it_and_what_comes_next() {
+        let now = Timestamp(1_800_000_000_000);
+        let screen = Screen { width: 100, colour: false, now, zone: TimeZone::UTC };
+        let host = |host: &str, origin| CertificateStatus {
+            host: host.to_owned(),
+            origin,
+            untrusted: None,
+            services: Vec::new(),
+            issuer: None,
+            not_after: None,
+            order_at: None,
+            ordering: false,
+            failure: None,
+        };
+        let failure = Failed {
+            at: now - Duration::from_secs(180),
+            problem: Problem::Dns,
+            detail: "NXDOMAIN looking up A for new.example.com".to_owned(),
+            retry_at: None,
+        };
+        let certificates = [
+            CertificateStatus {
+                issuer: Some("Let's Encrypt R11".to_owned()),
+                not_after: Some(now + 62 * DAY),
+                order_at: Some(now + 32 * DAY),
+                ..host("shop.example.com", Origin::Acme)
+            },
+            CertificateStatus {
+                order_at: Some(now + Duration::from_secs(57 * 60)),
+                failure: Some(failure),
+                ..host("new.example.com", Origin::Acme)
+            },
+            CertificateStatus { ordering: true, ..host("api.example.com", Origin::Acme) },
+            CertificateStatus {
+                issuer: Some("Example Corp CA".to_owned()),
+                not_after: Some(now + 3 * DAY),
+                ..host("intra.example.com", Origin::Own)
+            },
+            host("shop.localhost", Origin::Edge),
+            CertificateStatus { untrusted: Some(Untrusted::NoEmail), ..host("blog.example.com", Origin::Edge) },
+        ];
+        let lines: String = rows(&screen, &certificates).iter().map(|line| line.render(false) + "\n").collect();
+        expect![[r#"
+            shop.example.com   Let's Encrypt R11  62d left  renews in 32d
+            new.example.com    cluster CA                   next attempt in 57m
+              the name does not resolve, 3m ago: NXDOMAIN looking up A for new.example.com
+            api.example.com    cluster CA                   order in progress
+            intra.example.com  Example Corp CA    3d left   from the service's secrets
+            shop.localhost     cluster CA                   local name; run `orca certs trust` to trust it on this machine
+            blog.example.com   cluster CA                   set `acme_email` in cluster.toml to get a publicly trusted certificate
+        "#]]
+        .assert_eq(&lines);
+    }
+}

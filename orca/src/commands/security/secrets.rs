@@ -1,0 +1,456 @@
+//! `secrets`: sets, lists, removes and re-encrypts secrets. Values are never read back.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, IsTerminal as _, Read as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use orca_cluster::command::Refusal;
+use orca_cluster::human::count;
+use orca_cluster::id::{Label, ServiceName};
+use orca_cluster::secret::{Opaque, SecretName};
+use orca_cluster::spec::env_file;
+use orca_cluster::version::{ClusterVersion, Requirement};
+use orca_wire::message::client::{Request, Response, SecretInfo, SetSecret};
+use serde::Serialize;
+use zeroize::Zeroizing;
+
+use crate::commands::service::change;
+use crate::commands::changed;
+use crate::commands::done;
+use crate::commands::patient_session;
+use crate::commands::session;
+use crate::commands::terminal;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
+use crate::output::{Output, Screen};
+use crate::session::{Session, unexpected};
+
+pub const GLOBAL: SecretScopeArgs = SecretScopeArgs { project: None, settings: false };
+
+/// Largest value or .env file that is read.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Debug, Subcommand)]
+pub enum Secrets {
+    /// Set a secret from standard input, a prompt or a file
+    Set(SecretSetArgs),
+    /// List secrets with their versions and the services that use them; values are never shown
+    List(ProjectArgs),
+    /// Remove a secret
+    Rm(SecretRmArgs),
+    /// Set secrets from a file of NAME=value lines
+    Import(SecretImportArgs),
+    /// Re-encrypt secrets with new data keys, without restarting services
+    Rotate(ProjectArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct ProjectArgs {
+    /// Only the secrets of this project [default: all secrets]
+    #[arg(short, long)]
+    pub project: Option<Label>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SecretScopeArgs {
+    /// Use this project's secrets [default: the global secrets, which every project can read]
+    #[arg(short, long)]
+    pub project: Option<Label>,
+    /// Use the secrets that only cluster.toml and webhooks can read
+    #[arg(long, conflicts_with = "project")]
+    pub settings: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SecretSetArgs {
+    /// Secret name, consisting of letters, digits and underscores
+    pub name: String,
+    /// Store the exact bytes of this file, or of standard input for `-`
+    #[arg(long)]
+    pub file: Option<PathBuf>,
+    /// Restart the services that use an older value, and wait until they are ready
+    #[arg(long, conflicts_with = "settings")]
+    pub restart: bool,
+    #[command(flatten)]
+    pub scope: SecretScopeArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SecretRmArgs {
+    /// Secret name
+    pub name: String,
+    #[command(flatten)]
+    pub scope: SecretScopeArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SecretImportArgs {
+    /// A .env file, or `-` for standard input
+    #[arg(default_value = "-")]
+    pub file: PathBuf,
+    #[command(flatten)]
+    pub scope: SecretScopeArgs,
+}
+
+pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    match command {
+        Secrets::Set(SecretSetArgs { name, scope, file, restart }) => {
+            if name.contains('=') {
+                return Err(value_in_arguments(&name));
+            }
+            let name = secret_name(&scope, &name).map_err(|_| {
+                // Perhaps it is the value: it is not said again.
+                Failure::input("this is not a valid secret name; nothing was set")
+                    .why("use letters, digits and underscores, and do not start with a digit")
+                    .fix(
+                        "pass only the name, then type the value at a prompt or pipe it in: orca secrets set NAME \
+                         --project PROJECT",
+                    )
+            })?;
+            let value = value(&name, file.as_deref())?;
+            let request = match str::from_utf8(&value) {
+                Ok(text) => {
+                    Request::SetSecrets { secrets: vec![SetSecret { name: name.clone(), value: text.to_owned() }] }
+                }
+                Err(_) => Request::SetBinarySecret { name: name.clone(), value: Opaque(value.to_vec()) },
+            };
+            if restart {
+                return Box::pin(set_and_restart(&name, &request, global, output)).await;
+            }
+            let session = session(global).await?;
+            changed(output, session.ask(&request).await?, &summary(&[name]))
+        }
+        Secrets::Import(SecretImportArgs { file, scope }) => {
+            let secrets = import(&file, &scope)?;
+            let session = session(global).await?;
+            let names: Vec<SecretName> = secrets.iter().map(|(name, _)| name.clone()).collect();
+            let secrets =
+                secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
+            changed(output, session.ask(&Request::SetSecrets { secrets }).await?, &summary(&names))
+        }
+        Secrets::List(ProjectArgs { project }) => list(&session(global).await?, output, project).await,
+        Secrets::Rm(SecretRmArgs { name, scope }) => {
+            let name = secret_name(&scope, &name)?;
+            let session = session(global).await?;
+            // Nobody is asked about what the cluster will refuse.
+            removable(&session, &name).await?;
+            output.confirm(&format!("Remove secret {name}?"))?;
+            changed(
+                output,
+                session.ask(&Request::RemoveSecret { name: name.clone() }).await?,
+                &format!("Removed {name}"),
+            )
+        }
+        Secrets::Rotate(ProjectArgs { project }) => rotate(&session(global).await?, output, project).await,
+    }
+}
+
+/// The error for a secret value on the command line. It never repeats the value, because others may see the screen.
+pub fn value_in_arguments(named: &str) -> Failure {
+    let name = named.split(['=', ':']).next().unwrap_or_default();
+    let is_name = |name: &str| {
+        let first = name.bytes().next();
+        first.is_some_and(|c| c.is_ascii_alphabetic() || c == b'_')
+            && name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
+    };
+    let is_project =
+        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+    let project = named.contains('/').then(|| name.split_once('/')).flatten();
+    let name = match project {
+        Some((project, name)) if is_name(name) && is_project(project) => format!("{project}/{name}"),
+        Some(_) => "NAME".to_owned(),
+        None if is_name(name) => name.to_owned(),
+        None => "NAME".to_owned(),
+    };
+    Failure::input("do not pass the value of a secret as an argument; nothing was set")
+        .why("arguments are visible to all users of this machine (`ps`) and are saved in the shell history")
+        .fix(format!("enter it at a hidden prompt: orca secrets set {name}"))
+        .fix(format!("or pipe it in: orca secrets set {name} < FILE"))
+        .fix("to set several secrets, import a file of NAME=value lines: orca secrets import FILE")
+}
+
+fn secret_name(scope: &SecretScopeArgs, text: &str) -> Result<SecretName, Failure> {
+    let name = match &scope.project {
+        Some(project) => SecretName::new(Some(project.clone()), text),
+        None if scope.settings => SecretName::new(None, text).map(|name| name.in_settings()),
+        // `shop/DB_URL` says the project itself.
+        None => text.parse(),
+    };
+    name.map_err(|error| Failure::input(error.to_string()))
+}
+
+/// One scope after the other: of one project, or all that there are and the caller may change.
+async fn rotate(session: &Session, output: &Output, project: Option<Label>) -> Result<ExitCode, Failure> {
+    let scopes = match project {
+        Some(project) => BTreeSet::from([Some(project)]),
+        None => scopes(session).await?,
+    };
+    let mut done: Vec<String> = Vec::new();
+    let mut last = None;
+    for project in scopes {
+        let which =
+            project.as_ref().map_or_else(|| "global secrets".to_owned(), |project| format!("project {project}"));
+        last = Some(session.ask(&Request::RotateSecrets { project }).await.map_err(|failure| {
+            let failure = failure.why(format!("re-encryption failed for {which}"));
+            if done.is_empty() { failure } else { failure.why(format!("already re-encrypted: {}", done.join(", "))) }
+        })?);
+        done.push(which);
+    }
+    let last = last.expect("there is one scope at least");
+    changed(output, last, &format!("Secrets re-encrypted with new keys: {}", done.join(", ")))
+}
+
+/// A project's name, or none for what every project may read.
+async fn scopes(session: &Session) -> Result<BTreeSet<Option<Label>>, Failure> {
+    let own = match session.ask(&Request::Whoami).await? {
+        Response::Whoami { project, .. } => project,
+        other => return Err(unexpected(&other)),
+    };
+    // Who acts for one project sees the global secrets too, and may not change them.
+    if own.is_some() {
+        return Ok(BTreeSet::from([own]));
+    }
+    let all = known(session, None).await?;
+    Ok(all.iter().map(|secret| secret.name.project().cloned()).chain([None]).collect())
+}
+
+/// The value for `secrets set`: from a file, a prompt or standard input.
+fn value(name: &SecretName, file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    if file.is_none() && io::stdin().is_terminal() {
+        let typed = terminal::secret(&format!("Value of {name}"))?;
+        if terminal::discard_input() {
+            return Err(Failure::input("the prompt accepts only one line; nothing was set")
+                .fix(format!("read the value from a file: orca secrets set {name} --file FILE")));
+        }
+        return Ok(Zeroizing::new(typed.as_bytes().to_vec()));
+    }
+    let path = file.unwrap_or(Path::new("-"));
+    let mut bytes = read(path, &place(path))?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(Failure::input(format!("a value can have at most {FILE_BYTES_MAX} bytes")));
+    }
+    if file.is_none() {
+        let length = without_line_end(&bytes).len();
+        bytes.truncate(length);
+    }
+    if bytes.is_empty() {
+        return Err(Failure::input("the value is empty").fix("pipe it in, or type it at the prompt"));
+    }
+    Ok(bytes)
+}
+
+/// Removes the line end that `echo` adds to a single line of text. In any other value, the last bytes are data.
+fn without_line_end(bytes: &[u8]) -> &[u8] {
+    let line = bytes.strip_suffix(b"\r\n").or_else(|| bytes.strip_suffix(b"\n")).unwrap_or(bytes);
+    let is_text = str::from_utf8(line).is_ok_and(|text| text.chars().all(|c| c == '\t' || !c.is_control()));
+    if is_text { line } else { bytes }
+}
+
+async fn set_and_restart(
+    name: &SecretName,
+    request: &Request,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    let session = patient_session(global).await?;
+    // An older server reports no outdated secrets, so nothing would be restarted.
+    let version = session.status(None).await?.nodes.first().map_or(ClusterVersion::NEWEST, |node| node.cluster_version);
+    Requirement::new(ClusterVersion::V2, "`--restart`").check(version).map_err(|error| {
+        Failure::new(Exit::Conflict, error.to_string())
+            .why("nothing was set")
+            .fix("set the secret without --restart, then run `orca restart SERVICE`")
+    })?;
+    let response = session.ask(request).await?;
+    let status = session.status(None).await.map_err(|failure| {
+        failure.why(format!("{name} was set, but no service was restarted")).fix("run the command again")
+    })?;
+    let outdated = status.services.into_iter().filter(|service| service.outdated_secrets.contains(name));
+    let services: Vec<ServiceName> = outdated.map(|service| service.name).collect();
+    if services.is_empty() {
+        return changed(output, response, &format!("Set {name}. No service runs with an older value"));
+    }
+    let listed = services.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    changed(output, response, &format!("Set {name}. Restarting {listed}"))?;
+    change::restart_all(&session, services, global, output).await
+}
+
+fn summary(names: &[SecretName]) -> String {
+    let what = match names {
+        [name] => format!("Set {name}"),
+        several => format!("Set {}", count(several.len() as u64, "secret")),
+    };
+    let is_for_services = names.iter().any(|name| !name.is_in_settings());
+    let running = if is_for_services { ". Running services keep the old value until `orca restart`" } else { "" };
+    let whose = if names.iter().any(SecretName::is_global) { ", readable by every project" } else { "" };
+    format!("{what}{whose}{running}")
+}
+
+async fn removable(session: &Session, name: &SecretName) -> Result<(), Failure> {
+    let secrets = known(session, name.project().cloned()).await?;
+    match secrets.into_iter().find(|secret| secret.name == *name) {
+        None => Err(Failure::new(Exit::NotFound, Refusal::NoSecret(name.clone()).to_string())
+            .fix("`orca secrets list` lists all secrets")),
+        Some(SecretInfo { used_by, settings, .. }) if used_by.is_empty() && settings.is_empty() => Ok(()),
+        Some(SecretInfo { name, used_by, settings, .. }) if used_by.is_empty() => {
+            let users = settings.join(", ");
+            Err(Failure::new(Exit::Conflict, format!("secret {name} is used by {users}"))
+                .fix("first remove it from the settings (`orca deploy -f cluster.toml`), or remove the webhook"))
+        }
+        Some(SecretInfo { name, used_by: by, .. }) => {
+            Err(Failure::new(Exit::Conflict, Refusal::SecretInUse { name, by }.to_string()))
+        }
+    }
+}
+
+async fn known(session: &Session, project: Option<Label>) -> Result<Vec<SecretInfo>, Failure> {
+    match session.ask(&Request::ListSecrets { project }).await? {
+        Response::Secrets { secrets, settings_secrets } => Ok([secrets, settings_secrets].concat()),
+        other => Err(unexpected(&other)),
+    }
+}
+
+async fn list(session: &Session, output: &Output, project: Option<Label>) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct SecretList {
+        secrets: Vec<SecretInfo>,
+    }
+    let secrets = known(session, project).await?;
+    if output.json {
+        output.object("secrets", &SecretList { secrets });
+    } else {
+        if secrets.is_empty() {
+            output.notice(&Text::of(TextStyle::Dim, "No secrets are set."));
+        }
+        output.lines(&rows(&output.screen(moment::now()), &secrets));
+    }
+    done()
+}
+
+fn rows(screen: &Screen, secrets: &[SecretInfo]) -> Vec<Text> {
+    let rows = secrets.iter().map(|secret| {
+        let settings = secret.settings.iter().cloned();
+        let used: Vec<String> = secret.used_by.iter().map(ToString::to_string).chain(settings).collect();
+        let used = if used.is_empty() { Text::of(TextStyle::Dim, "unused") } else { Text::plain(used.join(", ")) };
+        vec![
+            Text::plain(secret.name.to_string()),
+            Text::of(TextStyle::Dim, format!("version {}", secret.version)),
+            Text::of(TextStyle::Dim, format!("{} ago by {}", screen.ago(secret.at), secret.by)),
+            used,
+        ]
+    });
+    table(0, &[Align::Left; 4], rows.collect())
+}
+
+pub fn import(path: &Path, scope: &SecretScopeArgs) -> Result<Vec<(SecretName, Zeroizing<String>)>, Failure> {
+    let place = place(path);
+    // Nobody has such a file, and it may be a secret that was meant.
+    if path.to_string_lossy().contains('=') && !path.exists() {
+        return Err(value_in_arguments(&path.to_string_lossy()));
+    }
+    let bytes = read(path, &place)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        // What was read may end in the middle of a value.
+        return Err(Failure::input(format!("{place} is larger than {} KiB", FILE_BYTES_MAX >> 10))
+            .why("nothing was set")
+            .fix("split it into several files"));
+    }
+    let text = decode(&bytes).ok_or_else(|| {
+        Failure::input(format!("{place} is not UTF-8 text"))
+            .why("nothing was set")
+            .fix("save it as UTF-8; to set a binary value: orca secrets set NAME --file FILE")
+    })?;
+    let pairs = env_file::assignments(&text).map_err(|line| {
+        // Never the line itself: it may hold the secret.
+        Failure::new(Exit::Input, format!("{place}:{line}: expected NAME=value"))
+            .why("nothing was set")
+            .fix("put a multi-line value in quotes, and close every quote")
+    })?;
+    if pairs.is_empty() {
+        return Err(Failure::input(format!("{place} contains no NAME=value lines")));
+    }
+    let named = |(name, value): (&str, String)| Ok((secret_name(scope, name)?, Zeroizing::new(value)));
+    pairs.into_iter().map(named).collect()
+}
+
+fn place(path: &Path) -> String {
+    if path == Path::new("-") { "standard input".to_owned() } else { path.display().to_string() }
+}
+
+/// A file, or standard input for `-`. Reads one byte more than the limit, so that the caller can detect an excess.
+fn read(path: &Path, place: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    let failed = |error: io::Error| Failure::input(format!("{place} cannot be read")).why(error.to_string());
+    let mut bytes = Zeroizing::new(Vec::new());
+    match path == Path::new("-") {
+        true => io::stdin().lock().take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes),
+        false => fs::File::open(path).map_err(failed)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes),
+    }
+    .map_err(failed)?;
+    Ok(bytes)
+}
+
+/// UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it.
+fn decode(bytes: &[u8]) -> Option<Zeroizing<String>> {
+    let Some(rest) = bytes.strip_prefix(b"\xff\xfe") else {
+        return str::from_utf8(bytes).ok().map(|text| Zeroizing::new(text.to_owned()));
+    };
+    let (pairs, odd) = rest.as_chunks::<2>();
+    let units = pairs.iter().map(|pair| u16::from_le_bytes(*pair));
+    let text = char::decode_utf16(units).collect::<Result<String, _>>().ok().map(Zeroizing::new);
+    text.filter(|_| odd.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_too_long_sets_nothing_instead_of_half_a_value() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let longest = format!("A={}", "x".repeat(usize::try_from(FILE_BYTES_MAX).unwrap() - 2));
+        fs::write(file.path(), &longest).unwrap();
+        assert_eq!(import(file.path(), &GLOBAL).unwrap()[0].1.len(), longest.len() - 2);
+        fs::write(file.path(), longest + "x").unwrap();
+        let failure = import(file.path(), &GLOBAL).unwrap_err();
+        assert!(failure.message.contains("larger than 1024 KiB"), "{}", failure.message);
+    }
+
+    #[test]
+    fn a_file_is_imported_in_the_encodings_that_editors_use() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "\u{feff}export KEY=\"\u{e4}\r\nb\r\n\"\r\n";
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), utf16.as_slice()] {
+            fs::write(file.path(), bytes).unwrap();
+            let secrets = import(file.path(), &GLOBAL).unwrap();
+            assert_eq!((secrets[0].0.name(), secrets[0].1.as_str()), ("KEY", "\u{e4}\nb\n"));
+        }
+        fs::write(file.path(), b"KEY=\xe4\n").unwrap();
+        assert!(import(file.path(), &GLOBAL).unwrap_err().message.contains("is not UTF-8"));
+    }
+
+    #[test]
+    fn only_a_single_line_of_text_loses_its_line_end() {
+        for line in ["a b\tc", "a b\tc\n", "a b\tc\r\n"] {
+            assert_eq!(without_line_end(line.as_bytes()), b"a b\tc");
+        }
+        let exact: [&[u8]; 6] = [b"a\nb\n", b"a\r\nb\r\n", b"a\nb", b"a\n\n", b"\xff\n", b"a\0b\n"];
+        for bytes in exact {
+            assert_eq!(without_line_end(bytes), bytes);
+        }
+    }
+
+    #[test]
+    fn a_value_from_a_file_is_exact() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), "line\r\n").unwrap();
+        assert_eq!(value(&"KEY".parse().unwrap(), Some(file.path())).unwrap().as_slice(), b"line\r\n");
+    }
+}

@@ -1,0 +1,272 @@
+//! `token`: creates, lists and revokes access tokens and join tokens.
+
+use std::net::{IpAddr, SocketAddr};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use orca_cluster::human::age;
+use orca_cluster::id::Label;
+use orca_cluster::secret::{TokenId, shown_name};
+use orca_cluster::state::Role;
+use orca_cluster::time::Timestamp;
+use orca_wire::message::client::{CreateToken, Request, Response, TokenInfo};
+use serde::Serialize;
+
+use crate::commands::changed;
+use crate::commands::done;
+use crate::commands::session;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::options::RoleArg;
+use crate::options::node_role;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
+use crate::output::{Output, Screen};
+use crate::session::{Session, unexpected};
+
+#[derive(Debug, Subcommand)]
+pub enum Tokens {
+    /// Create a token; it is shown only once
+    Create(TokenCreateArgs),
+    /// List tokens without their secret parts
+    List,
+    /// Revoke a token
+    Revoke(TokenRevokeArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct TokenCreateArgs {
+    /// Name of the user or client, consisting of a-z, 0-9, dots, hyphens and underscores
+    #[arg(required_unless_present = "join", conflicts_with = "join")]
+    pub name: Option<String>,
+    /// Role that determines the permissions of the token
+    #[arg(long, value_enum, required_unless_present = "join", conflicts_with = "join")]
+    pub role: Option<RoleArg>,
+    /// Restrict the token to this project
+    #[arg(short, long, conflicts_with = "join")]
+    pub project: Option<Label>,
+    /// Lifetime of the token, such as 24h or 90d [default: valid until revoked]
+    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, conflicts_with = "join")]
+    pub expires: Option<Duration>,
+    /// Create a join token for one machine and print the join command
+    #[arg(long)]
+    pub join: bool,
+    /// With --join: the machine becomes a server, which stores the cluster state [default: the first three machines
+    /// become servers]
+    #[arg(long = "server", requires = "join", conflicts_with = "agent")]
+    pub as_server: bool,
+    /// With --join: the machine becomes an agent, which only runs services
+    #[arg(long, requires = "join")]
+    pub agent: bool,
+    /// With --join: lifetime of the join token
+    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, requires = "join", default_value = "1h")]
+    pub ttl: Duration,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct TokenRevokeArgs {
+    /// Token ID or name, as listed by `orca token list`
+    pub id: String,
+}
+
+pub async fn run(command: Tokens, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = session(global).await?;
+    match command {
+        Tokens::Create(args) if args.join => join(&session, &args, output).await,
+        Tokens::Create(TokenCreateArgs { name, role, project, expires, .. }) => {
+            let (name, role) = name.zip(role).expect("clap requires both without --join");
+            let expires = expires.map(|span| moment::now() + span);
+            let request = CreateToken { name, role: role.into(), project, expires };
+            match session.ask(&Request::CreateToken(request)).await? {
+                Response::Token { id, text } => created(output, &id, &text),
+                other => Err(unexpected(&other)),
+            }
+        }
+        Tokens::List => match session.ask(&Request::ListTokens).await? {
+            Response::Tokens { tokens } => list(output, tokens),
+            other => Err(unexpected(&other)),
+        },
+        Tokens::Revoke(args) => {
+            let id = match session.ask(&Request::ListTokens).await? {
+                Response::Tokens { tokens } => find(&tokens, &args.id)?,
+                other => return Err(unexpected(&other)),
+            };
+            let response = session.ask(&Request::RevokeToken { id: id.clone() }).await?;
+            changed(output, response, &format!("Revoked {id}"))
+        }
+    }
+}
+
+/// The token with this ID, or else with this name.
+fn find(tokens: &[TokenInfo], text: &str) -> Result<TokenId, Failure> {
+    if let Some(token) = tokens.iter().find(|token| token.id.as_str() == text) {
+        return Ok(token.id.clone());
+    }
+    let named: Vec<&TokenId> = tokens.iter().filter(|token| token.name == text).map(|token| &token.id).collect();
+    match named.as_slice() {
+        [id] => Ok((*id).clone()),
+        // Join tokens are not listed, so the server decides about anything that can be an ID.
+        [] => text.parse().map_err(|_| {
+            // The text is not repeated: it can be a whole token, with its secret.
+            Failure::new(Exit::NotFound, "there is no token with this ID or name")
+                .fix("`orca token list` lists all tokens")
+        }),
+        several => {
+            let failure = Failure::input(format!("{} tokens are named {text:?}", several.len()));
+            Err(several.iter().fold(failure, |failure, id| failure.fix(format!("orca token revoke {id}"))))
+        }
+    }
+}
+
+/// A token for one machine, and the line to paste there.
+async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct TokenOutput<'a> {
+        id: &'a TokenId,
+        token: &'a str,
+        server: &'a str,
+        command: &'a str,
+        expires: Timestamp,
+    }
+    let servers = match session.ask(&Request::Whoami).await? {
+        Response::Whoami { servers, .. } => servers,
+        other => return Err(unexpected(&other)),
+    };
+    let server = server_for_others(session.addresses(), &servers);
+    let is_near = server.is_none();
+    let server = server.or_else(|| session.addresses().first().map(ToString::to_string)).unwrap_or_default();
+    let role = node_role(args.as_server, args.agent);
+    let expires = moment::now() + args.ttl;
+    let (id, text) = match session.ask(&Request::CreateJoinToken { role, expires }).await? {
+        Response::Token { id, text } => (id, text),
+        other => return Err(unexpected(&other)),
+    };
+    let command = format!("orca join {server} --token {text}");
+    if output.json {
+        output.object("join", &TokenOutput { id: &id, token: &text, server: &server, command: &command, expires });
+    } else {
+        output.print(&format!("{command}\n"));
+        let span = age(args.ttl);
+        let lines = [
+            format!("Run this on the new machine within {span}; the token is valid for one machine."),
+            format!("To install it as a service there: orca install-service --leader {server} (prompts for the token)"),
+        ];
+        lines.into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+        if is_near {
+            output.notice(&Text::plain(format!(
+                "{server} is only reachable from this machine. To let other machines join, restart the server on a \
+                 network address: orca server --listen 10.0.0.5:6880"
+            )));
+        }
+    }
+    done()
+}
+
+/// An address that other machines can use: the one that this machine used, if it went over a network, else one that the
+/// cluster names.
+fn server_for_others(used: &[SocketAddr], known: &[String]) -> Option<String> {
+    let used = used.iter().find(|address| !is_of_one_machine(address.ip())).map(ToString::to_string);
+    let is_reachable = |address: &&String| {
+        let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host).trim_matches(['[', ']']);
+        host != "localhost" && !host.parse().is_ok_and(is_of_one_machine)
+    };
+    used.or_else(|| known.iter().find(is_reachable).cloned())
+}
+
+fn is_of_one_machine(ip: IpAddr) -> bool {
+    ip.is_loopback() || ip.is_unspecified()
+}
+
+fn created(output: &Output, id: &TokenId, text: &str) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct TokenOutput<'a> {
+        id: &'a TokenId,
+        token: &'a str,
+    }
+    if output.json {
+        output.object("token", &TokenOutput { id, token: text });
+    } else {
+        output.print(&format!("{text}\n"));
+        output.notice(&Text::of(TextStyle::Dim, format!("Shown only once. Revoke it with: orca token revoke {id}")));
+    }
+    done()
+}
+
+fn list(output: &Output, tokens: Vec<TokenInfo>) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct TokenList {
+        tokens: Vec<TokenInfo>,
+    }
+    if output.json {
+        output.object("tokens", &TokenList { tokens });
+    } else {
+        output.lines(&rows(&output.screen(moment::now()), &tokens));
+    }
+    done()
+}
+
+fn rows(screen: &Screen, tokens: &[TokenInfo]) -> Vec<Text> {
+    let rows = tokens.iter().map(|token| {
+        let role = match token.role {
+            Role::Viewer => "viewer",
+            Role::Deployer => "deployer",
+            Role::Admin => "admin",
+        };
+        let project = token.project.as_ref().map_or_else(|| "all projects".to_owned(), ToString::to_string);
+        let expires = match token.expires {
+            None => Text::of(TextStyle::Dim, "does not expire"),
+            Some(at) if at <= screen.now => Text::of(TextStyle::Red, "expired"),
+            Some(at) => Text::plain(format!("expires in {}", age(at.since(screen.now)))),
+        };
+        vec![
+            Text::plain(token.id.to_string()),
+            Text::plain(shown_name(&token.name, token.id.as_str())),
+            Text::plain(role),
+            Text::plain(project),
+            Text::of(TextStyle::Dim, format!("created {} ago", screen.ago(token.created))),
+            expires,
+        ]
+    });
+    table(0, &[Align::Left; 6], rows.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_found_by_its_id_and_then_by_an_unambiguous_name() {
+        let all = [("aaaaaaaa", "ci"), ("bbbbbbbb", "aaaaaaaa"), ("cccccccc", "restorer"), ("dddddddd", "restorer")];
+        let tokens = all.map(|(id, name)| TokenInfo {
+            id: id.parse().unwrap(),
+            name: name.to_owned(),
+            role: Role::Admin,
+            project: None,
+            created: Timestamp(1),
+            expires: None,
+        });
+        for (text, id) in [("ci", "aaaaaaaa"), ("aaaaaaaa", "aaaaaaaa"), ("join2345", "join2345")] {
+            assert_eq!(find(&tokens, text).unwrap().as_str(), id);
+        }
+        assert_eq!(find(&tokens, "restorer").unwrap_err().fix.len(), 2);
+        assert_eq!(find(&tokens, "anna").unwrap_err().exit, Exit::NotFound);
+    }
+
+    #[test]
+    fn a_machine_is_told_an_address_that_it_can_reach() {
+        let found = |used: &[&str], known: &[&str]| {
+            let used: Vec<SocketAddr> = used.iter().map(|address| address.parse().unwrap()).collect();
+            let known: Vec<String> = known.iter().map(|address| (*address).to_owned()).collect();
+            server_for_others(&used, &known)
+        };
+        let ours = ["127.0.0.1:6880", "10.0.0.5:6880"];
+        assert_eq!(found(&["127.0.0.1:6880"], &ours).as_deref(), Some("10.0.0.5:6880"));
+        assert_eq!(found(&["192.0.2.1:6880"], &ours).as_deref(), Some("192.0.2.1:6880"));
+        assert_eq!(found(&["[::1]:6880"], &["localhost:1", "node.example:6880"]).as_deref(), Some("node.example:6880"));
+        assert_eq!(found(&["[::1]:6880"], &["127.0.0.1:6880", "[::1]:6880"]), None);
+    }
+}

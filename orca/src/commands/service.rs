@@ -1,0 +1,8 @@
+//! Commands that change, inspect or connect to services and jobs.
+
+pub mod change;
+pub mod exec;
+pub mod job;
+pub mod logs;
+pub mod proxy;
+pub mod status;

@@ -1,0 +1,304 @@
+//! Commands that change a service or all services of a project, and wait until the change is complete.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use orca_cluster::human::count;
+use orca_cluster::id::{Generation, Label, Revision, ServiceName};
+use orca_cluster::status::verdict::{Awaited, Verdict};
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+
+use crate::commands::wait::rollout;
+use crate::commands::done;
+use crate::commands::patient_session;
+use crate::exit::{Exit, Failure};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
+use crate::options::Wait;
+use crate::output::Output;
+use crate::output::text::Text;
+use crate::session::CommandTarget;
+use crate::session::Session;
+use crate::session::unexpected;
+
+#[derive(Debug, Clone, Args)]
+pub struct ChangeArgs {
+    /// Service, as `service` or `project/service`, or `project/` for all services of a project
+    pub service: ServiceArg,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct ScaleArgs {
+    /// Service, as `service` or `project/service`
+    pub service: ServiceArg,
+    /// Number of replicas
+    pub replicas: u32,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct PromoteArgs {
+    /// Service, as `service` or `project/service`
+    pub service: ServiceArg,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct RollbackArgs {
+    /// Service, as `service` or `project/service`
+    pub service: ServiceArg,
+    /// Revision to roll back to [default: the most recent revision with a different configuration]
+    #[arg(long, value_name = "REVISION")]
+    pub to: Option<Revision>,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct RmArgs {
+    /// Service, as `service` or `project/service`, or `project/` for all services of a project
+    pub service: ServiceArg,
+    #[command(flatten)]
+    pub removal: RemovalOptions,
+}
+
+/// The options that `rm` and `down` share.
+#[derive(Debug, Clone, Args)]
+pub struct RemovalOptions {
+    /// Also delete the volumes and all their data
+    #[arg(long)]
+    pub volumes: bool,
+    #[command(flatten)]
+    pub wait: Wait,
+    /// List the affected services without removing them
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct ChangeOutput<'a> {
+    service: &'a ServiceName,
+    index: Generation,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<Revision>,
+}
+
+/// A change to one service or to all services of a project. It sends one request per service and waits for the results.
+struct Change<'a> {
+    session: &'a Session,
+    output: &'a Output,
+    global: &'a GlobalOptions,
+    wait: Wait,
+    names: Vec<ServiceName>,
+}
+
+impl Change<'_> {
+    /// `awaited` is for changes that make no revision. What is refused for one service keeps none of the others from it.
+    async fn carry_out(self, awaited: Awaited, request: impl Fn(ServiceName) -> Request) -> Result<ExitCode, Failure> {
+        let Change { session, output, global, wait, names } = self;
+        let (mut reached, mut waiting, mut failures) = (Generation::default(), Vec::new(), Vec::new());
+        let several = names.len() > 1;
+        for name in names {
+            let request = request(name.clone());
+            let (index, revision) = match session.ask(&request).await {
+                Ok(Response::Unchanged { generation }) => {
+                    reached = reached.max(generation);
+                    // An earlier command, which may have timed out, made the same change.
+                    if !wait.detach && is_in_progress(session, &name, awaited).await? {
+                        waiting.push((name, awaited));
+                    }
+                    continue;
+                }
+                Ok(Response::Done { generation }) => (generation, None),
+                Ok(Response::Revised { generation, revision }) => (generation, Some(revision)),
+                Ok(other) => return Err(unexpected(&other)),
+                Err(failure) if several && is_of_one(&failure) => {
+                    failures.push(about(&name, failure));
+                    continue;
+                }
+                Err(failure) if several => return Err(about(&name, failure)),
+                Err(failure) => return Err(failure),
+            };
+            reached = reached.max(index);
+            if output.json {
+                output.object("change", &ChangeOutput { service: &name, index, revision });
+            }
+            let of_revision = |revision| match &request {
+                Request::Scale { replicas, .. } => Awaited::Scaled(revision, *replicas),
+                _ => Awaited::Revision(revision),
+            };
+            waiting.push((name, revision.map_or(awaited, of_revision)));
+        }
+        let ended = rollout::follow(session, output, global, &wait, waiting, reached).await;
+        ended.with_failures(failures).tell(output)
+    }
+}
+
+async fn is_in_progress(session: &Session, name: &ServiceName, awaited: Awaited) -> Result<bool, Failure> {
+    match session.status(Some(name.clone())).await {
+        Ok(status) => Ok(awaited.verdict(status.services.first()) == Verdict::Going),
+        Err(failure) if failure.exit == Exit::NotFound => Ok(false),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Whether a refusal is about one service, so that the next may fare better.
+fn is_of_one(failure: &Failure) -> bool {
+    match failure.exit {
+        Exit::Conflict | Exit::NotFound | Exit::Input | Exit::General => true,
+        Exit::Unauthorised | Exit::Unreachable | Exit::NoQuorum | Exit::TimedOut | Exit::Interrupted => false,
+        Exit::Done | Exit::Changes | Exit::RolledBack | Exit::Degraded => false,
+    }
+}
+
+/// A failure that names its service.
+fn about(name: &ServiceName, mut failure: Failure) -> Failure {
+    if !failure.message.contains(&name.to_string()) {
+        failure.message = format!("{name}: {}", failure.message);
+    }
+    failure
+}
+
+/// Of a service or of all of a project.
+async fn change(
+    service: &ServiceArg,
+    wait: Wait,
+    global: &GlobalOptions,
+    output: &Output,
+    awaited: Awaited,
+    request: impl Fn(ServiceName) -> Request,
+) -> Result<ExitCode, Failure> {
+    let session = patient_session(global).await?;
+    let aim = session.aim(service).await?;
+    if let CommandTarget::Project(project, names) = &aim {
+        let names: Vec<&str> = names.iter().map(|name| name.service.as_str()).collect();
+        output.notice(&Text::plain(format!(
+            "{} of {project}: {}",
+            count(names.len() as u64, "service"),
+            names.join(", ")
+        )));
+    }
+    Change { session: &session, output, global, wait, names: aim.services() }.carry_out(awaited, request).await
+}
+
+/// Of one service.
+async fn change_one(
+    service: &ServiceArg,
+    wait: Wait,
+    global: &GlobalOptions,
+    output: &Output,
+    request: impl Fn(ServiceName) -> Request,
+) -> Result<ExitCode, Failure> {
+    let session = patient_session(global).await?;
+    let (name, _) = session.resolve(service).await?;
+    Change { session: &session, output, global, wait, names: vec![name] }.carry_out(Awaited::Settled, request).await
+}
+
+pub async fn redeploy(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    change(&args.service, args.wait, global, output, Awaited::Settled, |service| Request::Redeploy { service }).await
+}
+
+pub async fn restart(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    change(&args.service, args.wait, global, output, Awaited::Settled, |service| Request::Restart { service }).await
+}
+
+/// Restarts these services, and waits for them.
+pub async fn restart_all(
+    session: &Session,
+    names: Vec<ServiceName>,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    let change = Change { session, output, global, wait: Wait::default(), names };
+    change.carry_out(Awaited::Settled, |service| Request::Restart { service }).await
+}
+
+pub async fn start(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    change(&args.service, args.wait, global, output, Awaited::Started, |service| Request::Start { service }).await
+}
+
+pub async fn stop(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    change(&args.service, args.wait, global, output, Awaited::Stopped, |service| Request::Stop { service }).await
+}
+
+pub async fn promote(args: PromoteArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = patient_session(global).await?;
+    let (name, _) = session.resolve(&args.service).await?;
+    // The revision that is being promoted is known before; afterwards its receipt says how it went.
+    let status = session.status(Some(name.clone())).await?;
+    let rollout = status.services.iter().find(|service| service.name == name).and_then(|s| s.rollout.clone());
+    let awaited = rollout.map_or(Awaited::Settled, |rollout| Awaited::Promoted(rollout.to));
+    let change = Change { session: &session, output, global, wait: args.wait, names: vec![name] };
+    change.carry_out(awaited, |service| Request::Promote { service }).await
+}
+
+pub async fn scale(args: ScaleArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let ScaleArgs { service, replicas, wait } = args;
+    change_one(&service, wait, global, output, |service| Request::Scale { service, replicas }).await
+}
+
+pub async fn rollback(args: RollbackArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let RollbackArgs { service, to, wait } = args;
+    change_one(&service, wait, global, output, |service| Request::Rollback { service, to }).await
+}
+
+pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let RmArgs { service, removal: RemovalOptions { volumes, wait, dry_run } } = args;
+    let session = patient_session(global).await?;
+    let aim = session.aim(&service).await?;
+    let names = aim.services();
+    let status = match &aim {
+        CommandTarget::Service(name, _) => session.status(Some(name.clone())).await?,
+        CommandTarget::Project(..) => session.status(None).await?,
+    };
+    let there = status.services.iter().filter(|service| names.contains(&service.name));
+    let replicas: usize = there.map(|service| service.replicas.len()).sum();
+    let told = count(replicas as u64, "replica");
+    let what = match &aim {
+        CommandTarget::Service(name, _) => {
+            let also = if volumes { ", and its volumes with all their data" } else { " (its volumes are kept)" };
+            format!("{name} and its {told}{also}")
+        }
+        CommandTarget::Project(project, _) => {
+            let also = if volumes { ", and their volumes with all their data" } else { " (their volumes are kept)" };
+            let all: Vec<String> = names.iter().map(ToString::to_string).collect();
+            let services = count(names.len() as u64, "service");
+            format!("all of project {project}, {services} with {told}{also}: {}", all.join(", "))
+        }
+    };
+    if dry_run {
+        output.notice(&Text::plain(format!("Would remove {what}")));
+        if output.json {
+            match &aim {
+                CommandTarget::Service(name, _) => output.object("plan", &ServiceRemoval { service: name, replicas, volumes }),
+                CommandTarget::Project(project, services) => {
+                    output.object("plan", &ProjectRemoval { project, services, replicas, volumes });
+                }
+            }
+        }
+        return done();
+    }
+    output.confirm(&format!("Remove {what}?"))?;
+    let change = Change { session: &session, output, global, wait, names };
+    change.carry_out(Awaited::Removed, |service| Request::Remove { service, volumes }).await
+}
+
+#[derive(Debug, Serialize)]
+struct ServiceRemoval<'a> {
+    service: &'a ServiceName,
+    replicas: usize,
+    volumes: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct ProjectRemoval<'a> {
+    project: &'a Label,
+    services: &'a [ServiceName],
+    replicas: usize,
+    volumes: bool,
+}

@@ -1,0 +1,198 @@
+//! `job` and `run`: start a job or a one-off command, show its output, and exit with its exit code.
+
+mod attached;
+mod logged;
+mod run;
+mod wait;
+pub mod output;
+
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use orca_cluster::id::ServiceName;
+use orca_cluster::state::attempt::Purpose;
+use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+
+use self::run::RunKind;
+use self::run::Run;
+use super::logs::{self, LogsArgs};
+use crate::commands::wait::WaitLimit;
+use crate::commands::done;
+use crate::commands::patient_session;
+use crate::commands::session;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
+use crate::options::ServiceArgs;
+use crate::output::Output;
+use self::output as screen;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+use crate::session::{Session, unexpected};
+
+#[derive(Debug, Clone, Args)]
+pub struct RunArgs {
+    /// Service, as `service` or `project/service`
+    pub service: ServiceArg,
+    /// Command to run, with its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub command: Vec<String>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Jobs {
+    /// Run a job now, show its output, and exit with its exit code
+    Run(JobRunArgs),
+    /// List jobs with their next run time and last result
+    Ls,
+    /// Show the output of the most recent run of a job
+    Logs(JobLogsArgs),
+    /// List the recent runs of a job, or the release commands of a service
+    History(ServiceArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct JobRunArgs {
+    /// Job, as `job` or `project/job`
+    pub service: ServiceArg,
+    /// Return immediately; the job runs in the background
+    #[arg(long)]
+    pub detach: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct JobLogsArgs {
+    /// Job, as `job` or `project/job`
+    pub service: ServiceArg,
+    /// Attempt number, as listed by `orca job history` [default: the most recent attempt]
+    #[arg(long, value_name = "NUMBER")]
+    pub attempt: Option<u64>,
+    /// Follow the log output
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Prefix each line with its timestamp
+    #[arg(short, long)]
+    pub timestamps: bool,
+}
+
+pub async fn run(command: Jobs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    match command {
+        Jobs::Run(args) => run_job(args, global, output).await,
+        Jobs::Ls => list(global, output).await,
+        Jobs::Logs(args) => job_logs(args, global, output).await,
+        Jobs::History(args) => {
+            let session = session(global).await?;
+            let (name, _) = session.resolve(&args.service).await?;
+            let found = attempts(&session, &name).await?;
+            match output.json {
+                true => output.object("attempts", &found),
+                false => output.lines(&screen::history(&output.screen(moment::now()), &found)),
+            }
+            done()
+        }
+    }
+}
+
+/// A single command in a container of its own.
+pub async fn run_command(args: RunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let RunArgs { service, command } = args;
+    let session = patient_session(global).await?;
+    let (service, _) = session.resolve(&service).await?;
+    let limit = WaitLimit::start(global.timeout);
+    let number = ask(&session, &service, command, true).await?;
+    let run = Run { session: &session, output, service, kind: RunKind::Command, timeout: global.timeout };
+    run.wait(number, limit).await
+}
+
+async fn run_job(args: JobRunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let JobRunArgs { service, detach } = args;
+    let session = patient_session(global).await?;
+    let (service, _) = session.resolve(&service).await?;
+    if detach {
+        let number = ask(&session, &service, Vec::new(), false).await?;
+        match output.json {
+            true => output.object("run", &RunOutput { service: &service, attempt: number }),
+            false => output.notice(
+                &Text::plain(format!("Started as attempt {number}. "))
+                    .and(TextStyle::Dim, format!("Follow it: orca job logs {service} -f")),
+            ),
+        }
+        return done();
+    }
+    let limit = WaitLimit::start(global.timeout);
+    let number = ask(&session, &service, Vec::new(), true).await?;
+    let run = Run { session: &session, output, service, kind: RunKind::Job, timeout: global.timeout };
+    run.wait(number, limit).await
+}
+
+#[derive(Debug, Serialize)]
+struct RunOutput<'a> {
+    service: &'a ServiceName,
+    attempt: u64,
+}
+
+async fn ask(session: &Session, service: &ServiceName, command: Vec<String>, attach: bool) -> Result<u64, Failure> {
+    match session.ask(&Request::RunOnce { service: service.clone(), command, attach }).await? {
+        Response::Asked { attempt, .. } => Ok(attempt),
+        other => Err(unexpected(&other)),
+    }
+}
+
+async fn attempts(session: &Session, service: &ServiceName) -> Result<ServiceAttempts, Failure> {
+    match session.ask(&Request::Attempts { service: Some(service.clone()) }).await? {
+        Response::Attempts { mut services } if services.len() == 1 => Ok(services.remove(0)),
+        other => Err(unexpected(&other)),
+    }
+}
+
+async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct JobList {
+        jobs: Vec<ServiceAttempts>,
+    }
+    let session = session(global).await?;
+    let mut jobs = match session.ask(&Request::Attempts { service: None }).await? {
+        Response::Attempts { services } => services,
+        other => return Err(unexpected(&other)),
+    };
+    jobs.retain(|service| service.job);
+    if output.json {
+        output.object("jobs", &JobList { jobs });
+    } else if jobs.is_empty() {
+        output.notice(&Text::plain("There are no jobs; define one with `[[job]]` in service.toml"));
+    } else {
+        output.lines(&screen::list(&output.screen(moment::now()), &jobs));
+    }
+    done()
+}
+
+/// Of the newest run, or of the attempt that was named.
+async fn job_logs(args: JobLogsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let JobLogsArgs { service, attempt, follow, timestamps } = args;
+    let session = session(global).await?;
+    let (name, _) = session.resolve(&service).await?;
+    let found = attempts(&session, &name).await?;
+    let is_wanted = |one: &&AttemptStatus| match attempt {
+        Some(number) => one.number == number,
+        None => matches!(one.purpose, Purpose::Job { .. }) && one.replica.is_some(),
+    };
+    let replica = found.attempts.iter().rev().find(is_wanted).and_then(|one| one.replica);
+    let Some(replica) = replica else {
+        let what = attempt.map_or_else(|| "has not run yet".to_owned(), |number| format!("has no attempt {number}"));
+        let failure = Failure::new(Exit::NotFound, format!("{name} {what}"));
+        return Err(failure.fix(format!("orca job history {name}")));
+    };
+    let args = LogsArgs {
+        service: ServiceArg::Full(name),
+        follow,
+        since: None,
+        tail: None,
+        replica: Some(replica),
+        grep: None,
+        timestamps,
+    };
+    logs::logs(args, global, output).await
+}

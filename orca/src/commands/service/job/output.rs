@@ -1,0 +1,85 @@
+//! The tables of jobs and their runs.
+
+use std::time::Duration;
+
+use orca_cluster::human::age;
+use orca_cluster::state::attempt::{AttemptResult, Purpose};
+use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
+
+use crate::output::Screen;
+use crate::output::text::TextStyle;
+use crate::output::text::Align;
+use crate::output::text::Text;
+use crate::output::text::table;
+use crate::moment;
+
+pub fn list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
+    let head = ["JOB", "SCHEDULE", "NEXT", "LAST RUN"].map(|word| Text::of(TextStyle::Dim, word));
+    let rows = jobs.iter().map(|job| {
+        let last = job.attempts.iter().rev().find(|attempt| matches!(attempt.purpose, Purpose::Job { .. }));
+        let next = job.retry.or(job.next);
+        vec![
+            Text::plain(job.service.to_string()),
+            Text::plain(job.schedule.clone().unwrap_or_else(|| "on demand".to_owned())),
+            Text::plain(next.map_or_else(String::new, |at| match at <= screen.now {
+                true => "now".to_owned(),
+                false => format!("in {}", age(at.since(screen.now))),
+            })),
+            last.map_or_else(|| Text::of(TextStyle::Dim, "never"), |last| ending(screen, last)),
+        ]
+    });
+    table(0, &[Align::Left; 4], std::iter::once(head.to_vec()).chain(rows).collect())
+}
+
+pub fn history(screen: &Screen, found: &ServiceAttempts) -> Vec<Text> {
+    if found.attempts.is_empty() {
+        return vec![Text::plain(format!("{} has not run yet", found.service))];
+    }
+    let rows = found.attempts.iter().rev().map(|attempt| {
+        vec![
+            Text::plain(format!("#{}", attempt.number)),
+            Text::plain(moment::date(attempt.asked, &screen.zone)),
+            Text::plain(what(attempt)),
+            ending(screen, attempt),
+        ]
+    });
+    let rows = table(0, &[Align::Right, Align::Left, Align::Left, Align::Left], rows.collect());
+    let lines = found.attempts.iter().rev().map(|attempt| match &attempt.result {
+        Some(AttemptResult::Exited { last_lines, .. }) => last_lines.as_slice(),
+        Some(AttemptResult::Cancelled(_) | AttemptResult::NotBegun { .. } | AttemptResult::Unknown { .. }) | None => {
+            &[]
+        }
+    });
+    let quoted = |lines: &[String]| -> Vec<Text> {
+        lines.iter().map(|line| Text::of(TextStyle::Dim, format!("      {line}"))).collect()
+    };
+    rows.into_iter().zip(lines).flat_map(|(row, lines)| std::iter::once(row).chain(quoted(lines))).collect()
+}
+
+fn what(attempt: &AttemptStatus) -> String {
+    let AttemptStatus { revision, tries, .. } = attempt;
+    let what = match &attempt.purpose {
+        Purpose::Release => format!("release command of {revision}"),
+        Purpose::Job { due: Some(due) } => format!("{revision}, due {}", due.to_minute()),
+        Purpose::Job { due: None } => format!("{revision}, started manually"),
+        Purpose::Command { command } => format!("`{}`", command.join(" ")),
+    };
+    if *tries > 1 { format!("{what}, attempt {tries}") } else { what }
+}
+
+fn ending(screen: &Screen, attempt: &AttemptStatus) -> Text {
+    let took = |until| moment::took(Duration::max(until, Duration::ZERO));
+    match (&attempt.result, attempt.ended) {
+        (Some(result), Some(ended)) => {
+            let ink = if result.exit_code() == Some(0) { TextStyle::Green } else { TextStyle::Red };
+            let after = took(ended.since(attempt.asked));
+            Text::of(ink, result.to_string()).and(TextStyle::Dim, format!(" after {after}, {} ago", screen.ago(ended)))
+        }
+        (Some(_) | None, _) => match &attempt.node {
+            Some(node) => {
+                Text::of(TextStyle::Cyan, format!("running on {node} for {}", took(screen.now.since(attempt.asked))))
+            }
+            None => Text::of(TextStyle::Yellow, "waiting to start"),
+        },
+    }
+}

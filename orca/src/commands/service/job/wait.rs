@@ -1,0 +1,170 @@
+//! Waits for a job or a one-off command. The exit code is 0 only if it succeeded and all of its output was shown.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use orca_cluster::human::age;
+use orca_cluster::id::ServiceName;
+use orca_cluster::state::attempt::AttemptResult;
+use orca_wire::message::client::Request;
+use serde::Serialize;
+use tokio::time::{sleep, timeout};
+
+use super::run::AbandonReason;
+use super::run::RunKind;
+use super::run::AttemptOutcome;
+use super::run::POLL_INTERVAL;
+use super::run::Run;
+use super::{attached, logged};
+use crate::commands::wait::StopReason;
+use crate::commands::wait::WaitLimit;
+use crate::exit::{Exit, Failure};
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+
+/// For the request that stops an interrupted command; enough for a leader change.
+const STOP_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The result for `--json`.
+#[derive(Debug, Serialize)]
+struct RunResult<'a> {
+    service: &'a ServiceName,
+    attempt: u64,
+    outcome: &'static str,
+    exit_code: u8,
+    result: &'a AttemptResult,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    output_incomplete: Option<&'a str>,
+}
+
+impl Run<'_> {
+    /// The caller starts `limit` before it requests the run, so that no signal leaves a command running unnoticed. The
+    /// timeout counts from this call.
+    pub async fn wait(&self, number: u64, mut limit: WaitLimit) -> Result<ExitCode, Failure> {
+        limit.restart_timeout();
+        let abandoned = match limit.run(Box::pin(self.follow(number))).await {
+            Ok(Ok((last, outcome))) => return self.end(last, &outcome),
+            Ok(Err(abandoned)) => abandoned,
+            Err(StopReason::Interrupted) => AbandonReason::Signal,
+            Err(StopReason::TimedOut(_)) => AbandonReason::Timeout,
+        };
+        Err(self.abandon(number, abandoned).await)
+    }
+
+    /// Follows a run to its last try, and returns the number of that attempt.
+    async fn follow(&self, mut number: u64) -> Result<(u64, AttemptOutcome), AbandonReason> {
+        let mut earlier_loss = None;
+        loop {
+            let status = self.attempt(number).await?;
+            for volume in &status.omitted_volumes {
+                self.output.warn(&format!(
+                    "a replica uses the volume `{volume}`, so this command runs without it; connect to the host `{}`, or \
+                     use `orca exec` to access the files",
+                    self.service.service
+                ));
+            }
+            let AttemptOutcome { result, loss } = match status.attached {
+                true => Box::pin(attached::follow(self, number)).await?,
+                false => Box::pin(logged::follow(self, number)).await?,
+            };
+            let loss = loss.or(earlier_loss);
+            let may_retry = self.kind == RunKind::Job && result.exit_code() != Some(0);
+            let next = if may_retry { self.next_try(number).await? } else { None };
+            let Some(next) = next else { return Ok((number, AttemptOutcome { result, loss })) };
+            self.output.notice(&Text::of(TextStyle::Yellow, format!("Attempt {number} {result}; trying again")));
+            (number, earlier_loss) = (next, loss);
+        }
+    }
+
+    /// The number of the attempt that tries the same run again, once it exists.
+    async fn next_try(&self, number: u64) -> Result<Option<u64>, Failure> {
+        loop {
+            let found = self.attempts().await?;
+            let next = found.attempts.iter().find(|attempt| attempt.number > number && attempt.tries > 1);
+            if next.is_some() || found.retry.is_none() {
+                return Ok(next.map(|attempt| attempt.number));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn end(&self, attempt: u64, outcome: &AttemptOutcome) -> Result<ExitCode, Failure> {
+        let AttemptOutcome { result, loss } = outcome;
+        let (service, exit_code) = (&self.service, exit_code(outcome));
+        if self.output.json {
+            let outcome = if exit_code == 0 { "done" } else { "failed" };
+            let output_incomplete = loss.as_deref();
+            self.output.object("result", &RunResult { service, attempt, outcome, exit_code, result, output_incomplete });
+            return Ok(ExitCode::from(exit_code));
+        }
+        match (result.exit_code(), loss) {
+            (None, _) => return Err(Failure::general(format!("{service} {result}"))),
+            (Some(0), None) => {}
+            (Some(0), Some(loss)) => {
+                let failure =
+                    Failure::general(format!("{service} exited with code 0, but its output may be incomplete"));
+                return Err(failure
+                    .why(loss)
+                    .fix(format!("read its log: orca job logs {service} --attempt {attempt}")));
+            }
+            (Some(_), _) => self.output.notice(&Text::of(TextStyle::Red, format!("{service} {result}"))),
+        }
+        Ok(ExitCode::from(exit_code))
+    }
+
+    /// Reports whether the work continues. A command is stopped if its user has interrupted it or closed its output.
+    async fn abandon(&self, number: u64, abandoned: AbandonReason) -> Failure {
+        let is_command = self.kind == RunKind::Command;
+        let should_stop = is_command && matches!(abandoned, AbandonReason::Signal | AbandonReason::Unwritable(_));
+        let is_unknown = matches!(abandoned, AbandonReason::Cluster(_));
+        let mut failure = match abandoned {
+            AbandonReason::Signal if is_command => Failure::new(Exit::Interrupted, "interrupted"),
+            AbandonReason::Signal => Failure::new(Exit::TimedOut, "detached"),
+            AbandonReason::Timeout => {
+                Failure::new(Exit::TimedOut, format!("stopped waiting after {}", age(self.timeout.unwrap_or_default())))
+            }
+            AbandonReason::Unwritable(error) => Failure::general("the output cannot be written").why(error.to_string()),
+            AbandonReason::Cluster(failure) => failure,
+        };
+        if should_stop && self.stop(number).await {
+            failure.message.push_str("; the command is being stopped");
+            return failure;
+        }
+        let subject = if is_command { "command" } else { "job" };
+        let state = if should_stop || is_unknown { "may still be running" } else { "continues" };
+        failure.message = format!("{}; the {subject} {state}", failure.message);
+        let service = &self.service;
+        match self.kind {
+            RunKind::Command => failure.fix(format!("follow it: orca job logs {service} --attempt {number} -f")),
+            RunKind::Job => failure
+                .fix(format!("follow it: orca job logs {service} -f"))
+                .fix(format!("stop it: orca stop {service}")),
+        }
+    }
+
+    /// Whether the cluster has accepted the request.
+    async fn stop(&self, attempt: u64) -> bool {
+        let request = Request::StopAttempt { service: self.service.clone(), attempt };
+        matches!(timeout(STOP_TIME_MAX, Box::pin(self.request(&request))).await, Ok(Ok(_)))
+    }
+}
+
+/// The container's exit code, or 1 if it has none that fits a byte, or if it is 0 and output may be missing.
+fn exit_code(outcome: &AttemptOutcome) -> u8 {
+    let code = outcome.result.exit_code().and_then(|code| u8::try_from(code).ok());
+    code.filter(|code| *code != 0 || outcome.loss.is_none()).unwrap_or(Exit::General.code())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn incomplete_output_is_never_a_success() {
+        let exited = |code, loss: Option<&str>| {
+            let result = AttemptResult::Exited { code, out_of_memory: false, last_lines: Vec::new() };
+            exit_code(&AttemptOutcome { result, loss: loss.map(str::to_owned) })
+        };
+        assert_eq!([exited(0, None), exited(0, Some("cut")), exited(4, Some("cut")), exited(256, None)], [0, 1, 4, 1]);
+    }
+}

@@ -1,0 +1,154 @@
+//! Renders events and log records, one line each.
+
+use std::net::SocketAddr;
+
+use orca_cluster::event::{Actor, Event, Kind};
+use orca_cluster::id::{Label, ReplicaId};
+use orca_wire::message::agent::{LogLine, LogStream};
+
+use crate::output::Screen;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+use crate::moment;
+
+pub fn event(screen: &Screen, event: &Event) -> Text {
+    let ink = match event.kind {
+        Kind::NodeDead
+        | Kind::RolloutFailed
+        | Kind::ServiceDown
+        | Kind::ReplicaExited
+        | Kind::ScheduleFailed
+        | Kind::RunFailed
+        | Kind::BackupFailed
+        | Kind::VolumeMoveFailed
+        | Kind::VolumeMissing
+        | Kind::NodeCloned
+        | Kind::Refused => TextStyle::Red,
+        Kind::RolledBack | Kind::ServiceRemoved | Kind::ScheduleSkipped => TextStyle::Yellow,
+        Kind::NodeAlive | Kind::RolloutDone | Kind::ServiceRecovered | Kind::ReplicaRecovered | Kind::RunDone => {
+            TextStyle::Green
+        }
+        Kind::ClusterFounded
+        | Kind::NodeAdmitted
+        | Kind::NodeDrained
+        | Kind::NodeRemoved
+        | Kind::Rebalanced
+        | Kind::VolumeMoved
+        | Kind::VolumePinned
+        | Kind::VolumeAdopted
+        | Kind::VolumeRetained
+        | Kind::VolumeRemoved
+        | Kind::SettingsChanged
+        | Kind::Deployed
+        | Kind::Scaled
+        | Kind::Stopped
+        | Kind::Started
+        | Kind::Restarted
+        | Kind::Promoted
+        | Kind::RolloutStarted
+        | Kind::RolloutStep
+        | Kind::ScheduleRan
+        | Kind::RunAsked
+        | Kind::RunStarted
+        | Kind::Executed
+        | Kind::SecretSet
+        | Kind::SecretRemoved
+        | Kind::SecretsRotated
+        | Kind::DataKeyMade
+        | Kind::TokenCreated
+        | Kind::TokenRevoked
+        | Kind::WebhookCreated
+        | Kind::WebhookRemoved
+        | Kind::Pushed
+        | Kind::CertificateIssued
+        | Kind::PreviewCreated
+        | Kind::PreviewRemoved
+        | Kind::BackupMade
+        | Kind::BackupDrilled
+        | Kind::BackupRestored
+        | Kind::BackupKeyUsed => TextStyle::Plain,
+        Kind::PushFailed
+        | Kind::ClockSet
+        | Kind::CertificateFailed
+        | Kind::PreviewEnds
+        | Kind::NotifyFailed
+        | Kind::BackupWarning
+        | Kind::LogsLost => TextStyle::Yellow,
+    };
+    let service = event.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
+    Text::of(TextStyle::Dim, moment::date(event.at, &screen.zone))
+        .and(ink, format!("  {:<18}", event.kind.to_string()))
+        .and(TextStyle::Bold, service)
+        .and(TextStyle::Plain, event.text.clone())
+        .and(TextStyle::Dim, format!("  ({})", author(event)))
+}
+
+/// `by alice from 10.0.0.7`. What nobody's token stands behind and has an address anyway is a stranger's.
+fn author(event: &Event) -> String {
+    // The port is another for each connection, and says nothing.
+    let from = |source: &str| source.parse().map_or_else(|_| source.to_owned(), |at: SocketAddr| at.ip().to_string());
+    match (&event.actor, event.source.as_deref().map(from)) {
+        (actor @ Actor::Token { .. }, Some(from)) => format!("by {actor} from {from}"),
+        (Actor::Orca, Some(from)) => format!("from {from}"),
+        (actor @ (Actor::Token { .. } | Actor::Orca), None) | (actor @ Actor::Push { .. }, _) => format!("by {actor}"),
+    }
+}
+
+/// A line of a replica. Its text goes through as it was written: colours are the application's business.
+/// With several services in view, each line begins with its own.
+pub fn log(screen: &Screen, line: &LogLine, service: Option<&Label>, prefix: bool, timestamps: bool) -> String {
+    let mut front = Text::new();
+    if timestamps {
+        front = front.and(TextStyle::Dim, format!("{} ", moment::precise(line.at)));
+    }
+    if prefix {
+        let service = service.map(|service| format!("{service}/")).unwrap_or_default();
+        front = front.and(replica_ink(line.replica), format!("{service}{} ", line.replica));
+        let bar = match line.stream {
+            LogStream::Stdout => (TextStyle::Dim, "| "),
+            LogStream::Stderr => (TextStyle::Red, "| "),
+        };
+        front = front.and(bar.0, bar.1);
+    }
+    format!("{}{}\n", front.render(screen.colour), line.text.trim_end_matches('\n'))
+}
+
+/// The same one for a replica's whole life.
+fn replica_ink(replica: ReplicaId) -> TextStyle {
+    const INKS: [TextStyle; 5] = [TextStyle::Cyan, TextStyle::Green, TextStyle::Yellow, TextStyle::Magenta, TextStyle::Blue];
+    INKS[usize::try_from(replica.0 % INKS.len() as u64).unwrap_or(0)]
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::output::sample::at;
+    use crate::output::sample::name;
+    use crate::output::sample::screen;
+    use crate::output::sample::show;
+    use super::*;
+    use expect_test::expect;
+
+    #[test]
+    fn an_event_says_who_did_it_and_from_where() {
+        let of = |actor: Actor, source: Option<&str>, kind: Kind, text: &str| {
+            let service = (kind == Kind::Deployed).then(|| name("shop/api"));
+            let (source, text) = (source.map(str::to_owned), text.to_owned());
+            event(&screen(), &Event { index: (1, 0), at: at(9), actor, source, kind, service, replica: None, text })
+        };
+        let alice = || Actor::Token { id: "abcd2345".to_owned(), name: "alice".to_owned() };
+        expect![[r#"
+            2026-01-31 14:02:02  deployed          shop/api: created as v1  (by alice from 10.0.0.7)
+            2026-01-31 14:02:02  token-created     token ci made  (by alice from fd00::7)
+            2026-01-31 14:02:02  cluster-founded   main  (by alice)
+            2026-01-31 14:02:02  rollout-done      v1 serves  (by orca)
+            2026-01-31 14:02:02  refused           an invalid token was used  (from 10.0.0.9)
+        "#]]
+        .assert_eq(&show(&[
+            of(alice(), Some("10.0.0.7:51234"), Kind::Deployed, "created as v1"),
+            of(alice(), Some("[fd00::7]:51234"), Kind::TokenCreated, "token ci made"),
+            of(alice(), None, Kind::ClusterFounded, "main"),
+            of(Actor::Orca, None, Kind::RolloutDone, "v1 serves"),
+            of(Actor::Orca, Some("10.0.0.9:4"), Kind::Refused, "an invalid token was used"),
+        ]));
+    }
+}

@@ -1,0 +1,152 @@
+//! `proxy`: forwards a local port to a service over the CLI's connection to the cluster. No port is opened on any node.
+
+use std::net::Ipv4Addr;
+use std::process::ExitCode;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use clap::Args;
+use orca_cluster::id::ServiceName;
+use orca_cluster::secret::Opaque;
+use orca_wire::Stream;
+use orca_wire::message::agent::{ExecInput, ExecOutput};
+use orca_wire::message::client::{Connect, Request};
+use serde::Serialize;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use crate::commands::session;
+use crate::exit::{Exit, Failure};
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
+use crate::output::Output;
+use crate::output::text::Text;
+use crate::session::ResponseStream;
+use crate::session::Session;
+
+/// Read from a client at a time.
+const CHUNK: usize = 32 * 1024;
+
+#[derive(Debug, Clone, Args)]
+pub struct ProxyArgs {
+    /// Service or replica, as `service`, `project/service` or `service/r12`
+    pub service: ServiceArg,
+    /// Container port, optionally preceded by a different local port; local port 0 selects a free port
+    #[arg(value_name = "[LOCAL:]PORT")]
+    pub ports: ProxyPorts,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProxyPorts {
+    pub local: u16,
+    pub port: u16,
+}
+
+impl FromStr for ProxyPorts {
+    type Err = String;
+    fn from_str(text: &str) -> Result<ProxyPorts, String> {
+        let number = |text: &str| text.parse::<u16>().map_err(|_| format!("`{text}` is not a port"));
+        let (local, port) = text.split_once(':').unwrap_or((text, text));
+        match (number(local)?, number(port)?) {
+            (_, 0) => Err("the container port cannot be 0".to_owned()),
+            (local, port) => Ok(ProxyPorts { local, port }),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct ProxyOutput<'a> {
+    service: &'a ServiceName,
+    port: u16,
+    address: String,
+}
+
+pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let ProxyArgs { service, ports: ProxyPorts { local, port } } = args;
+    let session = Arc::new(session(global).await?);
+    let (service, replica) = session.resolve(&service).await?;
+    if session.status(Some(service.clone())).await?.services.is_empty() {
+        return Err(Failure::new(Exit::NotFound, format!("there is no service {service}"))
+            .fix("`orca status` lists all services"));
+    }
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(|error| {
+        Failure::general(format!("cannot listen on local port {local}"))
+            .why(error.to_string())
+            .fix(format!("choose another port: orca proxy {service} 0:{port}"))
+    })?;
+    let address = listener.local_addr().map_err(|error| Failure::general(error.to_string()))?.to_string();
+    output.notice(&Text::plain(format!("Forwarding {address} to port {port} of {service}. Press Ctrl-C to stop.")));
+    if output.json {
+        output.object("proxy", &ProxyOutput { service: &service, port, address });
+    }
+    let interrupted = tokio::signal::ctrl_c();
+    tokio::pin!(interrupted);
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            _ = &mut interrupted => return Ok(Exit::Interrupted.into()),
+            accepted = listener.accept() => match accepted {
+                Ok((client, _)) => {
+                    let to = Connect { service: service.clone(), replica, port };
+                    connections.spawn(carry(Arc::clone(&session), client, to));
+                }
+                Err(error) => return Err(Failure::general("cannot accept connections").why(error.to_string())),
+            },
+            Some(ended) = connections.join_next() => match ended {
+                Ok(Ok(())) => {}
+                // The next connection may fare better: the replica may be about to start.
+                Ok(Err(failure)) => {
+                    let why = failure.why.first().map_or_else(String::new, |why| format!(": {why}"));
+                    output.notice(&Text::plain(format!("a connection failed: {}{why}", failure.message)));
+                }
+                Err(panicked) => return Err(Failure::general(panicked.to_string())),
+            },
+        }
+    }
+}
+
+/// One connection, until both sides have said all.
+async fn carry(session: Arc<Session>, client: TcpStream, to: Connect) -> Result<(), Failure> {
+    let mut stream = session.stream(&Request::Connect(to)).await?;
+    stream.may_rest();
+    let Stream { mut sender, receiver } = stream;
+    let mut following = ResponseStream::new(receiver);
+    let (mut reader, mut writer) = client.into_split();
+    let asking = async {
+        let mut chunk = vec![0; CHUNK];
+        loop {
+            let input = match reader.read(&mut chunk).await {
+                Ok(0) => ExecInput::End,
+                Ok(length) => ExecInput::Bytes(Opaque(chunk[..length].to_vec())),
+                // It has hung up, and wants no answer.
+                Err(_) => return,
+            };
+            let ends = matches!(input, ExecInput::End);
+            if sender.send(&input).await.is_err() || ends {
+                let _ = sender.finish().await;
+                return std::future::pending().await;
+            }
+        }
+    };
+    let answering = async {
+        loop {
+            match following.next::<ExecOutput>().await {
+                Ok(Some(ExecOutput::Stdout(Opaque(bytes)) | ExecOutput::Stderr(Opaque(bytes)))) => {
+                    if writer.write_all(&bytes).await.is_err() {
+                        return Ok(());
+                    }
+                }
+                Ok(Some(ExecOutput::Exit { .. }) | None) => return Ok(()),
+                Ok(Some(ExecOutput::Failed { reason })) => {
+                    return Err(Failure::general("the service did not accept the connection").why(reason));
+                }
+                Err(broken) => return Err(broken.into_failure(&session)),
+            }
+        }
+    };
+    tokio::select! {
+        () = asking => Ok(()),
+        ended = answering => ended,
+    }
+}

@@ -1,0 +1,378 @@
+//! `backup`: backs up volumes and the cluster state to a restic repository, and restores them.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use orca_cluster::backup::Snapshot;
+use orca_cluster::id::ServiceName;
+use orca_cluster::secret::Opaque;
+use orca_wire::message::backup::BackupStep;
+use orca_wire::message::client::{Request, Response};
+use orca_wire::message::volume::RestoreTarget;
+use serde::Serialize;
+
+use super::snapshot::from_backup;
+use crate::commands::wait::WaitLimit;
+use crate::commands::wait::STARTS_MAX;
+use crate::commands::wait::reconnect;
+use crate::commands::done;
+use crate::commands::opened;
+use crate::commands::terminal;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::options::ServiceArg;
+use crate::output::backup as screen;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+use crate::output::{Output, megabytes};
+use crate::session::{Session, unexpected};
+
+/// Opening a large repository takes its time, and more on a busy machine.
+const ANSWER_MAX: Duration = Duration::from_secs(10 * 60);
+/// Between two lines on how far a volume is.
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+/// The outcome of an operation whose command stops waiting.
+const CONTINUES: &str = "a running operation continues in the cluster, and a queued one is cancelled";
+
+#[derive(Debug, Subcommand)]
+pub enum Backups {
+    /// Back up the volumes of one service, or all volumes and the cluster state
+    Create(BackupCreateArgs),
+    /// List backups with their time and verification status
+    List(BackupListArgs),
+    /// Restore the volumes of a service from a backup, or write the cluster state to a file. The service is stopped
+    /// during the restore and then started again
+    Restore(BackupRestoreArgs),
+    /// Test a restore of the latest backups and check the whole repository
+    Drill(BackupArgs),
+    /// Show or set the repository key, which is required to read any backup
+    Key(BackupKeyArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupCreateArgs {
+    /// Only this service [default: all services with volumes, and the cluster state]
+    pub service: Option<ServiceArg>,
+    /// Skip this volume, as VOLUME or PROJECT/VOLUME; can be repeated
+    #[arg(long, value_name = "VOLUME")]
+    pub exclude: Vec<String>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupArgs {
+    /// Only this service [default: all services with volumes, and the cluster state]
+    pub service: Option<ServiceArg>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupListArgs {
+    /// Show all backups of this service only
+    pub service: Option<ServiceArg>,
+    /// Show every backup of every volume
+    #[arg(short, long)]
+    pub all: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupRestoreArgs {
+    /// Service whose volumes are restored
+    #[arg(required_unless_present = "state")]
+    pub service: Option<ServiceArg>,
+    /// Write the cluster state to this file instead of restoring volumes; the cluster is not changed
+    #[arg(long, value_name = "FILE", conflicts_with = "service")]
+    pub state: Option<PathBuf>,
+    /// Restore to this node and run the service there [default: the node that holds its volumes]
+    #[arg(long, conflicts_with = "state")]
+    pub node: Option<String>,
+    /// With --node: restore even if the old node was not removed; its copy is kept as superseded
+    #[arg(long, requires = "node")]
+    pub force: bool,
+    /// Backup ID or a prefix of it, as listed by `orca backup list --all` [default: the latest backup]
+    #[arg(long, value_name = "ID")]
+    pub snapshot: Option<String>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupKeyArgs {
+    /// Replace the key with one from standard input or a prompt, for example to read the repository of another cluster
+    #[arg(long)]
+    pub set: bool,
+}
+
+pub async fn run(command: Backups, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = opened(global, global.timeout.or(Some(ANSWER_MAX))).await?;
+    match command {
+        Backups::Create(args) => {
+            let service = resolved(&session, args.service.as_ref()).await?;
+            let request = Request::CreateBackup { service, exclude: args.exclude };
+            let made = limited(global, Box::pin(repeat(&session, output, &request))).await?;
+            if made.volumes == 0 {
+                output.notice(&Text::plain("No service has a volume to back up"));
+            // With the state, the server says which keys it takes to restore it.
+            } else if made.is_good && !made.has_state && !output.json {
+                output.notice(&Text::of(
+                    TextStyle::Dim,
+                    "The repository key is stored encrypted in this cluster, and backups cannot be read without it. \
+                     An administrator can display it with `orca backup key`; keep a copy outside the cluster.",
+                ));
+            }
+            made.end()
+        }
+        Backups::List(args) => list(&session, &args, output).await,
+        Backups::Restore(args) => restore(&session, args, global, output).await,
+        Backups::Drill(args) => {
+            let service = resolved(&session, args.service.as_ref()).await?;
+            let request = Request::DrillBackups { service };
+            limited(global, Box::pin(repeat(&session, output, &request))).await?.end()
+        }
+        Backups::Key(args) => key(&session, &args, output).await,
+    }
+}
+
+async fn resolved(session: &Session, service: Option<&ServiceArg>) -> Result<Option<ServiceName>, Failure> {
+    match service {
+        Some(service) => Ok(Some(session.resolve(service).await?.0)),
+        None => Ok(None),
+    }
+}
+
+/// The overall result of a backup, drill or restore.
+struct BackupSummary {
+    /// Steps that end something for a volume.
+    volumes: usize,
+    has_state: bool,
+    is_good: bool,
+}
+
+impl BackupSummary {
+    fn end(self) -> Result<ExitCode, Failure> {
+        if self.is_good { done() } else { Ok(Exit::General.into()) }
+    }
+}
+
+async fn limited<T>(global: &GlobalOptions, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let ended = WaitLimit::start(global.timeout).run(work).await;
+    ended.map_err(|gave_up| gave_up.failure(CONTINUES).fix("`orca backup list` and `orca events` show the result"))?
+}
+
+/// Follows a backup or a drill. Both end with their leader and are safe to repeat, so the next leader starts again.
+async fn repeat(session: &Session, output: &Output, request: &Request) -> Result<BackupSummary, Failure> {
+    let unknown = |failure: Failure| match failure.is_transient() {
+        true => failure.why("the operation continues only if the leader has not changed").more("orca backup list"),
+        false => failure,
+    };
+    for _ in 1..STARTS_MAX {
+        match follow(session, output, request).await {
+            Ok(followed) => return Ok(followed),
+            Err(failure) => reconnect(session, output, failure).await.map_err(unknown)?,
+        }
+        output.notice(&Text::plain("Restarting the operation"));
+    }
+    follow(session, output, request).await.map_err(unknown)
+}
+
+async fn follow(session: &Session, output: &Output, request: &Request) -> Result<BackupSummary, Failure> {
+    let mut following = session.follow(request).await?;
+    let mut followed = BackupSummary { volumes: 0, has_state: false, is_good: true };
+    let mut told = Instant::now();
+    while let Some(step) = following.next::<BackupStep>().await.map_err(|broken| broken.into_wait_failure(session))? {
+        match &step {
+            BackupStep::Progress { .. } if told.elapsed() < PROGRESS_EVERY => continue,
+            BackupStep::Progress { .. } => told = Instant::now(),
+            BackupStep::Note(_) | BackupStep::Working => {}
+            BackupStep::StateMade(_) | BackupStep::StateFailed { .. } | BackupStep::StateDrilled(_) => {
+                followed.has_state = true;
+            }
+            _ => followed.volumes += 1,
+        }
+        followed.is_good &= match &step {
+            BackupStep::Failed { .. } | BackupStep::StateFailed { .. } => false,
+            BackupStep::Drilled { drill, .. } | BackupStep::StateDrilled(drill) => drill.why.is_none(),
+            _ => true,
+        };
+        if output.json {
+            output.object("backup", &step);
+        } else {
+            show(output, &step);
+        }
+    }
+    Ok(followed)
+}
+
+fn show(output: &Output, step: &BackupStep) {
+    let screen = output.screen(moment::now());
+    let at = |snapshot: &Snapshot| moment::date(snapshot.at, &screen.zone);
+    let line = match step {
+        BackupStep::Note(text) => return output.notice(&Text::of(TextStyle::Dim, text.clone())),
+        BackupStep::Progress { volume, done, of } => {
+            let of = if *of > 0 { format!(" of {}", megabytes(*of)) } else { String::new() };
+            return output.notice(&Text::of(TextStyle::Dim, format!("{volume}: {}{of}", megabytes(*done))));
+        }
+        BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Spare { .. } | BackupStep::Working => return,
+        BackupStep::StateMade(made) => Text::of(TextStyle::Green, "✔ ")
+            .and(TextStyle::Bold, screen::STATE)
+            .and(TextStyle::Plain, format!("  {}", made.short_id()))
+            .and(TextStyle::Dim, format!("  {}, {} new", megabytes(made.bytes), megabytes(made.added))),
+        BackupStep::StateFailed { why } => {
+            Text::of(TextStyle::Red, "✘ ").and(TextStyle::Bold, format!("{}  ", screen::STATE)).and(TextStyle::Plain, why.clone())
+        }
+        BackupStep::StateDrilled(drill) => {
+            Text::new().and(TextStyle::Bold, screen::STATE).and(TextStyle::Plain, "  ").then(screen::drill(&screen, drill))
+        }
+        BackupStep::Made(snapshot) => {
+            let Snapshot { volume, bytes, added, .. } = snapshot;
+            let size = format!("  {}, {} new", megabytes(*bytes), megabytes(*added));
+            let line = Text::of(TextStyle::Green, "✔ ")
+                .and(TextStyle::Bold, volume.to_string())
+                .and(TextStyle::Plain, format!("  {}", snapshot.short_id()))
+                .and(TextStyle::Dim, size);
+            output.lines(&[line]);
+            if let Some(warning) = snapshot.warning() {
+                let advice = format!(
+                    "  warning: {warning}. A database may be inconsistent after a restore. Raise `pause_secs` in \
+                     `[service.backup]`, or write a dump with `before`"
+                );
+                output.lines(&[Text::of(TextStyle::Yellow, advice)]);
+            }
+            return;
+        }
+        BackupStep::Staged(snapshot) => {
+            if !snapshot.resized.is_empty() {
+                let warning = format!(
+                    "{}: these files changed size during the backup and are restored as they were read: {:?}",
+                    snapshot.volume, snapshot.resized
+                );
+                output.lines(&[Text::of(TextStyle::Yellow, warning)]);
+            }
+            let text = format!(
+                "{}: downloaded and verified backup {} from {}",
+                snapshot.volume,
+                snapshot.short_id(),
+                at(snapshot)
+            );
+            return output.notice(&Text::of(TextStyle::Dim, text));
+        }
+        BackupStep::Restored(snapshot) => Text::of(TextStyle::Green, "✔ ")
+            .and(TextStyle::Bold, snapshot.volume.to_string())
+            .and(TextStyle::Plain, format!("  restored to the backup from {}", at(snapshot))),
+        BackupStep::Drilled { volume, drill } => {
+            Text::new().and(TextStyle::Bold, volume.to_string()).and(TextStyle::Plain, "  ").then(screen::drill(&screen, drill))
+        }
+        BackupStep::Failed { volume, why } => {
+            let volume = volume.as_ref().map(|volume| format!("{volume}  ")).unwrap_or_default();
+            Text::of(TextStyle::Red, "✘ ").and(TextStyle::Bold, volume).and(TextStyle::Plain, why.clone())
+        }
+    };
+    output.lines(&[line]);
+}
+
+async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Result<ExitCode, Failure> {
+    let service = resolved(session, args.service.as_ref()).await?;
+    let mut listed = match session.ask(&Request::Backups).await? {
+        Response::Backups(listed) => *listed,
+        other => return Err(unexpected(&other)),
+    };
+    if let Some(service) = &service {
+        listed.volumes.retain(|volume| volume.services.contains(service));
+        listed.states.clear();
+    }
+    if output.json {
+        output.object("backups", &listed);
+    } else if listed.repository.is_none() {
+        output.notice(&Text::plain("Backups are not configured. Add `[backup]` to cluster.toml: see docs/backups.md"));
+    } else {
+        let all = service.is_some() || args.all;
+        output.lines(&screen::list(&output.screen(moment::now()), &listed, all));
+    }
+    done()
+}
+
+async fn restore(
+    session: &Session,
+    args: BackupRestoreArgs,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    let BackupRestoreArgs { service, state, snapshot, node, force } = args;
+    let service = match (service, state) {
+        (_, Some(file)) => {
+            let written =
+                WaitLimit::start(global.timeout).run(Box::pin(from_backup(&file, snapshot, session, output))).await;
+            return written.map_err(|gave_up| gave_up.failure("the download is cancelled"))?;
+        }
+        (Some(service), None) => session.resolve(&service).await?.0,
+        (None, None) => return Err(Failure::input("specify a service, or a file with --state")),
+    };
+    let which = snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
+    let on = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
+    output.confirm(&format!("Replace the volumes of {service} with {which}{on}?"))?;
+    let target = node.map(|node| RestoreTarget { node, force });
+    let events = format!("orca events {service}");
+    let request = Request::RestoreBackup { service, snapshot, target };
+    // Never repeated: if the first restore finished, a second one would replace the data written since.
+    let unknown = |failure: Failure| match failure.is_transient() {
+        true => failure
+            .why("the restore continues only if the leader has not changed; a new leader starts the stopped services")
+            .fix(format!("repeat the command unless `{events}` shows that the backup was restored")),
+        false => failure,
+    };
+    let restoring = async { follow(session, output, &request).await.map_err(unknown) };
+    limited(global, Box::pin(restoring)).await?.end()
+}
+
+async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct KeyOutput<'a> {
+        repository: Option<&'a str>,
+        /// That the cluster has.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        key: Option<&'a str>,
+        /// That it had until now.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        former_key: Option<&'a str>,
+    }
+    let ask = async |set: Option<Opaque>| match session.ask(&Request::BackupKey { set }).await? {
+        Response::BackupKey { repository, key } => Ok((repository, key)),
+        other => Err(unexpected(&other)),
+    };
+    let (repository, known) = ask(None).await?;
+    let show = |key: Option<&str>, former_key: Option<&str>| {
+        output.object("backup_key", &KeyOutput { repository: repository.as_deref(), key, former_key });
+    };
+    if args.set {
+        let key = terminal::secret("Repository key")?;
+        let former = known.filter(|known| *known != *key);
+        let set = ask(Some(Opaque(key.as_bytes().to_vec()))).await;
+        // Only a refusal says that the key is as it was. After anything else, both are needed.
+        let refusals = [Exit::Input, Exit::Unauthorised, Exit::NotFound, Exit::Conflict];
+        let is_refused = set.as_ref().is_err_and(|failure| refusals.contains(&failure.exit));
+        match &former {
+            _ if is_refused => {}
+            former if output.json => show(None, former.as_deref()),
+            Some(former) => {
+                let text = "Existing backups can only be read with the previous key. Keep a copy of it:";
+                output.notice(&Text::plain(text));
+                output.print(&format!("{former}\n"));
+            }
+            None => {}
+        }
+        set?;
+        output.notice(&Text::plain("The new key is now used to encrypt and decrypt backups"));
+        return done();
+    }
+    let none = || Failure::new(Exit::Conflict, "there is no key yet").fix("orca backup create");
+    let key = known.ok_or_else(none)?;
+    if output.json {
+        show(Some(&key), None);
+        return done();
+    }
+    output.print(&format!("{key}\n"));
+    if let Some(repository) = repository {
+        let text = format!("This key is the password for `restic -r {repository}`. Keep a copy outside the cluster.");
+        output.notice(&Text::of(TextStyle::Dim, text));
+    }
+    done()
+}

@@ -1,0 +1,218 @@
+//! `snapshot`: saves the cluster state to a file, and creates a server from such a file.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use orca_cluster::human::count;
+use orca_cluster::id::ServiceName;
+use orca_cluster::time::Timestamp;
+use orca_wire::identity::file as private;
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+
+use crate::daemon::control_config;
+use crate::daemon::data_dir;
+use crate::daemon::arguments::ServerArgs;
+use crate::commands::done;
+use crate::commands::session;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+use crate::output::{Output, megabytes};
+use crate::session::{Session, unexpected};
+
+/// Kept ready for what is announced; more than this is only taken when it comes.
+const ROOM_MAX: u64 = 64 << 20;
+
+#[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "there is one of it in each process")]
+pub enum Snapshots {
+    /// Write the cluster state to a file, including services, encrypted secrets, tokens and history
+    Save(SnapshotSaveArgs),
+    /// Create a server from a snapshot in an empty data directory; other machines must join again
+    Restore(SnapshotRestoreArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SnapshotRestoreArgs {
+    /// Snapshot file from `orca snapshot save` or from a backup
+    pub file: PathBuf,
+    #[command(flatten)]
+    pub server: ServerArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SnapshotSaveArgs {
+    /// Output file
+    pub file: PathBuf,
+    /// Overwrite the file if it exists
+    #[arg(long)]
+    pub force: bool,
+}
+
+pub async fn save(args: &SnapshotSaveArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let SnapshotSaveArgs { file, force } = args;
+    if !force {
+        check_absent(file, "choose another file, or replace it with --force")?;
+    }
+    let session = session(global).await?;
+    let received = receive(&session, &Request::SaveSnapshot).await?;
+    let size = write(file, &received, *force)?;
+    if output.json {
+        output.object("snapshot", &SnapshotOutput { file, bytes: size, at: None });
+    } else {
+        output.print(&format!("Saved the cluster's state in {} ({}).\n", file.display(), megabytes(size)));
+        let text =
+            "The snapshot does not include volumes; `orca backup create` saves both volumes and the cluster state.";
+        output.notice(&Text::of(TextStyle::Dim, format!("{} {text}", received.needed())));
+    }
+    done()
+}
+
+/// `orca backup restore --state FILE`
+pub async fn from_backup(
+    file: &Path,
+    backup: Option<String>,
+    session: &Session,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    check_absent(file, "choose another file")?;
+    let received = receive(session, &Request::ReadStateBackup { backup }).await?;
+    let size = write(file, &received, false)?;
+    if output.json {
+        output.object("snapshot", &SnapshotOutput { file, bytes: size, at: received.at });
+        return done();
+    }
+    let zone = output.screen(moment::now()).zone;
+    let at = received.at.map_or_else(String::new, |at| format!(" as of {}", moment::date(at, &zone)));
+    output.print(&format!("Wrote the cluster's state{at} to {} ({}).\n", file.display(), megabytes(size)));
+    let next = format!(
+        "This cluster was not changed. Only if all of its servers are lost, create a new cluster with \
+         `orca snapshot restore {} --data-dir DIR`. Two copies of a cluster would stop each other's containers and \
+         delete each other's backups.",
+        file.display()
+    );
+    output.notice(&Text::of(TextStyle::Dim, format!("{next} {}", received.needed())));
+    done()
+}
+
+#[derive(Serialize)]
+struct SnapshotOutput<'a> {
+    file: &'a Path,
+    bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    at: Option<Timestamp>,
+}
+
+struct DownloadedSnapshot {
+    snapshot: Vec<u8>,
+    unseal_key: String,
+    at: Option<Timestamp>,
+}
+
+impl DownloadedSnapshot {
+    /// Without which the file is of no use.
+    fn needed(&self) -> String {
+        let place = if self.unseal_key.is_empty() { "on its first server" } else { &self.unseal_key };
+        format!("A restore requires the cluster's unseal key, which is {place}. Keep a copy outside the cluster.")
+    }
+}
+
+fn check_absent(file: &Path, fix: &str) -> Result<(), Failure> {
+    match file.exists() {
+        true => Err(Failure::new(Exit::Conflict, format!("{} already exists", file.display())).fix(fix)),
+        false => Ok(()),
+    }
+}
+
+async fn receive(session: &Session, request: &Request) -> Result<DownloadedSnapshot, Failure> {
+    let mut stream = session.stream(request).await?;
+    stream.finish().await.map_err(|error| session.broken(&error))?;
+    let (size, unseal_key, at) = match session.answer(&mut stream).await? {
+        Response::Snapshot { size, unseal_key, at } => (size, unseal_key, at),
+        other => return Err(unexpected(&other)),
+    };
+    let mut snapshot = Vec::with_capacity(usize::try_from(size.min(ROOM_MAX)).unwrap_or(0));
+    while let Some(bytes) = stream.next_bytes().await.map_err(|error| session.broken(&error))? {
+        snapshot.extend_from_slice(&bytes);
+    }
+    if snapshot.len() as u64 != size {
+        return Err(Failure::general(format!(
+            "the snapshot download stopped after {} of {size} bytes",
+            snapshot.len()
+        ))
+        .why("nothing was written")
+        .fix("try again"));
+    }
+    Ok(DownloadedSnapshot { snapshot, unseal_key, at })
+}
+
+/// There are hashes of tokens in it, and sealed secrets.
+fn write(file: &Path, received: &DownloadedSnapshot, force: bool) -> Result<u64, Failure> {
+    let snapshot = &received.snapshot;
+    let written = if force { private::replace(file, snapshot) } else { private::create(file, snapshot) };
+    written.map_err(|error| Failure::from_error(Exit::General, &error))?;
+    Ok(snapshot.len() as u64)
+}
+
+pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct RestoreOutput<'a> {
+        cluster: &'a str,
+        services: usize,
+        nodes: &'a [String],
+        without_data: &'a [ServiceName],
+        without_module: &'a [ServiceName],
+        local_images: &'a BTreeSet<String>,
+    }
+    let SnapshotRestoreArgs { file, server } = args;
+    let snapshot = std::fs::read(file)
+        .map_err(|error| Failure::input(format!("{} cannot be read", file.display())).why(error.to_string()))?;
+    let data = server.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
+    let _held = data_dir::lock(&data)?;
+    let config = control_config(server, &data)?;
+    let restored = orca_control::bootstrap::restore::restore(&config, &snapshot, moment::now()).await;
+    let restored = restored.map_err(|error| Failure::from_error(Exit::General, &error))?;
+    let (cluster, services) = (restored.cluster.as_str(), restored.services);
+    if output.json {
+        let (nodes, without_data) = (&restored.nodes, &restored.without_data);
+        output.object(
+            "restored",
+            &RestoreOutput {
+                cluster,
+                services,
+                nodes,
+                without_data,
+                without_module: &restored.without_module,
+                local_images: &restored.local_images,
+            },
+        );
+        return done();
+    }
+    output.print(&format!(
+        "Cluster `{cluster}` is restored in {}, with {}.\n",
+        data.display(),
+        count(services as u64, "service")
+    ));
+    let mut lines = vec!["Start it with `orca server` or `orca install-service`, using the same arguments.".to_owned()];
+    let modules = restored.without_module.iter();
+    lines.extend(modules.map(|service| format!("The module of {service} is not in this file: deploy it again.")));
+    let images = restored.local_images.iter();
+    lines.extend(images.map(|image| format!("Image {image} is not in a registry: load or build it on every machine.")));
+    if !restored.without_data.is_empty() {
+        lines.push(
+            "These services are waiting for their volumes. After the other machines have joined, run:".to_owned(),
+        );
+        lines.extend(restored.without_data.iter().map(|service| format!("  orca backup restore {service}")));
+    }
+    if !restored.nodes.is_empty() {
+        let nodes = restored.nodes.join(", ");
+        lines.push(format!("These machines must join the cluster again, with empty data directories: {nodes}"));
+    }
+    lines.into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+    done()
+}

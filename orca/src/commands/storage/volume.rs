@@ -1,0 +1,318 @@
+//! `volume ls`, `volume rm` and `volume move`.
+
+pub mod output;
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use orca_cluster::backup::VolumeName;
+use orca_cluster::command::volume::Deletion;
+use orca_cluster::id::{Generation, ServiceName};
+use orca_cluster::plan::volume_move::MovePlan;
+use orca_cluster::status::verdict::Awaited;
+use orca_cluster::status::volume_list::{ListedCopy, ListedVolume, StoredAt};
+use orca_cluster::volume::{Location, VolumeStatus};
+use orca_wire::message::client::{Request, Response};
+use orca_wire::message::volume::{MoveStep, Moved, VolumeRequest};
+use serde::Serialize;
+
+use crate::commands::wait::rollout;
+use crate::commands::wait::rollout::RolloutResult;
+use crate::commands::wait::WaitLimit;
+use crate::commands::wait::STARTS_MAX;
+use crate::commands::wait::reconnect;
+use crate::commands::changed;
+use crate::commands::done;
+use crate::commands::patient_session;
+use crate::commands::session;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::output::board::LiveBlock;
+use crate::output::board::OutputStream;
+use crate::output::progress::ServiceDependencies;
+use crate::output::text::TextStyle;
+use crate::output::text::Text;
+use crate::output::Output;
+use crate::output::megabytes;
+use self::output as screen;
+use crate::session::ResponseStreamError;
+use crate::session::Session;
+use crate::session::unexpected;
+
+/// Between two progress lines where they cannot be redrawn.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const WHERE_IS_IT: &str = "`orca volume ls` shows where the data is, and its services start there automatically; if it \
+                           has not moved, repeat the command";
+
+#[derive(Debug, Subcommand)]
+pub enum Volumes {
+    /// List volumes with their node, status and retained copies
+    #[command(alias = "list")]
+    Ls,
+    /// Delete an unused volume or retained copies. For a missing or lost volume, let its services start with an empty
+    /// one
+    Rm(VolumeRmArgs),
+    /// Move volumes and their services to another node; the services stop only for the final copy
+    Move(VolumeMoveArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct VolumeRmArgs {
+    /// Volume, as `volume` or `project/volume`
+    pub volume: String,
+    /// Delete only retained copies, and keep the current one
+    #[arg(long)]
+    pub retained: bool,
+    /// Delete only the retained copies on this node
+    #[arg(long, requires = "retained")]
+    pub node: Option<String>,
+    /// Delete only the retained copies of this generation
+    #[arg(long, value_name = "NUMBER", requires = "retained")]
+    pub generation: Option<u32>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct VolumeMoveArgs {
+    /// Service or volume. All volumes of a service move together with the services that share them
+    #[arg(value_name = "SERVICE_OR_VOLUME")]
+    pub name: String,
+    /// Name or ID of the target node
+    #[arg(long, alias = "node", value_name = "NODE")]
+    pub to: String,
+}
+
+pub async fn run(command: Volumes, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    match command {
+        Volumes::Ls => list(global, output).await,
+        Volumes::Rm(args) => remove(&args, global, output).await,
+        Volumes::Move(args) => move_to(args, global, output).await,
+    }
+}
+
+pub async fn listed(session: &Session) -> Result<Vec<ListedVolume>, Failure> {
+    match session.ask(&Request::Volume(VolumeRequest::List)).await? {
+        Response::Volumes { volumes } => Ok(volumes),
+        other => Err(unexpected(&other)),
+    }
+}
+
+async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct VolumeList {
+        volumes: Vec<ListedVolume>,
+    }
+    let volumes = listed(&session(global).await?).await?;
+    if output.json {
+        output.object("volumes", &VolumeList { volumes });
+    } else if volumes.is_empty() {
+        output.notice(&Text::plain("There are no volumes"));
+    } else {
+        output.lines(&screen::list(&output.screen(moment::now()), &volumes));
+    }
+    done()
+}
+
+/// Whether the record has a current copy, whose data may be missing.
+pub fn is_current(volume: &ListedVolume) -> bool {
+    matches!(volume.status, VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Missing | VolumeStatus::Lost)
+}
+
+/// The volume with this name, which may lack its project. With `or_service`, a service's name selects one of its volumes.
+fn find<'a>(volumes: &'a [ListedVolume], text: &str, or_service: bool) -> Result<&'a ListedVolume, Failure> {
+    let is_meant = |full: String| full == text || full.split_once('/').is_some_and(|(_, short)| short == text);
+    let has_service = |volume: &&ListedVolume| {
+        or_service && is_current(volume) && volume.services.iter().any(|name| is_meant(name.to_string()))
+    };
+    let mut found: Vec<&ListedVolume> = volumes.iter().filter(has_service).collect();
+    found.extend(volumes.iter().filter(|volume| is_meant(volume.name.to_string())));
+    let Some(first) = found.first().copied() else {
+        let what = if or_service { "volume, or service with a volume," } else { "volume" };
+        let failure = Failure::new(Exit::NotFound, format!("there is no {what} named `{text}`"));
+        return Err(failure.fix("`orca volume ls` lists all volumes"));
+    };
+    if found.iter().any(|other| other.name.project != first.name.project) {
+        let names: Vec<String> = found.iter().map(|volume| volume.name.to_string()).collect();
+        let failure = Failure::input(format!("several projects have `{text}`"));
+        return Err(failure.fix(format!("specify one of {}", names.join(", "))));
+    }
+    Ok(first)
+}
+
+async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = session(global).await?;
+    let volumes = listed(&session).await?;
+    let volume = find(&volumes, &args.volume, false)?;
+    let name = &volume.name;
+    let has_no_data = matches!(volume.status, VolumeStatus::Missing | VolumeStatus::Lost);
+    let current = (!args.retained && is_current(volume)).then_some(volume.status);
+    let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
+    if current.is_some() && !has_no_data && !services.is_empty() {
+        return Err(Failure::new(Exit::Conflict, format!("volume {name} is in use by {}", services.join(", ")))
+            .fix("remove the service or deploy it without the volume; --retained deletes only retained copies"));
+    }
+    // The retained copies of a missing volume may be all that is left of its data.
+    let is_selected = |copy: &&ListedCopy| {
+        (args.retained || !has_no_data)
+            && args.node.as_ref().is_none_or(|node| *node == copy.stored.node)
+            && args.generation.is_none_or(|generation| generation == copy.generation)
+    };
+    let copies: Vec<&ListedCopy> = volume.retained.iter().filter(is_selected).collect();
+    if current.is_none() && copies.is_empty() {
+        return Err(Failure::new(Exit::NotFound, format!("volume {name} has no such retained copy"))
+            .fix("`orca volume ls` lists all copies"));
+    }
+    let mut parts = Vec::new();
+    if current.is_some() {
+        parts.push(consequence(&volume.stored, &screen::word(&volume.status), volume.generation));
+    }
+    parts.extend(copies.iter().map(|copy| consequence(&copy.stored, &screen::word(&copy.status), copy.generation)));
+    if current.is_some() && !services.is_empty() {
+        parts.push(format!("{} will start with an empty volume", services.join(", ")));
+    }
+    let what = if current.is_some() { format!("volume {name}") } else { format!("retained copies of {name}") };
+    output.confirm(&format!("Remove {what}? {}.", parts.join("; ")))?;
+    let copies = copies.iter().map(|copy| (copy.stored.node_id, copy.stored.location.clone())).collect();
+    let deletion = Deletion { volume: name.clone(), id: volume.id, generation: volume.generation, current, copies };
+    let response = session.ask(&Request::Volume(VolumeRequest::Remove(deletion))).await?;
+    changed(output, response, &format!("Removing {what}: {}", parts.join("; ")))
+}
+
+fn consequence(stored: &StoredAt, status: &str, generation: u32) -> String {
+    let effect = match stored.location {
+        Location::Docker(_) if !stored.node_removed => "will be deleted",
+        Location::Docker(_) | Location::Host(_) => "will no longer be listed, and its files stay on that machine",
+    };
+    format!("the {} on {} ({status}, generation {generation}) {effect}", stored.location, screen::node(stored))
+}
+
+pub async fn plan_move(session: &Session, volume: &VolumeName, to: Option<String>) -> Result<MovePlan, Failure> {
+    match session.ask(&Request::Volume(VolumeRequest::PlanMove { volume: volume.clone(), to })).await? {
+        Response::MovePlan(plan) => Ok(*plan),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn joined<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
+    names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+async fn move_to(args: VolumeMoveArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = patient_session(global).await?;
+    let volume = find(&listed(&session).await?, &args.name, true)?.name.clone();
+    let plan = plan_move(&session, &volume, Some(args.to)).await?;
+    let volumes = joined(&plan.volumes);
+    if plan.from_id == plan.to_id {
+        if output.json {
+            output.object("volume_move", &plan);
+        }
+        output.notice(&Text::plain(format!("Nothing to move: the current copy of {volumes} is on {}", plan.to)));
+        return done();
+    }
+    let stops = match plan.services.is_empty() {
+        true => String::new(),
+        false => format!(" The final copy stops {}.", joined(&plan.services)),
+    };
+    output.confirm(&format!("Move {volumes} from {} to {}?{stops}", plan.from, plan.to))?;
+    let mut limit = WaitLimit::start(global.timeout);
+    carry_out(&session, &volume, &plan, &mut limit, output).await?.map_or_else(done, |ended| ended.tell(output))
+}
+
+/// Moves a volume with its group, and waits for the services that start again, if there are any.
+pub async fn carry_out(
+    session: &Session,
+    volume: &VolumeName,
+    plan: &MovePlan,
+    limit: &mut WaitLimit,
+    output: &Output,
+) -> Result<Option<RolloutResult>, Failure> {
+    output.notice(&Text::plain(format!("Moving {} from {} to {}", joined(&plan.volumes), plan.from, plan.to)));
+    let moved = limit.run(Box::pin(move_group(session, volume, plan, output))).await;
+    let (restarted, index) = moved.map_err(|gave_up| {
+        gave_up.failure("the move is cancelled unless its final copy has started").fix(WHERE_IS_IT)
+    })??;
+    if restarted.is_empty() {
+        return Ok(None);
+    }
+    let waiting = restarted.into_iter().map(|service| (service, Awaited::Settled)).collect();
+    Ok(Some(rollout::within(session, output, waiting, ServiceDependencies::new(), index, limit).await))
+}
+
+/// Returns the services to wait for, and an index at which the new copies are current. A new leader aborts an unfinished
+/// move, so the move is then started again.
+async fn move_group(
+    session: &Session,
+    volume: &VolumeName,
+    plan: &MovePlan,
+    output: &Output,
+) -> Result<(Vec<ServiceName>, Generation), Failure> {
+    let request = Request::Volume(VolumeRequest::Move { volume: volume.clone(), to: plan.to.clone() });
+    let mut starts = 1;
+    loop {
+        match follow(session, &request, output).await {
+            Ok(moved) => {
+                show_moved(output, volume, &moved);
+                return Ok((moved.restarted.into_iter().collect(), moved.index));
+            }
+            Err(failure) if starts == STARTS_MAX => return Err(failure),
+            Err(failure) => reconnect(session, output, failure).await?,
+        }
+        let volumes = listed(session).await.map_err(|failure| failure.fix(WHERE_IS_IT))?;
+        if volumes.iter().any(|one| one.name == *volume && one.stored.node_id == plan.to_id) {
+            // The move finished, and only its report was lost.
+            if output.json {
+                output.object("volume_move", plan);
+            } else {
+                output.print(&format!("Moved {} to {}.\n", joined(&plan.volumes), plan.to));
+            }
+            let index = session.status(None).await?.generation;
+            return Ok((plan.services.iter().cloned().collect(), index));
+        }
+        output.notice(&Text::plain(format!("The data is still on {}; starting the move again", plan.from)));
+        starts += 1;
+    }
+}
+
+fn show_moved(output: &Output, volume: &VolumeName, moved: &Moved) {
+    if output.json {
+        return output.object("volume_move", moved);
+    }
+    let (volumes, sent) = (joined(&moved.volumes), megabytes(moved.bytes));
+    let took = moment::took(Duration::from_millis(moved.stopped_ms));
+    output.print(&format!(
+        "Moved {volumes} to {}: {sent} sent and verified; stopping and the final copy took {took}.\n\
+         The old copy stays on {} until you delete it: orca volume rm {volume} --retained\n",
+        moved.to, moved.from
+    ));
+}
+
+async fn follow(session: &Session, request: &Request, output: &Output) -> Result<Moved, Failure> {
+    let mut following = session.follow(request).await?;
+    let (mut board, mut shown) = (LiveBlock::new(OutputStream::Err), None::<(u32, Instant)>);
+    loop {
+        let step = following.next::<MoveStep>().await.map_err(|broken| match broken {
+            ResponseStreamError::Refused(failure) => failure,
+            lost @ ResponseStreamError::Lost(_) => lost.into_wait_failure(session).fix(WHERE_IS_IT),
+        })?;
+        match step.ok_or_else(|| Failure::general("the server did not report the result").fix(WHERE_IS_IT))? {
+            MoveStep::Moved(moved) => return Ok(moved),
+            MoveStep::Note(text) => {
+                board = LiveBlock::new(OutputStream::Err);
+                output.notice(&Text::of(TextStyle::Dim, text));
+            }
+            MoveStep::Progress { pass, is_final, done, total } => {
+                let line = screen::progress(pass, is_final, done, total);
+                if output.live {
+                    let side = output.side_screen(moment::now());
+                    board.draw(&[line], side.width, side.colour);
+                } else if done == total
+                    || shown.is_none_or(|(last, at)| last != pass || at.elapsed() >= PROGRESS_INTERVAL)
+                {
+                    shown = Some((pass, Instant::now()));
+                    output.notice(&line);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! `tui`: the event loop of the dashboard. It sends updates to the model, executes the model's intents, and redraws
+//! after a change. The logic is in `orca-tui`.
+
+mod feed;
+mod page;
+mod screen;
+
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_cluster::time::Timestamp;
+use orca_tui::ModelUpdate;
+use orca_tui::Intent;
+use orca_tui::Load;
+use orca_tui::Model;
+use orca_tui::DisplayOptions;
+use orca_wire::message::client::Request;
+use ratatui::crossterm::event::Event as Input;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+
+use super::{session, terminal};
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::output::Output;
+use feed::FeedConnection;
+use feed::FeedMessage;
+use page::Pages;
+use screen::{Keyboard, Screen};
+
+/// Facts that wait to be taken; who brings more waits.
+const NEWS_MAX: usize = 1_024;
+/// Between two frames of what comes from the cluster. Keys are answered at once.
+const FRAME: Duration = Duration::from_millis(100);
+
+pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    if !terminal::is_interactive() {
+        return Err(Failure::input("the dashboard needs a terminal")
+            .why("standard input or standard output is not a terminal")
+            .fix("use `orca status`, or `orca status --json` in a script"));
+    }
+    // What is wrong with the connection now is said as every command says it.
+    let link = Arc::new(FeedConnection::new(session(global).await?));
+    let (news, coming) = mpsc::channel(NEWS_MAX);
+    let colour = output.screen(moment::now()).colour;
+    let model = Model::new(DisplayOptions { colour, date }, moment::now());
+    let dashboard = Dashboard {
+        link,
+        context: global.context.clone(),
+        output,
+        model,
+        pages: Pages::default(),
+        news,
+        feeds: JoinSet::new(),
+        logs: None,
+    };
+    dashboard.run(coming).await
+}
+
+fn date(at: Timestamp) -> String {
+    moment::date(at, &jiff::tz::TimeZone::system())
+}
+
+struct Dashboard<'a> {
+    link: Arc<FeedConnection>,
+    context: Option<String>,
+    output: &'a Output,
+    model: Model,
+    pages: Pages,
+    news: mpsc::Sender<FeedMessage>,
+    feeds: JoinSet<()>,
+    /// What brings the lines that are looked at.
+    logs: Option<tokio::task::AbortHandle>,
+}
+
+impl Dashboard<'_> {
+    async fn run(mut self, mut coming: mpsc::Receiver<FeedMessage>) -> Result<ExitCode, Failure> {
+        let unable = |error: std::io::Error| Failure::general("the terminal cannot be used").why(error.to_string());
+        let listen = |kind| signal(kind).map_err(unable);
+        // Ways of being ended that would leave the terminal as it is.
+        let (mut terminated, mut hung_up) = (listen(SignalKind::terminate())?, listen(SignalKind::hangup())?);
+        let mut interrupted = listen(SignalKind::interrupt())?;
+        let (link, news) = (&self.link, &self.news);
+        self.feeds.spawn(feed::cluster(link.clone(), news.clone()));
+        self.feeds.spawn(feed::events(link.clone(), news.clone()));
+        self.feeds.spawn(feed::nodes(link.clone(), news.clone()));
+        let mut screen = Screen::open().map_err(unable)?;
+        let mut keyboard = Keyboard::start();
+        let (width, height) = screen.size().map_err(unable)?;
+        self.model.resize(width, height);
+        // The seconds of ages move.
+        let mut second = interval(Duration::from_secs(1));
+        second.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let (mut is_stale, mut next_frame) = (true, Instant::now());
+        loop {
+            if is_stale && next_frame <= Instant::now() {
+                self.model.settle();
+                self.write_page();
+                screen.draw(&self.model).map_err(unable)?;
+                (is_stale, next_frame) = (false, Instant::now() + FRAME);
+            }
+            let intents = tokio::select! {
+                input = keyboard.next() => {
+                    next_frame = Instant::now();
+                    self.model.tick(moment::now());
+                    match input.map_err(unable)? {
+                        Input::Key(key) => self.model.press(key),
+                        Input::Resize(width, height) => {
+                            self.model.resize(width, height);
+                            Vec::new()
+                        }
+                        _ => Vec::new(),
+                    }
+                }
+                Some(news) = coming.recv() => self.learn(news)?,
+                _ = second.tick() => {
+                    self.model.tick(moment::now());
+                    Vec::new()
+                }
+                () = sleep_until(next_frame), if is_stale => continue,
+                Some(ended) = self.feeds.join_next() => {
+                    // One that panicked has written over the screen, and what it fed stands still.
+                    match ended {
+                        Err(error) if error.is_panic() => return Err(Failure::from_error(Exit::General, &error)),
+                        Ok(()) | Err(_) => continue,
+                    }
+                }
+                _ = terminated.recv() => return Ok(Exit::Interrupted.into()),
+                _ = hung_up.recv() => return Ok(Exit::Interrupted.into()),
+                _ = interrupted.recv() => return Ok(Exit::Interrupted.into()),
+            };
+            is_stale = true;
+            for intent in intents {
+                match intent {
+                    Intent::Quit => return Ok(Exit::Done.into()),
+                    Intent::Shell(service, replica) => {
+                        let name =
+                            replica.map_or_else(|| service.to_string(), |replica| format!("{service}/{replica}"));
+                        screen.leave().map_err(unable)?;
+                        let ended = self.shell(&name, &mut coming).await?;
+                        screen.come_back().map_err(unable)?;
+                        if let Some(complaint) = ended {
+                            self.model.learn(ModelUpdate::Failed(complaint));
+                        }
+                    }
+                    intent => self.carry_out(intent),
+                }
+            }
+        }
+    }
+
+    /// What happens meanwhile is learned, so that no connection is given up.
+    async fn shell(&mut self, name: &str, coming: &mut mpsc::Receiver<FeedMessage>) -> Result<Option<String>, Failure> {
+        let context = self.context.clone();
+        let shell = screen::shell(context.as_deref(), name);
+        tokio::pin!(shell);
+        loop {
+            tokio::select! {
+                complaint = &mut shell => return Ok(complaint),
+                Some(news) = coming.recv() => {
+                    for intent in self.learn(news)? {
+                        self.carry_out(intent);
+                    }
+                }
+            }
+        }
+    }
+
+    fn learn(&mut self, news: FeedMessage) -> Result<Vec<Intent>, Failure> {
+        self.model.tick(moment::now());
+        Ok(match news {
+            FeedMessage::Fact(fact) => self.model.learn(fact),
+            FeedMessage::History(service, revisions, receipts) => {
+                self.pages.history = Some((service, revisions, receipts));
+                Vec::new()
+            }
+            FeedMessage::Spec(service, revision, spec) => {
+                self.pages.spec = Some((service, revision, spec));
+                Vec::new()
+            }
+            FeedMessage::NoPage(why) => {
+                self.pages.trouble = Some(why);
+                Vec::new()
+            }
+            // No new connection would change it.
+            FeedMessage::Over(failure) => return Err(failure),
+        })
+    }
+
+    /// Long texts are written anew for each frame that shows one: their ages move, too.
+    fn write_page(&mut self) {
+        let Some(page) = self.model.page().cloned() else { return };
+        let mut screen = self.output.screen(moment::now());
+        screen.width = self.model.width();
+        let lines = self.pages.write(&screen, &self.model, &page);
+        self.model.write_page(lines);
+    }
+
+    fn carry_out(&mut self, intent: Intent) {
+        let (link, news) = (self.link.clone(), self.news.clone());
+        match intent {
+            Intent::Load(Load::History(service)) => {
+                self.pages.trouble = None;
+                self.feeds.spawn(page(link, news, Request::History { service }));
+            }
+            Intent::Load(Load::Spec(service)) => {
+                self.pages.trouble = None;
+                self.feeds.spawn(page(link, news, Request::Spec { service }));
+            }
+            Intent::Load(what) => drop(self.feeds.spawn(feed::load(link, news, what))),
+            Intent::Change(service, change) => drop(self.feeds.spawn(feed::change(link, news, service, change))),
+            Intent::Read(of) => {
+                self.stop_reading();
+                self.logs = Some(self.feeds.spawn(feed::logs(link, news, of)));
+            }
+            Intent::StopReading => self.stop_reading(),
+            Intent::Quit | Intent::Shell(..) => {}
+        }
+    }
+
+    fn stop_reading(&mut self) {
+        if let Some(logs) = self.logs.take() {
+            logs.abort();
+        }
+    }
+}

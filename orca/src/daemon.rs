@@ -1,0 +1,157 @@
+//! The server process: the control plane, the agent and the proxy of one node.
+//!
+//! This module holds the main loop. A [`Server`] runs until it receives a signal, a successor requests a handover, or a
+//! component fails permanently. Start-up, handover and shutdown each have their own module.
+
+mod addresses;
+mod control_plane;
+mod bootstrap;
+mod supervisor;
+mod limits;
+mod listeners;
+mod memory;
+pub mod data_dir;
+pub mod reload;
+mod runtime;
+mod sealing;
+mod signals;
+mod startup;
+mod shutdown;
+mod succession;
+pub mod handover;
+pub(crate) mod systemd;
+pub mod arguments;
+
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use orca_agent::{Agent, Mesh};
+use orca_cluster::traffic::Legacy;
+use orca_control::BootstrapInfo;
+use orca_dataplane::DataPlane;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tracing::{Level, info, warn};
+
+pub use addresses::{PORT_PUBLIC, PORT_UNPRIVILEGED, advertised, host_name, reachable, towards};
+pub use control_plane::{agent_identity, control_config};
+pub use self::bootstrap::introduce;
+use self::supervisor::ControlPlaneState;
+use self::supervisor::decided;
+pub use listeners::https_beside;
+use runtime::BackgroundRuntime;
+pub use runtime::block_on;
+pub use signals::Signals;
+
+use self::arguments::ServerArgs;
+use self::handover::HandoverListener;
+use self::handover::PredecessorProcess;
+use crate::exit::{Exit, Failure};
+use crate::output::Output;
+use crate::log;
+
+/// A running server. [`stop`](Server::stop) shuts it down gracefully; dropping it does not.
+pub struct Server {
+    pub proxy: Vec<SocketAddr>,
+    pub data: PathBuf,
+    /// The bootstrap credentials, until they have been shown to the operator once.
+    pub founded: Option<BootstrapInfo>,
+    /// The local address of the control plane, if this node has one.
+    control_address: Option<SocketAddr>,
+    dataplane: DataPlane,
+    mesh: Arc<Mesh>,
+    agent: Agent,
+    control: JoinHandle<Result<(), Failure>>,
+    standing: watch::Receiver<ControlPlaneState>,
+    /// Stops the control plane.
+    ending: CancellationToken,
+    /// The traffic counts of the predecessor, after a handover.
+    legacy: Option<watch::Receiver<Legacy>>,
+    /// The predecessor, which may still be draining.
+    predecessor: Option<PredecessorProcess>,
+    /// The exclusive lock on the data directory.
+    lock: File,
+    /// The runtime of Wasm modules, which must outlive the agent.
+    _modules: BackgroundRuntime,
+}
+
+pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
+    log::init_for_server(args.log_format, Level::INFO);
+    block_on(async {
+        let mut server = Server::start(args).await?;
+        if let Some(founded) = server.founded.take() {
+            introduce(&server, &founded, output);
+        }
+        for address in &server.proxy {
+            info!(%address, "proxy is listening");
+        }
+        for address in server.dataplane.secure_addresses() {
+            info!(%address, "proxy is listening for HTTPS");
+        }
+        listeners::store(&server.dataplane);
+        shutdown::report_previous(&server.data);
+        // A reload takes the new socket as the sign that this process serves.
+        let door = HandoverListener::open(&server.data);
+        if let Err(error) = &door {
+            warn!(%error, "`orca server --take-over` will not find this server; running services are not affected");
+        }
+        systemd::ready();
+        let asked = async {
+            match &door {
+                Ok(door) => door.accept().await,
+                Err(_) => std::future::pending().await,
+            }
+        };
+        let ended = tokio::select! {
+            ended = server.until_told() => ended.map(|()| None),
+            asked = asked => asked.map(Some).map_err(|error| Failure::from_error(Exit::General, &error)),
+        };
+        if let Ok(successor) = &ended {
+            server.agent.announce_restart(successor.is_some()).await;
+        }
+        match (ended, door) {
+            (Ok(Some(successor)), Ok(door)) => server.hand_over(door, successor).await,
+            (Ok(_), _) => {
+                systemd::stopping();
+                server.stop().await;
+            }
+            (Err(failure), _) => {
+                systemd::stopping();
+                server.stop().await;
+                return Err(failure);
+            }
+        }
+        Ok(Exit::Done.into())
+    })
+}
+
+impl Server {
+    /// Waits until the control plane has opened or failed to open.
+    pub async fn opened(&mut self) -> Result<(), Failure> {
+        decided(&mut self.control, &mut self.standing).await?;
+        match &*self.standing.borrow() {
+            ControlPlaneState::Failed { why } => Err(Failure::general("the control plane cannot be opened").why(why)),
+            ControlPlaneState::Opening | ControlPlaneState::Open => Ok(()),
+        }
+    }
+
+    /// Waits for a stop signal or a fatal error.
+    pub async fn until_told(&mut self) -> Result<(), Failure> {
+        let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
+        let mut signals = Signals::new();
+        tokio::select! {
+            () = signals.told() => Ok(()),
+            ended = &mut self.control => ended.map_err(|panicked| failed(&panicked))?,
+            ended = self.agent.ended() => Err(failed(&ended)),
+        }
+    }
+
+    /// The local address of the control plane; `None` on an agent.
+    pub fn address(&self) -> Option<String> {
+        self.control_address.map(|address| address.to_string())
+    }
+}

@@ -1,0 +1,95 @@
+//! The addresses that a server listens on and advertises, derived from its flags and the machine's routes.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
+
+use orca_agent::{Mesh, MeshConfig};
+
+use crate::daemon::arguments::ServerArgs;
+use crate::exit::Failure;
+
+/// The default HTTP port of the proxy.
+pub const PORT_PUBLIC: u16 = 80;
+/// The fallback for a process that is not allowed to bind [`PORT_PUBLIC`].
+pub const PORT_UNPRIVILEGED: u16 = 8080;
+
+/// The known host names and addresses of this server.
+pub fn names(args: &ServerArgs, listen: SocketAddr) -> Vec<String> {
+    let advertised = args.advertise.as_deref().and_then(|address| address.rsplit_once(':')).map(|(host, _)| host);
+    let listens = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(own_address);
+    let here = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+    let names = advertised.map(|host| host.trim_matches(['[', ']']).to_owned());
+    names.into_iter().chain(listens.map(|ip| ip.to_string())).chain([host_name()]).chain(here).collect()
+}
+
+/// The mesh endpoint through which other nodes reach local replicas. Its port follows the control plane's.
+pub fn mesh_config(listen: SocketAddr, advertise: &str) -> MeshConfig {
+    let port = mesh_port(listen);
+    let (host, outside) = advertise.rsplit_once(':').unwrap_or((advertise, ""));
+    let outside = outside.parse::<u16>().ok().filter(|_| port != 0).map_or(port, |port| port.saturating_add(1));
+    let host = host.trim_matches(['[', ']']);
+    let resolved = || (host, 0).to_socket_addrs().ok()?.map(|address| address.ip()).find(|ip| !ip.is_loopback());
+    let ip = host.parse().ok().or_else(resolved);
+    let ip = ip.or_else(|| Some(listen.ip()).filter(|ip| !ip.is_unspecified())).or_else(own_address);
+    let ip = ip.unwrap_or_else(|| reachable(listen.ip()));
+    MeshConfig { listen: SocketAddr::new(listen.ip(), port), advertise: SocketAddr::new(ip, outside) }
+}
+
+fn mesh_port(listen: SocketAddr) -> u16 {
+    match listen.port() {
+        0 => 0,
+        port => port.saturating_add(1),
+    }
+}
+
+/// A successor without a mesh port would cut this node off from the replicas of all others.
+pub fn check_mesh_port(listen: SocketAddr) -> Result<(), Failure> {
+    if Mesh::has_free_port(SocketAddr::new(listen.ip(), mesh_port(listen))) {
+        return Ok(());
+    }
+    Err(Failure::general("all mesh UDP ports are in use")
+        .why("each earlier process of this server keeps one until its connections to other nodes have closed")
+        .fix("wait for those connections to close, or restart the server, which closes them"))
+}
+
+/// The source address of the default route.
+fn own_address() -> Option<IpAddr> {
+    // A documentation address (RFC 5737) takes the default route.
+    towards((Ipv4Addr::new(192, 0, 2, 1), 9).into())
+}
+
+/// The source address of the route to `other`. Nothing is sent.
+pub fn towards(other: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = std::net::UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(other).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+/// The address of the plaintext HTTP API, given the QUIC address. It is always a loopback address.
+pub fn api_address(listen: SocketAddr) -> SocketAddr {
+    let ip = match listen.ip() {
+        ip if ip.to_canonical().is_loopback() => ip,
+        IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+    };
+    SocketAddr::new(ip, listen.port())
+}
+
+/// An address of this machine under which a socket bound to `ip` is reached.
+pub fn reachable(ip: IpAddr) -> IpAddr {
+    match ip {
+        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    }
+}
+
+/// The default advertised address of a server that listens on `listen`.
+pub fn advertised(listen: SocketAddr) -> String {
+    let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(own_address);
+    SocketAddr::new(ip.unwrap_or(listen.ip()), listen.port()).to_string()
+}
+
+pub fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}

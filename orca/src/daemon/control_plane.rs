@@ -1,0 +1,103 @@
+//! Configures and starts the control plane of a server. On an agent, an idle task takes its place.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use orca_cluster::goal::Goal;
+use orca_cluster::id::Label;
+use orca_cluster::time::Timestamp;
+use orca_control::bootstrap::untold;
+use orca_control::Control;
+use orca_control::BootstrapInfo;
+use orca_control::ApiListener;
+use orca_wire::Peer;
+use orca_wire::identity::Identity;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::addresses::{advertised, api_address, host_name, names, reachable};
+use super::supervisor::Supervisor;
+use super::supervisor::ControlPlaneState;
+use super::supervisor::not_started;
+use super::data_dir;
+use super::data_dir::unseal_source;
+use crate::daemon::arguments::ServerArgs;
+use crate::exit::Failure;
+
+/// Names a file with the root certificates to trust for the ACME server in `acme_directory`.
+const ACME_ROOT: &str = "ORCA_ACME_ROOT";
+
+/// The handles to the control plane that the rest of the process uses.
+pub struct ControlPlaneHandle {
+    /// The identity of this node, updated on each renewal.
+    pub identity: watch::Sender<Identity>,
+    /// The local address of the control plane; `None` on an agent.
+    pub listens: Option<SocketAddr>,
+    pub founded: Option<BootstrapInfo>,
+    pub control: JoinHandle<Result<(), Failure>>,
+}
+
+impl ControlPlaneHandle {
+    /// Opens the control plane: in the background if there are services to serve meanwhile, otherwise before returning.
+    pub async fn here(
+        config: orca_control::Config,
+        goal: Option<&Goal>,
+        standing: watch::Sender<ControlPlaneState>,
+        ending: &CancellationToken,
+    ) -> Result<ControlPlaneHandle, Failure> {
+        // A node without replicas of its own still routes requests to those of other nodes.
+        let routes = |goal: &Goal| goal.tables.services.values().any(|service| !service.backends.is_empty());
+        let (front, opened, founded) = match goal.is_some_and(|goal| !goal.replicas.is_empty() || routes(goal)) {
+            true => {
+                let founded = untold(&orca_control::Layout::new(&config.data_dir));
+                (ApiListener::open(&config).await.map_err(not_started)?, None, founded)
+            }
+            false => {
+                let (mut control, handle) = Control::start(config.clone()).await.map_err(not_started)?;
+                let founded = control.founded();
+                (handle.front().clone(), Some((control, handle)), founded)
+            }
+        };
+        let (quic, identity) = (front.quic_address(), front.identities());
+        let listens = Some(SocketAddr::new(reachable(quic.ip()), quic.port()));
+        let keeper = Supervisor { config, front, standing, ending: ending.clone() };
+        Ok(ControlPlaneHandle { identity, listens, founded, control: tokio::spawn(keeper.keep(opened)) })
+    }
+
+    /// An agent has no control plane, so its state is always `Open`.
+    pub fn elsewhere(identity: Identity, standing: &watch::Sender<ControlPlaneState>, ending: &CancellationToken) -> ControlPlaneHandle {
+        standing.send_replace(ControlPlaneState::Open);
+        let ended = ending.clone().cancelled_owned();
+        let control = tokio::spawn(async move {
+            ended.await;
+            Ok(())
+        });
+        ControlPlaneHandle { identity: watch::Sender::new(identity), listens: None, founded: None, control }
+    }
+}
+
+/// The identity of a machine that joined as an agent.
+pub fn agent_identity(data: &Path) -> Option<Identity> {
+    // An expired certificate still identifies the node.
+    let identity = Identity::load(&orca_control::Layout::new(data).node(), None, Timestamp(0)).ok()?;
+    matches!(identity.peer(), Peer::Node { raft: None, .. }).then_some(identity)
+}
+
+/// The control plane that these arguments describe.
+pub fn control_config(args: &ServerArgs, data: &Path) -> Result<orca_control::Config, Failure> {
+    let name = args.name.clone().unwrap_or_else(host_name);
+    let listen = data_dir::listen(args, data);
+    Ok(orca_control::Config {
+        data_dir: data.to_owned(),
+        listen_quic: listen,
+        listen_http: api_address(listen),
+        listen_https: Some(listen).filter(|address| !address.ip().to_canonical().is_loopback()),
+        cluster_name: Label::new(&name.to_lowercase()).unwrap_or_else(|_| Label::new("orca").expect("a label")),
+        node_name: name,
+        unseal: unseal_source(args, data)?,
+        advertise: args.advertise.clone().unwrap_or_else(|| advertised(listen)),
+        names: names(args, listen),
+        acme_root: std::env::var_os(ACME_ROOT).filter(|path| !path.is_empty()).map(PathBuf::from),
+    })
+}

@@ -1,0 +1,198 @@
+//! The data directory of a server: its default location, its lock and permissions, its address files and the unseal
+//! key.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, Read as _};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use orca_control::UnsealSource;
+use orca_control::pki::vault::UNSEAL_KEY_VARIABLE;
+use orca_wire::identity::file as private;
+use tracing::warn;
+use zeroize::Zeroizing;
+
+use crate::daemon::arguments::ServerArgs;
+use crate::exit::{Exit, Failure};
+
+/// Held for as long as this process works in the directory: two agents would fight over the same containers. On the
+/// directory itself, so that a full disk is no obstacle.
+pub fn lock(data: &Path) -> Result<File, Failure> {
+    let unusable = |error: &io::Error| {
+        Failure::general(format!("the data directory {} cannot be used", data.display()))
+            .why(error.to_string())
+            .fix("change its owner to this user, or choose another with --data-dir DIR")
+    };
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(data);
+    let directory = made.and_then(|()| File::open(data)).map_err(|error| unusable(&error))?;
+    only_ours(data, &directory)?;
+    match directory.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => {
+            let failure = Failure::general(format!("{} is in use by another server", data.display()));
+            let address = written_address(data).map(|address| format!("it is listening on {address}"));
+            return Err(address.into_iter().fold(failure, Failure::why).fix(
+                "stop that server, take over from it with `orca server --take-over`, or choose another --data-dir DIR",
+            ));
+        }
+        // The store has a lock of its own where a file system has none for directories.
+        Err(TryLockError::Error(error)) => warn!(%error, "the data directory cannot be locked"),
+    }
+    Ok(directory)
+}
+
+/// In the data directory: where the servers of the cluster are, as the agent learned it last.
+pub const SERVERS_FILE: &str = "servers";
+/// In the data directory of a machine that joined: where it listens unless it is told otherwise.
+pub const LISTEN_FILE: &str = "listen";
+const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6880);
+
+/// Where the server of this directory listens: as told, else as when it joined.
+pub fn listen(args: &ServerArgs, data: &Path) -> SocketAddr {
+    args.listen.or_else(|| read_address(&data.join(LISTEN_FILE))).unwrap_or(LISTEN)
+}
+
+fn read_address(file: &Path) -> Option<SocketAddr> {
+    let mut text = String::new();
+    File::open(file).ok()?.take(ADDRESS_BYTES_MAX).read_to_string(&mut text).ok()?;
+    text.trim().parse().ok()
+}
+
+/// In the data directory: where its server listens, for commands on this machine.
+const ADDRESS_FILE: &str = "address";
+/// Longer than any address.
+const ADDRESS_BYTES_MAX: u64 = 64;
+
+/// Writes down where the control plane of this directory's server is reached from this machine. What runs does not hang
+/// on it: a full disk is no obstacle.
+pub fn write_address(data: &Path, address: SocketAddr) {
+    if let Err(error) = private::replace(&data.join(ADDRESS_FILE), format!("{address}\n").as_bytes()) {
+        warn!(%error, "cannot write the file `address`: `orca up` will find this server only with the same \
+                       --listen");
+    }
+}
+
+/// Where the last server of this directory said it listens. It may be gone without having said so: whoever asks there
+/// has to see who answers.
+pub fn written_address(data: &Path) -> Option<SocketAddr> {
+    read_address(&data.join(ADDRESS_FILE))
+}
+
+/// Takes back what this server wrote, and nothing that another has written since.
+pub fn forget_address(data: &Path, address: SocketAddr) {
+    if written_address(data) == Some(address) {
+        // What stays there is seen to be of nobody.
+        let _ = fs::remove_file(data.join(ADDRESS_FILE));
+    }
+}
+
+/// Whether this user may work in the directory, if there is one.
+pub fn check_owner(data: &Path) -> Result<(), Failure> {
+    File::open(data).map_or(Ok(()), |directory| only_ours(data, &directory))
+}
+
+/// Whoever can write in it can put another store, another module or another identity there: all that runs here is theirs.
+fn only_ours(data: &Path, directory: &File) -> Result<(), Failure> {
+    let Ok(found) = directory.metadata() else { return Ok(()) };
+    let (mode, owner, us) = (found.mode() & 0o7777, found.uid(), rustix::process::geteuid().as_raw());
+    let place = data.display();
+    // Root's is as good as ours: it may do everything anyway.
+    if owner != us && owner != 0 {
+        return Err(Failure::general(format!("the data directory {place} belongs to another user (uid {owner})"))
+            .why("its owner could replace everything this server runs")
+            .fix(format!("chown {us} {place}, or choose another with --data-dir DIR")));
+    }
+    if mode & 0o022 != 0 {
+        return Err(Failure::general(format!("other users can write to the data directory {place} (mode {mode:o})"))
+            .why("they could replace everything this server runs")
+            .fix(format!("chmod go-w {place}, and check that nothing in it was changed")));
+    }
+    Ok(())
+}
+
+fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+fn home() -> Result<PathBuf, Failure> {
+    std::env::var_os("HOME").map(PathBuf::from).ok_or_else(|| {
+        Failure::input("HOME is not set, so there is no default data directory").fix("choose one with --data-dir DIR")
+    })
+}
+
+pub fn default_data_dir() -> Result<PathBuf, Failure> {
+    if is_root() {
+        return Ok(PathBuf::from("/var/lib/orca"));
+    }
+    let share = std::env::var_os("XDG_DATA_HOME").map(PathBuf::from);
+    Ok(share.map_or_else(|| home().map(|home| home.join(".local/share")), Ok)?.join("orca"))
+}
+
+/// The variable, the flag, or a file beside the data directory: never in it, or each copy of the data would hold
+/// its own key.
+pub fn unseal_source(args: &ServerArgs, data: &Path) -> Result<UnsealSource, Failure> {
+    if let Ok(value) = std::env::var(UNSEAL_KEY_VARIABLE) {
+        return Ok(UnsealSource::Variable(Zeroizing::new(value)));
+    }
+    if let Some(path) = &args.unseal_key {
+        return Ok(UnsealSource::File(path.clone()));
+    }
+    if is_root() && args.data_dir.is_none() {
+        return Ok(UnsealSource::File(PathBuf::from("/etc/orca/unseal.key")));
+    }
+    let absolute = std::path::absolute(data).map_err(|error| Failure::from_error(Exit::General, &error))?;
+    let mut name = absolute.file_name().unwrap_or_default().to_owned();
+    name.push(".unseal-key");
+    Ok(UnsealSource::File(absolute.with_file_name(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_data_directory_is_one_servers() {
+        let data = tempfile::tempdir().unwrap();
+        let held = lock(data.path()).unwrap();
+        let refused = lock(data.path()).unwrap_err();
+        assert!(refused.message.contains(data.path().to_str().unwrap()), "{refused}");
+        drop(held);
+        lock(data.path()).unwrap();
+    }
+
+    #[test]
+    fn an_address_that_was_written_is_found_and_only_its_own_is_taken_back() {
+        let data = tempfile::tempdir().unwrap();
+        let [ours, other]: [SocketAddr; 2] = ["127.0.0.1:7001", "[::1]:7002"].map(|text| text.parse().unwrap());
+        assert_eq!(written_address(data.path()), None);
+        write_address(data.path(), ours);
+        assert_eq!(written_address(data.path()), Some(ours));
+        write_address(data.path(), other);
+        forget_address(data.path(), ours);
+        assert_eq!(written_address(data.path()), Some(other));
+        forget_address(data.path(), other);
+        assert_eq!(written_address(data.path()), None);
+        fs::write(data.path().join(ADDRESS_FILE), "nonsense").unwrap();
+        assert_eq!(written_address(data.path()), None);
+    }
+
+    #[test]
+    fn a_data_directory_that_others_can_write_is_refused_with_what_to_do() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let data = tempfile::tempdir().unwrap();
+        for mode in [0o777, 0o720, 0o1777, 0o702] {
+            fs::set_permissions(data.path(), fs::Permissions::from_mode(mode)).unwrap();
+            let refused = lock(data.path()).unwrap_err();
+            assert!(refused.message.contains(&format!("(mode {mode:o})")), "{refused}");
+            assert!(refused.fix.iter().any(|fix| fix.starts_with("chmod go-w ")), "{refused}");
+        }
+        fs::set_permissions(data.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        drop(lock(data.path()).unwrap());
+        if is_root() {
+            std::os::unix::fs::chown(data.path(), Some(12_345), None).unwrap();
+            let refused = lock(data.path()).unwrap_err();
+            assert!(refused.message.contains("uid 12345"), "{refused}");
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! The proxy's listening sockets: handed over by the previous process, kept in systemd's file descriptor store, or new.
+//!
+//! While systemd holds a socket, clients connect and wait in its backlog although no process runs. For the same reason a
+//! stored socket must be either served or shut down: the kernel deals connections to every socket of an `SO_REUSEPORT` set.
+//!
+//! The default ports have one set of sockets for IPv4 and one for IPv6, so that IPv6 can be added to the sockets of a release
+//! that had none.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::os::fd::{AsFd, OwnedFd};
+
+use orca_dataplane::{DataPlane, Families, Listeners, StartError, listen_on};
+use rustix::net::{Shutdown, shutdown, sockopt};
+use tracing::{info, warn};
+
+use super::addresses::{PORT_PUBLIC, PORT_UNPRIVILEGED};
+use crate::daemon::arguments::ServerArgs;
+use crate::daemon::handover::SOCKETS_EACH_MAX;
+use crate::daemon::systemd;
+
+/// In the file descriptor store.
+const NAME: &str = "orca-listener";
+
+/// The addresses from the command line.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Addresses {
+    http: Option<SocketAddr>,
+    https: Option<SocketAddr>,
+}
+
+/// Stored sockets that no address has claimed.
+struct Sockets {
+    stored: Vec<TcpListener>,
+    /// The number of new sockets for one address.
+    count: usize,
+}
+
+impl From<&ServerArgs> for Addresses {
+    fn from(args: &ServerArgs) -> Addresses {
+        Addresses { http: args.http, https: args.https }
+    }
+}
+
+/// Sockets that were handed over are used whatever the addresses are. Any number of sockets serves any number of workers.
+pub fn open(
+    addresses: Addresses,
+    handed_over: Option<Listeners>,
+    stored: Vec<(String, OwnedFd)>,
+    workers: usize,
+) -> Result<Listeners, StartError> {
+    let stored = stored.into_iter().filter(|(name, _)| name == NAME).map(|(_, socket)| socket.into()).collect();
+    // Those of both families must fit into one handover.
+    let mut sockets = Sockets { stored, count: workers.clamp(1, SOCKETS_EACH_MAX / 2) };
+    let is_successor = handed_over.is_some();
+    let Listeners { mut http, mut https } = handed_over.unwrap_or_default();
+    if http.is_empty() {
+        let any = |port| SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port);
+        http = match sockets.claim(addresses.http.unwrap_or(any(PORT_PUBLIC)), Families::All) {
+            Err(StartError::Denied(_)) if addresses.http.is_none() => {
+                sockets.claim(any(PORT_UNPRIVILEGED), Families::All)?
+            }
+            claimed => claimed?,
+        };
+    }
+    if addresses.http.is_none() {
+        sockets.add_ipv6(&mut http);
+    }
+    if https.is_empty()
+        && let Some(address) = addresses.https.or_else(|| https_beside(http.first()?.local_addr().ok()?))
+    {
+        match sockets.claim(address, Families::All) {
+            Ok(claimed) => https = claimed,
+            Err(error) if addresses.https.is_some() && !is_successor => return Err(error),
+            // Another program may be meant to have the default port, and a successor serves at least what was served.
+            Err(error) => warn!(%error, "HTTPS is not served; choose another port with --https ADDR:PORT"),
+        }
+    }
+    if addresses.http.is_none() && addresses.https.is_none() {
+        sockets.add_ipv6(&mut https);
+    }
+    sockets.shut_down(|_| true);
+    Ok(Listeners { http, https })
+}
+
+/// Has systemd keep the proxy's sockets open for the next process.
+pub fn store(dataplane: &DataPlane) {
+    match dataplane.listeners() {
+        Ok(Listeners { http, https }) => {
+            systemd::store(NAME, &http.iter().chain(&https).map(AsFd::as_fd).collect::<Vec<_>>())
+        }
+        Err(error) => warn!(%error, "cannot pass the listeners to systemd; a restart will refuse connections"),
+    }
+}
+
+impl Sockets {
+    /// The stored sockets of this address, or new ones.
+    fn claim(&mut self, address: SocketAddr, families: Families) -> Result<Vec<TcpListener>, StartError> {
+        let fits = |socket: &mut TcpListener| {
+            socket.local_addr().is_ok_and(|own| own == address)
+                && (address.is_ipv4() || sockopt::ipv6_v6only(&*socket) == Ok(families == Families::Ipv6Only))
+        };
+        let claimed: Vec<TcpListener> = self.stored.extract_if(.., fits).collect();
+        if !claimed.is_empty() {
+            return Ok(claimed);
+        }
+        self.shut_down(|own| own.port() == address.port());
+        listen_on(address, families, self.count)
+    }
+
+    /// Adds sockets for IPv6 to those for all IPv4 addresses, if the machine has IPv6.
+    fn add_ipv6(&mut self, listeners: &mut Vec<TcpListener>) {
+        let addresses: Vec<SocketAddr> = listeners.iter().filter_map(|socket| socket.local_addr().ok()).collect();
+        let is_ipv4_only = addresses.iter().all(|address| address.ip() == Ipv4Addr::UNSPECIFIED);
+        let room = SOCKETS_EACH_MAX.saturating_sub(listeners.len());
+        let Some(ipv4) = addresses.first().filter(|_| is_ipv4_only && room > 0) else { return };
+        self.count = self.count.min(room);
+        match self.claim(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), ipv4.port()), Families::Ipv6Only) {
+            Ok(claimed) => listeners.extend(claimed),
+            Err(error @ StartError::InUse(_)) => warn!(%error, "this port is served for IPv4 only"),
+            Err(_) => info!(port = ipv4.port(), "IPv6 is not available; this port is served for IPv4 only"),
+        }
+    }
+
+    /// Closing would leave systemd's copy listening. A shutdown frees the port immediately, and systemd then drops its copy.
+    fn shut_down(&mut self, is_stale: impl Fn(SocketAddr) -> bool) {
+        for socket in self.stored.extract_if(.., |socket| socket.local_addr().is_ok_and(&is_stale)) {
+            // It fails only for a socket that no longer listens.
+            let _ = shutdown(&socket, Shutdown::Both);
+        }
+    }
+}
+
+/// The default address for HTTPS: the usual port beside a usual port for HTTP.
+pub fn https_beside(http: SocketAddr) -> Option<SocketAddr> {
+    let port = match http.port() {
+        PORT_PUBLIC => 443,
+        PORT_UNPRIVILEGED => 8443,
+        _ => return None,
+    };
+    Some(SocketAddr::new(http.ip(), port))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpStream;
+
+    use super::*;
+
+    fn at(http: SocketAddr) -> Addresses {
+        Addresses { http: Some(http), https: None }
+    }
+
+    /// The descriptors that systemd passes while it keeps `held` itself.
+    fn passed(held: &[TcpListener]) -> Vec<(String, OwnedFd)> {
+        held.iter().map(|socket| (NAME.to_owned(), socket.try_clone().unwrap().into())).collect()
+    }
+
+    #[test]
+    fn stored_sockets_are_all_reused_or_all_shut_down() {
+        let any_port = at(([127, 0, 0, 1], 0).into());
+        let held = open(any_port, None, Vec::new(), 4).unwrap().http;
+        let address = held[0].local_addr().unwrap();
+        let waiting = TcpStream::connect(address).unwrap();
+        for workers in [1, 8] {
+            assert_eq!(open(at(address), None, passed(&held), workers).unwrap().http.len(), 4);
+        }
+        let accepted = held.iter().find_map(|socket| socket.accept().ok()).unwrap();
+        assert_eq!(accepted.1, waiting.local_addr().unwrap());
+
+        let moved = SocketAddr::from(([127, 0, 0, 2], address.port()));
+        let listeners = open(at(moved), None, passed(&held), 2).unwrap();
+        assert_eq!(listeners.http[0].local_addr().unwrap(), moved);
+        assert_eq!(TcpStream::connect(address).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
+    }
+
+    #[test]
+    fn ipv6_is_added_once_to_sockets_that_were_handed_over() {
+        let has_ipv6 = std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
+        let http = listen_on((Ipv4Addr::UNSPECIFIED, 0).into(), Families::All, 2).unwrap();
+        let mut listeners = Listeners { http, https: Vec::new() };
+        for _ in 0..2 {
+            listeners = open(Addresses::default(), Some(listeners), Vec::new(), 1).unwrap();
+            let is_ipv6: Vec<bool> =
+                listeners.http.iter().map(|socket| socket.local_addr().unwrap().is_ipv6()).collect();
+            assert_eq!(is_ipv6, [false, false, true][..2 + usize::from(has_ipv6)]);
+        }
+    }
+}

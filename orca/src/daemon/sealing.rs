@@ -1,0 +1,97 @@
+//! Keeps the sealing key of a joined server outside its data directory.
+//!
+//! That key opens the root key of the vault, so a copy of a data directory that contains it would reveal every secret. The
+//! key moves next to the place of the unseal key, and a symbolic link replaces it. Earlier versions follow the link, so a
+//! node can still be downgraded.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use orca_cluster::time::Timestamp;
+use orca_control::Layout;
+use orca_wire::identity::{Identity, Peer, SealingKey, file as private};
+use tracing::{info, warn};
+
+use super::data_dir::LISTEN_FILE;
+
+/// Moves the key of a joined server if necessary, and returns its place outside the data directory. The caller holds the
+/// lock of that directory. `unseal_key` is absent when a variable holds the key; no place outside is known then.
+pub fn secure(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
+    let is_server = |identity: Identity| matches!(identity.peer(), Peer::Node { raft: Some(_), .. });
+    let is_joined_server = data.join(LISTEN_FILE).exists()
+        && Identity::load(&Layout::new(data).node(), None, Timestamp(0)).is_ok_and(is_server);
+    move_out(data, unseal_key.filter(|_| is_joined_server))
+}
+
+/// A failure leaves the key where it is, because the node works either way.
+fn move_out(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
+    let link = SealingKey::file(&Layout::new(data).node());
+    if let Ok(outside) = fs::read_link(&link) {
+        return Some(outside);
+    }
+    match relocate(&link, data, unseal_key?) {
+        Ok(outside) => {
+            info!(key = %outside.display(), "moved the sealing key out of the data directory; this node needs both");
+            Some(outside)
+        }
+        Err(error) => {
+            warn!(%error, "the sealing key stays in the data directory; choose a writable location with --unseal-key");
+            None
+        }
+    }
+}
+
+fn relocate(link: &Path, data: &Path, unseal_key: &Path) -> io::Result<PathBuf> {
+    let key = private::read(link).map_err(io::Error::other)?;
+    let outside = std::path::absolute(place(unseal_key, &key))?;
+    if outside.starts_with(std::path::absolute(data)?) {
+        return Err(io::Error::other(format!("{} is inside the data directory", unseal_key.display())));
+    }
+    // The copy is durable before the rename replaces the original, so the key can be read after a crash at any point.
+    private::replace(&outside, &key).map_err(|error| io::Error::other(orca_wire::cause::chain(&error)))?;
+    let temporary = link.with_extension("link");
+    if temporary.is_symlink() {
+        fs::remove_file(&temporary)?;
+    }
+    std::os::unix::fs::symlink(&outside, &temporary)?;
+    fs::rename(&temporary, link)?;
+    File::open(link.parent().unwrap_or(data))?.sync_all()?;
+    Ok(outside)
+}
+
+/// The name depends on the key, so that the key of an earlier node on this machine is never overwritten.
+fn place(unseal_key: &Path, key: &[u8]) -> PathBuf {
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, key);
+    let id: String = digest.as_ref()[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+    unseal_key.with_file_name(format!("orca-sealing-{id}.key"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_moves_once_also_after_a_crash_and_is_never_replaced_by_a_new_one() {
+        let root = tempfile::tempdir().unwrap();
+        let (data, unseal) = (root.path().join("data"), root.path().join("keys/unseal.key"));
+        let node = Layout::new(&data).node();
+        let (link, load) = (SealingKey::file(&node), || SealingKey::load_or_create(&node));
+        let public = load().unwrap().public().clone();
+        assert_eq!(move_out(&data, Some(&data.join("unseal.key"))), None);
+
+        // Left by a crash before the rename.
+        let expected = place(&unseal, &fs::read(&link).unwrap());
+        private::replace(&expected, b"incomplete").unwrap();
+        std::os::unix::fs::symlink(&expected, link.with_extension("link")).unwrap();
+        for _ in 0..2 {
+            assert_eq!(move_out(&data, Some(&unseal)).as_ref(), Some(&expected));
+            assert!(link.is_symlink());
+            assert_eq!(load().unwrap().public(), &public);
+        }
+
+        fs::remove_file(&expected).unwrap();
+        let error = load().unwrap_err().to_string();
+        assert!(error.contains(expected.to_str().unwrap()) && error.contains("is missing"), "{error}");
+    }
+}

@@ -1,0 +1,169 @@
+//! Graceful shutdown without dropping requests.
+//!
+//! No process accepts connections between this one and the next, so as much waiting as possible happens while the
+//! listeners are still open:
+//!
+//! 1. Everything keeps running until no slow request is in flight.
+//! 2. The control plane stops and keep-alive connections are closed. The proxy still accepts.
+//! 3. The listeners close, and recently started requests finish. The remaining streams are closed.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use orca_agent::Mesh;
+use orca_dataplane::DataPlane;
+use orca_dataplane::drain::REQUEST_AGE_MAX;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use super::signals::Signals;
+use super::Server;
+use super::data_dir;
+use crate::daemon::handover::PredecessorProcess;
+use crate::exit::Failure;
+use crate::daemon::systemd;
+
+/// For steps 1 and 2.
+const DRAIN_MAX: Duration = Duration::from_secs(10);
+/// The part of it that step 2 needs.
+const KEEP_ALIVE_END: Duration = Duration::from_secs(1);
+/// For a client that has connected to send its request, or to take the end of its response.
+const CLIENT_MAX: Duration = Duration::from_secs(1);
+/// For the last bytes of finished responses when streams are cut, and for the mesh's closing packets.
+const FLUSH_MAX: Duration = Duration::from_millis(100);
+const POLL: Duration = Duration::from_millis(5);
+/// For the control plane: it hands over leadership and closes its store.
+const CONTROL_STOP_MAX: Duration = Duration::from_secs(15);
+/// For all of it. The unit's `TimeoutStopSec` is longer.
+pub const STOP_MAX: Duration = Duration::from_secs(35);
+/// In the data directory: the number of streams that the last stop closed.
+const CLOSED_FILE: &str = "closed-streams";
+
+/// The parts of a process that carry traffic.
+pub struct Drain<'a> {
+    pub dataplane: &'a DataPlane,
+    pub mesh: &'a Mesh,
+    pub predecessor: Option<&'a PredecessorProcess>,
+    pub data: &'a Path,
+}
+
+impl Server {
+    /// Stops this process in good order, if that is possible in time. Containers keep running.
+    pub async fn stop(self) {
+        let Server {
+            dataplane, mesh, agent, control, ending, predecessor, lock, data, control_address, _modules, ..
+        } = self;
+        let drain = Drain { dataplane: &dataplane, mesh: &mesh, predecessor: predecessor.as_ref(), data: &data };
+        stop_within(STOP_MAX, drain.run(stop_control(&ending, control))).await;
+        drop(agent);
+        if let Some(address) = control_address {
+            data_dir::forget_address(&data, address);
+        }
+        drop(lock);
+    }
+}
+
+impl Drain<'_> {
+    /// `leave` runs in step 2.
+    pub async fn run(&self, leave: impl Future<Output = ()>) {
+        let Drain { dataplane, mesh, predecessor, data } = *self;
+        let deadline = Instant::now() + DRAIN_MAX;
+        info!(in_flight = dataplane.unfinished().count, "stopping: waiting for requests in flight");
+        mesh.drain();
+        // systemd signals only the main process, and kills the others when that one has exited.
+        if let Some(predecessor) = predecessor {
+            predecessor.terminate();
+        }
+        self.settle(deadline - KEEP_ALIVE_END).await;
+        tokio::join!(dataplane.end_keep_alive(), leave);
+        self.settle(deadline).await;
+
+        mesh.refuse();
+        let closed = Instant::now();
+        let finished = async {
+            // In this order: a connection that is gone has had its request counted.
+            while dataplane.expects_requests() && closed.elapsed() < CLIENT_MAX || dataplane.unfinished().has_ordinary {
+                sleep(POLL).await;
+            }
+        };
+        tokio::spawn(dataplane.clone().shutdown(Duration::MAX));
+        // Whatever remains after that time is counted below.
+        let _ = timeout(REQUEST_AGE_MAX, finished).await;
+        let count = dataplane.unfinished().count;
+        if count > 0 {
+            warn!(count, "closing streams and connections that are still open");
+            remember(data, count);
+        }
+        dataplane.clone().shutdown(if count > 0 { FLUSH_MAX } else { CLIENT_MAX }).await;
+        // A node that misses the packet is reset by the next process.
+        let _ = timeout(FLUSH_MAX, mesh.close("Orca is stopping on that node")).await;
+    }
+
+    /// Waits until no slow request is in flight here or in an earlier process.
+    async fn settle(&self, deadline: Instant) {
+        let settled = async {
+            if let Some(predecessor) = self.predecessor {
+                predecessor.exited().await;
+            }
+            while self.dataplane.unfinished().has_slow {
+                sleep(POLL).await;
+            }
+        };
+        // Streams may never finish.
+        let _ = timeout_at(deadline, settled).await;
+    }
+}
+
+/// Adds to the count, since earlier processes that still drained stop at the same time.
+fn remember(data: &Path, count: usize) {
+    use io::Write as _;
+    let file = fs::File::options().create(true).append(true).open(data.join(CLOSED_FILE));
+    // The log has the count too.
+    let _ = file.and_then(|mut file| file.write_all(format!("{count}\n").as_bytes()));
+}
+
+/// Shows in the log and in `systemctl status` how many streams the previous stop closed.
+pub fn report_previous(data: &Path) {
+    let file = data.join(CLOSED_FILE);
+    let Ok(text) = fs::read_to_string(&file) else { return };
+    let count = text.lines().filter_map(|line| line.parse().ok()).fold(0, usize::saturating_add);
+    info!(count, "the previous stop closed streams and connections");
+    systemd::status(&format!("Streams closed by the previous stop: {count}"));
+    if let Err(error) = fs::remove_file(&file) {
+        warn!(%error, file = %file.display(), "cannot remove the file; the next start reports the same streams again");
+    }
+}
+
+pub async fn stop_control(ending: &CancellationToken, control: JoinHandle<Result<(), Failure>>) {
+    ending.cancel();
+    if !control.is_finished() && timeout(CONTROL_STOP_MAX, control).await.is_err() {
+        warn!("the control plane did not stop in time; a write to its disk may be blocked");
+    }
+}
+
+/// Waits for an end in good order, but no longer than it may take, and not when somebody asks again.
+pub async fn stop_within(max: Duration, ending: impl Future<Output = ()>) {
+    let mut signals = Signals::new();
+    tokio::select! {
+        ended = timeout(max, ending) => {
+            if ended.is_err() {
+                warn!("shutdown did not complete within {} s; exiting anyway", max.as_secs());
+            }
+        }
+        () = signals.told() => info!("received a second signal; exiting immediately"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_end_that_never_comes_is_not_waited_for() {
+        let patience = Duration::from_secs(20);
+        timeout(patience, stop_within(Duration::ZERO, std::future::pending())).await.unwrap();
+    }
+}

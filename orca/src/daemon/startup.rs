@@ -1,0 +1,201 @@
+//! The start-up sequence of a server process.
+//!
+//! On a node that has run services before, the proxy and the agent start from the local state file and do not need the
+//! control plane, which opens concurrently and is retried until it succeeds. On any other node, a control plane that fails
+//! to open fails the start, because an operator is likely to be watching.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use orca_agent::startup::Modules;
+use orca_agent::docker::socket_from_environment;
+use orca_agent::host::facts::Machine;
+use orca_agent::{Agent, Servers};
+use orca_control::UnsealSource;
+use orca_dataplane::{AccessLog, DataPlane, Limits, Listeners, StartError};
+use orca_wire::Peer;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use super::addresses::{api_address, check_mesh_port, mesh_config};
+use super::control_plane::ControlPlaneHandle;
+use super::control_plane::agent_identity;
+use super::control_plane::control_config;
+use super::supervisor::ControlPlaneState;
+use super::supervisor::decided;
+use super::limits::{check_files_max, connections_max, disable_core_dumps, raise_files_max};
+use super::data_dir;
+use super::data_dir::default_data_dir;
+use super::data_dir::lock;
+use super::runtime::start_modules;
+use super::shutdown::stop_control;
+use super::{Server, listeners, memory, reload, sealing};
+use crate::daemon::arguments::ServerArgs;
+use crate::daemon::handover;
+use crate::daemon::handover::HandedOverSockets;
+use crate::exit::{Exit, Failure};
+use crate::daemon::systemd;
+
+/// The drain time for requests that were accepted before the start failed.
+const FAILED_START_GRACE: Duration = Duration::from_secs(10);
+/// How long a successor waits for its control plane to open or fail. After that, it serves without one.
+const DECISION_MAX: Duration = Duration::from_secs(10);
+
+impl Server {
+    pub async fn start(args: &ServerArgs) -> Result<Server, Failure> {
+        let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
+        // Before a child process can inherit them.
+        let stored = systemd::take_stored();
+        reload::name_process();
+        disable_core_dumps();
+        raise_files_max();
+        check_files_max()?;
+        let data = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
+        let config = control_config(args, &data)?;
+        let listen = config.listen_quic;
+        let unseal_file = match &config.unseal {
+            UnsealSource::File(path) => Some(path.clone()),
+            UnsealSource::Variable(_) => None,
+        };
+        let (machine, agent_directory) = (Machine::now(), data.join("agent"));
+        let mut prepared = None;
+        let inheritance = match args.take_over {
+            true => {
+                // Check these before the running server stops anything.
+                data_dir::check_owner(&data)?;
+                check_mesh_port(listen)?;
+                // The node sends no heartbeat from the request until this process has an agent.
+                if agent_directory.exists() {
+                    prepared = Some(start_modules(args, &agent_directory, &machine)?);
+                }
+                handover::request(&data).await.map_err(|error| failed(&error))?
+            }
+            false => None,
+        };
+        let lock = lock(&data)?;
+        let sealing_file = sealing::secure(&data, unseal_file.as_deref());
+        let (modules_runtime, modules) =
+            prepared.map_or_else(|| start_modules(args, &agent_directory, &machine), Ok)?;
+        let mesh = modules.mesh.clone();
+        // The proxy's port comes before the control plane: it is the likeliest to be taken, and nothing has been made yet.
+        let (listeners, predecessor) = inheritance.map(HandedOverSockets::into_parts).unzip();
+        let workers = machine.threads().get();
+        let dataplane = listeners::open(args.into(), listeners, stored, workers)
+            .and_then(|listeners| start_proxy(args, listen, listeners, &modules, workers))
+            .map_err(|error| {
+                failed(&error).fix("choose the proxy's listen addresses with --http ADDR:PORT and --https ADDR:PORT")
+            })?;
+
+        let goal = Agent::recall(&agent_directory);
+        let (ending, standing) = (CancellationToken::new(), watch::Sender::new(ControlPlaneState::Opening));
+        let mut stands = standing.subscribe();
+        let advertise = config.advertise.clone();
+        let ControlPlaneHandle { identity, listens, founded, mut control } = match agent_identity(&config.data_dir) {
+            Some(identity) => ControlPlaneHandle::elsewhere(identity, &standing, &ending),
+            None => ControlPlaneHandle::here(config, goal.as_ref(), standing, &ending).await?,
+        };
+        let own = match identity.borrow().peer() {
+            Peer::Node { node, .. } => listens.map(|address| (*node, address)),
+            Peer::User { .. } | Peer::Anonymous => None,
+        };
+
+        let config = orca_agent::Config {
+            keys: data.join("node"),
+            runtime_directory: PathBuf::from("/run/orca"),
+            state_directories: std::iter::once(data.clone()).chain(unseal_file).chain(sealing_file).collect(),
+            docker_socket: socket_from_environment(),
+            servers: Servers::open(data.join(data_dir::SERVERS_FILE), own),
+            address: listens.map(|_| advertise.clone()),
+            identity,
+            mesh: Some(mesh_config(listen, &advertise)),
+            directory: agent_directory,
+            labels: args.labels.iter().cloned().collect(),
+            goal,
+            legacy: None,
+        };
+        // For as long as the process lives; there is nothing to end.
+        tokio::spawn(memory::trim_periodically());
+        let begun = async {
+            let (ancestor, legacy) = match predecessor {
+                // The proxy accepts connections once the agent has started. A successor that cannot continue must fail
+                // before that, while the predecessor still has all connections.
+                Some(predecessor) => {
+                    let decided = timeout(DECISION_MAX, decided(&mut control, &mut stands)).await;
+                    decided.unwrap_or(Ok(()))?;
+                    reload::check_control(&stands.borrow())?;
+                    Some(predecessor.commit().await.map_err(|error| failed(&error))?)
+                }
+                None => None,
+            }
+            .unzip();
+            let config = orca_agent::Config { legacy: legacy.clone(), ..config };
+            let mut agent = Agent::start(config, modules, dataplane.clone()).await.map_err(|error| failed(&error))?;
+            let predecessor = ancestor.as_ref().and_then(handover::PredecessorConnection::process);
+            if let Some(ancestor) = ancestor {
+                let names_opened = agent.names_opened();
+                tokio::select! {
+                    () = async { dataplane.serving().await; names_opened.await } => {}
+                    ended = &mut control => {
+                        ended.map_err(|panicked| failed(&panicked))??;
+                        return Err(Failure::general("the control plane stopped unexpectedly"));
+                    }
+                    ended = agent.ended() => return Err(failed(&ended)),
+                }
+                ancestor.release().await;
+                info!("took over from the previous server");
+            }
+            Ok::<_, Failure>((agent, legacy, predecessor))
+        };
+        let (agent, legacy, predecessor) = match begun.await {
+            Ok(begun) => begun,
+            Err(failure) => {
+                // Finish the requests that were already accepted.
+                dataplane.shutdown(FAILED_START_GRACE).await;
+                stop_control(&ending, control).await;
+                return Err(failure);
+            }
+        };
+        // In a handover, only after the predecessor has been released.
+        if let Some(address) = listens {
+            data_dir::write_address(&data, address);
+        }
+        Ok(Server {
+            proxy: dataplane.addresses(),
+            data,
+            founded,
+            control_address: listens,
+            dataplane,
+            mesh,
+            agent,
+            control,
+            standing: stands,
+            ending,
+            legacy,
+            predecessor,
+            lock,
+            _modules: modules_runtime,
+        })
+    }
+}
+
+fn start_proxy(
+    args: &ServerArgs,
+    listen: SocketAddr,
+    listeners: Listeners,
+    modules: &Modules,
+    workers: usize,
+) -> Result<DataPlane, StartError> {
+    let config = orca_dataplane::Config {
+        api: Some(api_address(listen)).filter(|address| address.port() != 0),
+        workers,
+        access_log: args.access_log.clone().map_or(AccessLog::Off, AccessLog::File),
+        limits: Limits { connections_max: connections_max(workers), ..Limits::default() },
+        trusted_proxies: args.trusted_proxies.clone(),
+        neighbours: Some(modules.mesh.clone()),
+        ..orca_dataplane::Config::default()
+    };
+    DataPlane::start_with(config, listeners, modules.replicas.clone())
+}

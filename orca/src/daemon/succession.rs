@@ -1,0 +1,170 @@
+//! The predecessor's side of a handover. It serves until the successor does, and then drains for as long as any of its
+//! connections is open. The `handover` module defines the protocol.
+
+use std::time::Duration;
+
+use orca_agent::ForwardedConnections;
+use orca_agent::Mesh;
+use orca_cluster::traffic::Legacy;
+use orca_dataplane::DataPlane;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::Server;
+use super::data_dir::lock;
+use super::signals::Signals;
+use super::shutdown::Drain;
+use super::shutdown::STOP_MAX;
+use super::shutdown::stop_control;
+use super::shutdown::stop_within;
+use crate::daemon::handover::HandoverListener;
+use crate::daemon::handover::SuccessorConnection;
+use crate::daemon::handover::Successor;
+use crate::daemon::systemd;
+
+/// How long both processes answer names: the successor begins when it has its first tables.
+const RESOLVER_OVERLAP: Duration = Duration::from_secs(1);
+/// For nodes without a connection to this one to learn the successor's mesh port. Nodes with one close it when they have.
+const MESH_OVERLAP: Duration = Duration::from_secs(5);
+const MESH_POLL: Duration = Duration::from_millis(250);
+
+impl Server {
+    /// Lets a successor take over. The agent and the control plane stop first; the proxy stops accepting when the successor
+    /// serves. A signal stops this process as it stops any other.
+    pub(super) async fn hand_over(self, door: HandoverListener, mut successor: Successor) {
+        info!("handing over to a successor");
+        let Server {
+            dataplane,
+            mesh,
+            agent,
+            control,
+            ending,
+            legacy: before,
+            predecessor,
+            lock: held,
+            data,
+            _modules,
+            ..
+        } = self;
+        let mut signals = Signals::new();
+        // Containers find services until the successor answers them.
+        let resolver = agent.leave();
+        let forwarded = resolver.forwarded();
+        stop_control(&ending, control).await;
+        let mut held = Some(held);
+        let mut estate = HandoverState { dataplane: dataplane.clone(), forwarded: forwarded.clone(), before, lost: 0 };
+        let mut telling = None;
+        let handed_over = async {
+            let heir = loop {
+                // The successor's now.
+                drop(held.take());
+                let given = match dataplane.listeners() {
+                    Ok(listeners) => successor.give(listeners).await,
+                    Err(error) => Err(error),
+                };
+                let serves = match given {
+                    Ok(mut heir) => {
+                        let serves = heir.serves(|| estate.left()).await;
+                        estate.lost += u64::from(serves.is_err());
+                        serves.map(|()| heir)
+                    }
+                    Err(error) => Err(error),
+                };
+                match serves {
+                    Ok(heir) => break Some(heir),
+                    Err(error) => warn!(
+                        %error,
+                        "the successor failed; this process keeps serving with its current routes, but without \
+                         a control plane or agent; run `orca server --take-over` again"
+                    ),
+                }
+                // Nobody else is to begin here while this process serves. It may be somebody else's already.
+                held = lock(&data).ok();
+                match door.accept().await {
+                    Ok(next) => successor = next,
+                    Err(error) => {
+                        warn!(%error, "handovers are no longer possible: the handover socket cannot be used");
+                        break None;
+                    }
+                }
+            };
+            systemd::resign();
+            // A separate task, so that it continues while a signal stops this process.
+            telling = heir.map(|heir| tokio::spawn(tell(heir, estate)));
+            let forwarding = async {
+                sleep(RESOLVER_OVERLAP).await;
+                drop(resolver);
+                forwarded.drain(Duration::MAX).await;
+            };
+            tokio::join!(dataplane.clone().shutdown(Duration::MAX), forwarding, close_when_unused(&mesh, &dataplane));
+            told(&mut telling).await;
+            // A stop reaches earlier processes only through this one.
+            if let Some(predecessor) = &predecessor {
+                predecessor.exited().await;
+            }
+            info!("all connections of the previous server process have closed");
+        };
+        tokio::select! {
+            () = handed_over => {}
+            () = signals.told() => {
+                systemd::stopping();
+                let ending = async {
+                    let drain = Drain { dataplane: &dataplane, mesh: &mesh, predecessor: predecessor.as_ref(), data: &data };
+                    drain.run(async {}).await;
+                    forwarded.drain(Duration::ZERO).await;
+                    told(&mut telling).await;
+                };
+                stop_within(STOP_MAX, ending).await;
+            }
+        }
+    }
+}
+
+/// Frees the mesh port for a later process, even if streams to local replicas keep this one alive.
+async fn close_when_unused(mesh: &Mesh, dataplane: &DataPlane) {
+    if mesh.has_neighbours() {
+        sleep(MESH_OVERLAP).await;
+        while dataplane.expects_requests() || mesh.release() {
+            sleep(MESH_POLL).await;
+        }
+    }
+    mesh.close("another process has taken over on that node").await;
+}
+
+/// The traffic counts that this server passes to its successor.
+struct HandoverState {
+    dataplane: DataPlane,
+    forwarded: ForwardedConnections,
+    /// The counts received from the predecessor.
+    before: Option<watch::Receiver<Legacy>>,
+    /// Successors that went on and died: what they counted, and may have reported, is lost.
+    lost: u64,
+}
+
+impl HandoverState {
+    fn left(&self) -> Legacy {
+        let mut legacy = self.dataplane.legacy(orca_wire::clock::steady());
+        self.forwarded.add_to(&mut legacy);
+        legacy.traffic.gaps += self.lost;
+        if let Some(before) = &self.before {
+            legacy.inherit(&before.borrow());
+        }
+        legacy
+    }
+}
+
+async fn tell(heir: SuccessorConnection, estate: HandoverState) {
+    if let Err(error) = heir.follow(|| estate.left()).await {
+        warn!(%error, "failed to report in-flight requests to the successor");
+    }
+}
+
+/// Until the last has been told. It may be another's: of the server that handed over to this one.
+async fn told(telling: &mut Option<JoinHandle<()>>) {
+    if let Some(telling) = telling {
+        // A panic in it was reported.
+        let _ = telling.await;
+    }
+}
