@@ -1,4 +1,5 @@
-//! What became of what runs once, and whether more is to come: for whom decides, and for whom explains.
+//! The results of one-off attempts, and whether further attempts are due. The planner and the diagnostics share this
+//! logic.
 
 use crate::node::backoff::restart_delay;
 use crate::state::Deployed;

@@ -1,8 +1,7 @@
-//! Backups of volumes and of the cluster's own state: what the cluster agrees on about them, what is due, and who has to do
-//! what for it. A control node carries it out beside the leader's loop, one node after the other, and reports back by an
-//! [`Update`].
+//! Backups of volumes and of the cluster state: the replicated records, the schedule, and the work assigned to each
+//! node. The leader runs a backup outside its main loop, one node at a time, and records the result with an [`Update`].
 //!
-//! All times are of the wall clock: schedules are by it.
+//! All times are wall-clock times, because schedules use the wall clock.
 
 pub mod set;
 pub mod state;
@@ -75,7 +74,7 @@ pub struct Lineage {
     pub generation: u32,
 }
 
-/// What happened to a volume while its files were read.
+/// The state of a volume while its files were read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Copied {
@@ -89,7 +88,7 @@ pub enum Copied {
     InUse,
 }
 
-/// What `[backup]` has a schedule for.
+/// The operations that `[backup]` can schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Schedulable {
@@ -97,7 +96,7 @@ pub enum Schedulable {
     Drill,
 }
 
-/// What is known of the backups of a cluster.
+/// The backup records of a cluster.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Backups {
     /// The repository's password, sealed by a data key of the cluster.
@@ -155,7 +154,7 @@ pub struct Drill {
     pub why: Option<String>,
 }
 
-/// What a control node did about backups.
+/// The result of a backup operation, as a log entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Update {
@@ -235,7 +234,7 @@ impl fmt::Display for VolumeName {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeNameError {
-    #[error("`{0}` is not a project and a volume, such as shop/data")]
+    #[error("`{0}` is not a volume name; use PROJECT/VOLUME, such as shop/data")]
     Form(String),
     #[error(transparent)]
     Label(#[from] LabelError),
@@ -287,8 +286,8 @@ impl fmt::Display for Copied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Copied::AtRest => "copied at rest",
-            Copied::Prepared => "copied after the service's own command",
-            Copied::Frozen => "copied at one moment",
+            Copied::Prepared => "copied after the service's backup command",
+            Copied::Frozen => "copied at a single point in time",
             Copied::InUse => "copied while in use",
         })
     }
@@ -303,7 +302,7 @@ impl Snapshot {
     /// How it was copied, and why in no better way.
     pub fn manner(&self) -> String {
         match &self.why {
-            Some(why) => format!("{}, since {why}", self.copied),
+            Some(why) => format!("{}, because {why}", self.copied),
             None => self.copied.to_string(),
         }
     }

@@ -1,8 +1,8 @@
-//! The certificates of the edge, as the cluster agrees on them: what was issued, what is being ordered, and what went
-//! wrong. Private keys are here as ciphertext only. [`plan::certificate`](crate::plan::certificate) says which host needs
-//! what next; a control node carries it out and reports back by an [`Update`].
+//! The replicated state of TLS certificates: issued certificates, pending orders and failures. Private keys are stored
+//! only as ciphertext. [`plan::certificate`](crate::plan::certificate) selects the next action for each host; a server
+//! performs it and records the result with an [`Update`].
 //!
-//! All times are of the wall clock: that is what a certificate's dates are by.
+//! All times are wall-clock times, like the validity dates of a certificate.
 
 mod pause;
 
@@ -34,7 +34,7 @@ pub struct Certificates {
     pub hosts: BTreeMap<String, Host>,
 }
 
-/// What the proxies have of their own, the same on every node.
+/// The proxies' internal TLS credentials, which are the same on every node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Own {
     /// Random bytes from which they derive the keys of cookies and of session tickets.
@@ -47,7 +47,7 @@ pub struct Own {
     pub domain: Option<String>,
 }
 
-/// An account of an ACME authority (RFC 8555, section 7.1.2).
+/// An account with an ACME CA (RFC 8555, section 7.1.2).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Account {
     /// The URL of the authority's directory.
@@ -57,7 +57,7 @@ pub struct Account {
     pub credentials: SealedValue,
 }
 
-/// One host's certificate and what is being done about it.
+/// One host's certificate and the state of its issuance.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Host {
     pub issued: Option<Issued>,
@@ -86,7 +86,7 @@ pub struct Issued {
     pub renew_at: Timestamp,
 }
 
-/// An order under way.
+/// An order in progress.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Order {
     pub begun: Timestamp,
@@ -94,8 +94,8 @@ pub struct Order {
     pub challenge: Option<(Challenge, Generation)>,
 }
 
-/// What proves to the authority that a host is ours: by HTTP-01 (RFC 8555, section 8.3) and by TLS-ALPN-01 (RFC 8737), which
-/// are answered from the same text.
+/// The proof of control over a host, for HTTP-01 (RFC 8555, section 8.3) and TLS-ALPN-01 (RFC 8737). Both responses are
+/// derived from the same key authorization.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Challenge {
     pub token: String,
@@ -112,7 +112,7 @@ pub struct Failure {
     pub retry_at: Option<Timestamp>,
 }
 
-/// Why an order came to nothing, as far as somebody can act on it.
+/// The reason for a failed order, classified by the action that an operator can take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Problem {
@@ -136,7 +136,7 @@ pub enum Problem {
     Other,
 }
 
-/// Why clients will not trust what a host shows, where somebody has to do something about it.
+/// Why clients will not trust a host's certificate, in cases that need operator action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Untrusted {
@@ -148,7 +148,7 @@ pub enum Untrusted {
     Wildcard,
 }
 
-/// What a control node has done, or is about to do.
+/// A step of certificate issuance that a server has completed or is about to start.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Update {
@@ -184,7 +184,7 @@ pub enum Update {
     },
 }
 
-/// A private key of the edge, by what it is for. Written `edge`, `edge-authority`, `acme-account` or `host/NAME`.
+/// Identifies a private TLS key by its purpose. Written `edge`, `edge-authority`, `acme-account` or `host/NAME`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum KeyName {
@@ -198,14 +198,14 @@ pub enum KeyName {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Problem::Unreachable => "the certificate authority does not answer",
-            Problem::Untrusted => "the certificate authority's own certificate is not valid here",
-            Problem::RateLimited => "the certificate authority limits how often it is asked",
+            Problem::Unreachable => "the certificate authority does not respond",
+            Problem::Untrusted => "the certificate authority's TLS certificate is not trusted",
+            Problem::RateLimited => "the certificate authority's rate limit was reached",
             Problem::Dns => "the name does not resolve",
             Problem::Connection => "the certificate authority cannot connect to this name",
-            Problem::WrongAnswer => "another server answers for this name",
+            Problem::WrongAnswer => "another server responds at this name",
             Problem::Caa => "a CAA record forbids this certificate authority",
-            Problem::Rejected => "the certificate authority issues no certificate for this name",
+            Problem::Rejected => "the certificate authority does not issue certificates for this name",
             Problem::Interrupted => "the order was interrupted",
             Problem::Other => "the order failed",
         })
@@ -239,7 +239,7 @@ impl fmt::Display for KeyName {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not the name of a key of the edge")]
+#[error("`{0}` is not a valid TLS key name")]
 pub struct KeyNameError(String);
 
 impl FromStr for KeyName {

@@ -1,6 +1,6 @@
-//! Commands: the entries of the Raft log, and the only way [`State`] changes. `apply` reads no clock, cannot fail
-//! half way, and answers the same on every control node; a command that cannot be done is an
-//! [`Applied::Refused`], itself replicated, and has changed nothing.
+//! Commands: the entries of the Raft log, and the only way to change [`State`]. `apply` reads no clock, is atomic, and
+//! gives the same result on every server. An invalid command changes nothing and results in [`Applied::Refused`], which
+//! is also the same on every server.
 
 pub mod adopt;
 mod backup;
@@ -44,7 +44,7 @@ use crate::webhook::Update as WebhookUpdate;
 use preview::PutPreview;
 use put::{PutOutcome, PutServices};
 
-/// A command with what everyone who applies it must agree on: the proposer's time and who asked.
+/// A command with the inputs that must be identical on every server: the proposer's time and the actor.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
     /// The steady time of its proposer.
@@ -242,7 +242,7 @@ impl NewNode {
     }
 }
 
-/// An event without what `apply` fills in.
+/// An event without the fields that `apply` fills in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
     pub kind: Kind,
@@ -252,7 +252,7 @@ pub struct Announcement {
     pub text: String,
 }
 
-/// The answer to a command.
+/// The result of a command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Applied {
@@ -287,7 +287,7 @@ pub enum Refusal {
     NoService(ServiceName),
     #[error("{service} has no revision {revision}; `orca history {service}` lists them")]
     NoRevision { service: ServiceName, revision: Revision },
-    #[error("{0} has no earlier revision to go back to")]
+    #[error("{0} has no earlier revision to roll back to")]
     NothingBefore(ServiceName),
     #[error("there is no secret {0}")]
     NoSecret(SecretName),
@@ -296,19 +296,21 @@ pub enum Refusal {
     #[error("there is no node {0}")]
     NoNode(NodeId),
     #[error(
-        "there is a node named {name} already; give this one another name with --name, or remove that node first: \
-         orca node rm {name}"
+        "a node named {name} already exists; choose another name with --name, or remove that node first: orca node rm \
+         {name}"
     )]
     NodeNameTaken { name: String },
     #[error(
-        "this join token was used by node {by}; each is good for one machine: `orca token create --join` makes another"
+        "this join token was used by node {by} and is valid only once; create another with `orca token create --join`"
     )]
     JoinTokenUsed { by: String },
-    #[error("this join token has expired; `orca token create --join` makes another")]
+    #[error("this join token has expired; create another with `orca token create --join`")]
     JoinTokenExpired,
-    #[error("{0} is the last server; removing it would end the cluster")]
+    #[error("{0} is the last server and cannot be removed")]
     LastServer(String),
-    #[error("the cluster has changed since the plan was made: it is at index {now}, the plan is for index {planned}")]
+    #[error(
+        "the cluster has changed since the plan was created: it is at index {now}, and the plan is for index {planned}"
+    )]
     Moved { planned: Generation, now: Generation },
     #[error(
         "{service} is being rolled out to {to}; wait for it, undo it with `orca rollback {service}`, or replace it \
@@ -330,8 +332,8 @@ pub enum Refusal {
     #[error("{service} cannot be started: {too_long}; {}", TooLong::HINT)]
     TooLong { service: ServiceName, too_long: TooLong },
     #[error(
-        "{service} cannot get a certificate for {host}: a wildcard takes a DNS challenge, which is not supported yet; \
-         {WILDCARD_HINT}"
+        "{service} cannot get a certificate for {host}: a wildcard requires a DNS challenge, which is not supported \
+         yet; {WILDCARD_HINT}"
     )]
     NoCertificate { service: ServiceName, host: Box<Host> },
     #[error("{service} depends on `{needs}`, which is not a service of its project")]
@@ -342,16 +344,16 @@ pub enum Refusal {
     SecretInUse { name: SecretName, by: Vec<ServiceName> },
     #[error("{}", host::taken(.service, .host, .owner, .held))]
     HostTaken { service: ServiceName, host: Box<Host>, owner: ServiceName, held: Box<Host> },
-    #[error("{host} is where this cluster's API is reached; a token limited to {} cannot claim it", .service.project)]
+    #[error("{host} is the host name of this cluster's API; a token limited to {} cannot claim it", .service.project)]
     HostOfCluster { service: ServiceName, host: Box<Host> },
     /// Never of an entry of the log: what may be asked for is judged before it is proposed.
     #[error("{service} needs {}, which this cluster does not allow", .wanted.in_words())]
     HostForbidden { service: ServiceName, wanted: Allowance },
-    #[error("someone else changed secret {name} at the same time; try again")]
+    #[error("another client changed secret {name} at the same time; try again")]
     SecretMoved { name: SecretName },
     #[error("the data key {0} is unknown")]
     NoDataKey(DataKeyId),
-    #[error("someone else created data key {0} at the same time; try again")]
+    #[error("another client created data key {0} at the same time; try again")]
     DataKeyTaken(DataKeyId),
     #[error("no certificate for {host} is being ordered")]
     NoOrder { host: String },
@@ -363,7 +365,7 @@ pub enum Refusal {
     LastAdmin,
     #[error("there is no webhook {0}")]
     NoWebhook(String),
-    #[error("there is a webhook {0} already; remove it first: orca webhooks rm {0}")]
+    #[error("webhook {0} already exists; remove it first: orca webhooks rm {0}")]
     WebhookTaken(String),
     #[error("a cluster can have at most {} webhooks; remove one with `orca webhooks rm`", crate::webhook::WEBHOOKS_MAX)]
     TooManyWebhooks,
@@ -490,7 +492,7 @@ impl Change<'_> {
         }
         let Founding { id, name, ca_certificate, ca_key, root, data_key, token, node, version } = founding;
         self.state.version = version;
-        self.say(Kind::ClusterFounded, None, format!("cluster {name} founded"));
+        self.say(Kind::ClusterFounded, None, format!("cluster {name} bootstrapped"));
         self.state.cluster = Some(Cluster { id, name, founded: self.wall(), ca_certificate, ca_key, root });
         // One use: the CA's key.
         self.state.data_keys.insert(data_key.id.clone(), DataKey { key: data_key, uses: 1, rotating: false });

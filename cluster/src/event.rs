@@ -1,5 +1,5 @@
-//! What happened, for people: the history that `orca events` shows and the audit trail. An event is written by
-//! `apply`, so it exists exactly when the change does.
+//! Events: the history that `orca events` shows, and the audit trail. `apply` writes each event, so an event exists if
+//! and only if its change was applied.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -16,10 +16,10 @@ pub const EVENTS_MAX: usize = 5_000;
 /// answer to who changed a secret.
 const CHANGES_KEPT: usize = EVENTS_MAX / 2;
 
-/// The last event that each receiver outside the cluster is done with, by its index.
+/// The index of the last event that was processed for each external receiver.
 pub type Progress = BTreeMap<String, (u64, u32)>;
 
-/// Who did it.
+/// The originator of a change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Actor {
@@ -47,7 +47,7 @@ pub struct Event {
     pub text: String,
 }
 
-/// A closed list, so that what is notified and filtered is decided and not matched by words.
+/// The type of an event. Notifications and filters match on it, never on the event's text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {

@@ -1,5 +1,5 @@
-//! What one node should be doing: the whole truth about it, numbered, so that sending it twice is sending it once
-//! and an old one bounces. Secrets in it are sealed to the node's own key; the ledger holds nothing else.
+//! The desired state of one node. It is complete and numbered, so delivery is idempotent and an outdated one is
+//! rejected. Its secrets are sealed to the node's key, so the node's checkpoint contains no plaintext secrets.
 
 mod changes;
 mod forwarding;

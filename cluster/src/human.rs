@@ -1,4 +1,4 @@
-//! Numbers, times and names as people read them, the same wherever Orca shows them.
+//! Formats numbers, times and names consistently for display.
 
 use std::time::Duration;
 

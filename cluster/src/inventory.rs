@@ -1,8 +1,9 @@
-//! What nodes last said, and when. Volatile: it is rebuilt from reports after an election and never replicated.
+//! The latest report of each node, and when it arrived. The inventory is not replicated: a new leader rebuilds it from
+//! reports.
 //!
-//! A node is in touch when its agent reports, or says that it is there without a report. Silence has stages: first nothing
-//! new is given to the node, and its replicas leave the tables; later it is given up. Whether silence has these
-//! consequences also depends on the other nodes, so [`View`](crate::view::View) decides that.
+//! A node is reachable while its agent sends reports or heartbeats. When they stop, the node first receives no new
+//! replicas and its replicas are removed from the routing tables; later it is declared dead. These transitions also
+//! depend on the state of the other nodes, so [`View`](crate::view::View) decides them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -65,7 +66,7 @@ pub struct Restart {
     pub is_handover: bool,
 }
 
-/// The newest cluster version that a node supports, and the time of the first report that said so.
+/// The newest cluster version that a node supports, and the time when it first reported that version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Support {
     pub version: ClusterVersion,

@@ -1,11 +1,11 @@
-//! The brain for one term of leadership: created when leadership is confirmed, with the state as it then is and an
-//! empty inventory, and dropped when it is lost, so that nothing survives a term by accident.
+//! The leader's state machine for one term. It is created with the current state and an empty inventory when leadership
+//! is confirmed, and dropped when leadership is lost, so no data carries over between terms.
 //!
-//! In: new states, reports, signs of life, the end of proposals, the passing of time. Out: [`Order`]s. It sends no goal and
-//! proposes nothing before every node was heard or had the time to be: until then a replica that runs well looks
-//! the same as one that is gone.
+//! Its inputs are new states, reports, heartbeats, proposal results and timeouts. Its outputs are [`Order`]s. It sends
+//! no desired state and proposes nothing until every node has reported or timed out, because until then a healthy
+//! replica is indistinguishable from a missing one.
 //!
-//! What it is told it takes in, and decides when it is asked for orders: once, however much came in between.
+//! Inputs are only recorded. Planning runs once when the output is polled, however many inputs have arrived.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -262,8 +262,8 @@ impl Leader {
         let view = self.view(&recent, now);
         let living = self.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id);
         [
-            self.due.map(|at| (at, "it has not decided yet")),
-            self.inventory.deadline(living, now).map(|at| (at, "a node falls silent")),
+            self.due.map(|at| (at, "a decision is pending")),
+            self.inventory.deadline(living, now).map(|at| (at, "a node's heartbeat times out")),
             rollout::deadline(view),
             cron::deadline(view),
             job::deadline(view),

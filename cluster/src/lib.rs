@@ -1,8 +1,8 @@
-//! Every decision Orca makes, and no I/O.
+//! Orca's decision logic: pure state machines without I/O.
 //!
 //! ```text
 //!   TOML ──spec──▶ Command ──apply──▶ State ──┐
-//!                                             ├──▶ Leader ──plan──▶ Command, Goal
+//!                                             ├──▶ Leader ──plan──▶ Command, DesiredState
 //!   reports of nodes ──▶ Inventory ───────────┘                         │
 //!                                                                       ▼
 //!   runtimes, probes ◀──Action── Reconciler (one on each node) ◀────────┘

@@ -1,9 +1,10 @@
-//! Limits: how much of each thing one cluster holds. The log, its snapshots and the message that carries a node's goal
-//! are finite. A request that would exceed a limit is refused at once; otherwise a goal could later be too large to send.
+//! Limits on the number and size of objects in a cluster. The log, its snapshots and the message that carries a node's
+//! desired state are bounded. A request that would exceed a limit is refused immediately; otherwise a desired state
+//! could later be too large to send.
 //!
-//! The limits that a change must keep come with it, in its entry ([`Limited`](crate::command::Command::Limited)): an
-//! entry from before there was a limit, or from when it was another, does the same for ever. What is past a limit
-//! already stays and may become less.
+//! Each log entry carries the limits that apply to it ([`Limited`](crate::command::Command::Limited)), so an entry
+//! written under other limits, or none, always replays with the same result. Usage that already exceeds a limit is kept
+//! and may decrease.
 
 mod goal;
 
@@ -24,7 +25,7 @@ use goal::goal_bytes;
 /// in refuses a larger one: the command line before it is sent, the control node, the node that runs it.
 pub const MODULE_BYTES_MAX: u64 = 64 << 20;
 
-/// How much there may be; see [`Limits::OURS`]. What an entry does not name is not limited by it.
+/// The maximum usage; see [`Limits::OURS`]. A limit that an entry omits does not apply to that entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Limits {
@@ -109,7 +110,7 @@ const SEAL_BYTES: u64 = 32 + 16 + 3;
 /// The name of a secret in a goal, with its project and what JSON puts around the two.
 const SECRET_NAME_BYTES: u64 = (LABEL_LENGTH_MAX + 1 + SECRET_NAME_LENGTH_MAX + 6) as u64;
 
-/// One limit that a change would break.
+/// One limit that a change would exceed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Excess {
     pub what: Limit,
@@ -139,22 +140,20 @@ impl fmt::Display for Excess {
         match what {
             Limit::Projects => write!(
                 f,
-                "this would make {wanted} projects, and a cluster can have at most {limit}; remove the services and \
-                 secrets of a project that you no longer need"
+                "the cluster would have {wanted} projects, and the limit is {limit}; remove the services and secrets \
+                 of a project that you no longer need"
             ),
             Limit::Services => write!(
                 f,
-                "this would make {wanted} services, and a cluster can have at most {limit}; remove some with `orca rm`"
+                "the cluster would have {wanted} services, and the limit is {limit}; remove some with `orca rm`"
             ),
             Limit::Tokens => write!(
                 f,
-                "this would make {wanted} tokens, and a cluster can have at most {limit}; revoke some with `orca token \
-                 revoke`"
+                "the cluster would have {wanted} tokens, and the limit is {limit}; revoke some with `orca token revoke`"
             ),
             Limit::Secrets => write!(
                 f,
-                "this would make {wanted} secrets, and a cluster can have at most {limit}; remove some with `orca \
-                 secrets rm`"
+                "the cluster would have {wanted} secrets, and the limit is {limit}; remove some with `orca secrets rm`"
             ),
             Limit::SecretBytes => write!(
                 f,
@@ -174,8 +173,8 @@ impl fmt::Display for Excess {
             ),
             Limit::GoalBytes => write!(
                 f,
-                "the description of all services that each node receives would take {kib} KiB, and the limit is {max}; \
-                 use fewer replicas, smaller environments and commands, or fewer routes and domains"
+                "the desired state sent to each node would take {kib} KiB, and the limit is {max}; use fewer \
+                 replicas, smaller environments and commands, or fewer routes and domains"
             ),
         }
     }
@@ -194,7 +193,7 @@ impl fmt::Display for Owner<'_> {
     }
 }
 
-/// How much there is.
+/// The current usage of the limited resources.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Usage {
     pub projects: u64,

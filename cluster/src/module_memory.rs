@@ -1,11 +1,11 @@
-//! How the modules of a node share its memory. They run in one process with the proxy and the control plane, so that
-//! together they must not take what would make the kernel end it.
+//! Divides a node's memory among its Wasm modules. Modules run in the same process as the proxy and the control plane,
+//! so their total usage must not trigger the kernel's OOM killer.
 //!
-//! There is one budget. Half of it is divided evenly among the services that have modules here: that much each of them
-//! gets, whatever the others do. The other half goes to whoever needs it first. A service that eats memory can take its
-//! own part and the common half, and leaves every other service its part.
+//! Half of the budget is divided evenly among the services with modules on the node, as a guaranteed share. The other
+//! half is a common pool, allocated on demand. A service can use at most its own share and the pool, so every other
+//! service keeps its share.
 //!
-//! This file keeps the account. Who waits, and for how long, is the agent's.
+//! This module only does the accounting. The agent handles waiting and timeouts.
 
 use std::collections::BTreeMap;
 
@@ -40,11 +40,11 @@ pub fn compile_memory(available: Memory, module_bytes: u64) -> Memory {
     Memory(available.0 / share).clamp(COMPILE_MEMORY_MIN, COMPILE_MEMORY_MAX)
 }
 
-/// Names a service's part of a budget.
+/// Identifies a service's share of a budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartId(u64);
 
-/// The account of one budget.
+/// The accounting of one memory budget.
 #[derive(Debug)]
 pub struct ModuleMemory {
     total: u64,
@@ -64,7 +64,7 @@ struct Part {
     used: u64,
 }
 
-/// What a node says of its modules' budget.
+/// The usage of the module memory budget, as a node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ModuleMemoryUse {
     pub total: Memory,

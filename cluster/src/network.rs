@@ -1,7 +1,7 @@
-//! Virtual addresses. Each service has one, the same on every node and for as long as the service exists, so that
-//! `cache:6379` means the same wherever it is asked and whichever replicas there are. What is agreed on is its place in
-//! the cluster's range (`service_cidr`): another range moves all of them and mixes up none. No packet with such an address
-//! leaves a node.
+//! Virtual IP addresses. Each service has one, which is the same on every node and stable for the lifetime of the
+//! service, so `cache:6379` resolves identically everywhere, regardless of the replicas. The state stores an offset
+//! into the cluster's range (`service_cidr`), so changing the range moves all addresses without collisions. Packets
+//! with a virtual address never leave a node.
 
 use std::net::Ipv4Addr;
 
@@ -45,9 +45,7 @@ pub(crate) fn problem(range: Ipv4Net) -> Option<&'static str> {
     } else if !(PREFIX_MIN..=PREFIX_MAX).contains(&range.prefix_len()) {
         Some("the prefix must have 8 to 20 bits, so that there is an address for every service")
     } else if !is_private && !shared.contains(&range) {
-        Some(
-            "these addresses belong to others: take some of 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or 100.64.0.0/10",
-        )
+        Some("this is not a private range; use a subnet of 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or 100.64.0.0/10")
     } else {
         None
     }

@@ -1,9 +1,10 @@
-//! The brain of a node: given its goal and what its runtimes report, what to do next. It keeps working with the
-//! last goal when no control node can be reached, never acts on a smaller goal after a larger, stops before it
-//! starts where a volume is shared, and says about every replica why it is not there yet.
+//! The state machine of a node: it derives actions from the desired state and from the reports of the runtimes. It
+//! continues with the last desired state when no server is reachable, and ignores an outdated one. Where replicas share
+//! a volume, it stops the old one before it starts the new one. It reports why each replica has not reached its desired
+//! phase.
 //!
-//! Driven like every brain here: `handle_*` puts facts in, [`Reconciler::poll_action`] takes instructions out,
-//! [`Reconciler::poll_timeout`] says when to call [`Reconciler::handle_timeout`] and why.
+//! Like the other state machines, it performs no I/O: `handle_*` methods supply inputs, [`Reconciler::poll_action`]
+//! returns actions, and [`Reconciler::poll_timeout`] returns when and why to call [`Reconciler::handle_timeout`].
 
 pub mod backoff;
 pub mod health;
@@ -37,11 +38,11 @@ use replica::{Doing, Replica, Stage, Want};
 use run::Runs;
 use scan::Scans;
 
-/// Names one [`Action`], so that its result finds its way back.
+/// Identifies one [`Action`], so that its result can be matched to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ActionId(pub u64);
 
-/// An instruction with all details filled in: carrying it out takes no decision.
+/// A fully specified instruction. Executing it requires no decisions.
 #[derive(Debug, Clone)]
 pub struct Action {
     pub id: ActionId,
@@ -80,12 +81,13 @@ pub enum Task {
     Run { replica: ReplicaId, cron: String, due: Timestamp, until: Timestamp },
 }
 
-/// The sealed secrets of a goal; opened by the hands when a replica is created and forgotten at once.
+/// The sealed secrets of a desired state. The executor unseals them to create a replica and then discards the
+/// plaintext.
 pub type Secrets = BTreeMap<SecretName, Sealed>;
-/// The same of private keys; opened when the tables that need them are put into use.
+/// The sealed private keys of a desired state. They are unsealed when the routing tables that need them are applied.
 pub type Keys = BTreeMap<KeyName, Sealed>;
 
-/// How an action ended.
+/// The result of an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Finished {
     /// `image` is the id to create from; `digest` is what identifies the same bytes anywhere, if anything does.
@@ -122,7 +124,7 @@ pub enum Finished {
     Failed(Cause),
 }
 
-/// What a runtime reports by itself.
+/// An unsolicited event from a runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seen {
     /// Everything of ours that this runtime has: at start, and again after any gap in its events.
@@ -139,7 +141,7 @@ pub enum Seen {
     Vanished { replica: ReplicaId },
 }
 
-/// A replica that a runtime has, from its labels.
+/// A replica that exists in a runtime, identified by its labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
     pub replica: ReplicaId,
@@ -149,7 +151,8 @@ pub struct Found {
     pub condition: Condition,
 }
 
-/// `has_check`: its image brings a check of its own, which the runtime runs. An unreadable one is there, and the runtime cannot say more of it now: it is asked again, and tells it when it can.
+/// The state of a replica in its runtime. `has_check` means that the image defines a health check, which the runtime
+/// runs. An unreadable replica exists, but the runtime cannot inspect it at the moment; the inspection is retried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Condition {
     Created,
@@ -161,7 +164,7 @@ pub enum Condition {
 /// Replicas of this node that cannot be reached where the leader's tables say, and where they can be, if anywhere.
 type Rerouted = BTreeMap<ReplicaId, Option<SocketAddr>>;
 
-/// How a process ended, as its runtime tells it.
+/// The exit status of a process, as its runtime reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Exited {
     pub code: i64,
@@ -384,10 +387,10 @@ impl Reconciler {
 
     /// When [`handle_timeout`](Reconciler::handle_timeout) should be called next, and why.
     pub fn poll_timeout(&self) -> Option<(Timestamp, &'static str)> {
-        let apply = self.apply_after.map(|at| (at, "tables that could not be applied are tried again"));
-        let orientation = (!self.oriented).then_some((self.oriented_by, "the first report is due anyway"));
+        let apply = self.apply_after.map(|at| (at, "applying the tables is retried"));
+        let orientation = (!self.oriented).then_some((self.oriented_by, "the first report is due"));
         let waits = self.waits_for_modules() || self.waits_for_addresses();
-        let modules = waits.then_some((self.route_by(), "tables wait no longer for modules, or for addresses"));
+        let modules = waits.then_some((self.route_by(), "the wait for modules or addresses times out"));
         self.replicas
             .values()
             .filter_map(Replica::deadline)

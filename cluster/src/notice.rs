@@ -1,5 +1,6 @@
-//! Who outside the cluster gets which events, and how far each of them is. The leader sends them; how far it got is in the
-//! state, so that the next leader goes on there. An event may come twice then, and none is left out.
+//! Selects the events for each external receiver and tracks their delivery. The leader sends them and stores its
+//! progress in the state, from which the next leader resumes. Delivery is at least once: an event may be repeated after
+//! a change of leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -28,7 +29,7 @@ const IMPLIED: [(Kind, Kind); 4] = [
     (Kind::NodeCloned, Kind::NodeDead),
 ];
 
-/// Somebody who gets events.
+/// A receiver of events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target<'a> {
     Notify(&'a Notify),
@@ -84,7 +85,7 @@ const FAILURES_TOLD: u32 = 3;
 /// What cannot be sent for so long is no news any more.
 const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How a leader gets on with one target.
+/// The leader's delivery state for one receiver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivery {
     /// It is done with everything up to this.
@@ -165,7 +166,7 @@ pub(crate) fn follow(progress: &mut Progress, settings: &Settings, now: u64) {
 /// Between two events about the same collector.
 const LOSS_TOLD_EVERY: Duration = Duration::from_secs(600);
 
-/// The losses of log lines that there are events about.
+/// The losses of log lines that have been reported in events.
 #[derive(Debug, Default)]
 pub struct Losses(BTreeMap<(NodeId, String), Told>);
 
@@ -189,7 +190,7 @@ impl Losses {
                 if *lost > told.lost && fault.is_none() && now >= told.again {
                     let (count, name) = (grouped(lost - told.lost), state.node_name(node));
                     news.push(format!(
-                        "{count} log lines of {name} were lost: {to} was away, too slow, or refused them"
+                        "{count} log lines of {name} were lost: {to} was unreachable, was too slow or rejected them"
                     ));
                     *told = Told { lost: *lost, again: now + LOSS_TOLD_EVERY };
                 }

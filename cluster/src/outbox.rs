@@ -1,11 +1,11 @@
-//! Lines on their way from a node to one collector: which are sent next, which are dropped when the collector is away or
-//! too slow, and when to try again. Memory is bounded, so lines may be lost; each of them is counted, and the collector is
-//! told how many it missed as soon as it answers.
+//! The queue of log lines from a node to one collector. It selects the next lines to send, drops lines when the
+//! collector is unreachable or too slow, and schedules retries. Memory is bounded, so lines may be lost. Lost lines are
+//! counted, and the count is sent to the collector as soon as it responds.
 //!
-//! At any moment, the lines put in are those acknowledged, those lost and those held.
+//! Every enqueued line is always in exactly one state: acknowledged, lost or queued.
 //!
-//! Lines are kept in batches: each is sent, and dropped, as a whole. A batch has all its text in one piece, so that memory
-//! is what is counted here and not what small allocations make of it.
+//! Lines are stored in batches, which are sent or dropped whole. A batch keeps its text in one allocation, so allocator
+//! overhead does not distort the memory accounting.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -36,7 +36,7 @@ pub enum LogStream {
     Stderr,
 }
 
-/// One line, as it is put in and as it comes out.
+/// One log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Line<'a> {
     pub at: Timestamp,
@@ -85,7 +85,7 @@ impl Batch {
     }
 }
 
-/// Lines that the collector never got.
+/// Lines that were never delivered to the collector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     pub lines: u64,
@@ -125,7 +125,7 @@ impl fmt::Display for Loss {
     }
 }
 
-/// What to send next, in one request.
+/// The content of the next export request.
 #[derive(Debug, Clone)]
 pub struct Parcel {
     pub batch: Arc<Batch>,
@@ -133,7 +133,7 @@ pub struct Parcel {
     pub loss: Option<Loss>,
 }
 
-/// What came of a request.
+/// The result of an export request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
     /// It has them, but for so many that it rejected.
@@ -158,7 +158,7 @@ pub struct Counts {
     pub held: u64,
 }
 
-/// How far the lines of a replica are settled: acknowledged or lost, and in either case not to be read again.
+/// The position up to which a replica's lines are acknowledged or lost, and so must not be read again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Mark {
     pub at: Timestamp,
@@ -361,7 +361,7 @@ impl Outbox {
     }
 }
 
-/// How a node gets on with one collector, as it reports it.
+/// The export status for one collector, as a node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Forwarded {
     /// The address as it was given.

@@ -1,6 +1,6 @@
-//! From what is agreed and what was last seen to what should change next. A [`Plan`] names its parent, the
-//! generation it was made from, and is refused if that is no longer current; carrying it out takes no choice. The
-//! same function answers "what next" after every report, so no step counter exists to be lost with a leader.
+//! The planner: it computes the next changes from the replicated state and the latest reports. A [`Plan`] names its
+//! parent, the generation that it was computed from, and is refused if that is no longer current. Applying a plan
+//! requires no decisions. The plan is recomputed after every report, so a change of leader loses no progress.
 
 pub mod backup;
 pub mod cause;
@@ -250,7 +250,7 @@ pub enum Step {
     },
 }
 
-/// What should change, and why what is not yet as it should be is not.
+/// The next changes, and the reason why each unfinished service is waiting.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
     pub parent: Generation,

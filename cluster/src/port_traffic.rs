@@ -1,5 +1,6 @@
-//! What has come to an exposed port of one node. It is apart from what the proxy counts, which a process hands over to the
-//! next: the kernel counts on whichever process runs, and nobody may add its counters to those of before.
+//! Traffic counters for the exposed ports of one node. They are separate from the proxy's counters, which each process
+//! passes to its successor: the kernel's counters persist across a handover, so they must not be added to the
+//! predecessor's.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::spec::ExposedPort;
 use crate::time::Timestamp;
 
-/// By port; those without a client are absent.
+/// The counters of each port. Ports that have had no client are omitted.
 pub type PortsTraffic = BTreeMap<ExposedPort, PortTraffic>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -67,7 +68,7 @@ impl fmt::Display for DropReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             DropReason::Malformed => "malformed",
-            DropReason::NotAllowed => "from addresses that may not connect",
+            DropReason::NotAllowed => "from addresses that are not allowed",
             DropReason::OverPacketLimit => "over the packet limit",
             DropReason::OverConnectionLimit => "over the connection limit",
         })

@@ -1,13 +1,13 @@
-//! Preview environments: a copy of a project, under names of its own, for a limited time.
+//! Preview environments: temporary copies of a project with their own names.
 //!
 //! Preview `pr-123` of project `shop` is the project `shop-pr-123`, and its `api.example.com` is
-//! `pr-123.api.example.com`. [`copy`] has the rules: specifications go in, specifications come out. Volumes belong to their
-//! project, so those of a preview are new and empty. Once there is data in them, it goes with the preview and not before: an
-//! update leaves no service out that has any.
+//! `pr-123.api.example.com`. [`copy`] derives the preview's specifications from the original's. Volumes belong to their
+//! project, so a preview starts with empty volumes. Their data is deleted only with the preview: an update never drops
+//! a service that has data.
 //!
-//! Secrets are not copied. The record in the state links the preview to its original, and that link is the only way in which
-//! one project reads the secrets of another; it ends with the preview. Whoever may change the original may change its
-//! previews, and nobody else may: [`State::owner`] says whose rights count.
+//! Secrets are not copied. A record in the state links the preview to its original until the preview is removed, and
+//! that link is the only way for one project to read the secrets of another. The permissions on the original also
+//! govern its previews: [`State::owner`] returns the project whose permissions apply.
 
 pub mod address;
 pub mod database;
@@ -33,7 +33,7 @@ pub const LIFETIME: Duration = Duration::from_secs(3 * 24 * 3600);
 /// What is needed for longer is a project.
 pub const LIFETIME_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// What somebody asks for.
+/// A request for a preview.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wish {
     pub from: Label,
@@ -47,7 +47,7 @@ pub struct Wish {
     pub schedules: bool,
 }
 
-/// Why there can be no such preview.
+/// Why a preview cannot be created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Unable {
@@ -57,7 +57,7 @@ pub enum Unable {
     NoProject(Label),
     #[error("{project} is a preview itself; create the new one from {from}")]
     OfPreview { project: Label, from: Label },
-    #[error("project {0} exists already and is not this preview; choose another name")]
+    #[error("project {0} already exists and is not this preview; choose another name")]
     Taken(Label),
     #[error("the name {project} belongs to another project, which still has {by}; choose another name")]
     NameInUse { project: Label, by: String },
@@ -66,20 +66,20 @@ pub enum Unable {
          this project another name, or remove the preview first: orca env rm {project}"
     )]
     IsPreview { project: Label, from: Label },
-    #[error("{from} has {limit} previews, which is the most that a project can have; remove one with `orca env rm`")]
+    #[error("{from} has {limit} previews, which is the limit for a project; remove one with `orca env rm`")]
     TooMany { from: Label, limit: u64 },
     #[error(
         "the preview's project would be called {from}-{name}, and a name can have at most {LABEL_LENGTH_MAX} \
          characters; choose a shorter name"
     )]
     TooLong { from: Label, name: Label },
-    #[error("a preview can live for {} days at most, and not for no time at all", LIFETIME_MAX.as_secs() / 86_400)]
+    #[error("a preview's lifetime must be greater than zero and at most {} days", LIFETIME_MAX.as_secs() / 86_400)]
     Lifetime,
-    #[error("{0} is not a service that the preview would have, so it cannot get another image")]
+    #[error("{0} is not a service of the preview, so its image cannot be overridden")]
     NoService(ServiceName),
     #[error("{0} is a module and has no image")]
     Module(ServiceName),
-    #[error("{from} has no service that a preview can have{}", Because(.notes))]
+    #[error("{from} has no service that can be copied to a preview{}", Because(.notes))]
     Empty { from: Label, notes: Vec<String> },
     #[error("{service} cannot be copied: {fault}")]
     Invalid { service: ServiceName, fault: String },
@@ -93,7 +93,7 @@ impl fmt::Display for Because<'_> {
     }
 }
 
-/// What a preview is to run.
+/// The services that a preview will run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Copied {
     pub project: Project,
@@ -157,13 +157,13 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
     for (original, deployed) in originals {
         // That somebody stops the original says nothing about a preview that runs.
         if deployed.stopped && !own().any(|(name, _)| name.service == original.service) {
-            notes.push(format!("{original} is stopped, and left out"));
+            notes.push(format!("{original} is stopped and is left out"));
             continue;
         }
         // What is being tried out may never serve.
         let spec = deployed.settled_record().map_or(deployed.spec(), |record| &record.spec);
         if !spec.host_demands().is_empty() {
-            notes.push(format!("{original} has access to the host, which a preview does not get; it is left out"));
+            notes.push(format!("{original} is left out because it has host access, which previews are not granted"));
             continue;
         }
         services.insert(original.service.clone(), spec.clone());
@@ -190,13 +190,13 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
         spec.depends_on.retain(|other| there.contains(other));
         spec.conditions.retain(|other, _| there.contains(other));
         if !schedules && !spec.schedules.is_empty() {
-            notes.push(format!("{} does not run by its schedule; --schedules changes that", spec.name));
+            notes.push(format!("{} does not run on its schedule; use --schedules to enable it", spec.name));
             spec.schedules.clear();
         }
         names.rename(spec, &mut notes);
         let rewritten = Vec::from_iter(addresses.rewrite_service(spec)).join(", ");
         if !rewritten.is_empty() {
-            notes.push(format!("{} has the preview's addresses instead of the original's in {rewritten}", spec.name));
+            notes.push(format!("{} uses the preview's addresses instead of the original's in {rewritten}", spec.name));
         }
     }
     for (service, spec) in &services {
@@ -207,7 +207,7 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
     }
     for (name, deployed) in own().filter(|(name, _)| state.is_pinned(name)) {
         if !services.contains_key(&name.service) {
-            notes.push(format!("{name} stops, and its data stays until the preview ends"));
+            notes.push(format!("{name} is stopped; its data is kept until the preview is removed"));
             services.insert(name.service.clone(), at_rest(deployed.spec()));
         }
     }
@@ -253,7 +253,7 @@ impl Names<'_> {
         if !spec.expose.is_empty() {
             let ports: Vec<String> = spec.expose.keys().map(ToString::to_string).collect();
             notes.push(format!(
-                "{} does not expose {}, which the original has; reach it with `orca proxy {}/{}`",
+                "{} does not expose {}, which the original uses; connect with `orca proxy {}/{}`",
                 spec.name,
                 ports.join(", "),
                 self.project,
@@ -294,8 +294,7 @@ impl Names<'_> {
             Host::Exact(host) => Host::Exact(self.host(&host)),
             Host::Wildcard(host) if self.settings.acme_email.is_some() && spec.edge.tls == Tls::Auto => {
                 notes.push(format!(
-                    "{} is not reached at *.{host}: there can be no certificate for a wildcard, which takes a DNS \
-                     challenge",
+                    "{} is not served at *.{host}: a wildcard certificate requires a DNS challenge",
                     spec.name
                 ));
                 return None;

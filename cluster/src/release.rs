@@ -1,12 +1,12 @@
-//! The list of releases of Orca, which `orca update` reads and the install script too. So it is text that a shell can read:
+//! The release list that `orca update` and the install script read. It is plain text, so that a shell can parse it:
 //!
 //! ```text
 //! orca-releases 1
 //! 0.2.0 x86_64-linux 9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 orca-0.2.0-x86_64-linux.tar.gz
 //! ```
 //!
-//! A first line for its form, then one for each file: version, machine, SHA-256, name. The file is beside the list. Its
-//! signature is checked by who has fetched it.
+//! The first line identifies the format. Each further line describes one file in the same directory as the list:
+//! version, platform, SHA-256 and name. The caller verifies the list's signature.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -29,7 +29,7 @@ pub struct Release {
     pub file: String,
 }
 
-/// As Semantic Versioning 2.0 has it, without build metadata. The order is its order.
+/// A Semantic Versioning 2.0 version without build metadata, ordered by its precedence rules.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
     numbers: [u64; 3],
@@ -61,9 +61,9 @@ impl PartialOrd for Pre {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReleaseError {
-    #[error("this is not a list of releases: its first line is not `{HEAD}`")]
+    #[error("this is not a release list: its first line is not `{HEAD}`")]
     Head,
-    #[error("line {line} of the list of releases is wrong: {what}")]
+    #[error("line {line} of the release list is invalid: {what}")]
     Line { line: usize, what: &'static str },
 }
 
@@ -85,15 +85,15 @@ pub fn read(text: &str) -> Result<Vec<Release>, ReleaseError> {
 
 fn release(line: &str) -> Result<Release, &'static str> {
     let words: Vec<&str> = line.split_ascii_whitespace().collect();
-    let [version, target, sha256, file] = words.as_slice() else { return Err("it does not have four words") };
-    let version = version.parse().map_err(|_| "the first word is not a version")?;
+    let [version, target, sha256, file] = words.as_slice() else { return Err("it does not have four fields") };
+    let version = version.parse().map_err(|_| "the first field is not a version")?;
     if sha256.len() != 64 || !sha256.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
-        return Err("the third word is not a SHA-256");
+        return Err("the third field is not a SHA-256 digest");
     }
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     // It becomes part of an address, and of a command that people paste.
     if !file.starts_with(FILE_START) || !file.bytes().all(is_plain) || !target.bytes().all(is_plain) {
-        return Err("the name of the machine or of the file has other characters than letters, digits and -._");
+        return Err("the platform or file name contains characters other than letters, digits and -._");
     }
     Ok(Release { version, target: (*target).to_owned(), sha256: (*sha256).to_owned(), file: (*file).to_owned() })
 }

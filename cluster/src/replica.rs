@@ -1,5 +1,5 @@
-//! What a node says about its replicas, and why one is not what it should be. Every reason is data: `orca why`,
-//! the rollout and the tests branch on it, and a sentence is made from it in one place.
+//! A node's report on its replicas, including the reason why a replica is not in its desired phase. Reasons are typed
+//! values: `orca why`, the rollout and the tests match on them, and they are converted to text in one place.
 
 mod changes;
 
@@ -29,7 +29,7 @@ use crate::volume::scan::VolumeReport;
 use crate::xdp::DeviceHook;
 pub use changes::Changes;
 
-/// Everything a node has to say, whole each time: the leader keeps the newest and nothing older.
+/// A complete report of a node. The leader keeps only the newest one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Observed {
     pub at: Timestamp,
@@ -155,7 +155,7 @@ impl ReplicaReport {
     }
 }
 
-/// What the host is and has.
+/// The properties and resources of the host.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Facts {
     pub host_name: String,
@@ -268,7 +268,7 @@ pub struct ReplicaReport {
     pub runs: BTreeMap<String, RunReport>,
 }
 
-/// What became of a scheduled run on its node.
+/// The result of a scheduled run on its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunReport {
     pub due: Timestamp,
@@ -334,7 +334,7 @@ pub struct Exit {
     pub ending: Ending,
 }
 
-/// Whose doing an exit was.
+/// The initiator of an exit.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ending {
@@ -361,7 +361,7 @@ pub struct Pulled {
     pub millis: u64,
 }
 
-/// How much of an image has arrived.
+/// The progress of an image pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pulling {
     pub bytes: u64,
@@ -386,7 +386,7 @@ impl fmt::Display for Pulling {
     }
 }
 
-/// Why a replica does not get on. `at` tells how fresh it is.
+/// The error that blocks a replica. `at` is the time when it occurred.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trouble {
     pub at: Timestamp,
@@ -499,7 +499,7 @@ pub enum Cause {
     },
 }
 
-/// What a probe is asked for.
+/// The purpose of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {
@@ -508,7 +508,7 @@ pub enum Purpose {
     Liveness,
 }
 
-/// What came back from a probe.
+/// The result of a failed probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Saw {

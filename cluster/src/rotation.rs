@@ -1,8 +1,7 @@
-//! Which data key seals what, and what a rotation does next: all values of a scope are sealed anew under a new key, some
-//! at a time, and then the older keys go. It goes by the state and nothing else, so it does not matter who began a
-//! rotation, and one that was broken off is taken up again by asking once more. Both keys are kept until the last value
-//! is under the new one, so that every value can be read all the while. What is set meanwhile is sealed by the new key:
-//! every step leaves less to do.
+//! Data key selection and rotation. A rotation re-encrypts all values of a scope with a new key, in batches, and then
+//! deletes the older keys. Each step depends only on the state, so any server can resume an interrupted rotation when
+//! it is requested again. The old key is kept until the last value is re-encrypted, so every value stays readable.
+//! Values that are set during a rotation use the new key, so every step makes progress.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +9,7 @@ use crate::secret::{DataKeyId, Scope, SealedDataKey, SecretName};
 use crate::state::{DataKey, SecretRecord, State};
 use crate::time::Timestamp;
 
-/// The next step of a scope's rotation; the vault, which has the keys, carries it out.
+/// The next step of a scope's rotation. The vault, which holds the keys, performs it.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Next<'a> {
     /// It begins, with a data key of this version.

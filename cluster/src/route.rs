@@ -1,9 +1,9 @@
-//! The complete routing truth for a node: which request goes to which replicas. Computed whole, never patched;
-//! the data plane is given a [`Tables`] and nothing else.
+//! The routing tables of a node, which map requests to replicas. They are always computed in full, and [`Tables`] is
+//! the data plane's only input.
 //!
-//! Tables are made for one node. A replica on it has an address there; a replica elsewhere is named by its number, and its
-//! own node resolves that. Addresses of containers never travel between nodes: on another node the same address belongs to
-//! somebody else.
+//! Tables are specific to one node. A local replica is listed by address; a remote replica is listed by number, which
+//! its own node resolves. Container addresses are never sent between nodes, because the same address identifies a
+//! different container on another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -81,7 +81,7 @@ impl Tables {
     }
 }
 
-/// Where a port of the nodes leads.
+/// The target of an exposed port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exposed {
     pub service: ServiceName,
@@ -98,8 +98,8 @@ impl Exposed {
     }
 }
 
-/// What the proxy shows to clients that come by TLS, and to the authority that checks whose a host is. The keys travel
-/// beside the tables, sealed: [`Goal::keys`](crate::goal::Goal::keys).
+/// The certificates that the proxy presents to TLS clients, and its responses to ACME challenges. The private keys are
+/// sealed and sent separately, in [`Goal::keys`](crate::goal::Goal::keys).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificates {
@@ -123,7 +123,7 @@ impl Certificates {
     }
 }
 
-/// [`Route`] as a map key; JSON needs keys to be text. That text is for programs: people are shown the route in it.
+/// [`Route`] as a map key, because JSON keys must be strings. This encoding is internal: users see the route itself.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RouteKey(pub Route);

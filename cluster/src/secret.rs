@@ -1,10 +1,10 @@
-//! Secrets as the cluster stores them: ciphertext, and what names it. Sealing and opening happen at the edge (the
-//! vault of a control node, the sealing key of a node); no key and no plaintext has a type here, so none can be in
-//! a command, a snapshot or a goal.
+//! Secrets as the cluster stores them: ciphertext and identifiers. Encryption and decryption happen outside this crate,
+//! in a server's vault and with a node's sealing key. This module has no type for a private key or a plaintext, so
+//! neither can appear in a command, a snapshot or a desired state.
 //!
 //! ```text
 //!   unseal key ──▶ SealedRoot ──▶ SealedDataKey ──▶ SealedValue        at rest, in State
-//!                                     node's public key ──▶ Sealed     on the way to one node, in its Goal
+//!                                     node's public key ──▶ Sealed     in transit, in a node's DesiredState
 //! ```
 
 use std::fmt;
@@ -43,8 +43,8 @@ impl fmt::Debug for Opaque {
     }
 }
 
-/// A secret as a person names it: `project/NAME`, `NAME` for one that every project may read, or `@settings/NAME` for one
-/// that only the cluster's settings may read.
+/// The name of a secret: `project/NAME`, `NAME` for one that every project may read, or `@settings/NAME` for one that
+/// only the cluster's settings may read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SecretName {
@@ -143,7 +143,7 @@ impl fmt::Debug for SecretName {
 
 const SETTINGS: &str = "@settings";
 
-/// What one data key seals. A project's name has no `@`, so scopes can never be taken for one another.
+/// The set of secrets that one data key seals. A project name cannot contain `@`, so scope names never collide.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Scope {
@@ -198,7 +198,7 @@ impl fmt::Debug for Scope {
     }
 }
 
-/// A data key: whose, and which in the row of them. Written `scope.version`.
+/// Identifies a data key by its scope and version. Written `scope.version`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct DataKeyId {
@@ -207,7 +207,7 @@ pub struct DataKeyId {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a data key ID: a scope, a dot and a version")]
+#[error("`{0}` is not a data key ID; expected SCOPE.VERSION")]
 pub struct DataKeyIdError(String);
 
 impl FromStr for DataKeyId {
@@ -248,14 +248,14 @@ impl fmt::Debug for DataKeyId {
     }
 }
 
-/// AES-256-GCM output: the nonce it was made with, then ciphertext and tag.
+/// AES-256-GCM output: the nonce, then the ciphertext and tag.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ciphertext {
     pub nonce: Opaque,
     pub bytes: Opaque,
 }
 
-/// The root key, sealed by the unseal key that lies beside a control node's data and never in it.
+/// The root key, sealed by the unseal key, which is stored outside a server's data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedRoot {
     pub version: u32,
@@ -310,7 +310,7 @@ impl SealedValue {
 #[serde(transparent)]
 pub struct Sealed(pub Opaque);
 
-/// The public half of the X25519 key a node was admitted with; secrets in its goals are sealed to it.
+/// The public half of the X25519 key that a node joined with. The secrets in its desired state are sealed to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SealingPublicKey(pub Opaque);
@@ -318,7 +318,7 @@ pub struct SealingPublicKey(pub Opaque);
 /// Characters of a [`TokenId`]: 40 bits, enough never to meet by chance among the few tokens a cluster has.
 pub const TOKEN_ID_LENGTH: usize = 8;
 
-/// Which token: the part that may be shown, logged and listed. The secret part has no type here.
+/// The public part of a token, which may be shown, logged and listed. The secret part has no type here.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TokenId(Box<str>);
@@ -380,7 +380,7 @@ pub fn is_secret_name(text: &str) -> bool {
         && text.len() <= SECRET_NAME_LENGTH_MAX
 }
 
-/// What a token allows.
+/// The permissions of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -395,8 +395,8 @@ pub enum Role {
 /// Most characters of a [`TokenName`].
 pub const TOKEN_NAME_LENGTH_MAX: usize = 63;
 
-/// What somebody with a token is called wherever it is said who did something. Tokens made before there was this rule
-/// have names of all kinds; [`shown_name`] shows those.
+/// The name under which a token's holder appears in events and logs. Tokens from older releases may have arbitrary
+/// names; [`shown_name`] formats those.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenName(Box<str>);
 
@@ -404,7 +404,7 @@ pub struct TokenName(Box<str>);
 pub enum TokenNameError {
     #[error("a token name cannot be empty")]
     Empty,
-    #[error("a token name can have at most {TOKEN_NAME_LENGTH_MAX} characters, this one has {0}")]
+    #[error("a token name can have at most {TOKEN_NAME_LENGTH_MAX} characters, but this one has {0}")]
     TooLong(usize),
     #[error("a token name can contain only a-z, 0-9, dots, hyphens and underscores, not {}", letter(*.0))]
     Character(char),
@@ -421,8 +421,8 @@ const TAKEN: &[(&str, &str)] = &[
     ("administrator", "the administrator"),
     ("root", "the administrator"),
     ("system", "the cluster itself"),
-    ("anonymous", "someone without a token"),
-    ("nobody", "someone without a token"),
+    ("anonymous", "an unauthenticated client"),
+    ("nobody", "an unauthenticated client"),
     ("deployer", "a role"),
     ("viewer", "a role"),
 ];
@@ -506,7 +506,8 @@ impl fmt::Display for Actor {
     }
 }
 
-/// SHA-256 of a token's secret: all that is kept of it. No salt and no stretching: the secret is 256 random bits.
+/// The SHA-256 of a token's secret, which is its only stored form. It needs no salt or stretching, because the secret
+/// is 256 random bits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TokenHash(pub Opaque);

@@ -1,5 +1,5 @@
-//! Everything the cluster agrees on. It is a value; [`Command`](crate::command::Command)s are the only way to
-//! change it, and the same commands in the same order give the same state on every control node, for ever.
+//! The replicated cluster state. It is a plain value that only [`Command`](crate::command::Command)s change. The same
+//! commands in the same order must give the same state on every server, in every release.
 
 mod address;
 pub mod attempt;
@@ -106,7 +106,7 @@ fn is_zero(number: &i64) -> bool {
     *number == 0
 }
 
-/// What was decided once, when the cluster was founded.
+/// The properties that are fixed when the cluster is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Cluster {
     pub id: String,
@@ -147,7 +147,7 @@ pub enum NodeRole {
     Agent,
 }
 
-/// What people want of a node.
+/// The availability that an operator has set for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeDuty {
@@ -159,7 +159,7 @@ pub enum NodeDuty {
     Leave,
 }
 
-/// Lets one machine become a node.
+/// A token that allows one machine to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
     pub hash: TokenHash,
@@ -185,7 +185,7 @@ impl NodeDuty {
     }
 }
 
-/// A service with its history and the rollout it is in.
+/// A service with its history and its current rollout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Deployed {
     pub revisions: BTreeMap<Revision, RevisionRecord>,
@@ -217,8 +217,8 @@ pub struct Deployed {
     pub down: bool,
 }
 
-/// Where a schedule stands. Each due time is decided once, by the leader at that time: a replica gets it or it is skipped, and
-/// with that `next` is a later one, so that no other leader decides it again.
+/// The progress of a schedule. The leader decides each due time once, by assigning it to a replica or skipping it. That
+/// decision advances `next`, so no other leader repeats it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ScheduleRecord {
     /// The first due time that is not decided; none if there will be no more.
@@ -248,7 +248,7 @@ pub struct LastRun {
     pub ending: RunEnding,
 }
 
-/// What became of a due time.
+/// The result of a scheduled run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RunEnding {
@@ -325,7 +325,7 @@ pub struct Rollout {
     pub trial: Option<Trial>,
 }
 
-/// What had been counted when the first replica of a canary began to serve.
+/// The traffic counters at the time when the first replica of a canary started to serve.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Trial {
     pub since: Timestamp,
@@ -345,7 +345,7 @@ pub enum Direction {
     },
 }
 
-/// Why a revision was given up: the cause in one sentence and what its replica last said.
+/// Why a revision was abandoned: a one-sentence cause and the last output of its replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     pub cause: String,
@@ -355,7 +355,8 @@ pub struct Failure {
     pub asked: bool,
 }
 
-/// One thing that was seen. Stored and told to programs as one line, in which what a replica printed follows `log: `.
+/// One observation that supports a diagnosis. It is serialized as one line, in which replica output has the prefix
+/// `log: `.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum Evidence {
@@ -401,7 +402,7 @@ pub struct Baseline {
     pub before: Window,
 }
 
-/// What the proxy counted between two moments.
+/// The proxy's counts over a time interval.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Window {
     pub from: Timestamp,
@@ -424,7 +425,7 @@ pub struct Window {
     pub at_least: bool,
 }
 
-/// How a rollout went, kept for good.
+/// The permanent record of a finished rollout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Receipt {
     pub revision: Revision,
@@ -465,7 +466,7 @@ pub struct Removal {
     pub hands_over: bool,
 }
 
-/// A replica that exists or should.
+/// The assignment of a replica to a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Placement {
     pub service: ServiceName,

@@ -1,5 +1,5 @@
-//! What people and programs are shown: made from the agreed state and from what nodes last said, in one place, so
-//! that the CLI, the API and the tests cannot differ.
+//! The status that clients see. It is computed in one place from the replicated state and the latest reports, so the
+//! CLI, the API and the tests always agree.
 
 pub mod attempt;
 pub mod backup;

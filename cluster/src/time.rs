@@ -1,8 +1,7 @@
-//! Points in time, as numbers. There is arithmetic here and no clock: the driver of a brain passes `now`.
+//! Timestamps and their arithmetic. This module reads no clock: the driver of a state machine passes `now`.
 //!
-//! `now` is steady: it never goes back, and advances with the monotonic clock, so that deadlines keep their length
-//! whatever is done to the clock of the machine. That one is a [`WallClock`], and only what people have named by it,
-//! schedules above all, is decided by it.
+//! `now` advances with the monotonic clock and never goes back, so changes to the system clock do not affect deadlines.
+//! The system clock is a [`WallClock`], which is used only for calendar times such as schedules.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -60,7 +59,7 @@ impl fmt::Debug for Timestamp {
 /// From here on a difference between two readings is a clock that was set, and no clock that is slow or being slewed.
 pub const SET_MIN: Duration = Duration::from_secs(60);
 
-/// What the clock of the machine shows, beside the steady time.
+/// The system clock, relative to the monotonic time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct WallClock {
     /// By how many milliseconds it is ahead of the steady time; unknown before it was read.

@@ -1,6 +1,6 @@
-//! What the proxy counted. Counters only grow while a process lives, and go on in the one it hands over to, so a window is
-//! the difference of two snapshots, and a receipt made from two snapshots is exact. Where a process ended in between
-//! without handing over, what it had reported last counts, and the window says that it is the least.
+//! The proxy's traffic counters. They are monotonic and continue across a handover, so a window is the difference of
+//! two snapshots, and a receipt computed from two snapshots is exact. If a process exited in between without a
+//! handover, its last report is used, and the window is marked as a lower bound.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,13 +35,13 @@ pub struct Traffic {
     pub refused: BTreeMap<String, u64>,
 }
 
-/// What is wrong with a response that was not passed on, or not whole.
+/// The defect in a response that was not forwarded, or only in part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
-    #[error("the connection closed before the response began")]
+    #[error("the connection closed before the response started")]
     NoResponse,
-    #[error("it did not begin within the timeout")]
+    #[error("it did not start within the timeout")]
     Late,
     #[error("it is not valid HTTP")]
     Syntax,
@@ -57,7 +57,7 @@ pub enum Fault {
     Encoding,
     #[error("it ended in the middle of its header")]
     HeadCut,
-    #[error("it switches protocols (101), although the client did not ask for that")]
+    #[error("it switches protocols (101), although the client did not request an upgrade")]
     Switch,
     #[error("a chunk of its body is malformed")]
     Chunk,
@@ -65,7 +65,7 @@ pub enum Fault {
     BodyCut,
 }
 
-/// What was wrong with one replica's responses of late: after a while without any, it is counted anew.
+/// The recent invalid responses of one replica. The count is reset after a period without any.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Faults {
     pub counts: BTreeMap<Fault, u64>,
@@ -84,7 +84,7 @@ pub struct ServiceTraffic {
     pub unserved: Counters,
 }
 
-/// Counted when a request has ended: its response went out whole, or it was cut.
+/// Request counters, updated when a response has been sent completely or was interrupted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Counters {
     pub requests: u64,
@@ -139,8 +139,8 @@ impl InFlight {
     }
 }
 
-/// What a proxy that hands over to another on its node has counted and not finished. The other one reports it with its
-/// own: nobody else hears of it any more.
+/// The counters and unfinished requests of a proxy that is handing over. Its successor includes them in its own
+/// reports, because the predecessor no longer reports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Legacy {
     /// It may still give a request to any replica of the last tables it had.
@@ -150,12 +150,12 @@ pub struct Legacy {
     pub traffic: Traffic,
 }
 
-/// What every proxy had counted of one service at one moment, to take the difference from later.
+/// A snapshot of every proxy's counters for one service, as the baseline of a later difference.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Tally(pub BTreeMap<NodeId, ProxyCount>);
 
-/// What one proxy had counted since it was started.
+/// The counters of one proxy since it started.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ProxyCount {
     pub started: Timestamp,
@@ -164,7 +164,7 @@ pub struct ProxyCount {
     pub counted: Counters,
 }
 
-/// What was counted since a tally.
+/// The counts since a baseline.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Counted {
     pub counters: Counters,

@@ -1,5 +1,5 @@
-//! What is agreed and what was last seen, together: who has taken over which tables, what is still in flight, what was
-//! counted between two moments. Plans, diagnoses and statuses are all made from this one view.
+//! A combined view of the replicated state and the latest reports: acknowledged routing tables, requests in flight, and
+//! traffic over an interval. Plans, diagnoses and statuses are all computed from it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Why not yet. Waiting is data: the CLI, the API and the tests all read the same reasons.
+//! The reasons why a service is waiting. They are typed values that the CLI, the API and the tests share.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::resource::{Cpu, Memory};
 use crate::route::RouteKey;
 use crate::time::Timestamp;
 
-/// What a service that is not as it should be is waiting for.
+/// The condition that blocks a service from reaching its desired state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Waiting {
@@ -116,7 +116,7 @@ impl NoRoom {
     /// What a person can do about it on that node, if it is about the node.
     pub fn next_step(&self, node: &str) -> Option<String> {
         match self {
-            NoRoom::NotHeard => Some(format!("check that Orca runs on {node}")),
+            NoRoom::NotHeard => Some(format!("check that Orca is running on {node}")),
             NoRoom::Drained => Some(format!("orca undrain {node}")),
             NoRoom::NoEngine { .. } => Some(format!("install or start Docker on {node}")),
             NoRoom::Pinned { .. }
@@ -140,12 +140,16 @@ impl std::fmt::Display for NoRoom {
                 write!(f, "memory: {wanted} needed, {free} of {total} unreserved")
             }
             NoRoom::Cpu { wanted, free, total } => write!(f, "cpu: {wanted} needed, {free} of {total} unreserved"),
-            NoRoom::NotHeard => f.write_str("it is silent"),
+            NoRoom::NotHeard => f.write_str("it is unreachable"),
             NoRoom::Drained => f.write_str("it is drained"),
             NoRoom::ImageElsewhere { image, on } => {
-                write!(f, "image {image} is only on {}, where it was built, and in no registry", on.join(", "))
+                write!(
+                    f,
+                    "image {image} exists only on {}, where it was built, and is not in a registry",
+                    on.join(", ")
+                )
             }
-            NoRoom::NoEngine { reason } => write!(f, "no Docker engine answers there: {reason}"),
+            NoRoom::NoEngine { reason } => write!(f, "its Docker engine does not respond: {reason}"),
         }
     }
 }

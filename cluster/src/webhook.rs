@@ -1,11 +1,11 @@
-//! Webhooks: a push to a Git repository changes what runs. A hook of the infra repository deploys the projects in it; a hook
-//! of a service gives that service new replicas, of whatever its image's name means now.
+//! Webhooks: deploys triggered by a push to a Git repository. The webhook of an infrastructure repository deploys the
+//! projects in it. The webhook of a service replaces its replicas, using the image that its tag currently refers to.
 //!
-//! Nothing signs a delivery's id or its time, so a delivery that somebody has recorded can be sent again under another
-//! id. What is remembered of each hook is therefore the commits that it has dealt with: one of them, or an older one,
-//! does nothing. A push that is taken stays [`pending`](Progress::pending) until a leader has carried it out, so that none is
-//! lost with the leader that acknowledged it, nor while the repository cannot be read. Every push with something new is
-//! taken, since a Git host sends each one once. Those that come close together are carried out as one ([`Begun`]).
+//! The ID and time of a delivery are not signed, so a recorded delivery can be replayed under another ID. Each webhook
+//! therefore remembers the commits that it has processed, and ignores those and older ones. An accepted push stays
+//! [`pending`](Progress::pending) until a leader has applied it, so it survives a change of leader and an unreachable
+//! repository. Every push with a new commit is accepted, because a Git host sends it only once. Pushes in quick
+//! succession are coalesced ([`Begun`]).
 
 pub mod delivery;
 
@@ -42,7 +42,7 @@ pub struct Webhooks {
     pub polled: Option<Polled>,
 }
 
-/// The repository that `[gitops]` names, or named when it was last looked at.
+/// The repository that `[gitops]` named when it was last polled.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Polled {
     pub repo: Repo,
@@ -83,7 +83,7 @@ impl Webhooks {
     }
 }
 
-/// One hook. It is a credential like a token: who knows its secret can have its repository deployed.
+/// One webhook. Its secret is a credential: anyone who knows it can trigger a deploy of the repository.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Webhook {
     pub name: String,
@@ -115,7 +115,7 @@ pub enum Target {
     Redeploy(ServiceName),
 }
 
-/// How far one repository has been followed.
+/// The processed and pending commits of one repository.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Progress {
     /// What was taken lately, with the ids of deliveries.
@@ -140,7 +140,7 @@ pub struct Progress {
     pub head_failed: bool,
 }
 
-/// What is to be carried out.
+/// A push that has not been applied yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pending {
     /// When it was taken; no two of one hook have the same.
@@ -168,7 +168,7 @@ pub enum Ending {
     Failed,
 }
 
-/// What has come of the webhooks, as an entry of the log.
+/// A change to the webhooks, as a log entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Update {
@@ -205,11 +205,11 @@ pub enum Ignored {
     OtherRepo,
     #[error("the push is to another branch")]
     OtherBranch,
-    #[error("this delivery has been received before")]
+    #[error("this delivery has already been received")]
     Seen,
-    #[error("this commit has been dealt with before")]
+    #[error("this commit has already been processed")]
     Known,
-    #[error("the commit is older than the one that was dealt with last")]
+    #[error("the commit is older than the last processed commit")]
     Older,
 }
 
@@ -298,7 +298,7 @@ impl Progress {
     }
 }
 
-/// When the pushes of one hook were last begun, as the leader that carries them out remembers it.
+/// The leader's record of when it last started to apply the pushes of one webhook.
 #[derive(Debug, Default)]
 pub struct Begun(VecDeque<Timestamp>);
 
@@ -319,7 +319,7 @@ impl Begun {
     }
 }
 
-/// How the head of a branch relates to the commit that was deployed from it last, as Git's history has it.
+/// The relation in Git history between the head of a branch and the last commit deployed from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Relation {
     First,
@@ -346,11 +346,11 @@ pub fn is_due(cause: Cause, relation: Relation, last_failed: bool) -> Result<(),
         (Cause::Person, _) | (_, Relation::First | Relation::Follows) => Ok(()),
         // What was missing may be there by now, a secret for instance.
         (Cause::Poll, Relation::Same) if last_failed => Ok(()),
-        (_, Relation::Same) => Err("the commit has been dealt with before"),
+        (_, Relation::Same) => Err("the commit has already been processed"),
         (_, Relation::Precedes) => Err("the branch was moved back to an older commit; nothing was deployed"),
-        (_, Relation::Rewritten) => {
-            Err("the branch was rewritten: its commit does not follow the last one; nothing was deployed")
-        }
+        (_, Relation::Rewritten) => Err(
+            "the branch was rewritten: its head is not a descendant of the last deployed commit; nothing was deployed",
+        ),
     }
 }
 

@@ -31,9 +31,9 @@ pub enum Unavailable {
     NoBackup(VolumeName),
     #[error("there is no backup {0}")]
     UnknownId(String),
-    #[error("more than one backup begins with {0}")]
+    #[error("more than one backup ID starts with {0}")]
     AmbiguousId(String),
-    #[error("backup {id} is of {volume}, which is not a volume of this service")]
+    #[error("backup {id} belongs to {volume}, which is not a volume of this service")]
     OtherVolume { id: String, volume: VolumeName },
 }
 
@@ -103,7 +103,7 @@ pub fn select(all: &[Snapshot], wanted: Wanted<'_>) -> Result<Selection, Unavail
         let chosen = match (in_set, newest) {
             (Some(snapshot), _) => snapshot,
             (None, Some(newest)) => {
-                warnings.push(format!("the backups of {volume} and {} are not from the same instant", anchor.volume));
+                warnings.push(format!("the backups of {volume} and {} were taken at different times", anchor.volume));
                 newest
             }
             (None, None) if is_required => return Err(Unavailable::NoBackup(volume.clone())),
@@ -115,7 +115,11 @@ pub fn select(all: &[Snapshot], wanted: Wanted<'_>) -> Result<Selection, Unavail
         if let Some(warning) = chosen.warning() {
             let exact = of_volume().filter(|other| other.copied.is_point_in_time() && key(other).0 == key(chosen).0);
             let advice = exact.max_by_key(|other| other.at).map(|other| {
-                format!("; the newest one that is: `--snapshot {}`, of {}", other.short_id(), other.at.to_minute())
+                format!(
+                    "; the newest point-in-time copy is `--snapshot {}`, taken {}",
+                    other.short_id(),
+                    other.at.to_minute()
+                )
             });
             warnings.push(format!(
                 "backup {} of {volume} is {warning}{}",
@@ -217,9 +221,9 @@ mod tests {
         let sets = [set(1, "ab"), set(2, "ab"), set(3, "c")];
         assert_eq!(selected(&sets, "", None), "a2, b2");
         assert_eq!(selected(&sets, "", Some("b1")), "a1, b1");
-        assert_eq!(selected(&sets, "", Some("a")), "more than one backup begins with a");
+        assert_eq!(selected(&sets, "", Some("a")), "more than one backup ID starts with a");
         assert_eq!(selected(&sets, "", Some("f")), "there is no backup f");
-        assert_eq!(selected(&sets, "", Some("c")), "backup c is of shop/c, which is not a volume of this service");
+        assert_eq!(selected(&sets, "", Some("c")), "backup c belongs to shop/c, which is not a volume of this service");
         assert_eq!(selected(&[], "", None), "there is no backup of shop/a");
     }
 
@@ -244,7 +248,7 @@ mod tests {
         let earlier = [untagged(1, "a"), untagged(2, "b"), untagged(3, "a"), untagged(4, "b")];
         assert_eq!(
             selected(&earlier, "", None),
-            "a3, b4, the backups of shop/a and shop/b are not from the same instant"
+            "a3, b4, the backups of shop/a and shop/b were taken at different times"
         );
         let warned = selected(&[set(1, "ab"), in_use(set(2, "ab"))], "", None);
         assert!(warned.starts_with("a2, b2, backup a2 of shop/a is not a point-in-time copy"), "{warned}");

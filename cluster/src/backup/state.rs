@@ -1,4 +1,5 @@
-//! Backups of the cluster's own state: what `orca snapshot save` writes, as one file in the repository of the volumes.
+//! Backups of the cluster state: the file that `orca snapshot save` writes, stored in the same repository as the
+//! volumes.
 
 use serde::{Deserialize, Serialize};
 

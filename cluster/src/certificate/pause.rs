@@ -1,6 +1,6 @@
-//! When an order may begin. Orders that fail are costly: an authority counts them, and shuts out clients that ask too often.
-//! So each failure is followed by a pause, which grows, and no host has more than a few failures in an hour, even if
-//! people ask for more tries.
+//! Backoff between certificate orders. A CA counts failed orders and blocks clients that exceed its rate limit. Each
+//! failure is therefore followed by a growing delay, and each host is limited to a few failures per hour, including
+//! manual retries.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Adopting what the leader decided. Every step names what it changes; nothing is chosen here.
+//! Applies the leader's plans. Each step fully specifies its change, so this module makes no decisions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -116,7 +116,7 @@ impl Change<'_> {
         // Its time to get ready counts from here.
         placement.since = self.at;
         let (service, revision) = (placement.service.clone(), placement.revision);
-        self.say(Kind::RolloutStep, Some(&service), format!("{replica} ({revision}) starts"));
+        self.say(Kind::RolloutStep, Some(&service), format!("{replica} ({revision}) is starting"));
         Some(())
     }
 
@@ -126,7 +126,7 @@ impl Change<'_> {
         let revision = deployed.template();
         let replica = self.new_replica(service, revision, node, PlacementState::Stop { erase: true });
         let name = self.state.node_name(node);
-        self.say(Kind::RolloutStep, Some(service), format!("its volumes on {name} are being erased, by {replica}"));
+        self.say(Kind::RolloutStep, Some(service), format!("{replica} is erasing the service's volumes on {name}"));
         Some(())
     }
 
@@ -164,7 +164,7 @@ impl Change<'_> {
         {
             rollout.replaced += 1;
         }
-        self.say(Kind::RolloutStep, Some(&service), format!("{replica} ({revision}) drains"));
+        self.say(Kind::RolloutStep, Some(&service), format!("{replica} ({revision}) is draining"));
         Some(())
     }
 
@@ -190,7 +190,7 @@ impl Change<'_> {
 
     fn forget(&mut self, replica: ReplicaId) -> Option<()> {
         let placement = self.state.placements.remove(&replica)?;
-        self.say(Kind::RolloutStep, Some(&placement.service), format!("{replica} is gone"));
+        self.say(Kind::RolloutStep, Some(&placement.service), format!("{replica} was removed"));
         Some(())
     }
 
@@ -200,8 +200,8 @@ impl Change<'_> {
             return Some(());
         }
         let text = match rollout.from {
-            Some(from) => format!("rollout from {from} to {} begins", rollout.to),
-            None => format!("rollout of {} begins", rollout.to),
+            Some(from) => format!("rollout from {from} to {} started", rollout.to),
+            None => format!("rollout of {} started", rollout.to),
         };
         self.say(Kind::RolloutStarted, Some(service), text);
         Some(())
@@ -258,12 +258,12 @@ impl Change<'_> {
             }
             Outcome::Done => {
                 deployed.settled = Some(revision);
-                let does = if deployed.spec().job.is_some() { "is what runs next" } else { "serves" };
+                let does = if deployed.spec().job.is_some() { "will be used for the next run" } else { "is serving" };
                 (Kind::RolloutDone, format!("{revision} {does}"))
             }
-            Outcome::RolledBack => (Kind::RolledBack, format!("{target} serves again instead of {revision}")),
+            Outcome::RolledBack => (Kind::RolledBack, format!("{target} is serving again instead of {revision}")),
             Outcome::Failed => {
-                let text = format!("{target} should serve again instead of {revision}, but did not become ready");
+                let text = format!("the rollback from {revision} failed: {target} did not become ready");
                 (Kind::RolloutFailed, text)
             }
         };
@@ -283,7 +283,7 @@ impl Change<'_> {
     fn recover(&mut self, service: &ServiceName) -> Option<()> {
         let deployed = self.deployed(service)?;
         deployed.settled = Some(deployed.target);
-        self.say(Kind::ReplicaRecovered, Some(service), "became ready after all".to_owned());
+        self.say(Kind::ReplicaRecovered, Some(service), "became ready after its rollout failed".to_owned());
         Some(())
     }
 
@@ -317,7 +317,7 @@ impl Change<'_> {
         if let Some((from, to)) = set {
             let way = if to > from { "forward" } else { "back" };
             let text = format!(
-                "the clock of this control node was set {way}, from {} to {}; deadlines are not affected",
+                "the clock of this server was set {way}, from {} to {}; deadlines are not affected",
                 from.to_minute(),
                 to.to_minute()
             );
@@ -376,7 +376,7 @@ impl Change<'_> {
                 (Kind::ScheduleFailed, format!("may have started{on}; its result is unknown: {reason}"))
             }
         };
-        let mut text = format!("`{cron}` of {}: {what}", due.to_minute());
+        let mut text = format!("`{cron}` due at {}: {what}", due.to_minute());
         record.last = Some(last);
         if alike && at.since(record.told) < ALIKE_TOLD_EVERY {
             record.untold += 1;
@@ -386,7 +386,7 @@ impl Change<'_> {
         match std::mem::take(&mut record.untold) {
             0 => {}
             untold if alike => text.push_str(&format!(" ({untold} earlier runs had the same result)")),
-            untold => text.push_str(&format!(" ({untold} earlier runs had another result)")),
+            untold => text.push_str(&format!(" ({untold} earlier runs had a different result)")),
         }
         self.say(kind, Some(service), text);
         Some(())
@@ -399,7 +399,7 @@ impl Change<'_> {
             None => self.state.routes.remove(&route),
         };
         if let (Some(from), Some(to)) = (before, service) {
-            self.say(Kind::RolloutStep, Some(&to), format!("{} now routes to it, no longer to {from}", route.0));
+            self.say(Kind::RolloutStep, Some(&to), format!("{} now routes to this service instead of {from}", route.0));
         }
         Some(())
     }
@@ -420,7 +420,7 @@ impl Change<'_> {
     fn bury(&mut self, node: NodeId) -> Option<()> {
         let record = self.state.nodes.get_mut(&node)?;
         record.dead = true;
-        let text = format!("{} is silent; its replicas are placed elsewhere", record.name);
+        let text = format!("{} is unreachable; its replicas are being rescheduled", record.name);
         self.say(Kind::NodeDead, None, text);
         Some(())
     }
@@ -428,7 +428,7 @@ impl Change<'_> {
     fn revive(&mut self, node: NodeId) -> Option<()> {
         let record = self.state.nodes.get_mut(&node)?;
         record.dead = false;
-        let text = format!("{} reports again", record.name);
+        let text = format!("{} is reachable again", record.name);
         self.say(Kind::NodeAlive, None, text);
         Some(())
     }
@@ -472,6 +472,6 @@ mod tests {
             assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
         }
         let told: Vec<&str> = state.events.iter().map(|event| event.text.as_str()).collect();
-        assert_eq!(told, ["/x/* now routes to it, no longer to shop/old"]);
+        assert_eq!(told, ["/x/* now routes to this service instead of shop/old"]);
     }
 }

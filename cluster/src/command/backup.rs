@@ -1,11 +1,11 @@
-//! What a control node has done about backups.
+//! Records the results of backup operations.
 
 use super::{Change, Detail, Refusal};
 use crate::backup::{Drill, Failure, Schedulable, Snapshot, Update, WHY_LENGTH_MAX};
 use crate::event::Kind;
 use crate::spec::Settings;
 
-const STATE: &str = "the cluster's own state";
+const STATE: &str = "the cluster state";
 
 fn drilled(what: &str, drill: &Drill) -> (Kind, String) {
     match drill {
@@ -91,8 +91,8 @@ impl Change<'_> {
         for service in std::mem::take(&mut self.state.backups.stopped) {
             // One that is removed meanwhile, or was not stopped yet, stays as it is.
             if let Ok(Some(_)) = self.set_stopped(&service, false) {
-                let text = "the server that led the restore of its volumes was lost, so it was started again; if its \
-                            data is still the old one, restore it again";
+                let text = "the server that coordinated the restore of its volumes was lost, so the service was \
+                            restarted; if it still has the old data, repeat the restore";
                 self.say(Kind::BackupFailed, Some(&service), text.to_owned());
             }
         }
@@ -261,7 +261,7 @@ mod tests {
         update(&mut state, START, Update::Resume);
         assert!(!deployed(&mut state).stopped && state.backups.stopped.is_empty());
         let texts: Vec<&str> = state.events.iter().rev().take(2).map(|event| event.text.as_str()).collect();
-        assert!(texts[0].contains("restore it again") && texts[1] == "started", "{texts:?}");
+        assert!(texts[0].contains("repeat the restore") && texts[1] == "started", "{texts:?}");
 
         // Once the restore has ended, a service that is stopped is meant to be.
         update(&mut state, START, Update::Stopping([web()].into()));
@@ -319,7 +319,7 @@ mod tests {
         let drill = Drill { at: START, snapshot: Some((made.id, START)), took_ms: 10, why: None };
         update(&mut state, START, Update::StateDrilled(drill));
         let last = state.events.back().unwrap();
-        assert_eq!(last.text, "the cluster's own state is restorable as of 2026-01-01 00:00 UTC; restoring took 1 s");
+        assert_eq!(last.text, "the cluster state is restorable as of 2026-01-01 00:00 UTC; restoring took 1 s");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What a control node has done about certificates.
+//! Records the progress of certificate orders.
 
 use super::{Change, Detail, Refusal};
 use crate::certificate::{
@@ -25,7 +25,7 @@ impl Change<'_> {
             Update::Show { host, challenge }
                 if challenge.token.len() + challenge.authorization.len() > CHALLENGE_BYTES_MAX =>
             {
-                self.fail_certificate(host, too_large(now, "the challenge of the certificate authority"));
+                self.fail_certificate(host, too_large(now, "the certificate authority's challenge"));
             }
             Update::Show { host, challenge } => {
                 let order = certificates.hosts.get_mut(&host).and_then(|record| record.order.as_mut());
@@ -102,7 +102,7 @@ impl Change<'_> {
 }
 
 fn too_large(at: Timestamp, what: &str) -> Failure {
-    let detail = format!("{what} is larger than any that is known");
+    let detail = format!("{what} exceeds the size limit");
     Failure { at, problem: Problem::Other, detail, retry_at: None }
 }
 

@@ -1,5 +1,6 @@
-//! Which project owns a host. Routes alone do not say it: the proxy uses the most specific host that matches a request,
-//! and no other. So a name below another project's wildcard, or a longer path of its host, takes requests away.
+//! Determines which project owns a host. Comparing routes is not enough, because the proxy uses only the most specific
+//! host that matches a request. A name below another project's wildcard, or a longer path on its host, would take
+//! requests from that project.
 
 use super::Refusal;
 use crate::id::ServiceName;
@@ -43,7 +44,7 @@ pub(super) fn taken(service: &ServiceName, host: &Host, owner: &ServiceName, hel
     let limited = format!("a token limited to {} cannot claim", service.project);
     match host {
         Host::Any => format!(
-            "{service} has no domain, and {owner} already answers requests to any host; {limited} them: give {service} \
+            "{service} has no domain, and {owner} already serves requests to any host; {limited} them: give {service} \
              a domain"
         ),
         Host::Exact(_) | Host::Wildcard(_) => {
@@ -125,7 +126,7 @@ mod tests {
         let refused = preview(&state, &put("blog", &nameless("/login/*")), Reach::Project).unwrap_err();
         assert_eq!(
             refused.to_string(),
-            "blog/web has no domain, and hello/web already answers requests to any host; a token limited to blog \
+            "blog/web has no domain, and hello/web already serves requests to any host; a token limited to blog \
              cannot claim them: give blog/web a domain"
         );
         assert!(preview(&state, &asked("blog", "login.test", "/*"), Reach::Project).is_ok());

@@ -1,5 +1,5 @@
-//! What runs once: asked for by people, and the leader's steps in its life. An attempt is `ended` here only when its
-//! container is known not to run any more, so that whoever looks at the state may begin the next one.
+//! Commands and planner steps for one-off attempts. An attempt is marked `ended` only when its container is known to
+//! have stopped, so it is always safe to start the next attempt after that.
 
 use super::{Change, Detail, Refusal};
 use crate::attempts::is_busy;
@@ -25,7 +25,7 @@ impl Change<'_> {
         let cannot = |reason: String| Err(Refusal::CannotRun { service: name.clone(), reason });
         let is_job = deployed.spec().job.is_some();
         if deployed.spec().is_module() {
-            return cannot("it is a module, which has no commands".to_owned());
+            return cannot("it is a Wasm module and cannot run commands".to_owned());
         }
         if !is_job && command.is_empty() {
             return cannot(format!(
@@ -33,32 +33,31 @@ impl Change<'_> {
             ));
         }
         if is_job && deployed.stopped {
-            return cannot(format!("it is stopped; first: orca start {name}"));
+            return cannot(format!("it is stopped; start it first: orca start {name}"));
         }
         if is_job && let Some(going) = deployed.attempts.going().next() {
-            return cannot(format!("attempt {} is not over; follow it: orca job logs {name}", going.number));
+            return cannot(format!("attempt {} is still active; follow it: orca job logs {name}", going.number));
         }
         if is_job && is_busy(deployed) {
-            return cannot("its last run failed, and is about to be tried again".to_owned());
+            return cannot("its last run failed and is about to be retried".to_owned());
         }
         let is_contended = !is_job && deployed.spec().is_exclusive() && deployed.wanted() > 0;
         let has_host_port = deployed.spec().host.network && deployed.spec().port.is_some();
         // Only a client that attaches shows the notice about omitted volumes.
         if is_contended && (has_host_port || !attached) {
-            let why =
-                "its replica has a volume, or a port of the host, that two containers cannot have at the same time";
+            let why = "its replica has a volume or a host port that two containers cannot use at the same time";
             return cannot(format!("{why}; run the command in it: orca exec {name} -- CMD"));
         }
         if deployed.attempts.going().count() >= GOING_MAX {
-            return cannot(format!("{GOING_MAX} of its commands are not over"));
+            return cannot(format!("{GOING_MAX} one-off commands are still active, which is the limit"));
         }
         // What is being tried out may never serve.
         let settled = deployed.settled_record().filter(|_| !is_job).map(|record| record.template);
         let template = settled.unwrap_or_else(|| deployed.template());
         let purpose = if command.is_empty() { Purpose::Job { due: None } } else { Purpose::Command { command } };
         let what = match &purpose {
-            Purpose::Job { .. } => "asked for".to_owned(),
-            Purpose::Release | Purpose::Command { .. } => "a command was asked for".to_owned(),
+            Purpose::Job { .. } => "run requested".to_owned(),
+            Purpose::Release | Purpose::Command { .. } => "command requested".to_owned(),
         };
         let spec = deployed.revisions.get(&template).map_or(deployed.spec(), |record| &record.spec);
         let omitted_volumes = spec.written_volumes().filter(|_| is_contended && attached).cloned().collect();
@@ -66,7 +65,7 @@ impl Change<'_> {
         attempt.attached = attached;
         attempt.omitted_volumes = omitted_volumes;
         let number = attempt.number;
-        self.say(Kind::RunAsked, Some(name), format!("{what}, as attempt {number}"));
+        self.say(Kind::RunAsked, Some(name), format!("{what} as attempt {number}"));
         Ok(Some(Detail::Attempt(number)))
     }
 
@@ -115,7 +114,7 @@ impl Change<'_> {
         self.state.services.get_mut(name)?.attempts.get_mut(number)?.replica = Some(replica);
         let node = self.state.node_name(node);
         let what = self.what(name, number)?;
-        self.say(Kind::RunStarted, Some(name), format!("{what} runs as {replica} on {node}"));
+        self.say(Kind::RunStarted, Some(name), format!("{what} is running as {replica} on {node}"));
         Some(())
     }
 
@@ -170,7 +169,7 @@ impl Attempt {
             Purpose::Command { command } => {
                 format!("`{}` (attempt {number})", command.first().map(String::as_str).unwrap_or_default())
             }
-            Purpose::Job { .. } if *tries > 1 => format!("attempt {number}, which is try {tries} of this run,"),
+            Purpose::Job { .. } if *tries > 1 => format!("attempt {number} (try {tries} of this run)"),
             Purpose::Job { .. } => format!("attempt {number}"),
         }
     }

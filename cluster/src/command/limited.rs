@@ -1,4 +1,5 @@
-//! Commands within limits: which are held to them, how that is tried, and how it is asked before it is proposed.
+//! Enforces limits on commands: which commands are subject to them, and the checks during `apply` and before a
+//! proposal.
 
 use super::{Applied, Change, Command, Detail, Entry, Refusal};
 use crate::event::Actor;

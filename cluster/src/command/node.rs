@@ -1,4 +1,4 @@
-//! Commands about nodes, and about who may become one.
+//! Commands about nodes and join tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -107,7 +107,7 @@ impl Change<'_> {
         if let Some(record) = token.and_then(|token| self.state.join_tokens.get_mut(&token)) {
             record.used = Some(id);
         }
-        self.say(Kind::NodeAdmitted, None, format!("node {name} admitted as {id}"));
+        self.say(Kind::NodeAdmitted, None, format!("node {name} admitted to the cluster"));
         let (admitted, dead, duty) = (self.wall(), false, NodeDuty::Serve);
         self.state.nodes.insert(id, Node { name, address, sealing_key, admitted, dead, role, duty, root });
         Ok(Some(Detail::Node(id)))
@@ -136,9 +136,9 @@ impl Change<'_> {
         node.duty = duty;
         let name = node.name.clone();
         let text = match duty {
-            NodeDuty::Serve => format!("node {name} takes replicas again"),
-            NodeDuty::Drain => format!("node {name} is drained"),
-            NodeDuty::Leave => format!("node {name} is drained and then removed"),
+            NodeDuty::Serve => format!("node {name} accepts replicas again"),
+            NodeDuty::Drain => format!("node {name} is being drained"),
+            NodeDuty::Leave => format!("node {name} is being drained and will then be removed"),
         };
         self.say(Kind::NodeDrained, None, text);
         Ok(Some(Detail::None))

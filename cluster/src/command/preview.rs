@@ -1,4 +1,4 @@
-//! Preview environments: made and updated by people, ended by people or by the leader when their time is over.
+//! Commands about preview environments. Users create, update and remove them; the leader removes them when they expire.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::secret::{SealedValue, SecretName};
 use crate::state::Removal;
 use crate::version::ClusterVersion;
 
-/// A preview's services, with what links them to their original.
+/// A preview's services and its link to the original project.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PutPreview {
     pub name: Label,
@@ -115,7 +115,11 @@ impl Change<'_> {
 
     pub(super) fn end_preview(&mut self, project: &Label) -> Option<()> {
         let lifetime = Span(self.state.previews.get(project)?.lifetime);
-        self.say(Kind::PreviewEnds, None, format!("{project} is removed: its {lifetime} are over"));
+        self.say(
+            Kind::PreviewEnds,
+            None,
+            format!("{project} is being removed: its lifetime of {lifetime} has expired"),
+        );
         self.remove_preview(project).ok().map(|_| ())
     }
 
@@ -133,7 +137,7 @@ impl Change<'_> {
                 ended.retain(|_, at| Some(*at) > oldest);
             }
         }
-        self.say(Kind::PreviewRemoved, None, format!("{project} is gone"));
+        self.say(Kind::PreviewRemoved, None, format!("{project} was removed"));
         Some(())
     }
 }
@@ -242,7 +246,7 @@ mod tests {
         // Its project alone is no ticket to the secrets in it.
         set_secret(&mut state, "shop-pr-3/KEY");
         let taken = apply(&mut state, preview("pr-3", "shop", 5));
-        assert!(refused(&taken).contains("exists already"), "{taken:?}");
+        assert!(refused(&taken).contains("already exists"), "{taken:?}");
     }
 
     #[test]

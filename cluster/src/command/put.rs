@@ -1,4 +1,5 @@
-//! Putting a project's services: what `orca deploy` proposes, and what `orca plan` shows without proposing it.
+//! Stores a project's services. `orca deploy` proposes this command, and `orca plan` shows its effect without proposing
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,7 +124,7 @@ fn pinned<'a>(deployed: &'a Deployed, spec: &'a Service) -> Option<(&'a str, &'a
     (is_same && can_move(image)).then_some((image, digest))
 }
 
-/// What it does to each service, and to the cluster's settings.
+/// The effect of the command on each service and on the cluster settings.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct PutOutcome {
     pub services: BTreeMap<ServiceName, ServiceOutcome>,
@@ -197,7 +198,7 @@ impl PutOutcome {
     }
 }
 
-/// How far the caller of a change may reach.
+/// The scope of the caller's permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
     Cluster,
@@ -382,8 +383,8 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
                 note(service, Mistake::Conflict, at, message, Exposure::ELSEWHERE.to_owned());
             }
             Refusal::HostOfCluster { service, host } => {
-                let message = format!("`{host}` is where this cluster's API is reached");
-                let hint = "give it another domain, or have it deployed with a token that is not limited to a project";
+                let message = format!("`{host}` is the host name of this cluster's API");
+                let hint = "give it another domain, or deploy it with a token that is not limited to a project";
                 note(service, Mistake::Conflict, KeyPath::of("domain").key(host.to_string()), message, hint.to_owned());
             }
             Refusal::HostTaken { service, host, owner, held } => {
@@ -397,8 +398,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
                         format!("`{host}` belongs to `{owner}`, a service of another project, which has `{held}`"),
                     ),
                 };
-                let hint = "give it a domain of its own, or have it deployed with a token that is not limited to a \
-                            project";
+                let hint = "give it a domain of its own, or deploy it with a token that is not limited to a project";
                 note(service, Mistake::Conflict, at, message, hint.to_owned());
             }
             Refusal::HostForbidden { service, wanted } => {
@@ -426,8 +426,8 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
             Refusal::NoCertificate { service, host } => {
                 let at = KeyPath::of("domain").key(host.to_string());
                 let message = format!(
-                    "there can be no certificate for `{host}`: a wildcard takes a DNS challenge, which is not supported \
-                     yet"
+                    "cannot get a certificate for `{host}`: a wildcard requires a DNS challenge, which is not \
+                     supported yet"
                 );
                 note(service, Mistake::Unsupported, at, message, WILDCARD_HINT.to_owned());
             }
@@ -627,11 +627,11 @@ fn preview_service(
     let goes_back = deployed.rollout.as_ref().is_some_and(|r| r.direction != Direction::Forward);
     let mut difference = change(deployed.spec(), spec);
     if let Some((_, before, now)) = put.moved(state, name, deployed, spec) {
-        let what = format!("image moved: {} -> {}", short_digest(&before), short_digest(now.digest()));
+        let what = format!("image changed: {} -> {}", short_digest(&before), short_digest(now.digest()));
         difference.note(Effect::Replace, what);
     }
     if attempts::awaits_release(deployed) {
-        difference.note(Effect::Replace, "its release command failed, and runs again");
+        difference.note(Effect::Replace, "its release command failed and will run again");
     }
     if state.awaits_in_vain(name, deployed) {
         difference.note(Effect::Replace, "its dependency was rolled back, so it is deployed again");
@@ -1073,7 +1073,7 @@ pub(crate) mod tests {
             from: Revision(1),
             revision: Revision(2),
             replaces: true,
-            differences: vec!["image moved: sha256:111111111111 -> sha256:222222222222".to_owned()],
+            differences: vec!["image changed: sha256:111111111111 -> sha256:222222222222".to_owned()],
             stopped: false,
             gap_ms: None,
             pinned: false,

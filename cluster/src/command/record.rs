@@ -1,4 +1,4 @@
-//! The life of volume records: creation when a replica is placed, the leader's steps, and the loss of a node.
+//! The lifecycle of volume records: creation when a replica is placed, the leader's steps, and the loss of a node.
 
 use super::Change;
 use crate::backup::VolumeName;
@@ -202,7 +202,8 @@ impl Change<'_> {
         let record = self.state.volumes.get_mut(name)?;
         let text = match expires {
             Some(expires) => format!(
-                "the data of a replaced replica at {} is kept until {} and then deleted: {place}, a copy of volume {name}",
+                "the data of a replaced replica at {} is kept until {} and then deleted: {place}, a copy of volume \
+                 {name}",
                 record.kind.path().unwrap_or_default(),
                 expires.to_minute()
             ),

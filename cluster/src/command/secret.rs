@@ -61,7 +61,7 @@ impl Change<'_> {
             return Err(Refusal::DataKeyTaken(id));
         }
         let what = if rotates { "to re-encrypt its secrets" } else { "for new values" };
-        let text = format!("data key {} of {} created, {what}", id.version, id.scope);
+        let text = format!("data key {} of {} created {what}", id.version, id.scope);
         self.say(Kind::DataKeyMade, None, text);
         self.state.data_keys.insert(id, DataKey { key, uses: 0, rotating: rotates });
         Ok(Some(Detail::None))

@@ -1,4 +1,4 @@
-//! Commands about one service. All but its removal end in a revision, or in what its newest one is to do.
+//! Commands about one service. Except for removal, each creates a revision or changes the rollout of the newest one.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a deploy would ask for and no node has room for, said before it is made.
+//! Predicts which replicas of a deploy no node has capacity for, before the deploy is applied.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub fn unplaced<'a>(view: View<'a>, put: &'a PutServices, outcome: &'a PutOutcom
         }
         let mut why = why::no_room(view, room.place(name, spec).err().as_ref());
         if placed > 0 {
-            why.cause = format!("{missing} of its {} replicas have no place: {}", spec.replicas, why.cause);
+            why.cause = format!("{missing} of its {} replicas cannot be placed: {}", spec.replicas, why.cause);
         }
         unplaced.insert(name.clone(), why);
     }

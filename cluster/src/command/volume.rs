@@ -96,13 +96,13 @@ pub enum VolumeRefusal {
     InUse { volume: VolumeName, service: ServiceName },
     #[error("volume {volume} is in use by {service}; remove the service, or deploy it without the volume")]
     Mounted { volume: VolumeName, service: ServiceName },
-    #[error("a volume move is in progress; try again when it has ended")]
+    #[error("a volume move is in progress; try again when it has finished")]
     MoveInProgress,
     #[error("the move was cancelled")]
     MoveEnded,
     #[error("a container of {0} was started during the final copy, which may therefore be incomplete")]
     Interrupted(ServiceName),
-    #[error("its services got the additional volume {0} during the move")]
+    #[error("volume {0} was added to its services during the move")]
     Added(VolumeName),
     #[error("{0} is stopped while its volumes are moved; it starts automatically when the move ends")]
     StoppedForMove(ServiceName),

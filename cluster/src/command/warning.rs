@@ -71,8 +71,8 @@ fn unprotected_paths(name: &ServiceName, spec: &Service, reported: &[(&String, &
             || reported.iter().any(|(path, found)| **path == volume.path && found.content == Content::NotDirectory);
         (!is_special).then(|| {
             format!(
-                "{name} has several replicas, which write to {host} at the same time and see other files on other \
-                 nodes; use one replica, or list {} in `shared_paths`",
+                "{name} has several replicas, which write to {host} concurrently and see different files on each \
+                 node; use one replica, or list {} in `shared_paths`",
                 volume.path
             )
         })
@@ -104,7 +104,7 @@ pub fn of_settings(old: &Settings, new: &Settings) -> Vec<String> {
     } else {
         let dropped: Vec<String> = before.difference(&after).map(ToString::to_string).collect();
         warn(!dropped.is_empty(), &format!("turns off notifications of {}", dropped.join(", ")));
-        warn(new.notify.len() < old.notify.len(), "removes a receiver of notifications");
+        warn(new.notify.len() < old.notify.len(), "removes a notification receiver");
     }
     warnings
 }

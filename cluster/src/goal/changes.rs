@@ -1,7 +1,7 @@
-//! What is different in a goal from the one before it. One service of hundreds changes at a time, and in several steps: the
-//! rest would be written, sent, read and put into the ledger for nothing at each of them.
+//! The delta between two consecutive desired states of a node. Typically one of hundreds of services changes, in
+//! several steps; without deltas, each step would serialize, send, parse and checkpoint all the others.
 //!
-//! Means something only together with the goal that it was made from, which it names.
+//! A delta is valid only against the desired state that it names as its base.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -63,7 +63,7 @@ pub struct GoalChanges {
     pub volumes: Option<VolumeGoal>,
 }
 
-/// What has become of a map.
+/// The delta between two versions of a map.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(bound(
     serialize = "K: Ord + Serialize, V: Serialize",

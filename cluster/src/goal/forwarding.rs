@@ -1,4 +1,4 @@
-//! Where a node sends the lines that its replicas write.
+//! The destinations to which a node exports the logs of its replicas.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::secret::SecretName;
 use crate::spec::Observability;
 use crate::state::State;
 
-/// Nowhere by default.
+/// The log export destinations. The default has none.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Forwarding {
     /// What the node is called in each line.

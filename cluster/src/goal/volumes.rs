@@ -1,4 +1,5 @@
-//! The volumes in a node's goal: the storage that each container mounts, and the copies that the node checks or deletes.
+//! The volumes in a node's desired state: the storage that each container mounts, and the copies that the node checks
+//! or deletes.
 
 use super::Container;
 use crate::backup::VolumeName;

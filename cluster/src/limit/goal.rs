@@ -1,4 +1,4 @@
-//! How long a goal may become: of every service the most that its replicas and its routes take, written out.
+//! An upper bound on the serialized size of a desired state, computed from the replicas and routes of every service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};

@@ -1,5 +1,5 @@
-//! When to try again: at once after the first exit, then 1 s, 2 s, 4 s … up to five minutes, and from the start
-//! again once it has been up for a while.
+//! Restart backoff: no delay after the first exit, then 1 s, 2 s, 4 s and so on, up to five minutes. The delay is reset
+//! once the replica has been running for some time.
 
 use std::time::Duration;
 

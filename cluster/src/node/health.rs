@@ -1,4 +1,4 @@
-//! When a probe's result changes anything, and when the next one is due.
+//! Probe thresholds and scheduling: when a result changes a replica's health, and when the next probe is due.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub struct Health {
     retry: Duration,
 }
 
-/// What a result means.
+/// The effect of a probe result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     Passed,

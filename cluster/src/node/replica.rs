@@ -1,5 +1,5 @@
-//! One replica's life on its node: fetch, create, start, probe, serve, stop, remove. At most one of these is under
-//! way at a time; what is wanted may change meanwhile and takes effect when it ends.
+//! The lifecycle of one replica on its node: fetch, create, start, probe, serve, stop, remove. At most one operation is
+//! in progress at a time. A change of the desired phase takes effect when that operation finishes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -94,7 +94,7 @@ pub enum Doing {
     Removing,
 }
 
-/// Where the next try begins.
+/// The step at which a retry starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Again {
     Fetch,
@@ -124,7 +124,7 @@ pub struct Running {
     pub inspecting: Option<ActionId>,
 }
 
-/// What a replica wants done next; the reconciler gives it an id and the details.
+/// The next operation that a replica needs. The reconciler adds an ID and the details.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Want {
     Fetch,
@@ -275,11 +275,11 @@ impl Replica {
     /// When [`want`](Replica::want) may change by itself.
     pub fn deadline(&self) -> Option<(Timestamp, &'static str)> {
         match &self.stage {
-            Stage::BackOff { until, .. } => Some((*until, "a replica is tried again")),
+            Stage::BackOff { until, .. } => Some((*until, "a replica is retried")),
             // It waits for tables without it, and not for a time.
             Stage::Running(_) if !matches!(self.duty(), Duty::Run | Duty::Once) => None,
             Stage::Running(running) if running.is_unprobed() => {
-                Some((running.since + backoff::STEADY_AFTER, "a replica has been up for a while"))
+                Some((running.since + backoff::STEADY_AFTER, "a replica's backoff is reset"))
             }
             Stage::Running(running) => running.deadline(),
             Stage::Unknown

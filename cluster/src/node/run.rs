@@ -1,6 +1,6 @@
-//! The scheduled runs that replicas of this node were given. Whether something is due is the leader's to say; here it is
-//! begun once: what a goal says again is the same run, and what the ledger says may have begun before the agent
-//! restarted. One that is withdrawn while it goes on is let go on.
+//! The scheduled runs assigned to this node's replicas. The leader decides when a run is due, and this module starts it
+//! at most once: a run that is repeated in a later desired state is the same run, and a run in the checkpoint may have
+//! started before the agent restarted. A run that is withdrawn while in progress is allowed to finish.
 
 use std::collections::BTreeMap;
 
@@ -87,7 +87,7 @@ impl Runs {
 
     pub fn deadline(&self) -> Option<(Timestamp, &'static str)> {
         let waiting = self.all.values().filter(|run| run.state == RunState::Waiting);
-        waiting.map(|run| run.until).min().map(|at| (at, "it is too late for a scheduled run"))
+        waiting.map(|run| run.until).min().map(|at| (at, "a scheduled run misses its start deadline"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Which backups are due, which node reads which volumes, and what has to stand still for a restore.
+//! Which backups are due, which node reads which volumes, and which services must stop for a restore.
 
 pub mod restore;
 
@@ -100,12 +100,12 @@ pub struct Before {
     pub command: Vec<String>,
 }
 
-/// Why nothing of a service can be backed up or restored.
+/// Why a service cannot be backed up or restored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     #[error("there is no service {0}")]
     NoService(ServiceName),
-    #[error("{0} has no volume that is backed up")]
+    #[error("{0} has no volume with backups enabled")]
     NoVolume(ServiceName),
     #[error("{0} has never run, so its volumes do not exist yet")]
     NoHome(ServiceName),

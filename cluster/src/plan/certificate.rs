@@ -1,5 +1,5 @@
-//! Which hosts need a certificate from the ACME authority, and which of them are to be ordered now. How long to wait after a
-//! failure is for each host's [record](crate::certificate::Host::order_at) to say.
+//! Which hosts need a certificate from the ACME CA, and which orders to start now. Each host's
+//! [record](crate::certificate::Host::order_at) determines the backoff after a failure.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -94,7 +94,7 @@ pub fn own(state: &State) -> Option<&Own> {
     state.certificates.own.as_ref().filter(|own| own.domain == state.settings.domain)
 }
 
-/// How the authority is shown that a host is ours.
+/// The challenge type that proves control over a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
     /// HTTP-01: on port 80.

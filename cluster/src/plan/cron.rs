@@ -1,15 +1,14 @@
-//! Scheduled runs: each due time once in the whole cluster, by a replica that is ready. The due time is decided by a
-//! step, and with that it is behind us for every leader to come; what a replica was given is never given to another,
-//! since nobody can know that it had not begun.
+//! Scheduled runs. Each due time runs at most once in the cluster, on a ready replica. A step records the decision, so
+//! no later leader repeats it. A run that was assigned to a replica is never reassigned, because it may have started.
 //!
-//! A due time for which there is no ready replica, or nobody who leads, or whose predecessor is still running, may begin
-//! up to [`RUN_WITHIN`] late. Of several that wait, the newest is the one that counts. What is not begun is skipped,
+//! A run may start up to [`RUN_WITHIN`] late if there is no ready replica or no leader, or if the previous run is still
+//! active. If several due times are pending, only the newest runs. A run that does not start is recorded as skipped,
 //! with the reason.
 //!
-//! Due times are times of the wall clock. One that is set back would leave a schedule silent until it has caught up: what
-//! is due next is then found anew, unless it is hardly later than it would be anyway, for no job of every day is to
-//! run twice because a clock was an hour ahead. One that is set forward skips what it jumped past, but for the newest
-//! that may still begin; that one too if it was decided before the clock was set back.
+//! Due times are wall-clock times. If the clock is set back, a schedule would pause until the clock catches up, so the
+//! next due time is recomputed. Small delays are exempt, so that a daily job does not run twice because the clock was
+//! an hour ahead. If the clock is set forward, the due times in between are skipped, except for the newest one that may
+//! still start. That one is skipped too if it was already decided before the clock was set back.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -106,11 +105,11 @@ impl Pass<'_> {
     fn ending(&self, cron: &str, run: Run) -> Option<RunEnding> {
         let unknown = |reason: String| Some(RunEnding::Unknown { reason });
         let Some(placement) = self.view.state.placements.get(&run.replica) else {
-            return unknown(format!("{} is gone", run.replica));
+            return unknown(format!("{} no longer exists", run.replica));
         };
         let node_name = self.view.state.node_name(placement.node);
         if self.view.state.nodes.get(&placement.node).is_none_or(|node| node.dead) {
-            return unknown(format!("{node_name} has gone silent"));
+            return unknown(format!("{node_name} became unreachable"));
         }
         let report = self.view.inventory.replica(placement.node, run.replica)?.runs.get(cron)?;
         match &report.state {
@@ -118,9 +117,7 @@ impl Pass<'_> {
             RunState::Waiting | RunState::Going => None,
             RunState::Done => Some(RunEnding::Done),
             RunState::Failed { reason } => Some(RunEnding::Failed { reason: reason.clone() }),
-            RunState::TooLate => {
-                Some(RunEnding::Skipped { reason: format!("{} was not ready soon enough", run.replica) })
-            }
+            RunState::TooLate => Some(RunEnding::Skipped { reason: format!("{} was not ready in time", run.replica) }),
             RunState::NotBegun { reason } => Some(RunEnding::Skipped { reason: format!("{}: {reason}", run.replica) }),
             RunState::Unknown => unknown(format!("the agent of {node_name} restarted in the meantime")),
         }
@@ -149,7 +146,7 @@ impl Pass<'_> {
             return format!("the previous run was still running on {}", run.replica);
         }
         if attempts::is_busy(self.deployed) {
-            return "the previous run was not over".to_owned();
+            return "the previous run had not finished".to_owned();
         }
         let clock = self.view.inventory.clock();
         if let Some((from, to)) = clock.jumped_past(due) {

@@ -1,11 +1,11 @@
-//! What runs once, from its being asked for to its end; and when a job is to run. [`attempt`](crate::state::attempt) says
-//! what holds.
+//! Plans one-off attempts from request to completion, and decides when a job runs. [`attempt`](crate::state::attempt)
+//! describes the invariants.
 //!
-//! An attempt whose node is silent has neither ended nor not: nothing is begun in its place until the node is back, or was
-//! removed by a person. What is told to stop counts as running until its node says that it has.
+//! The state of an attempt on an unreachable node is unknown, so no replacement starts until the node returns or an
+//! operator removes it. A cancelled attempt counts as running until its node reports that it has stopped.
 //!
-//! A job runs when its schedule says so (`plan/cron.rs`), when somebody asks, and when a service waits for it that has not
-//! run since its last change. A run that fails is tried again as often as the job allows, later each time.
+//! A job runs on its schedule (`plan/cron.rs`), on request, and when a service depends on it and it has not run since
+//! its last change. A failed run is retried with a growing delay, up to the job's retry limit.
 
 use std::time::Duration;
 
@@ -62,11 +62,11 @@ impl<'a> Pass<'a> {
             return self.cancel(attempt, Cancelled::Because { reason });
         }
         let Some(record) = self.deployed.revisions.get(&attempt.revision) else {
-            return self.end(attempt, AttemptResult::NotBegun { reason: "its revision is gone".to_owned() });
+            return self.end(attempt, AttemptResult::NotBegun { reason: "its revision no longer exists".to_owned() });
         };
         if attempt.is_run() && !record.awaits.is_empty() && attempt.revision != self.deployed.template() {
             // Its dependency may have been rolled back.
-            let reason = format!("{} is not being deployed any more", attempt.revision);
+            let reason = format!("{} is no longer being deployed", attempt.revision);
             return self.end(attempt, AttemptResult::NotBegun { reason });
         }
         let is_late = placed_by(attempt).is_some_and(|at| self.view.now >= at);
@@ -78,7 +78,7 @@ impl<'a> Pass<'a> {
         }
         if is_late {
             // Whoever asked means now, and not some day.
-            let reason = "no node had room for it in time, or what it depends on was not ready".to_owned();
+            let reason = "no node had capacity for it in time, or a dependency was not ready".to_owned();
             return self.end(attempt, AttemptResult::NotBegun { reason });
         }
         if let Some((volume, _)) = self.view.state.unavailable_volume(self.name, &record.spec) {
@@ -156,7 +156,7 @@ impl<'a> Pass<'a> {
                 let is_wanted = self.deployed.wanted() > 0
                     && self.deployed.template() == attempt.revision
                     && rollout.as_ref().is_some_and(|rollout| rollout.direction == Direction::Forward);
-                (!is_wanted).then(|| format!("{} is not being deployed any more", attempt.revision))
+                (!is_wanted).then(|| format!("{} is no longer being deployed", attempt.revision))
             }
             Purpose::Job { .. } => stopped.then(|| "the job was stopped by `orca stop`".to_owned()),
             Purpose::Command { .. } => None,
@@ -177,7 +177,7 @@ impl<'a> Pass<'a> {
             return Some(AttemptResult::Cancelled(cancelled.clone()));
         }
         let Some(trouble) = &report.trouble else {
-            return Some(AttemptResult::Unknown { reason: "its container is gone".to_owned() });
+            return Some(AttemptResult::Unknown { reason: "its container no longer exists".to_owned() });
         };
         let reason = self.in_words(attempt, report, trouble);
         Some(match trouble.cause.precedes_start() {
@@ -278,18 +278,18 @@ fn starts_by(deployed: &Deployed, placement: &Placement) -> Timestamp {
 /// When the passing of time alone would change what [`next`] says, and why.
 pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
     let of_service = |deployed: &Deployed| {
-        let again = next_try(deployed).filter(|_| deployed.is_scheduled()).map(|at| (at, "a run is tried again"));
+        let again = next_try(deployed).filter(|_| deployed.is_scheduled()).map(|at| (at, "a run is retried"));
         let ends = deployed.attempts.going().filter_map(|attempt| {
             let Some(replica) = attempt.replica else {
-                return placed_by(attempt).map(|at| (at, "an attempt should have found room"));
+                return placed_by(attempt).map(|at| (at, "an attempt's placement times out"));
             };
             let placement = view.state.placements.get(&replica).filter(|_| attempt.cancelled.is_none())?;
             let starts = starts_by(deployed, placement);
             if starts > view.now {
-                return Some((starts, "an attempt should have started"));
+                return Some((starts, "an attempt's start times out"));
             }
             let from = ready_from(placement, view.inventory.replica(placement.node, replica), view.now);
-            Some((from + timeout(deployed, attempt), "an attempt should have ended"))
+            Some((from + timeout(deployed, attempt), "an attempt times out"))
         });
         again.into_iter().chain(ends).collect::<Vec<_>>()
     };

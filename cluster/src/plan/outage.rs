@@ -1,5 +1,6 @@
-//! Services that serve nobody, for people to be told. What they were told is in the state, so that no leader repeats it. For
-//! how long a service has been otherwise is known to the leader alone: the next one counts anew.
+//! Detects services without a serving replica, for notifications. The last reported status is replicated, so no leader
+//! repeats a notification. The time since a status changed is local to the leader, and a new leader restarts that
+//! timer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::view::View;
 /// Nothing shorter is told, down or up: what crashes again and again may be ready for a moment each time.
 const LASTS: Duration = Duration::from_secs(60);
 
-/// Since when services are otherwise than people were told.
+/// The time since which each service's status has differed from its last reported status.
 #[derive(Debug, Default)]
 pub struct Outages(BTreeMap<ServiceName, Timestamp>);
 
@@ -44,7 +45,7 @@ impl Outages {
     /// What is due already waits for something else than time.
     pub fn deadline(&self, now: Timestamp) -> Option<(Timestamp, &'static str)> {
         let due = self.0.values().map(|since| *since + LASTS).filter(|at| *at > now).min();
-        due.map(|at| (at, "a service is down, or up again, for long enough to be told"))
+        due.map(|at| (at, "an outage or a recovery is due to be reported"))
     }
 }
 

@@ -1,5 +1,5 @@
-//! The end of previews: announced, then carried out, then forgotten. Where one stands is seen from its services, so no step
-//! is remembered.
+//! The expiry of previews: a warning, the removal of the services, then the removal of the record. Progress is derived
+//! from the preview's services and is not stored.
 
 use super::Step;
 use crate::id::Label;
@@ -50,5 +50,5 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
         let announced = (!preview.announced).then(|| preview.announced_from());
         [announced, Some(preview.ends())].into_iter().flatten()
     });
-    moments.filter(|at| *at > view.now).min().map(|at| (at, "a preview ends"))
+    moments.filter(|at| *at > view.now).min().map(|at| (at, "a preview expires"))
 }

@@ -1,20 +1,22 @@
-//! The next safe steps of one service. There is no stored position: each pass looks at what is wanted and what is,
-//! so a change of leader in the middle is harmless. Rolling, recreate, blue-green and canary differ in two
-//! questions only: may a new replica start now, and may this old one go now.
+//! Computes the next safe steps for one service. Progress is not stored: each pass compares the desired and the
+//! observed state, so a change of leader during a rollout is harmless. Rolling, recreate, blue-green and canary differ
+//! only in when a new replica may start and when an old one may stop.
 //!
-//! What always holds: ready replicas never fall below wanted minus `max_unavailable` because of us; a replica is
-//! stopped only when every proxy has acknowledged that it gets no more requests and what it had has ended (or its
-//! drain time since then is over); a revision that does not get ready never costs a replica of the one before.
+//! Invariants: the rollout never reduces the ready replicas below the desired count minus `max_unavailable`. A replica
+//! stops only after every proxy has acknowledged its removal from the routing tables and its requests have finished, or
+//! its drain timeout has expired since then. A revision that does not become ready never removes a replica of the
+//! previous revision.
 //!
 //! TCP connections and UDP flows are drained only while another replica serves. Clients never close pooled connections,
 //! so without another replica the drain would only extend the outage; the process closes them at its stop signal.
 //!
-//! Where two replicas may not run at once, the old one ends before the new one starts, and requests wait meanwhile. So
-//! that this takes no longer than it must, the new one is prepared first: its image is there and its container is made
-//! before the old one leaves the tables. What cannot be prepared costs nothing.
+//! If two replicas must not run concurrently, the old one exits before the new one starts, and requests are held in
+//! between. To shorten that gap, the new replica is prepared first: its image is pulled and its container is created
+//! before the old one leaves the routing tables. A failed preparation causes no downtime.
 //!
-//! A node that is drained loses its replicas in the same way, as if they were old, unless a rollout is replacing them:
-//! others take their place elsewhere first. A service whose volumes are there stays; no other node has its data.
+//! The replicas of a drained node are replaced like those of an old revision, unless a rollout is already replacing
+//! them: their successors start on other nodes first. A service with volumes on that node stays, because no other node
+//! has its data.
 
 mod capacity;
 mod moves;
@@ -993,10 +995,10 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
         if let Some(rollout) = &deployed.rollout {
             let deploy = &deployed.spec().deploy;
             if let (Some(trial), Some(auto)) = (&rollout.trial, deploy.auto_promote) {
-                deadlines.push((trial.since + auto.after, "a canary is judged"));
+                deadlines.push((trial.since + auto.after, "a canary is evaluated"));
             }
             let limit = rollout.started + deploy.ready_timeout + deploy.drain_timeout;
-            deadlines.push((limit, "a rollout should have found room"));
+            deadlines.push((limit, "a rollout's placement times out"));
         }
     }
     deadlines.into_iter().filter(|(at, _)| *at > view.now).min_by_key(|(at, _)| *at)

@@ -1,23 +1,27 @@
-//! The tables of every node, computed whole from placements and readiness. They name only replicas last reported
-//! ready, on nodes not suspect; canary weights apply here.
+//! Computes the complete routing tables of every node from placements and readiness. The tables contain only replicas
+//! that were last reported ready, on nodes that are not suspect. Canary weights are applied here.
 //!
-//! Who owns a route. Files change in a moment and replicas do not: if a route always followed the newest file, it would
-//! answer 404 or 503 until a replica is ready there, perhaps for ever. So a route has a *holder*, which is part of the
-//! state ([`State::routes`](crate::state::State::routes)): the last service that had it in a settled revision, or the
-//! first to answer it. The rule:
+//! # Route ownership
 //!
-//! 1. The holder keeps its route as long as it wants it. Other services with the route wait, and `why` says so.
-//! 2. If the holder does not want it, the first service that does takes it as soon as it has a ready replica of what
-//!    is wanted, beyond a trial. It is the holder once it has settled; if it is given up before, the route goes back.
-//! 3. Until then the holder goes on answering it: while it may still return to the revision that has it, and, with a
-//!    ready replica, while another service was asked for it and is not ready. A service that is removed because the file
-//!    leaves it out stays for that; one that is removed by `orca rm` does not.
-//!    The same holds for a service that took it in a deploy that was overtaken by another before it had settled, as long
-//!    as no other service can answer, and for a service that was asked for it, while the holder only has it again because
-//!    its own new revision was given up, and is not ready.
-//! 4. A route without a holder is there at once, so that its page says what is missing. But where another service of
-//!    the project, or of the same host, answers those requests by a more general route, it goes on until this one is
-//!    ready. A catch-all of another project never answers for a host that is named.
+//! Configuration changes immediately, but replicas take time to start. A route that always followed the newest
+//! configuration would return 404 or 503 until a replica is ready, which may never happen. Each route therefore has a
+//! *holder*, stored in [`State::routes`](crate::state::State::routes): the last service that had the route in a settled
+//! revision, or the first to serve it.
+//!
+//! 1. The holder keeps its route as long as it claims it. Other services that claim the route wait, and `why` reports
+//!    this.
+//! 2. If the holder no longer claims the route, the first service that does serves it as soon as it has a ready replica
+//!    of its target revision, outside a canary trial. That service becomes the holder once it has settled; if its
+//!    rollout is abandoned first, the route reverts.
+//! 3. Until then the holder continues to serve the route: while it may still roll back to the revision that has the
+//!    route, and, if it has a ready replica, while another service claims the route and is not ready. A pruned service
+//!    is kept for this purpose; one that is removed by `orca rm` is not. The same applies to a service that took the
+//!    route in a deploy that was superseded before it settled, as long as no other service can serve it. It also
+//!    applies to a service that claimed the route, while the holder is not ready and has the route again only because
+//!    its own new revision was abandoned.
+//! 4. A route without a holder is added immediately, so that its error page explains the problem. However, if another
+//!    service of the same project or host serves those requests through a more general route, it continues to do so
+//!    until the new service is ready. A catch-all route of another project never serves a named host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

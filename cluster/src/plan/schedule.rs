@@ -1,11 +1,12 @@
-//! Where a replica goes: filter by what it must have, choose by spread and room, explain every refusal.
-//! Resources are set aside, not hoped for: what a service names as its limit is taken off the node's total.
+//! The scheduler: it filters nodes by a replica's requirements, ranks them by spread and free capacity, and gives a
+//! reason for every rejected node. Resources are reserved, never overcommitted: a service's limits are subtracted from
+//! the node's total.
 //!
-//! Among nodes that spread the service equally well, the one with the least total load is chosen. A node's load is the share
-//! of its memory plus the share of its CPU that its replicas reserve. Every replica counts with a minimum of both, so that
-//! services without `resources` are spread too.
+//! Among nodes that spread the service equally well, the one with the least total load is chosen. A node's load is the
+//! share of its memory plus the share of its CPU that its replicas reserve. Every replica counts with a minimum of
+//! both, so that services without `resources` are spread too.
 //!
-//! A replica that is placed stays where it is. It moves only if its node is given up or drained, or by `orca rebalance`.
+//! A placed replica moves only if its node is declared dead or drained, or by `orca rebalance`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ const LOAD_CPU_MIN: Cpu = Cpu(500);
 /// Load is counted in millionths of a node's memory or CPU.
 const LOAD_SCALE: u128 = 1_000_000;
 
-/// What every node still has to give, kept while one plan places several replicas.
+/// The free capacity of every node, tracked while one plan places several replicas.
 #[derive(Debug, Clone)]
 pub struct Room<'a> {
     view: View<'a>,

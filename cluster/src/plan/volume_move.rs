@@ -31,7 +31,7 @@ pub enum Obstacle {
     NoVolume(VolumeName),
     #[error("{volume} is the host directory {path} on {node}, and Orca does not move host directories")]
     HostDirectory { volume: VolumeName, path: String, node: String },
-    #[error("volume {volume} has no data that could be moved: {}", without_data(*.status))]
+    #[error("volume {volume} has no data to move: {}", without_data(*.status))]
     NoData { volume: VolumeName, status: VolumeStatus },
     #[error("{one} and {other} are used together but are on different nodes")]
     Scattered { one: VolumeName, other: VolumeName },
@@ -39,13 +39,17 @@ pub enum Obstacle {
     SourceUnreachable(String),
     #[error(transparent)]
     Target(#[from] Unsuitable),
-    #[error("no other node can take {volume}{}", .reasons.iter().map(|reason| format!("; {reason}")).collect::<String>())]
+    #[error(
+        "no other node can take {volume}{}", .reasons.iter().map(|reason| format!("; {reason}")).collect::<String>()
+    )]
     NoTarget { volume: VolumeName, reasons: Vec<Unsuitable> },
 }
 
 /// Why a node cannot take a group of volumes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{node} cannot take {}: {reason}", .service.as_ref().map_or_else(|| "the volumes".to_owned(), ToString::to_string))]
+#[error(
+    "{node} cannot take {}: {reason}", .service.as_ref().map_or_else(|| "the volumes".to_owned(), ToString::to_string)
+)]
 pub struct Unsuitable {
     pub node: String,
     pub service: Option<ServiceName>,

@@ -1,12 +1,12 @@
-//! Which servers vote on changes of the cluster. Every server has the whole log; the voters are those that have to agree.
+//! Selects the Raft voters. Every server stores the whole log, but only voters count towards a quorum.
 //!
-//! The rule: one server, one voter; two servers, two; three or four servers, three; from five on, five. An even number
-//! tolerates no more losses than the odd number below it, and needs one more answer to every change. With two servers
-//! there is no good number: losing either of them stops changes until it is back.
+//! One or two servers all vote, three or four servers have three voters, and five or more have five. An even number of
+//! voters tolerates no more failures than the odd number below it and needs a larger quorum. With two servers, losing
+//! either one blocks changes until it returns.
 //!
-//! [`next`] compares the members with the agreed nodes and names one step, like every plan here: whoever carries it out
-//! asks again afterwards, and a new leader goes on from what is. Changes of the voters go straight to the wanted set,
-//! which is what Raft's joint consensus is for: a majority of the old voters and one of the new ones both have to agree.
+//! [`next`] compares the Raft membership with the replicated nodes and returns one step. The caller applies it and
+//! calls again, so a new leader continues from the current membership. The voters change directly to the desired set
+//! through joint consensus, which requires a majority of both the old and the new voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub const LOST_AFTER: Duration = Duration::from_secs(20);
 /// A server this many entries behind does not begin to vote: it would count for a majority and not help it.
 pub const LAG_MAX: u64 = 100;
 
-/// What the leader knows of one member of the Raft cluster. Its Raft id is its node's number.
+/// The leader's view of one Raft member. Its Raft ID is its node's number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// Where the others look for it.

@@ -1,4 +1,4 @@
-//! What Git repositories may change: the one that `[gitops]` names, and which services a push may remove.
+//! Plans changes that originate in Git: the repository that `[gitops]` names, and the services that a push may remove.
 
 use crate::event::Actor;
 use crate::secret::Role;
@@ -44,13 +44,13 @@ pub fn may_prune(state: &State, project: &Project) -> Result<bool, String> {
     if project.services.is_empty() || gone.len() * 2 > all {
         let gone = gone.len();
         return Err(format!(
-            "{gone} of {all} services of {} are not in its file any more, and were not removed: that may be a mistake; \
-             remove them with `orca deploy --prune`",
+            "{gone} of {all} services of {} are no longer in its file; they were not removed, because that may be a \
+             mistake; remove them with `orca deploy --prune`",
             project.name
         ));
     }
     if let Some((name, _)) = gone.iter().find(|(_, deployed)| deployed.stopped) {
-        return Err(format!("{name} was stopped by a person, so nothing of {} was removed", project.name));
+        return Err(format!("{name} was stopped manually, so no service of {} was removed", project.name));
     }
     Ok(true)
 }

@@ -1,7 +1,7 @@
-//! What is different in a report from the one before it. A node of hundreds of replicas has something new to say of one of
-//! them most of the time, or of none; the rest would be written, sent and read for nothing, every second.
+//! The delta between two consecutive reports. On a node with hundreds of replicas, usually one or none has changed;
+//! without deltas, all the others would be serialized, sent and parsed every second.
 //!
-//! Means something only together with the report it was made from: whoever has another one, or none, needs the whole.
+//! A delta is valid only against its base report. A receiver without that report needs a complete one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

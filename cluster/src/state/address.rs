@@ -1,4 +1,4 @@
-//! The virtual addresses of services, by their place in the [range](crate::network).
+//! The virtual addresses of services, stored as offsets into the [range](crate::network).
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
-//! What runs once: release commands, jobs, and single commands that people ask for. One *attempt* is one container that is
-//! meant to end; how it ends is its result.
+//! One-off work: release commands, jobs, and commands that users run. An *attempt* is one container that runs to
+//! completion, and its exit status is the result.
 //!
-//! Nothing is begun twice. An attempt has a number that no other of its service has, and one placement, whose replica number
-//! names its container. What is tried again is a new attempt, and it comes only after the end of the one before is known:
-//! a node that is silent may be running it still.
+//! An attempt starts at most once. It has a number that is unique within its service, and one placement, whose replica
+//! number names its container. A retry is a new attempt, which starts only after the previous one is known to have
+//! finished: an unreachable node may still be running it.
 
 use std::collections::VecDeque;
 
@@ -79,7 +79,7 @@ pub struct Ended {
     pub result: AttemptResult,
 }
 
-/// How an attempt ended. Whatever it is, its container does not run any more.
+/// The result of an attempt. In every case its container is no longer running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttemptResult {
@@ -199,10 +199,10 @@ impl std::fmt::Display for Cancelled {
 impl std::fmt::Display for AttemptResult {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            AttemptResult::Exited { code: 0, .. } => f.write_str("ended well"),
+            AttemptResult::Exited { code: 0, .. } => f.write_str("succeeded"),
             AttemptResult::Exited { out_of_memory: true, .. } => f.write_str("failed: it ran out of memory"),
             AttemptResult::Exited { code, .. } => write!(f, "failed with exit code {code}"),
-            AttemptResult::Cancelled(cancelled) => write!(f, "did not end: {cancelled}"),
+            AttemptResult::Cancelled(cancelled) => write!(f, "did not finish: {cancelled}"),
             AttemptResult::NotBegun { reason } => write!(f, "could not be started: {reason}"),
             AttemptResult::Unknown { reason } => write!(f, "ended with an unknown result: {reason}"),
         }

@@ -1,8 +1,8 @@
-//! The replicas that exist or should, with an index by service: the plan, the tables and every status ask for the
-//! replicas of one service, and looking through all of them each time costs services times replicas.
+//! All placements, indexed by service. The planner, the routing tables and every status look up the replicas of one
+//! service, and a full scan for each would cost services × replicas.
 //!
-//! Stored and compared as the plain map; the index is made from it. States between which no replica came, went or changed
-//! share all of it: every entry of the log makes a new state, and most are about something else.
+//! The type is stored and compared as a plain map, from which the index is rebuilt. Consecutive states share the data
+//! unless a placement changes, because every log entry creates a new state and most entries affect no placement.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::{Iter, Keys, Values};

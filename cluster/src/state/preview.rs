@@ -1,4 +1,4 @@
-//! What links a preview environment to its original; [`preview`](mod@crate::preview) has the rules.
+//! The link between a preview environment and its original; see [`preview`](mod@crate::preview) for the rules.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::time::Timestamp;
 /// An event announces the end this long before, or a tenth of the lifetime if that is less.
 const NOTICE: Duration = Duration::from_secs(24 * 3600);
 
-/// What the state knows of a preview, by the name of its project.
+/// The stored record of a preview, keyed by its project name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preview {
     pub name: Label,

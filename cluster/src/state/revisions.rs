@@ -1,4 +1,4 @@
-//! Questions about a service's revisions: which have served, which are the same configuration, and which one a rollback
+//! Queries on a service's revisions: which have served, which have the same configuration, and which one a rollback
 //! returns to.
 
 use super::{Deployed, Direction, RevisionRecord};

@@ -1,8 +1,8 @@
-//! The services with their histories. Every entry of the log makes a new state from the one before, which its readers keep,
-//! and changes one service or two: all others are shared by the two states, so that hundreds of histories are not copied
-//! each time.
+//! The services and their histories. Every log entry creates a new state while readers keep the previous one, and
+//! changes only one or two services. The two states share all other services, which avoids copying hundreds of
+//! histories per entry.
 //!
-//! Stored and compared as the plain map.
+//! The type is stored and compared as a plain map.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::{Iter, Keys};

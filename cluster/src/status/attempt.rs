@@ -1,4 +1,4 @@
-//! What runs once, as people are shown it: with times by the wall clock.
+//! The status of jobs and one-off attempts, with wall-clock times.
 
 use serde::{Deserialize, Serialize};
 

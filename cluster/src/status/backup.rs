@@ -1,4 +1,4 @@
-//! What people are shown of a volume's backups.
+//! The status of a volume's backups.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::plan::backup::declared_name;
 use crate::spec::VolumeSource;
 use crate::state::{Deployed, State};
 
-/// Of a service's volume, where the cluster has a repository.
+/// The backup status of a service's volume, if the cluster has a repository.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct VolumeBackup {
     pub volume: VolumeName,
@@ -102,7 +102,7 @@ pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
     told.collect()
 }
 
-/// The state of one cluster.
+/// The state backups of one cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StateBackups {
     /// Its name. Others may have theirs in the same repository.

@@ -1,4 +1,4 @@
-//! What `orca certs` lists: every host that clients can come to by HTTPS, and who vouches for it.
+//! The entries of `orca certs`: every HTTPS host and the issuer of its certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ pub struct CertificateStatus {
     pub failure: Option<Failure>,
 }
 
-/// Where its certificate comes from.
+/// The source of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {

@@ -1,5 +1,5 @@
-//! Whether a change of a service is complete: the one answer for all who wait, made from what is shown and
-//! from nothing else. The exit code of a command is this verdict.
+//! Decides whether a change of a service is complete. All waiting clients use this verdict, which depends only on the
+//! status, and it determines the exit code of a command.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::id::{Revision, ServiceName};
 use crate::state::Outcome;
 use crate::waiting::Waiting;
 
-/// What is waited for.
+/// The change that a client waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Awaited {
     /// The rollout of this revision ends.
@@ -28,7 +28,7 @@ pub enum Awaited {
     Removed,
 }
 
-/// How far it is.
+/// The progress of an awaited change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {

@@ -1,5 +1,6 @@
-//! The messages about volumes between the leader and a node. The goal lists the copies that the node should have or delete.
-//! The node scans its storage and reports those copies, the paths that its containers write to, and data without a record.
+//! The messages about volumes between the leader and a node. The desired state lists the copies that the node should
+//! keep or delete. The node scans its storage and reports those copies, the paths that its containers write to, and
+//! data without a record.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! What a Git host sends when somebody has pushed. Every byte of it is a stranger's until its signature was found to be
-//! right: the signature is read from the headers, and the body is looked at only after it was verified.
+//! Parses the push events that Git hosts send. A delivery is untrusted until its signature is verified: the signature
+//! is read from the headers, and the body is parsed only after verification.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ const TEXT_LENGTH_MAX: usize = 80;
 /// Commits of one push that are remembered, the newest.
 const LISTED_MAX: usize = 50;
 
-/// What a request shows to be from somebody who knows the hook's secret.
+/// The proof that a request's sender knows the webhook's secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signature<'a> {
     /// HMAC-SHA256 of the body as it was sent.
@@ -82,7 +82,7 @@ pub fn id<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Option<String> {
     is_plain.then(|| id.to_owned())
 }
 
-/// A commit, as far as people are told about it.
+/// The details of a commit that are shown to users.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
     /// Hexadecimal, whole.
@@ -118,7 +118,7 @@ fn is_commit(id: &str) -> bool {
     matches!(id.len(), 40 | 64) && is_hex && id.bytes().any(|byte| byte != b'0')
 }
 
-/// Somebody has pushed commits to a branch.
+/// A push of commits to a branch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Push {
     pub branch: Branch,
@@ -131,16 +131,16 @@ pub struct Push {
     pub with: Vec<String>,
 }
 
-/// Why a delivery that is rightly signed asks for nothing.
+/// Why a correctly signed delivery requires no action.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotAPush {
-    #[error("`{0}` is no push; there is nothing to do")]
+    #[error("`{0}` is not a push event; there is nothing to do")]
     Event(String),
-    #[error("this is no push to a branch; there is nothing to do")]
+    #[error("this is not a push to a branch; there is nothing to do")]
     NoBranch,
     #[error("the branch was deleted; there is nothing to do")]
     Deleted,
-    #[error("the body is not the JSON of a push: {0}")]
+    #[error("the body is not a valid JSON push event: {0}")]
     Form(String),
 }
 
@@ -201,8 +201,8 @@ pub fn push<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Result
     let author = listed.and_then(|commit| commit.author.as_ref()?.name.as_deref()).unwrap_or_default();
     let message = listed.map_or("", |commit| &commit.message);
     let at = listed.and_then(|commit| time(commit.timestamp.as_deref()?)).unwrap_or_default();
-    let commit =
-        Commit::new(&after, author, message, at).ok_or_else(|| NotAPush::Form("`after` names no commit".to_owned()))?;
+    let commit = Commit::new(&after, author, message, at)
+        .ok_or_else(|| NotAPush::Form("`after` is not a commit ID".to_owned()))?;
     let skipped = payload.commits.len().saturating_sub(LISTED_MAX);
     let with = payload.commits.into_iter().skip(skipped).map(|commit| commit.id).filter(|id| is_commit(id));
     let names = [payload.repository, payload.project].into_iter().flatten();

@@ -219,7 +219,7 @@ fn nothing_is_removed_where_it_looks_like_a_mistake() {
     assert!(may_prune(&state, &none).is_err());
     let stop = Command::Stop { service: "shop/d".parse().unwrap() };
     state.apply(2, Entry { at: Timestamp(2), actor: Actor::Orca, source: None, command: stop });
-    assert!(may_prune(&state, &project(&["a", "b", "c"])).unwrap_err().contains("stopped by a person"));
+    assert!(may_prune(&state, &project(&["a", "b", "c"])).unwrap_err().contains("stopped manually"));
 }
 
 #[test]

@@ -206,7 +206,7 @@ impl Warnings {
                 host => host.parse().ok(),
             };
             let is_closed = address.is_some_and(|address| !outbound::is_permitted(&settings.allow_outbound, address));
-            let reason = format!("{entry} is not public, and `[policy] allow_outbound` does not open it");
+            let reason = format!("{entry} is not public, and `[policy] allow_outbound` does not allow it");
             self.ignored(is_closed, "module.outbound", &reason);
         }
     }

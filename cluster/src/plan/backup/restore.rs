@@ -103,7 +103,8 @@ impl Restore {
         let absent = recorded.filter(|last| !all.iter().any(|one| one.volume == last.volume && one.at >= last.at));
         let warnings = absent.map(|last| {
             format!(
-                "the newest backup of {} is {}, of {}, but the repository of {} does not have it; an older one is used",
+                "the newest backup of {} is {}, taken {}, but the repository on {} does not have it; an older one is \
+                 used",
                 last.volume,
                 last.short_id(),
                 last.at.to_minute(),

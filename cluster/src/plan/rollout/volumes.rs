@@ -1,4 +1,4 @@
-//! How the state of its volumes holds a service back: it starts no replica without them, and its removal waits for their
+//! The effect of volume state on a service: no replica starts without its volumes, and a removal waits for their
 //! deletion.
 
 use super::{Pass, Step};
