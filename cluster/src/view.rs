@@ -13,9 +13,9 @@ use crate::id::Revision;
 use crate::id::ServiceName;
 use crate::inventory::{Inventory, LATE_AFTER, REPORTS_WITHIN};
 use crate::port_traffic::PortTraffic;
-use crate::replica::Observed;
+use crate::replica::{Observed, Phase, ReplicaReport};
 use crate::spec::ExposedPort;
-use crate::state::{Node, NodeDuty, NodeRole, State, Window};
+use crate::state::{Node, NodeDuty, NodeRole, Placement, PlacementState, State, Window};
 use crate::time::Timestamp;
 use crate::traffic::{Counted, Counters, InFlight, ProxyCount, Tally, Traffic};
 
@@ -57,6 +57,14 @@ impl View<'_> {
     /// Whether a node has been silent for so long that its replicas should be placed elsewhere.
     pub fn is_lost(&self, node: NodeId) -> bool {
         self.now >= self.inventory.dead_at(node) && !self.is_cut_off()
+    }
+
+    /// The report of a replica that may receive requests: it is placed to serve, was last reported ready, and its node
+    /// is not suspect.
+    pub fn serving_report(&self, replica: ReplicaId, placement: &Placement) -> Option<&ReplicaReport> {
+        let report = self.inventory.replica(placement.node, replica)?;
+        let is_ready = placement.state == PlacementState::Serve && report.phase == Phase::Ready;
+        (is_ready && !self.is_suspect(placement.node)).then_some(report)
     }
 
     /// Whether enough is known to judge: each node has said what runs there, or is silent, or had its time. Before that, a

@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use super::Step;
 use crate::id::ServiceName;
-use crate::replica::Phase;
-use crate::state::PlacementState;
 use crate::time::Timestamp;
 use crate::view::View;
 
@@ -50,10 +48,5 @@ impl Outages {
 }
 
 fn is_served(view: View<'_>, service: &ServiceName) -> bool {
-    view.state.placements_of(service).any(|(id, placement)| {
-        let report = view.inventory.replica(placement.node, id);
-        placement.state == PlacementState::Serve
-            && report.is_some_and(|report| report.phase == Phase::Ready)
-            && !view.is_suspect(placement.node)
-    })
+    view.state.placements_of(service).any(|(id, placement)| view.serving_report(id, placement).is_some())
 }

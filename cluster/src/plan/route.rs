@@ -31,7 +31,6 @@ use super::Step;
 use crate::certificate;
 use crate::id::{NodeId, Revision, ServiceName};
 use crate::network;
-use crate::replica::Phase;
 use crate::route::{Absence, Backend, Certificates, Endpoint, Exposed, Reach, Rewrite, RouteKey, Tables, Upstream};
 use crate::spec::{ExposedPort, Route, Strategy};
 use crate::state::{Deployed, Direction, Placement, PlacementState, State};
@@ -322,9 +321,9 @@ fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Upstream
             continue;
         }
         placed = true;
-        let Some(report) = view.inventory.replica(placement.node, replica) else { continue };
+        let Some(report) = view.serving_report(replica, placement) else { continue };
         let reachable = is_module(placement.revision) || report.address.is_some();
-        if report.phase != Phase::Ready || view.is_suspect(placement.node) || !reachable {
+        if !reachable {
             continue;
         }
         let Placement { revision, node, .. } = *placement;
@@ -449,7 +448,7 @@ mod tests {
     use crate::event::Actor;
     use crate::id::ReplicaId;
     use crate::inventory::Inventory;
-    use crate::replica::{Observed, ReplicaReport};
+    use crate::replica::{Observed, Phase, ReplicaReport};
     use crate::secret::{Opaque, SealingPublicKey};
     use crate::spec::Protocol;
     use crate::time::Timestamp;
