@@ -89,7 +89,7 @@ fn a_volume_comes_back_whole_by_orca_and_by_restic_and_never_from_a_damaged_repo
     fs::write(volume.join("later"), "").unwrap();
     node.orca(&["backup", "restore", &web, "-y"]).succeeded();
     same(&by_restic.join(node.project()).join("data"), &volume);
-    node.orca(&["status", &web]).succeeded().prints(&["copied after the service's own command"]);
+    node.orca(&["status", &web]).succeeded().prints(&["copied after the service's backup command"]);
 
     let before = node.status("web")["replicas"].clone();
     world.corrupt();
@@ -135,7 +135,7 @@ fn what_a_person_should_know_of_a_backup_is_said() {
 fn back_up_frozen(node: &Node, service: &str) {
     wait_until("a backup of one moment", 2 * PATIENCE, || {
         node.orca(&["backup", "create"]).succeeded();
-        node.orca(&["status", service]).succeeded().stdout.contains("copied at one moment")
+        node.orca(&["status", service]).succeeded().stdout.contains("copied at a single point in time")
     });
 }
 

@@ -559,11 +559,11 @@ fn an_image_that_was_built_anew_under_its_name_is_a_change() {
     node.deploy(&toml).succeeded();
     is_served("1");
     let unchanged = node.orca(&["plan", "-f", node.write(&toml).to_str().unwrap()]);
-    assert!(!unchanged.stdout.contains("image moved"), "{unchanged}");
+    assert!(!unchanged.stdout.contains("image changed"), "{unchanged}");
 
     build("2");
     let plan = node.orca(&["plan", "-f", node.write(&toml).to_str().unwrap()]);
-    assert!(plan.stdout.contains("image moved: sha256:"), "{plan}");
+    assert!(plan.stdout.contains("image changed: sha256:"), "{plan}");
     // What runs is what its revision found, until somebody deploys.
     let web = node.name("web");
     node.orca(&["restart", &web]).succeeded();
@@ -576,7 +576,7 @@ fn an_image_that_was_built_anew_under_its_name_is_a_change() {
     node.deploy(&toml).succeeded();
     is_served("2");
     let again = node.deploy(&toml);
-    assert!(!again.stderr.contains("image moved") && !again.stdout.contains("image moved"), "{again}");
+    assert!(!again.stderr.contains("image changed") && !again.stdout.contains("image changed"), "{again}");
     node.orca(&["rollback", &web]).succeeded();
     is_served("1");
 

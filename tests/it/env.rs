@@ -106,5 +106,5 @@ fn a_preview_has_another_image_and_new_volumes_and_ends_when_its_time_is_over() 
     assert_eq!(volumes(), 1);
     assert_eq!(get(&node, "web.test", "/version").1.trim(), "1");
     let events = node.orca(&["events"]).succeeded();
-    assert!(events.stdout.contains("are over"), "{events}");
+    assert!(events.stdout.contains("has expired"), "{events}");
 }

@@ -87,7 +87,7 @@ fn a_job_ends_with_its_exit_code_and_is_tried_again_with_a_number_of_its_own() {
     let logs = node.orca(&["job", "logs", &node.name("ill")]).succeeded();
     assert!(logs.stdout.contains("it is not"), "{logs}");
     let list = node.orca(&["job", "ls"]).succeeded();
-    assert!(list.stdout.contains("failed with exit code 4") && list.stdout.contains("ended well"), "{list}");
+    assert!(list.stdout.contains("failed with exit code 4") && list.stdout.contains("succeeded"), "{list}");
 }
 
 #[test]

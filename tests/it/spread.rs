@@ -59,7 +59,7 @@ fn a_rebalance_drops_no_request_and_a_database_is_replaced_despite_idle_connecti
     let slow = db("2") + "env = { START_DELAY_MS = \"3000\" }\n";
     cluster.deploy_detached(1, &(slow + &web)).succeeded();
     wait_until("the old replica to close its connections", PATIENCE, || {
-        cluster.orca(1, &["events", "it/db"]).succeeded().stdout.contains("is gone")
+        cluster.orca(1, &["events", "it/db"]).succeeded().stdout.contains("was removed")
     });
     // The successor does not listen yet: these are held, at the replica's node and at the other one.
     std::thread::scope(|scope| {

@@ -350,5 +350,5 @@ fn a_delivery_may_reach_any_server() {
     wait_until("a server that knows the webhook", PATIENCE, is_taken);
     wait_until("a revision by the push", PATIENCE, || node.history("web")["revisions"].as_array().unwrap().len() == 2);
     let (status, answer) = send(&node, &url, "b", &signature(APP_SECRET, &body), &body);
-    assert!(status == 200 && answer.contains("dealt with before"), "{answer}");
+    assert!(status == 200 && answer.contains("already been processed"), "{answer}");
 }

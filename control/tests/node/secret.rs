@@ -95,9 +95,9 @@ async fn rotation_changes_the_keys_and_not_the_values_and_restarts_nothing() {
     let told: Vec<&str> = state.events.iter().rev().take(2).map(|event| event.text.as_str()).collect();
     assert_eq!(
         told,
-        ["1 secrets of shop re-encrypted with data key 2", "data key 2 of shop created, to re-encrypt its secrets"]
+        ["1 secrets of shop re-encrypted with data key 2", "data key 2 of shop created to re-encrypt its secrets"]
     );
-    assert!(state.events.iter().any(|event| event.text == "data key 1 of shop created, for new values"));
+    assert!(state.events.iter().any(|event| event.text == "data key 1 of shop created for new values"));
 
     // A change elsewhere makes a new goal, in which the value is still what it was.
     admin.deploy("[[service]]\nname = \"other\"\nimage = \"web:1\"\n[service.env]\nKEY = \"${secrets.KEY}\"\n").await;

@@ -302,7 +302,7 @@ mod tests {
     fn a_difference_is_short_and_says_what_it_is_about() {
         for (difference, short) in [
             ("image myorg/api:1.4.2 -> myorg/api:1.4.3", "myorg/api:1.4.2 -> 1.4.3"),
-            ("image moved: sha256:0123456789ab -> sha256:ba9876543210", ""),
+            ("image changed: sha256:0123456789ab -> sha256:ba9876543210", ""),
             ("port 80 -> 81", ""),
         ] {
             assert_eq!(shorten(difference), if short.is_empty() { difference } else { short });
