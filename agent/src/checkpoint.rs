@@ -21,7 +21,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::goal::{Goal, GoalChanges};
+use orca_cluster::goal::DesiredState;
+use orca_cluster::goal::DesiredStateDelta;
 use orca_wire::codec::MESSAGE_LENGTH_MAX;
 use orca_wire::identity::file;
 use serde::Serialize;
@@ -60,7 +61,7 @@ pub struct CheckpointWriter {
 /// The last state written, and its file.
 #[derive(Debug)]
 struct LastWrite {
-    goal: Goal,
+    goal: DesiredState,
     file: File,
     length: u64,
     /// How long it may become.
@@ -87,7 +88,7 @@ impl Checkpoint {
     }
 
     /// The goal that was written last; nothing if none ever was.
-    pub fn read(&self) -> Result<Option<Goal>, CheckpointError> {
+    pub fn read(&self) -> Result<Option<DesiredState>, CheckpointError> {
         let bytes = match file::read_within(&self.path, LENGTH_MAX) {
             Ok(bytes) => bytes,
             Err(file::PrivateFileError::Missing { .. }) => return Ok(None),
@@ -105,7 +106,7 @@ impl Checkpoint {
     }
 
     /// Reads the file of another process, and leaves it alone if it cannot be decoded.
-    pub fn peek(&self) -> Option<Goal> {
+    pub fn peek(&self) -> Option<DesiredState> {
         decode(&file::read_within(&self.path, LENGTH_MAX).ok()?).ok()
     }
 
@@ -116,7 +117,7 @@ impl Checkpoint {
 
 impl CheckpointWriter {
     /// Returns when the goal is on disk.
-    pub fn write(&mut self, goal: &Goal) -> Result<(), CheckpointError> {
+    pub fn write(&mut self, goal: &DesiredState) -> Result<(), CheckpointError> {
         let path = &self.ledger.path;
         if let Some(mut last) = self.last.take()
             && last.append(goal, path)
@@ -137,8 +138,8 @@ impl CheckpointWriter {
 
 impl LastWrite {
     /// Whether the file has the goal now. If not, it may end with a part of it.
-    fn append(&mut self, goal: &Goal, path: &Path) -> bool {
-        let record = record(&GoalChanges::between(&self.goal, goal));
+    fn append(&mut self, goal: &DesiredState, path: &Path) -> bool {
+        let record = record(&DesiredStateDelta::between(&self.goal, goal));
         let length = self.length + record.len() as u64;
         if length > self.length_max || !self.is_at(path) {
             return false;
@@ -159,7 +160,7 @@ impl LastWrite {
     }
 }
 
-fn encode(goal: &Goal) -> Vec<u8> {
+fn encode(goal: &DesiredState) -> Vec<u8> {
     [FORMAT.as_bytes(), &record(goal)].concat()
 }
 
@@ -172,13 +173,13 @@ fn record(content: &impl Serialize) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Result<Goal, &'static str> {
+fn decode(bytes: &[u8]) -> Result<DesiredState, &'static str> {
     if let Some(first) = bytes.strip_prefix(FIRST_FORMAT.as_bytes()) {
         return decode_first(first);
     }
     let mut rest = bytes.strip_prefix(FORMAT.as_bytes()).ok_or("unknown format")?;
-    let mut goal: Goal = take_record(&mut rest)?.ok_or("the desired state record is truncated")?;
-    while let Some(changes) = take_record::<GoalChanges>(&mut rest)? {
+    let mut goal: DesiredState = take_record(&mut rest)?.ok_or("the desired state record is truncated")?;
+    while let Some(changes) = take_record::<DesiredStateDelta>(&mut rest)? {
         if !changes.apply_to(&mut goal) {
             return Err("a change record does not match the stored desired state");
         }
@@ -209,7 +210,7 @@ fn take_record<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<Option<T>, &'sta
     serde_json::from_slice(json).map(Some).map_err(|_| "a record cannot be decoded")
 }
 
-fn decode_first(bytes: &[u8]) -> Result<Goal, &'static str> {
+fn decode_first(bytes: &[u8]) -> Result<DesiredState, &'static str> {
     let end = bytes.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
     let (sum, json) = (bytes.get(..end).unwrap_or_default(), bytes.get(end + 1..).unwrap_or_default());
     let sum = std::str::from_utf8(sum).map_err(|_| "its header is not text")?;
@@ -231,11 +232,11 @@ mod tests {
     use orca_cluster::secret::{Opaque, Sealed};
 
     /// Each with a route of its own, and those of a few before it.
-    fn goal(count: u64) -> Goal {
+    fn goal(count: u64) -> DesiredState {
         let number = DesiredStateVersion { term: 3, count };
         let service: ServiceName = "app/web".parse().unwrap();
         let route = |at: u64| (RouteKey::try_from(format!("a.test/{at}")).unwrap(), service.clone());
-        let mut goal = Goal { number, ..Goal::default() };
+        let mut goal = DesiredState { number, ..DesiredState::default() };
         goal.tables.routes = (count.saturating_sub(3)..=count).map(route).collect();
         goal
     }
@@ -261,9 +262,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let ledger = Checkpoint::in_directory(directory.path());
         let sealed = |number: usize| (format!("A{number}").parse().unwrap(), Sealed(Opaque(vec![7; 64 << 10])));
-        let full = Goal { secrets: (0..100).map(sealed).collect(), ..goal(8) };
+        let full = DesiredState { secrets: (0..100).map(sealed).collect(), ..goal(8) };
         let mut writer = ledger.writer();
-        for next in [&full, &goal(9), &Goal { number: DesiredStateVersion { term: 3, count: 10 }, ..full.clone() }] {
+        for next in [&full, &goal(9), &DesiredState { number: DesiredStateVersion { term: 3, count: 10 }, ..full.clone() }] {
             writer.write(next).unwrap();
             assert_eq!(ledger.read().unwrap().as_ref(), Some(next));
         }
@@ -336,8 +337,8 @@ mod tests {
     /// A goal with changes after it, as three writes leave it, and how long it was after each.
     fn three() -> (Vec<u8>, [usize; 3]) {
         let first = encode(&goal(7));
-        let second = [first.clone(), record(&GoalChanges::between(&goal(7), &goal(8)))].concat();
-        let third = [second.clone(), record(&GoalChanges::between(&goal(8), &goal(9)))].concat();
+        let second = [first.clone(), record(&DesiredStateDelta::between(&goal(7), &goal(8)))].concat();
+        let third = [second.clone(), record(&DesiredStateDelta::between(&goal(8), &goal(9)))].concat();
         let ends = [first.len(), second.len(), third.len()];
         (third, ends)
     }

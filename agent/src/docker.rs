@@ -34,7 +34,9 @@ use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum, Contai
 use bollard::query_parameters::{InspectContainerOptions, ListContainersOptionsBuilder};
 use orca_cluster::goal::network_name;
 use orca_cluster::id::{ReplicaId, Revision, ServiceName};
-use orca_cluster::node::{Condition, Exited, Found};
+use orca_cluster::node::Condition;
+use orca_cluster::node::Exited;
+use orca_cluster::node::DiscoveredReplica;
 use orca_cluster::replica::{Cause, Engine};
 use orca_cluster::time::Timestamp;
 
@@ -202,7 +204,7 @@ impl Docker {
     }
 
     /// What a container of ours is, from its labels and its state.
-    async fn found(&self, inspected: &ContainerInspectResponse) -> Option<Found> {
+    async fn found(&self, inspected: &ContainerInspectResponse) -> Option<DiscoveredReplica> {
         let identity = Identity::of(inspected.config.as_ref()?.labels.as_ref()?)?;
         let state = inspected.state.as_ref()?;
         let condition = match state.status? {
@@ -246,9 +248,9 @@ impl Identity {
         })
     }
 
-    fn found(self, condition: Condition) -> Found {
+    fn found(self, condition: Condition) -> DiscoveredReplica {
         let Identity { replica, service, revision, digest, .. } = self;
-        Found { replica, service, revision, digest, condition }
+        DiscoveredReplica { replica, service, revision, digest, condition }
     }
 }
 

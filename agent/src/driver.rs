@@ -7,11 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::goal::Goal;
+use orca_cluster::goal::DesiredState;
 use orca_cluster::inventory::REPORT_PAUSE;
-use orca_cluster::node::{ActionId, Finished, Reconciler};
-use orca_cluster::replica::{Engine, Facts, Observed};
-use orca_cluster::traffic::Legacy;
+use orca_cluster::node::ActionId;
+use orca_cluster::node::ActionResult;
+use orca_cluster::node::Reconciler;
+use orca_cluster::replica::Engine;
+use orca_cluster::replica::HostFacts;
+use orca_cluster::replica::Observed;
+use orca_cluster::traffic::HandoverCounters;
 use orca_dataplane::DataPlane;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -37,15 +41,15 @@ pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Driver {
     pub brain: Reconciler,
     pub hands: Arc<Executor>,
-    pub finished: mpsc::UnboundedReceiver<(ActionId, Finished)>,
+    pub finished: mpsc::UnboundedReceiver<(ActionId, ActionResult)>,
     pub ledger: Checkpoint,
     pub events: Events,
     pub usage: Measurements,
     pub dataplane: DataPlane,
-    pub goals: mpsc::Receiver<Goal>,
+    pub goals: mpsc::Receiver<DesiredState>,
     pub fence: Fence,
     /// Of the proxy that hands over to ours.
-    pub legacy: Option<watch::Receiver<Legacy>>,
+    pub legacy: Option<watch::Receiver<HandoverCounters>>,
     pub reports: watch::Sender<Option<Arc<Observed>>>,
     pub data: std::path::PathBuf,
     pub mesh: Arc<Mesh>,
@@ -149,9 +153,9 @@ impl Driver {
         self.reports.send_replace(Some(Arc::new(observed)));
     }
 
-    fn facts(&self, engine: &Engine, fault: Option<&str>) -> Facts {
+    fn facts(&self, engine: &Engine, fault: Option<&str>) -> HostFacts {
         let PortsStatus { closed: closed_ports, served: exposes, hooks, traffic: ports } = self.hands.exposed().seen();
-        Facts {
+        HostFacts {
             containers: engine.clone(),
             proxy: self.dataplane.addresses(),
             https: self.dataplane.secure_addresses(),
@@ -175,7 +179,7 @@ impl Driver {
 }
 
 /// What is new of it; for ever silent where there is nobody to say anything.
-async fn news(legacy: &mut Option<watch::Receiver<Legacy>>) -> Legacy {
+async fn news(legacy: &mut Option<watch::Receiver<HandoverCounters>>) -> HandoverCounters {
     if let Some(legacy) = legacy
         && legacy.changed().await.is_ok()
     {
@@ -211,15 +215,15 @@ mod tests {
 
     const SOON: Duration = Duration::from_secs(20);
 
-    fn goal(count: u64) -> Goal {
+    fn goal(count: u64) -> DesiredState {
         let number = DesiredStateVersion { term: 1, count };
-        Goal { number, tables: Tables { number, ..Tables::default() }, ..Goal::default() }
+        DesiredState { number, tables: Tables { number, ..Tables::default() }, ..DesiredState::default() }
     }
 
     type Reports = watch::Receiver<Option<Arc<Observed>>>;
 
     /// The loop of a node without an engine or a control node; who is to be told has the other ends.
-    fn driver(directory: &std::path::Path) -> (Driver, mpsc::Sender<Goal>, Reports) {
+    fn driver(directory: &std::path::Path) -> (Driver, mpsc::Sender<DesiredState>, Reports) {
         let docker = Docker::new(docker::Config {
             socket: directory.join("docker.sock"),
             cluster: "c".to_owned(),

@@ -16,17 +16,31 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http::{HeaderName, HeaderValue};
 use orca_cluster::certificate::KeyName;
-use orca_cluster::goal::{Duty, Forwarding, Goal, ModuleGoal, ReplicaGoal, Workload};
+use orca_cluster::goal::DesiredPhase;
+use orca_cluster::goal::LogDestinations;
+use orca_cluster::goal::DesiredState;
+use orca_cluster::goal::DesiredModule;
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::goal::Workload;
 use orca_cluster::id::{ClusterId, NodeId, ReplicaId, ServiceName};
 use orca_cluster::module_memory::ModuleMemoryUse;
-use orca_cluster::node::{Action, ActionId, Finished, Keys, Secrets, Task};
-use orca_cluster::replica::{Cause, Pulling, RunState, Saw};
+use orca_cluster::node::Action;
+use orca_cluster::node::ActionId;
+use orca_cluster::node::ActionResult;
+use orca_cluster::node::Keys;
+use orca_cluster::node::Secrets;
+use orca_cluster::node::Task;
+use orca_cluster::replica::Cause;
+use orca_cluster::replica::Pulling;
+use orca_cluster::replica::RunState;
+use orca_cluster::replica::ProbeFailure;
 use orca_cluster::route::Tables;
 use orca_cluster::secret::{Sealed, SecretName};
 use orca_cluster::spec::template::Template;
 use orca_cluster::spec::{Check, HttpRequest, Probe};
 use orca_cluster::time::Timestamp;
-use orca_cluster::volume::scan::{VolumeGoal, VolumeReport};
+use orca_cluster::volume::scan::DesiredVolumes;
+use orca_cluster::volume::scan::VolumeReport;
 use orca_dataplane::DataPlane;
 use orca_dataplane::DecryptedSecrets;
 use orca_wire::cause::chain;
@@ -112,7 +126,7 @@ pub struct Executor {
     modules_fault: Mutex<Option<String>>,
     /// Who may hold a container's lines in memory.
     keeping: Semaphore,
-    finished: mpsc::UnboundedSender<(ActionId, Finished)>,
+    finished: mpsc::UnboundedSender<(ActionId, ActionResult)>,
 }
 
 impl std::fmt::Debug for Executor {
@@ -124,7 +138,7 @@ impl std::fmt::Debug for Executor {
 impl Executor {
     /// Results come out of the receiver. At most a few actions for each replica are under way, so it needs no bound
     /// of its own.
-    pub fn new(tools: ExecutorConfig) -> (Arc<Executor>, mpsc::UnboundedReceiver<(ActionId, Finished)>) {
+    pub fn new(tools: ExecutorConfig) -> (Arc<Executor>, mpsc::UnboundedReceiver<(ActionId, ActionResult)>) {
         let (finished, results) = mpsc::unbounded_channel();
         let (components, fetching, pulls) = Default::default();
         (
@@ -158,14 +172,14 @@ impl Executor {
     }
 
     /// Applies the settings in a goal that are not specific to a replica.
-    pub fn configure(&self, goal: &Goal) {
+    pub fn configure(&self, goal: &DesiredState) {
         self.tools.wasm.allow_outbound(&goal.allow_outbound);
         self.forward(goal);
     }
 
     /// Has log lines sent where the goal says.
-    fn forward(&self, goal: &Goal) {
-        let Forwarding { to, secrets, .. } = &goal.forwarding;
+    fn forward(&self, goal: &DesiredState) {
+        let LogDestinations { to, secrets, .. } = &goal.forwarding;
         let header = |(name, value): (&String, &Template)| {
             let open = |name: &str| Some(self.open_text(&goal.secrets, secrets.get(name)?).ok()?.to_string());
             let value = value.resolve(open).map_err(|missing| {
@@ -199,7 +213,7 @@ impl Executor {
     }
 
     /// Scans the node's volumes; nothing if that fails.
-    pub async fn scan_volumes(self: Arc<Executor>, goal: VolumeGoal) -> Option<VolumeReport> {
+    pub async fn scan_volumes(self: Arc<Executor>, goal: DesiredVolumes) -> Option<VolumeReport> {
         let scanned = self.tools.docker.scan_volumes(goal, &self.tools.leftovers).await;
         // The node reports an engine that does not respond.
         scanned.inspect_err(|cause| debug!(error = docker::words(cause), "cannot scan volumes")).ok()
@@ -223,7 +237,7 @@ impl Executor {
         });
     }
 
-    async fn carry_out(&self, action: ActionId, task: Task) -> Finished {
+    async fn carry_out(&self, action: ActionId, task: Task) -> ActionResult {
         match task {
             Task::Fetch { replica, goal, secrets } => match &goal.workload {
                 Workload::Container(_) => {
@@ -238,21 +252,21 @@ impl Executor {
             Task::Create { replica, goal, image, secrets } => match &goal.workload {
                 Workload::Container(_) => {
                     let claimed = match goal.duty {
-                        Duty::Once => self.tools.once.claim(&self.tools.docker, replica).await,
-                        Duty::Run | Duty::Prepare | Duty::Stop | Duty::StopAndErase => Ok(false),
+                        DesiredPhase::Once => self.tools.once.claim(&self.tools.docker, replica).await,
+                        DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => Ok(false),
                     };
                     let is_new = match claimed {
                         Ok(is_new) => is_new,
-                        Err(cause) => return Finished::Failed(cause),
+                        Err(cause) => return ActionResult::Failed(cause),
                     };
                     let created = self.create_container(replica, &goal, &image, &secrets).await;
-                    if is_new && matches!(created, Finished::Failed(_)) {
+                    if is_new && matches!(created, ActionResult::Failed(_)) {
                         // Nothing has been started of it. If it is there after all, it is found by its name.
                         self.tools.once.forget(replica);
                     }
                     created
                 }
-                Workload::Module(_) => Finished::Created,
+                Workload::Module(_) => ActionResult::Created,
             },
             Task::Start { replica, goal, secrets } => {
                 let started = match &goal.workload {
@@ -262,7 +276,7 @@ impl Executor {
                         self.tools.docker.start(replica, &goal, &open).await
                     }
                     Workload::Module(module) => {
-                        self.start_module(replica, &goal, module, &secrets).unwrap_or_else(Finished::Failed)
+                        self.start_module(replica, &goal, module, &secrets).unwrap_or_else(ActionResult::Failed)
                     }
                 };
                 self.tools.shipper.started();
@@ -271,17 +285,17 @@ impl Executor {
             Task::Probe { replica, purpose: _, probe, address, goal, secrets } => {
                 self.probe(replica, &probe, address, &goal, &secrets).await
             }
-            Task::Inspect { replica } => Finished::Listening(self.tools.docker.listening(replica).await),
+            Task::Inspect { replica } => ActionResult::Listening(self.tools.docker.listening(replica).await),
             Task::Stop { replica, grace } => match self.tools.replicas.remove(replica) {
                 Some(module) => {
                     module.stop();
-                    Finished::Stopped
+                    ActionResult::Stopped
                 }
                 None => self.tools.docker.stop(replica, grace).await,
             },
             Task::Remove { replica, service, goal, erase } => {
                 let removed = self.remove(replica, &service, goal.as_deref(), erase).await;
-                if removed == Finished::Removed {
+                if removed == ActionResult::Removed {
                     self.tools.secret_sets.remove(replica);
                 }
                 removed
@@ -293,7 +307,7 @@ impl Executor {
                 self.tools.dataplane.apply_with(Arc::clone(&tables), opened).await;
                 self.tools.names.apply(Arc::clone(&tables)).await;
                 self.tools.exposed.apply(Arc::clone(&tables)).await;
-                Finished::Applied { number: tables.number, generation }
+                ActionResult::Applied { number: tables.number, generation }
             }
             Task::Run { replica, cron, due, until } => self.run_scheduled(replica, &cron, due, until).await,
         }
@@ -303,20 +317,20 @@ impl Executor {
     async fn create_container(
         &self,
         replica: ReplicaId,
-        goal: &ReplicaGoal,
+        goal: &DesiredReplica,
         image: &str,
         secrets: &Secrets,
-    ) -> Finished {
+    ) -> ActionResult {
         let ExecutorConfig { docker, secret_sets, .. } = &self.tools;
         let own = secret_sets.read(replica, goal);
         if own.is_empty()
             && let Err(cause) = secret_sets.write(replica, goal, secrets)
         {
-            return Finished::Failed(cause);
+            return ActionResult::Failed(cause);
         }
         let open = |name: &SecretName| self.open_own(&own, secrets, name);
         let created = docker.create(replica, goal, image, &[], &open).await;
-        if own.is_empty() && matches!(created, Finished::Failed(_)) && matches!(docker.has(replica).await, Ok(false)) {
+        if own.is_empty() && matches!(created, ActionResult::Failed(_)) && matches!(docker.has(replica).await, Ok(false)) {
             // A value may be the cause, and the next attempt must see its correction.
             secret_sets.remove(replica);
         }
@@ -328,16 +342,16 @@ impl Executor {
         replica: ReplicaId,
         asked: &Probe,
         address: Option<SocketAddr>,
-        goal: &ReplicaGoal,
+        goal: &DesiredReplica,
         secrets: &Secrets,
-    ) -> Finished {
+    ) -> ActionResult {
         let has_secrets = asked.secrets().next().is_some();
         let own = if has_secrets { self.tools.secret_sets.read(replica, goal) } else { Secrets::new() };
         let open = |name: &SecretName| self.open_own(&own, secrets, name);
         let question = match &asked.check {
             Check::OfImage => {
                 let said = self.tools.docker.own_check(replica).await;
-                return said.map_or(Finished::Unprobed, Finished::Probed);
+                return said.map_or(ActionResult::Unprobed, ActionResult::Probed);
             }
             Check::Tcp => Ok(ProbeRequest::Tcp),
             Check::Grpc => Ok(ProbeRequest::Grpc),
@@ -353,9 +367,9 @@ impl Executor {
         let question = match question {
             Ok(question) => question,
             Err(Cause::SecretMissing { name }) => {
-                return Finished::Probed(Err(Saw::Error(format!("the required secret {name} is not set"))));
+                return ActionResult::Probed(Err(ProbeFailure::Error(format!("the required secret {name} is not set"))));
             }
-            Err(cause) => return Finished::Probed(Err(Saw::Error(docker::words(&cause)))),
+            Err(cause) => return ActionResult::Probed(Err(ProbeFailure::Error(docker::words(&cause)))),
         };
         let mut pauses = self.tools.docker.standing();
         let result = loop {
@@ -370,10 +384,10 @@ impl Executor {
         // An error quotes the command, and a command may print what it was given.
         let opened = |name: &str| Some((name.to_owned(), open(goal.secrets.get(name)?).ok()?));
         let named: Vec<_> = asked.secrets().filter_map(opened).collect();
-        Finished::Probed(result.map_err(|saw| match saw {
-            Saw::Exit { code, output } => Saw::Exit { code, output: docker::ending(&concealed(output, &named)) },
-            Saw::Error(reason) => Saw::Error(concealed(reason, &named)),
-            Saw::Refused | Saw::TimedOut | Saw::Status(_) => saw,
+        ActionResult::Probed(result.map_err(|saw| match saw {
+            ProbeFailure::Exit { code, output } => ProbeFailure::Exit { code, output: docker::ending(&concealed(output, &named)) },
+            ProbeFailure::Error(reason) => ProbeFailure::Error(concealed(reason, &named)),
+            ProbeFailure::Refused | ProbeFailure::TimedOut | ProbeFailure::Status(_) => saw,
         }))
     }
 
@@ -426,15 +440,15 @@ impl Executor {
     }
 
     /// Has the module's bytes here and compiled.
-    async fn fetch_module(&self, replica: ReplicaId, module: &ModuleGoal) -> Finished {
+    async fn fetch_module(&self, replica: ReplicaId, module: &DesiredModule) -> ActionResult {
         let digest = &module.digest;
         match self.component(digest).await {
             Ok(component) => {
                 self.components.lock().unwrap_or_else(PoisonError::into_inner).insert(replica, component);
                 let digest = Some(format!("sha256:{digest}"));
-                Finished::Fetched { image: module.digest.clone(), digest, pulled: None }
+                ActionResult::Fetched { image: module.digest.clone(), digest, pulled: None }
             }
-            Err(cause) => Finished::Failed(cause),
+            Err(cause) => ActionResult::Failed(cause),
         }
     }
 
@@ -522,10 +536,10 @@ impl Executor {
     fn start_module(
         &self,
         replica: ReplicaId,
-        goal: &ReplicaGoal,
-        module: &ModuleGoal,
+        goal: &DesiredReplica,
+        module: &DesiredModule,
         secrets: &Secrets,
-    ) -> Result<Finished, Cause> {
+    ) -> Result<ActionResult, Cause> {
         let component = self.components.lock().unwrap_or_else(PoisonError::into_inner).get(&replica).cloned();
         let component = component.ok_or_else(|| Cause::ModuleMissing { digest: module.digest.clone() })?;
         let own = self.tools.secret_sets.read(replica, goal);
@@ -552,16 +566,16 @@ impl Executor {
             services: self.tools.dataplane.services(),
         };
         self.tools.replicas.insert(self.tools.wasm.start(&component, start));
-        Ok(Finished::Started { address: None, has_check: false })
+        Ok(ActionResult::Started { address: None, has_check: false })
     }
 
     async fn remove(
         &self,
         replica: ReplicaId,
         service: &ServiceName,
-        goal: Option<&ReplicaGoal>,
+        goal: Option<&DesiredReplica>,
         erase: bool,
-    ) -> Finished {
+    ) -> ActionResult {
         let Some(goal) = goal else {
             self.keep_lines(replica, service).await;
             self.tools.once.forget(replica);
@@ -573,7 +587,7 @@ impl Executor {
                 self.keep_lines(replica, service).await;
                 let removed =
                     self.tools.docker.retire((replica, service), Some(goal), erase, &self.tools.leftovers).await;
-                if removed == Finished::Removed {
+                if removed == ActionResult::Removed {
                     self.tools.once.forget(replica);
                 }
                 removed
@@ -585,7 +599,7 @@ impl Executor {
                 if let Err(error) = self.tools.logs.retire(service, replica) {
                     warn!(%replica, %error, "cannot save the replica's log");
                 }
-                Finished::Removed
+                ActionResult::Removed
             }
         }
     }
@@ -629,12 +643,12 @@ impl Executor {
         warn!(%replica, %service, why, "cannot save the replica's log");
     }
 
-    async fn run_scheduled(&self, replica: ReplicaId, cron: &str, due: Timestamp, until: Timestamp) -> Finished {
+    async fn run_scheduled(&self, replica: ReplicaId, cron: &str, due: Timestamp, until: Timestamp) -> ActionResult {
         let Some(module) = self.tools.replicas.get(replica) else {
-            return Finished::Ran(RunState::NotBegun { reason: "it is not running".to_owned() });
+            return ActionResult::Ran(RunState::NotBegun { reason: "it is not running".to_owned() });
         };
         info!(%replica, cron, due = due.to_minute(), "starting a scheduled run");
-        Finished::Ran(match module.run(until.since(steady())).await {
+        ActionResult::Ran(match module.run(until.since(steady())).await {
             Ok(()) => RunState::Done,
             Err(error) if error.precedes_run() => RunState::NotBegun { reason: chain(&error) },
             Err(error) => RunState::Failed { reason: chain(&error) },
@@ -648,7 +662,7 @@ fn invalid(error: &LoadError) -> Cause {
 
 /// What is said of an action that panicked: one replica fails then, and not the node. Tables count as not applied, since
 /// it is not known which of the proxy's threads use them.
-fn after_panic(task: &Task) -> Finished {
+fn after_panic(task: &Task) -> ActionResult {
     let reason = "an internal error occurred in the agent; see the node's log".to_owned();
     match task {
         Task::Fetch { .. }
@@ -656,10 +670,10 @@ fn after_panic(task: &Task) -> Finished {
         | Task::Start { .. }
         | Task::Stop { .. }
         | Task::Remove { .. }
-        | Task::Apply { .. } => Finished::Failed(Cause::Refused { reason }),
-        Task::Probe { .. } => Finished::Probed(Err(Saw::Error(reason))),
-        Task::Inspect { .. } => Finished::Listening(None),
-        Task::Run { .. } => Finished::Ran(RunState::Failed { reason }),
+        | Task::Apply { .. } => ActionResult::Failed(Cause::Refused { reason }),
+        Task::Probe { .. } => ActionResult::Probed(Err(ProbeFailure::Error(reason))),
+        Task::Inspect { .. } => ActionResult::Listening(None),
+        Task::Run { .. } => ActionResult::Ran(RunState::Failed { reason }),
     }
 }
 
@@ -747,9 +761,9 @@ mod tests {
             self.directory.path().join(format!("modules/{digest}{MODULE_SUFFIX}"))
         }
 
-        async fn fetch(&self, replica: u64, digest: &str) -> Finished {
+        async fn fetch(&self, replica: u64, digest: &str) -> ActionResult {
             let limits = orca_cluster::spec::ModuleLimits::default();
-            let module = ModuleGoal { path: String::new(), digest: digest.to_owned(), limits };
+            let module = DesiredModule { path: String::new(), digest: digest.to_owned(), limits };
             self.hands.fetch_module(ReplicaId(replica), &module).await
         }
 
@@ -771,7 +785,7 @@ mod tests {
         damaged[100] ^= 1;
         std::fs::write(world.file(&digest), damaged).unwrap();
         let fetched = futures_util::future::join_all((1..=5).map(|replica| world.fetch(replica, &digest))).await;
-        assert!(fetched.iter().all(|finished| matches!(finished, Finished::Fetched { .. })), "{fetched:?}");
+        assert!(fetched.iter().all(|finished| matches!(finished, ActionResult::Fetched { .. })), "{fetched:?}");
         assert!(std::fs::read(world.file(&digest)).unwrap() == good, "it is as it was deployed");
         assert_eq!(world.asked(), 1);
     }
@@ -781,7 +795,7 @@ mod tests {
         let world = world(Bytes::from_static(b"something else")).await;
         let digest = wasm::module_digest(&task());
         let failed = world.fetch(1, &digest).await;
-        let Finished::Failed(Cause::ModuleInvalid { reason, passing: false }) = failed else { panic!("{failed:?}") };
+        let ActionResult::Failed(Cause::ModuleInvalid { reason, passing: false }) = failed else { panic!("{failed:?}") };
         assert!(reason.contains("does not match the deployed version"), "{reason}");
         assert_eq!((world.asked(), world.file(&digest).exists()), (1, false));
     }

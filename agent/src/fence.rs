@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use orca_cluster::goal::Goal;
+use orca_cluster::goal::DesiredState;
 use orca_cluster::id::DesiredStateVersion;
 use orca_cluster::route::Tables;
 use orca_wire::message::agent::{CLONE_MARKER, CLONED, REMOVED_PREFIX};
@@ -75,7 +75,7 @@ impl Fence {
 }
 
 /// A desired state without replicas and routes that replaces the one with this number.
-pub fn empty_goal(after: DesiredStateVersion) -> Goal {
+pub fn empty_goal(after: DesiredStateVersion) -> DesiredState {
     let number = DesiredStateVersion { count: after.count + 1, ..after };
-    Goal { number, tables: Tables { number, ..Tables::default() }, ..Goal::default() }
+    DesiredState { number, tables: Tables { number, ..Tables::default() }, ..DesiredState::default() }
 }

@@ -11,7 +11,7 @@ use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Empty, Full};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use orca_cluster::replica::Saw;
+use orca_cluster::replica::ProbeFailure;
 use orca_cluster::spec::{Protocol, Scheme};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -60,10 +60,10 @@ pub async fn probe(
     question: &ProbeRequest,
     address: Option<SocketAddr>,
     timeout: Duration,
-    exec: impl AsyncFnOnce(Vec<String>, Duration) -> Result<ExecResult, Saw>,
-) -> Result<(), Saw> {
+    exec: impl AsyncFnOnce(Vec<String>, Duration) -> Result<ExecResult, ProbeFailure>,
+) -> Result<(), ProbeFailure> {
     let reach = || {
-        address.ok_or_else(|| Saw::Error("it has no address: set `port` to the port on which it listens".to_owned()))
+        address.ok_or_else(|| ProbeFailure::Error("it has no address: set `port` to the port on which it listens".to_owned()))
     };
     match question {
         ProbeRequest::Http(get) => within(timeout, http(reach()?, get)).await,
@@ -73,26 +73,26 @@ pub async fn probe(
             let ended = exec(argv.iter().map(|argument| argument.to_string()).collect(), timeout).await;
             match ended {
                 Ok(ExecResult { code: 0, .. }) => Ok(()),
-                Ok(ExecResult { code, output }) => Err(Saw::Exit { code, output }),
+                Ok(ExecResult { code, output }) => Err(ProbeFailure::Exit { code, output }),
                 Err(saw) => Err(saw),
             }
         }
     }
 }
 
-async fn within(timeout: Duration, check: impl Future<Output = Result<(), Saw>>) -> Result<(), Saw> {
-    tokio::time::timeout(timeout, check).await.unwrap_or(Err(Saw::TimedOut))
+async fn within(timeout: Duration, check: impl Future<Output = Result<(), ProbeFailure>>) -> Result<(), ProbeFailure> {
+    tokio::time::timeout(timeout, check).await.unwrap_or(Err(ProbeFailure::TimedOut))
 }
 
-async fn connect(address: SocketAddr) -> Result<TcpStream, Saw> {
+async fn connect(address: SocketAddr) -> Result<TcpStream, ProbeFailure> {
     TcpStream::connect(address).await.map_err(|error| match error.kind() {
-        std::io::ErrorKind::ConnectionRefused => Saw::Refused,
-        _ => Saw::Error(error.to_string()),
+        std::io::ErrorKind::ConnectionRefused => ProbeFailure::Refused,
+        _ => ProbeFailure::Error(error.to_string()),
     })
 }
 
 /// Redirects pass, and are not followed: they may lead anywhere.
-async fn http(address: SocketAddr, get: &Get) -> Result<(), Saw> {
+async fn http(address: SocketAddr, get: &Get) -> Result<(), ProbeFailure> {
     let Get { path, host, headers, scheme, protocol } = get;
     let host = host.clone().unwrap_or_else(|| address.to_string());
     let mut request = Request::builder()
@@ -101,11 +101,11 @@ async fn http(address: SocketAddr, get: &Get) -> Result<(), Saw> {
         .header(header::HOST, &host)
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(|error| Saw::Error(format!("`{path}` cannot be requested: {error}")))?;
+        .map_err(|error| ProbeFailure::Error(format!("`{path}` cannot be requested: {error}")))?;
     request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
     for (name, value) in headers {
         // The value may be a secret: it is not said.
-        let wrong = || Saw::Error(format!("the header `{name}` cannot be sent: its value is not a valid header value"));
+        let wrong = || ProbeFailure::Error(format!("the header `{name}` cannot be sent: its value is not a valid header value"));
         let key: HeaderName = name.parse().map_err(|_| wrong())?;
         let mut value = HeaderValue::from_str(value).map_err(|_| wrong())?;
         value.set_sensitive(true);
@@ -122,7 +122,7 @@ async fn http(address: SocketAddr, get: &Get) -> Result<(), Saw> {
 async fn asked(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Empty<Bytes>>,
-) -> Result<(), Saw> {
+) -> Result<(), ProbeFailure> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(saw)?;
     // Dropping the answer ends the connection; the body is nobody's concern.
     let answer = async { sender.send_request(request).await.map_err(saw) };
@@ -130,10 +130,10 @@ async fn asked(
 }
 
 /// The same in HTTP/2, whose requests name their host in the target and say nothing of the connection.
-async fn asked_in_h2c(stream: TcpStream, mut request: Request<Empty<Bytes>>, host: &str) -> Result<(), Saw> {
+async fn asked_in_h2c(stream: TcpStream, mut request: Request<Empty<Bytes>>, host: &str) -> Result<(), ProbeFailure> {
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
     let target = Uri::builder().scheme("http").authority(host).path_and_query(path).build();
-    *request.uri_mut() = target.map_err(|error| Saw::Error(format!("`{host}` is not a valid host name: {error}")))?;
+    *request.uri_mut() = target.map_err(|error| ProbeFailure::Error(format!("`{host}` is not a valid host name: {error}")))?;
     request.headers_mut().remove(header::HOST);
     request.headers_mut().remove(header::CONNECTION);
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(saw)?;
@@ -142,28 +142,28 @@ async fn asked_in_h2c(stream: TcpStream, mut request: Request<Empty<Bytes>>, hos
     passed(driven(connection, answer).await?.status())
 }
 
-fn passed(status: StatusCode) -> Result<(), Saw> {
+fn passed(status: StatusCode) -> Result<(), ProbeFailure> {
     match status.as_u16() {
         200..400 => Ok(()),
-        status => Err(Saw::Status(status)),
+        status => Err(ProbeFailure::Status(status)),
     }
 }
 
 /// Whatever else listens there than a server of HTTP/2 answers in its own way.
-fn foreign(error: hyper::Error, otherwise: &str) -> Saw {
+fn foreign(error: hyper::Error, otherwise: &str) -> ProbeFailure {
     match error.is_incomplete_message() || error.is_canceled() {
         true => saw(error),
-        false => Saw::Error(otherwise.to_owned()),
+        false => ProbeFailure::Error(otherwise.to_owned()),
     }
 }
 
 /// TLS with a replica, whoever it says it is.
-async fn tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsStream<TcpStream>, Saw> {
+async fn tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsStream<TcpStream>, ProbeFailure> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let anyone = Arc::new(AcceptAnyCertificate(provider.signature_verification_algorithms));
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| Saw::Error(error.to_string()))?
+        .map_err(|error| ProbeFailure::Error(error.to_string()))?
         .dangerous()
         .with_custom_certificate_verifier(anyone)
         .with_no_client_auth();
@@ -174,7 +174,7 @@ async fn tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsSt
         Err(_) => ServerName::from(address.ip()),
     };
     let secured = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-    secured.map_err(|error| Saw::Error(format!("TLS handshake failed: {error}")))
+    secured.map_err(|error| ProbeFailure::Error(format!("TLS handshake failed: {error}")))
 }
 
 /// Accepts any certificate, as Kubernetes does: a replica's certificate is not issued for the probed address, and a
@@ -217,7 +217,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
     }
 }
 
-async fn grpc(address: SocketAddr) -> Result<(), Saw> {
+async fn grpc(address: SocketAddr) -> Result<(), ProbeFailure> {
     let uri = Uri::builder().scheme("http").authority(address.to_string()).path_and_query(GRPC_PATH).build();
     let request = Request::builder()
         .method(Method::POST)
@@ -233,7 +233,7 @@ async fn grpc(address: SocketAddr) -> Result<(), Saw> {
     let answer = async {
         let response = sender.send_request(request).await.map_err(foreign)?;
         if response.status() != StatusCode::OK {
-            return Err(Saw::Status(response.status().as_u16()));
+            return Err(ProbeFailure::Status(response.status().as_u16()));
         }
         let mut status = grpc_status(response.headers());
         let (mut body, mut message) = (response.into_body(), BytesMut::new());
@@ -241,22 +241,22 @@ async fn grpc(address: SocketAddr) -> Result<(), Saw> {
             let frame = frame.map_err(saw)?;
             match frame.into_data() {
                 Ok(data) if message.len() + data.len() <= GRPC_ANSWER_MAX => message.extend_from_slice(&data),
-                Ok(_) => return Err(Saw::Error("the response is too long".to_owned())),
+                Ok(_) => return Err(ProbeFailure::Error("the response is too long".to_owned())),
                 Err(frame) => status = frame.trailers_ref().map_or(status, grpc_status),
             }
         }
         match status {
             Some(0) => grpc_answer(&message),
-            Some(12) => Err(Saw::Error("gRPC status 12: it has no grpc.health.v1.Health service".to_owned())),
-            Some(code) => Err(Saw::Error(format!("gRPC status {code}"))),
-            None => Err(Saw::Error("the response has no gRPC status".to_owned())),
+            Some(12) => Err(ProbeFailure::Error("gRPC status 12: it has no grpc.health.v1.Health service".to_owned())),
+            Some(code) => Err(ProbeFailure::Error(format!("gRPC status {code}"))),
+            None => Err(ProbeFailure::Error("the response has no gRPC status".to_owned())),
         }
     };
     driven(connection, answer).await
 }
 
 /// Moves a connection's bytes while something waits for an answer on it.
-async fn driven<T>(connection: impl Future, answer: impl Future<Output = Result<T, Saw>>) -> Result<T, Saw> {
+async fn driven<T>(connection: impl Future, answer: impl Future<Output = Result<T, ProbeFailure>>) -> Result<T, ProbeFailure> {
     let mut answer = pin!(answer);
     tokio::select! {
         biased;
@@ -272,18 +272,18 @@ fn grpc_status(headers: &http::HeaderMap) -> Option<u32> {
 
 /// One message: a byte that says whether it is compressed, its length, and `HealthCheckResponse`, whose field 1 is the
 /// status.
-fn grpc_answer(bytes: &[u8]) -> Result<(), Saw> {
+fn grpc_answer(bytes: &[u8]) -> Result<(), ProbeFailure> {
     let message = match bytes.split_at_checked(5) {
         Some(([0, length @ ..], message)) if *length == (message.len() as u32).to_be_bytes() => message,
-        _ => return Err(Saw::Error("the response is not a gRPC message".to_owned())),
+        _ => return Err(ProbeFailure::Error("the response is not a gRPC message".to_owned())),
     };
     match grpc_serving_status(message) {
         Some(GRPC_SERVING) => Ok(()),
-        Some(0) => Err(Saw::Error("its health is UNKNOWN".to_owned())),
-        Some(2) => Err(Saw::Error("its health is NOT_SERVING".to_owned())),
-        Some(3) => Err(Saw::Error("its health is SERVICE_UNKNOWN".to_owned())),
-        Some(other) => Err(Saw::Error(format!("its health is {other}"))),
-        None => Err(Saw::Error("the response is not a HealthCheckResponse".to_owned())),
+        Some(0) => Err(ProbeFailure::Error("its health is UNKNOWN".to_owned())),
+        Some(2) => Err(ProbeFailure::Error("its health is NOT_SERVING".to_owned())),
+        Some(3) => Err(ProbeFailure::Error("its health is SERVICE_UNKNOWN".to_owned())),
+        Some(other) => Err(ProbeFailure::Error(format!("its health is {other}"))),
+        None => Err(ProbeFailure::Error("the response is not a HealthCheckResponse".to_owned())),
     }
 }
 
@@ -328,15 +328,15 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// An error of a connection in as many words as say what happened.
-fn saw(error: hyper::Error) -> Saw {
+fn saw(error: hyper::Error) -> ProbeFailure {
     if error.is_incomplete_message() || error.is_canceled() {
-        return Saw::Error("it closed the connection without a response".to_owned());
+        return ProbeFailure::Error("it closed the connection without a response".to_owned());
     }
     let mut text = error.to_string();
     if let Some(source) = std::error::Error::source(&error) {
         text = format!("{text}: {source}");
     }
-    Saw::Error(text)
+    ProbeFailure::Error(text)
 }
 
 #[cfg(test)]
@@ -362,7 +362,7 @@ mod tests {
         (listener, address)
     }
 
-    async fn check(question: ProbeRequest, address: SocketAddr, timeout: Duration) -> Result<(), Saw> {
+    async fn check(question: ProbeRequest, address: SocketAddr, timeout: Duration) -> Result<(), ProbeFailure> {
         probe(&question, Some(address), timeout, async |_, _| panic!("nothing to run")).await
     }
 
@@ -395,15 +395,15 @@ mod tests {
         for (answer, expect) in [
             (&b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok"[..], Ok(())),
             (b"HTTP/1.1 302 Found\r\nlocation: /login\r\ncontent-length: 0\r\n\r\n", Ok(())),
-            (b"HTTP/1.1 404 Not Found\r\n\r\n", Err(Saw::Status(404))),
-            (b"HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n", Err(Saw::Status(503))),
-            (b"", Err(Saw::Error("it closed the connection without a response".to_owned()))),
+            (b"HTTP/1.1 404 Not Found\r\n\r\n", Err(ProbeFailure::Status(404))),
+            (b"HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n", Err(ProbeFailure::Status(503))),
+            (b"", Err(ProbeFailure::Error("it closed the connection without a response".to_owned()))),
         ] {
             let address = answering(answer).await;
             assert_eq!(check(get(), address, SECOND).await, expect);
         }
         let address = answering(b"SSH-2.0-OpenSSH\r\n").await;
-        assert!(matches!(check(get(), address, SECOND).await, Err(Saw::Error(_))));
+        assert!(matches!(check(get(), address, SECOND).await, Err(ProbeFailure::Error(_))));
     }
 
     /// The head of what the one who is asked gets.
@@ -449,7 +449,7 @@ mod tests {
         let (_listener, address) = listen().await;
         let headers = vec![("X-Key".to_owned(), "CANARY\n".to_owned().into())];
         let get = Get { path: "/".to_owned(), host: None, headers, scheme: Scheme::Http, protocol: Protocol::Http1 };
-        let Err(Saw::Error(reason)) = check(ProbeRequest::Http(get), address, SECOND).await else { panic!("it was sent") };
+        let Err(ProbeFailure::Error(reason)) = check(ProbeRequest::Http(get), address, SECOND).await else { panic!("it was sent") };
         assert!(reason.contains("X-Key") && !reason.contains("CANARY"), "{reason}");
     }
 
@@ -489,7 +489,7 @@ mod tests {
 
         let plain = answering(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
         let saw = check(get(), plain, SECOND * 20).await;
-        assert!(matches!(&saw, Err(Saw::Error(reason)) if reason.starts_with("TLS handshake failed: ")), "{saw:?}");
+        assert!(matches!(&saw, Err(ProbeFailure::Error(reason)) if reason.starts_with("TLS handshake failed: ")), "{saw:?}");
     }
 
     #[tokio::test]
@@ -499,14 +499,14 @@ mod tests {
         drop(closed);
         let short = Duration::from_millis(50);
         for kind in [|| get("/"), || ProbeRequest::Grpc] {
-            assert_eq!(check(kind(), silent, short).await, Err(Saw::TimedOut));
-            assert_eq!(check(kind(), refused, SECOND).await, Err(Saw::Refused));
+            assert_eq!(check(kind(), silent, short).await, Err(ProbeFailure::TimedOut));
+            assert_eq!(check(kind(), refused, SECOND).await, Err(ProbeFailure::Refused));
         }
         assert_eq!(check(ProbeRequest::Tcp, silent, SECOND).await, Ok(()));
-        assert_eq!(check(ProbeRequest::Tcp, refused, SECOND).await, Err(Saw::Refused));
+        assert_eq!(check(ProbeRequest::Tcp, refused, SECOND).await, Err(ProbeFailure::Refused));
         drop(listener);
         let nowhere = probe(&ProbeRequest::Tcp, None, SECOND, async |_, _| panic!("nothing to run")).await;
-        assert!(matches!(nowhere, Err(Saw::Error(text)) if text.contains("`port`")));
+        assert!(matches!(nowhere, Err(ProbeFailure::Error(text)) if text.contains("`port`")));
     }
 
     #[tokio::test]
@@ -519,7 +519,7 @@ mod tests {
             probe(&ProbeRequest::Exec(vec!["true".to_owned().into()]), None, SECOND, exec).await
         };
         assert_eq!(run(0).await, Ok(()));
-        assert_eq!(run(3).await, Err(Saw::Exit { code: 3, output: "why".to_owned() }));
+        assert_eq!(run(3).await, Err(ProbeFailure::Exit { code: 3, output: "why".to_owned() }));
     }
 
     #[tokio::test]
@@ -543,7 +543,7 @@ mod tests {
         assert_eq!(check(get(), address, SECOND * 20).await, Ok(()));
         let other = answering(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
         let saw = check(get(), other, SECOND * 20).await;
-        assert!(matches!(&saw, Err(Saw::Error(reason)) if reason.contains("h2c")), "{saw:?}");
+        assert!(matches!(&saw, Err(ProbeFailure::Error(reason)) if reason.contains("h2c")), "{saw:?}");
     }
 
     /// A gRPC server that always answers with this message and status.
@@ -580,7 +580,7 @@ mod tests {
             (&[], "12", Err("gRPC status 12: it has no grpc.health.v1.Health service")),
         ] {
             let address = grpc_server(message, status).await;
-            let expect = expect.map_err(|text: &str| Saw::Error(text.to_owned()));
+            let expect = expect.map_err(|text: &str| ProbeFailure::Error(text.to_owned()));
             assert_eq!(check(ProbeRequest::Grpc, address, SECOND).await, expect);
         }
     }

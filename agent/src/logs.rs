@@ -14,11 +14,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::HeaderMap;
-use orca_cluster::goal::{Goal, Workload};
+use orca_cluster::goal::DesiredState;
+use orca_cluster::goal::Workload;
 use orca_cluster::id::DesiredStateVersion;
 use orca_cluster::id::ReplicaId;
 use orca_cluster::id::ServiceName;
-use orca_cluster::outbox::{Answer, Forwarded, Line, LogStream, Loss, Mark, Outbox, Parcel};
+use orca_cluster::outbox::ExportResult;
+use orca_cluster::outbox::ExportStatus;
+use orca_cluster::outbox::Line;
+use orca_cluster::outbox::LogStream;
+use orca_cluster::outbox::Loss;
+use orca_cluster::outbox::ExportPosition;
+use orca_cluster::outbox::Outbox;
+use orca_cluster::outbox::ExportBatch;
 use orca_cluster::spec::observability::Collector as Protocol;
 use orca_cluster::time::Timestamp;
 use orca_outbound::Client;
@@ -94,7 +102,7 @@ struct Queue {
 struct Inner {
     outbox: Outbox,
     /// Up to where replicas were settled by an earlier process, until a line comes that is newer.
-    before: BTreeMap<ReplicaId, Mark>,
+    before: BTreeMap<ReplicaId, ExportPosition>,
     fault: Option<String>,
     node: String,
     headers: Result<HeaderMap, String>,
@@ -102,7 +110,7 @@ struct Inner {
 
 impl LogExporter {
     /// Does as the goal says from now on. `headers` are those of its collectors, with their secrets.
-    pub fn apply(&self, goal: &Goal, headers: Result<HeaderMap, String>) {
+    pub fn apply(&self, goal: &DesiredState, headers: Result<HeaderMap, String>) {
         if goal.number == DesiredStateVersion::default() {
             return;
         }
@@ -129,12 +137,12 @@ impl LogExporter {
     }
 
     /// How it gets on with each collector.
-    pub fn forwarded(&self) -> Vec<Forwarded> {
+    pub fn forwarded(&self) -> Vec<ExportStatus> {
         let queues = lock(&self.0.queues);
         let each = queues.iter().map(|queue| {
             let inner = lock(&queue.inner);
             let counts = inner.outbox.counts();
-            Forwarded {
+            ExportStatus {
                 to: queue.address.clone(),
                 acknowledged: counts.acknowledged,
                 lost: counts.lost,
@@ -173,7 +181,7 @@ impl LogExporter {
         let begun = progress.since;
         let (mut followers, mut followed) = (JoinSet::new(), BTreeMap::new());
         let mut senders = JoinSet::new();
-        let mut ended: BTreeMap<ReplicaId, Mark> = BTreeMap::new();
+        let mut ended: BTreeMap<ReplicaId, ExportPosition> = BTreeMap::new();
         let mut note = interval(NOTE_EVERY);
         note.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut is_new = true;
@@ -192,7 +200,7 @@ impl LogExporter {
                         continue;
                     }
                     followed.insert(replica, source.service.clone());
-                    let read = progress.earliest(replica).unwrap_or(Mark { at: begun, lines: 0 });
+                    let read = progress.earliest(replica).unwrap_or(ExportPosition { at: begun, lines: 0 });
                     let (docker, logs) = (docker.clone(), logs.clone());
                     let follower = Follower { shipper: self.clone(), docker, logs, replica, source, read };
                     followers.spawn(Box::pin(follower.run()));
@@ -261,10 +269,10 @@ impl LogExporter {
         &self,
         since: Timestamp,
         followed: &mut BTreeMap<ReplicaId, ServiceName>,
-        ended: &mut BTreeMap<ReplicaId, Mark>,
+        ended: &mut BTreeMap<ReplicaId, ExportPosition>,
     ) -> Progress {
         let queues = lock(&self.0.queues);
-        let is_settled = |replica: ReplicaId, read: Mark| {
+        let is_settled = |replica: ReplicaId, read: ExportPosition| {
             queues.iter().all(|queue| {
                 let inner = lock(&queue.inner);
                 inner.outbox.settled().get(&replica).is_some_and(|mark| *mark >= read) || read.lines == 0
@@ -300,7 +308,7 @@ impl LogExporter {
     }
 
     /// Gives the line to each collector. `mark` is its place among those of its replica.
-    fn put(&self, line: Line<'_>, mark: Mark) {
+    fn put(&self, line: Line<'_>, mark: ExportPosition) {
         for queue in lock(&self.0.queues).iter() {
             let mut inner = lock(&queue.inner);
             if inner.before.get(&line.replica).is_some_and(|before| mark <= *before) {
@@ -352,12 +360,12 @@ impl Queue {
                 Delivery::Accepted { rejected, why } => {
                     let why = why.unwrap_or_else(|| "no reason given".to_owned());
                     (
-                        Answer::Accepted { rejected },
+                        ExportResult::Accepted { rejected },
                         (rejected > 0).then(|| format!("the collector rejected some lines: {why}")),
                     )
                 }
-                Delivery::Refused { why } => (Answer::Refused, Some(why)),
-                Delivery::Later { after, why } => (Answer::Later { after }, Some(why)),
+                Delivery::Refused { why } => (ExportResult::Refused, Some(why)),
+                Delivery::Later { after, why } => (ExportResult::Later { after }, Some(why)),
             };
             let mut inner = lock(&self.inner);
             inner.outbox.handle_answer(answer, steady());
@@ -370,7 +378,7 @@ impl Queue {
         }
     }
 
-    async fn push(&self, parcel: &Parcel, node: &str, headers: HeaderMap, client: &Client) -> Delivery {
+    async fn push(&self, parcel: &ExportBatch, node: &str, headers: HeaderMap, client: &Client) -> Delivery {
         let protocol = match self.protocol {
             Protocol::Otlp => collector::Protocol::Otlp,
             Protocol::Loki => collector::Protocol::Loki,

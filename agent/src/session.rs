@@ -9,10 +9,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use orca_cluster::goal::Goal;
+use orca_cluster::goal::DesiredState;
 use orca_cluster::id::NodeId;
 use orca_cluster::limit::MODULE_BYTES_MAX;
-use orca_cluster::replica::{Changes, Observed};
+use orca_cluster::replica::ReportDelta;
+use orca_cluster::replica::Observed;
 use orca_cluster::secret::Opaque;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::DialError;
@@ -162,7 +163,7 @@ struct ServerAddresses {
 #[derive(Debug, Clone)]
 struct SessionChannels {
     reports: watch::Receiver<Option<Arc<Observed>>>,
-    goals: mpsc::Sender<Goal>,
+    goals: mpsc::Sender<DesiredState>,
     errands: RpcHandler,
     learned: mpsc::Sender<ServerAddresses>,
 }
@@ -259,7 +260,7 @@ impl Session {
         self,
         mut servers: Servers,
         reports: watch::Receiver<Option<Arc<Observed>>>,
-        goals: mpsc::Sender<Goal>,
+        goals: mpsc::Sender<DesiredState>,
         errands: RpcHandler,
     ) {
         let (learned, mut learn) = mpsc::channel(1);
@@ -368,7 +369,7 @@ impl Session {
                         }
                         let Some(report) = reports.borrow_and_update().clone() else { continue };
                         let message = match &sent {
-                            Some(before) => FromAgent::Changes(Box::new(Changes::between(before, &report))),
+                            Some(before) => FromAgent::Changes(Box::new(ReportDelta::between(before, &report))),
                             None => FromAgent::Report(Box::new(Observed::clone(&report))),
                         };
                         sent = Some(report);
@@ -383,7 +384,7 @@ impl Session {
             }
         };
         let down = async {
-            let mut last: Option<Goal> = None;
+            let mut last: Option<DesiredState> = None;
             let mut terms = 0;
             loop {
                 let goal = match receiver.next::<ToAgent>().await {
@@ -444,7 +445,7 @@ async fn notify_restart(server: Connection, notice: AgentRequest) {
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::goal::GoalChanges;
+    use orca_cluster::goal::DesiredStateDelta;
     use orca_cluster::id::DesiredStateVersion;
     use orca_cluster::id::ServiceName;
     use orca_cluster::route::RouteKey;
@@ -474,7 +475,7 @@ mod tests {
     struct Bed {
         session: Session,
         reports: watch::Sender<Option<Arc<Observed>>>,
-        goals: mpsc::Receiver<Goal>,
+        goals: mpsc::Receiver<DesiredState>,
         accepted: Listener,
         running: tokio::task::JoinHandle<()>,
         directory: tempfile::TempDir,
@@ -543,7 +544,7 @@ mod tests {
     }
 
     /// The goals that come of a server that sends these on each session, and how many sessions there were.
-    async fn told(messages: Vec<ToAgent>, goals_expected: usize) -> (Vec<Goal>, usize) {
+    async fn told(messages: Vec<ToAgent>, goals_expected: usize) -> (Vec<DesiredState>, usize) {
         let Bed { mut accepted, mut goals, running, reports: _reports, .. } = bed();
         let (attached, mut sessions) = mpsc::unbounded_channel();
         tokio::spawn(async move {
@@ -575,13 +576,13 @@ mod tests {
     #[tokio::test]
     async fn changes_are_applied_to_the_goal_before_them_and_those_of_another_goal_end_the_session() {
         let goal = |count: u64| {
-            let mut goal = Goal { number: DesiredStateVersion { term: 1, count }, ..Goal::default() };
+            let mut goal = DesiredState { number: DesiredStateVersion { term: 1, count }, ..DesiredState::default() };
             let service: ServiceName = "app/web".parse().unwrap();
             goal.tables.routes.insert(RouteKey::try_from(format!("a.test/{count}")).unwrap(), service);
             goal
         };
         let whole = |count| ToAgent::Goal(Box::new(goal(count)));
-        let changes = |from, to| ToAgent::GoalChanges(Box::new(GoalChanges::between(&goal(from), &goal(to))));
+        let changes = |from, to| ToAgent::GoalChanges(Box::new(DesiredStateDelta::between(&goal(from), &goal(to))));
         let (came, sessions) = told(vec![whole(1), changes(1, 2), changes(2, 5)], 3).await;
         assert_eq!((came, sessions), (vec![goal(1), goal(2), goal(5)], 1));
         // One was lost; the next session begins anew.

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::goal::Goal;
+use orca_cluster::goal::DesiredState;
 use orca_cluster::node::Reconciler;
 use orca_cluster::resource::Memory;
-use orca_cluster::traffic::Legacy;
+use orca_cluster::traffic::HandoverCounters;
 use orca_dataplane::DataPlane;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::LocalError;
@@ -75,9 +75,9 @@ pub struct Config {
     /// What its operator says of the node, for `placement.labels`.
     pub labels: BTreeMap<String, String>,
     /// What the node was last told to do, as [recalled](Agent::recall).
-    pub goal: Option<Goal>,
+    pub goal: Option<DesiredState>,
     /// What the proxy that hands over to this one leaves, from before this one accepts anything.
-    pub legacy: Option<watch::Receiver<Legacy>>,
+    pub legacy: Option<watch::Receiver<HandoverCounters>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -158,7 +158,7 @@ impl Agent {
     }
 
     /// The goal in the ledger: what belongs on this node without asking anyone.
-    pub fn recall(directory: &Path) -> Option<Goal> {
+    pub fn recall(directory: &Path) -> Option<DesiredState> {
         Checkpoint::in_directory(directory).read().unwrap_or_else(|fault| {
             error!(
                 error = chain(&fault),

@@ -8,7 +8,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use orca_cluster::backup::{Copied, Lineage, Snapshot, VolumeName};
+use orca_cluster::backup::CopyConsistency;
+use orca_cluster::backup::Lineage;
+use orca_cluster::backup::Snapshot;
+use orca_cluster::backup::VolumeName;
 use orca_cluster::resource::Memory;
 use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{SnapshotFile, SnapshotSummary};
@@ -52,8 +55,8 @@ pub struct Creation {
     pub volumes: Vec<Member>,
     /// The cluster's name, which is the host name for `restic`.
     pub host: String,
-    /// The label of the snapshots unless they are [frozen](Copied::Frozen).
-    pub copied: Copied,
+    /// The label of the snapshots unless they are [frozen](CopyConsistency::Frozen).
+    pub copied: CopyConsistency,
     pub exclude: Vec<String>,
     /// The longest pause of the writers. With zero they are never paused.
     pub pause: Duration,
@@ -78,14 +81,14 @@ impl OpenRepository {
     pub fn create(self, asked: &Creation, writers: &mut dyn Writers) -> Result<Vec<Snapshot>> {
         let repository = self.archiver()?;
         let mut copied = asked.copied;
-        if copied == Copied::AtRest {
+        if copied == CopyConsistency::AtRest {
             let made = asked.in_one_pass(&repository, copied)?;
             if writers.are_absent() {
                 return described(&made, None);
             }
             // A service was started meanwhile.
             repository.delete_snapshots(&Vec::from_iter(made.iter().map(|snapshot| snapshot.id)))?;
-            copied = Copied::InUse;
+            copied = CopyConsistency::InUse;
         }
         if asked.pause.is_zero() {
             return described(&asked.in_one_pass(&repository, copied)?, Some("`pause_secs` is 0"));
@@ -112,7 +115,7 @@ impl OpenRepository {
 }
 
 impl Creation {
-    fn in_one_pass(&self, repository: &Archiver, copied: Copied) -> Result<Vec<SnapshotFile>> {
+    fn in_one_pass(&self, repository: &Archiver, copied: CopyConsistency) -> Result<Vec<SnapshotFile>> {
         let at = Zoned::now();
         all_or_none(repository, &self.volumes, |member| {
             let snapshot = self.snapshot(&tags::of(copied, member.lineage, self.volumes.len()), &at)?;
@@ -135,13 +138,13 @@ impl Creation {
         }
         let (at, captured) = captured?;
         all_or_none(repository, first.iter().zip(captured), |(first, captured)| {
-            let snapshot = self.second_snapshot(first, Copied::Frozen, &at)?;
+            let snapshot = self.second_snapshot(first, CopyConsistency::Frozen, &at)?;
             self.archive(repository, first.member, &captured, &captured.seen(), snapshot, Some(&first.snapshot))
         })
     }
 
     /// The second pass if the writers could not be paused.
-    fn live_pass(&self, repository: &Archiver, first: &[FirstPass<'_>], copied: Copied) -> Result<Vec<SnapshotFile>> {
+    fn live_pass(&self, repository: &Archiver, first: &[FirstPass<'_>], copied: CopyConsistency) -> Result<Vec<SnapshotFile>> {
         let at = Zoned::now();
         all_or_none(repository, first, |first| {
             let snapshot = self.second_snapshot(first, copied, &at)?;
@@ -214,7 +217,7 @@ impl Creation {
         Ok(options.add_tags(tags)?.to_snapshot()?)
     }
 
-    fn second_snapshot(&self, first: &FirstPass<'_>, copied: Copied, at: &Zoned) -> Result<SnapshotFile> {
+    fn second_snapshot(&self, first: &FirstPass<'_>, copied: CopyConsistency, at: &Zoned) -> Result<SnapshotFile> {
         let mut snapshot = self.snapshot(&tags::of(copied, first.member.lineage, self.volumes.len()), at)?;
         // Both passes are one backup.
         if let (Some(summary), Some(before)) = (&mut snapshot.summary, &first.snapshot.summary) {

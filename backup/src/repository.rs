@@ -5,7 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use orca_cluster::backup::{Copied, Snapshot, VolumeName};
+use orca_cluster::backup::CopyConsistency;
+use orca_cluster::backup::Snapshot;
+use orca_cluster::backup::VolumeName;
 use orca_cluster::resource::Memory;
 use orca_cluster::spec::backup::RetentionPolicy;
 use orca_cluster::spec::backup::Repository as Place;
@@ -387,7 +389,7 @@ pub fn known(snapshot: &SnapshotFile) -> Option<Snapshot> {
         bytes: summary.map_or(0, |summary| summary.total_bytes_processed),
         added: summary.map_or(0, |summary| summary.data_added_packed),
         resized: Vec::new(),
-        copied: Copied::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
+        copied: CopyConsistency::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
         why: None,
         origin: Some(crate::tags::origin(snapshot)),
     })

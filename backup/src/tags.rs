@@ -3,7 +3,9 @@
 
 use std::str::FromStr;
 
-use orca_cluster::backup::{Copied, Lineage, Origin};
+use orca_cluster::backup::CopyConsistency;
+use orca_cluster::backup::Lineage;
+use orca_cluster::backup::Origin;
 use orca_cluster::volume::VolumeId;
 use rustic_core::repofile::SnapshotFile;
 
@@ -16,7 +18,7 @@ const VOLUME_ID: &str = "volume-id:";
 const GENERATION: &str = "generation:";
 
 /// `volumes` is the number of snapshots in the set.
-pub fn of(copied: Copied, lineage: Option<Lineage>, volumes: usize) -> String {
+pub fn of(copied: CopyConsistency, lineage: Option<Lineage>, volumes: usize) -> String {
     let lineage = lineage.map(|Lineage { id, generation }| format!(",{VOLUME_ID}{},{GENERATION}{generation}", id.0));
     format!("{TAG},{},{VOLUMES}{volumes}{}", copied.as_str(), lineage.unwrap_or_default())
 }

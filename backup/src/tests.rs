@@ -11,7 +11,9 @@ use std::thread;
 
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
-use orca_cluster::backup::{Copied, Snapshot, VolumeName};
+use orca_cluster::backup::CopyConsistency;
+use orca_cluster::backup::Snapshot;
+use orca_cluster::backup::VolumeName;
 use orca_cluster::spec::backup::RetentionPolicy;
 use orca_cluster::time::Timestamp;
 use s3s::auth::SimpleAuth;
@@ -124,7 +126,7 @@ impl World {
         Creation {
             volumes: vec![Member { volume: volume(), directory: self.path("volume"), lineage: None }],
             host: host.to_owned(),
-            copied: Copied::InUse,
+            copied: CopyConsistency::InUse,
             exclude: exclude.iter().map(|pattern| (*pattern).to_owned()).collect(),
             pause: std::time::Duration::ZERO,
         }
@@ -235,7 +237,7 @@ fn tree(root: &Path) -> Vec<String> {
 fn round_trip(world: &World) {
     assert_eq!(world.list(), [], "no repository has no backups");
     let first = world.create(&[]).unwrap();
-    assert_eq!((&first.volume, first.copied), (&volume(), Copied::InUse));
+    assert_eq!((&first.volume, first.copied), (&volume(), CopyConsistency::InUse));
     let before = tree(&world.path("volume"));
     fs::write(world.path("volume/later"), "later").unwrap();
     let second = world.create(&[]).unwrap();
@@ -500,7 +502,7 @@ fn files_that_are_written_in_step_are_in_step_in_the_backup() {
         });
         for at in 0..5 {
             let made = world.freeze(&mut Held { turn: &turn, is_wanted: &is_wanted, held: None }, &[]);
-            assert_eq!((made.copied, made.why), (Copied::Frozen, None));
+            assert_eq!((made.copied, made.why), (CopyConsistency::Frozen, None));
             let into = format!("back-{at}");
             world.restore(Some(&made.id), &into).unwrap();
             let [one, other] = ["a", "z"].map(|name| fs::read(world.path(&into).join("my-data").join(name)).unwrap());
@@ -543,7 +545,7 @@ fn a_frozen_backup_has_all_that_was_there_and_nothing_that_came_later() {
     let mut writing = Writing { before: Some(Box::new(write)), after: Some(Box::new(go_on)) };
     let made = world.freeze(&mut writing, &["*.tmp"]);
     drop(writing);
-    assert_eq!((made.copied, made.why.as_ref()), (Copied::Frozen, None));
+    assert_eq!((made.copied, made.why.as_ref()), (CopyConsistency::Frozen, None));
     assert_eq!(world.list(), [first, made]);
     world.restore(None, "back").unwrap();
     then.retain(|entry| !entry.contains(".tmp "));
@@ -561,10 +563,10 @@ fn a_frozen_backup_has_all_that_was_there_and_nothing_that_came_later() {
 fn a_backup_that_could_not_be_frozen_says_so_and_is_one_all_the_same() {
     let world = World::in_directory();
     let refused = world.freeze(&mut Writing::default(), &[]);
-    assert_eq!((refused.copied, refused.why.as_deref()), (Copied::InUse, Some("nobody can pause it")));
+    assert_eq!((refused.copied, refused.why.as_deref()), (CopyConsistency::InUse, Some("nobody can pause it")));
     let after = || Err("it went on too early".to_owned());
     let early = world.freeze(&mut Writing { before: Some(Box::new(|| {})), after: Some(Box::new(after)) }, &[]);
-    assert_eq!((early.copied, early.why.as_deref()), (Copied::InUse, Some("it went on too early")));
+    assert_eq!((early.copied, early.why.as_deref()), (CopyConsistency::InUse, Some("it went on too early")));
     let ids: Vec<String> = world.list().into_iter().map(|snapshot| snapshot.id).collect();
     assert_eq!(ids, [refused.id, early.id]);
     world.restore(None, "back").unwrap();

@@ -20,13 +20,21 @@ use orca_cluster::id::NodeId;
 use orca_cluster::id::ReplicaId;
 use orca_cluster::id::Revision;
 use orca_cluster::id::ServiceName;
-use orca_cluster::leader::{Leader, Order};
+use orca_cluster::leader::Leader;
+use orca_cluster::leader::LeaderAction;
 use orca_cluster::plan::{Step, plan, route};
-use orca_cluster::replica::{Engine, Facts, Observed, Phase, ReplicaReport, Usage};
+use orca_cluster::replica::Engine;
+use orca_cluster::replica::HostFacts;
+use orca_cluster::replica::Observed;
+use orca_cluster::replica::Phase;
+use orca_cluster::replica::ReplicaReport;
+use orca_cluster::replica::ReplicaUsage;
 use orca_cluster::resource::{Cpu, Memory};
 use orca_cluster::secret::{Opaque, SealingPublicKey};
 use orca_cluster::spec::toml::{SourceFile, project};
-use orca_cluster::state::{NodeDuty, Placement, State};
+use orca_cluster::state::Availability;
+use orca_cluster::state::Placement;
+use orca_cluster::state::State;
 use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::Traffic;
 use orca_cluster::view::View;
@@ -90,23 +98,23 @@ impl World {
         }
         while let Some(order) = self.leader.poll_order() {
             match order {
-                Order::Propose(command) => {
+                LeaderAction::Propose(command) => {
                     self.apply(command);
                     self.leader.handle_state(Arc::new(self.state.clone()), self.now);
                     self.leader.handle_proposed(self.now);
                 }
-                Order::SendGoal(node, goal) => drop(self.goals.insert(node, (goal.number, goal.generation))),
+                LeaderAction::SendGoal(node, goal) => drop(self.goals.insert(node, (goal.number, goal.generation))),
             }
         }
     }
 
     fn report(&mut self, node: NodeId) -> Observed {
-        let facts = Facts {
+        let facts = HostFacts {
             cpu: Cpu(64_000),
             memory: Memory(256 << 30),
             memory_available: Memory(256 << 30),
             containers: Engine::Ready { version: "28".to_owned() },
-            ..Facts::default()
+            ..HostFacts::default()
         };
         let here = self.state.placements.iter().filter(|(_, placement)| placement.node == node);
         let replicas = here.map(|(id, placement)| (*id, Arc::new(ready(*id, placement)))).collect();
@@ -134,7 +142,7 @@ fn ready(id: ReplicaId, placement: &Placement) -> ReplicaReport {
         failures: 0,
         last_exit: None,
         trouble: None,
-        usage: Usage::default(),
+        usage: ReplicaUsage::default(),
         pulled: None,
         pulling: None,
         unasked: None,
@@ -185,7 +193,7 @@ fn planning(criterion: &mut Criterion) {
     });
     // Every replica of a node goes elsewhere.
     let mut drained = world.state.clone();
-    let command = Command::SetNodeDuty { node: NodeId(7), duty: NodeDuty::Drain };
+    let command = Command::SetNodeDuty { node: NodeId(7), duty: Availability::Drain };
     drained.apply(world.index + 1, Entry { at: world.now, actor: Actor::Orca, source: None, command });
     look(&world, &drained, &mut |view| {
         let tables = route::tables(view);

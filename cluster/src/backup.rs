@@ -1,5 +1,5 @@
 //! Backups of volumes and of the cluster state: the replicated records, the schedule, and the work assigned to each
-//! node. The leader runs a backup outside its main loop, one node at a time, and records the result with an [`Update`].
+//! node. The leader runs a backup outside its main loop, one node at a time, and records the result with an [`BackupUpdate`].
 //!
 //! All times are wall-clock times, because schedules use the wall clock.
 
@@ -45,8 +45,8 @@ pub struct Snapshot {
     /// After a restore: files that changed while an earlier release read them, so that it recorded a wrong size.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resized: Vec<String>,
-    pub copied: Copied,
-    /// Why it is not [frozen](Copied::Frozen), if that was tried. The repository does not say it.
+    pub copied: CopyConsistency,
+    /// Why it is not [frozen](CopyConsistency::Frozen), if that was tried. The repository does not say it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     /// Absent if an earlier release describes the snapshot, and in the state of a version 1 cluster.
@@ -77,10 +77,10 @@ pub struct Lineage {
 /// The state of a volume while its files were read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Copied {
+pub enum CopyConsistency {
     /// No container had the volume.
     AtRest,
-    /// As [`InUse`](Copied::InUse), after the service's `before` command.
+    /// As [`InUse`](CopyConsistency::InUse), after the service's `before` command.
     Prepared,
     /// The files of all volumes of the service are from one instant, at which its containers were paused.
     Frozen,
@@ -126,7 +126,7 @@ pub struct Record<B = Snapshot> {
     pub last: Option<B>,
     /// Why the last attempt made none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failure: Option<Failure>,
+    pub failure: Option<BackupFailure>,
     /// How the last restore on trial went.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<Drill>,
@@ -137,7 +137,7 @@ pub struct Record<B = Snapshot> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct BackupFailure {
     pub at: Timestamp,
     pub why: String,
 }
@@ -157,7 +157,7 @@ pub struct Drill {
 /// The result of a backup operation, as a log entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Update {
+pub enum BackupUpdate {
     Key(SealedValue),
     /// What was due by this time has been done, or has failed.
     Begin {
@@ -261,34 +261,34 @@ impl From<VolumeName> for String {
     }
 }
 
-impl Copied {
-    pub const ALL: [Copied; 4] = [Copied::AtRest, Copied::Prepared, Copied::Frozen, Copied::InUse];
+impl CopyConsistency {
+    pub const ALL: [CopyConsistency; 4] = [CopyConsistency::AtRest, CopyConsistency::Prepared, CopyConsistency::Frozen, CopyConsistency::InUse];
 
     pub fn is_point_in_time(self) -> bool {
         match self {
-            Copied::AtRest | Copied::Frozen => true,
-            Copied::Prepared | Copied::InUse => false,
+            CopyConsistency::AtRest | CopyConsistency::Frozen => true,
+            CopyConsistency::Prepared | CopyConsistency::InUse => false,
         }
     }
 
     /// As a repository's tag has it.
     pub fn as_str(self) -> &'static str {
         match self {
-            Copied::AtRest => "at-rest",
-            Copied::Prepared => "prepared",
-            Copied::Frozen => "frozen",
-            Copied::InUse => "in-use",
+            CopyConsistency::AtRest => "at-rest",
+            CopyConsistency::Prepared => "prepared",
+            CopyConsistency::Frozen => "frozen",
+            CopyConsistency::InUse => "in-use",
         }
     }
 }
 
-impl fmt::Display for Copied {
+impl fmt::Display for CopyConsistency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Copied::AtRest => "copied at rest",
-            Copied::Prepared => "copied after the service's backup command",
-            Copied::Frozen => "copied at a single point in time",
-            Copied::InUse => "copied while in use",
+            CopyConsistency::AtRest => "copied at rest",
+            CopyConsistency::Prepared => "copied after the service's backup command",
+            CopyConsistency::Frozen => "copied at a single point in time",
+            CopyConsistency::InUse => "copied while in use",
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The replicated state of TLS certificates: issued certificates, pending orders and failures. Private keys are stored
 //! only as ciphertext. [`plan::certificate`](crate::plan::certificate) selects the next action for each host; a server
-//! performs it and records the result with an [`Update`].
+//! performs it and records the result with an [`CertificateUpdate`].
 //!
 //! All times are wall-clock times, like the validity dates of a certificate.
 
@@ -28,15 +28,15 @@ pub const CHALLENGE_BYTES_MAX: usize = 1 << 10;
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Certificates {
     /// Made by the first leader that finds none.
-    pub own: Option<Own>,
+    pub own: Option<InternalCredentials>,
     /// With the authority that the settings name.
     pub account: Option<Account>,
-    pub hosts: BTreeMap<String, Host>,
+    pub hosts: BTreeMap<String, HostCertificate>,
 }
 
 /// The proxies' internal TLS credentials, which are the same on every node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Own {
+pub struct InternalCredentials {
     /// Random bytes from which they derive the keys of cookies and of session tickets.
     pub key: SealedValue,
     /// The edge's own authority, PEM: for local names, and for others until they have a certificate that clients trust. It
@@ -59,12 +59,12 @@ pub struct Account {
 
 /// One host's certificate and the state of its issuance.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct Host {
+pub struct HostCertificate {
     pub issued: Option<Issued>,
     pub order: Option<Order>,
     /// Since the last certificate, newest last.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
-    pub failures: VecDeque<Failure>,
+    pub failures: VecDeque<CertificateFailure>,
     /// Somebody asked to try again now, and not when it would be due.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub asked: bool,
@@ -103,7 +103,7 @@ pub struct Challenge {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct CertificateFailure {
     pub at: Timestamp,
     pub problem: Problem,
     /// In the authority's words, or the system's.
@@ -151,8 +151,8 @@ pub enum Untrusted {
 /// A step of certificate issuance that a server has completed or is about to start.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Update {
-    Own(Own),
+pub enum CertificateUpdate {
+    Own(InternalCredentials),
     Account(Account),
     Begin {
         host: String,
@@ -172,7 +172,7 @@ pub enum Update {
     },
     Fail {
         host: String,
-        failure: Failure,
+        failure: CertificateFailure,
     },
     /// Somebody has mended what was wrong.
     Retry {

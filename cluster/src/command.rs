@@ -27,20 +27,31 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::certificate::Update;
-use crate::event::{self, Actor, Event, Kind, Progress};
+use crate::certificate::CertificateUpdate;
+use crate::event;
+use crate::event::Actor;
+use crate::event::Event;
+use crate::event::EventKind;
+use crate::event::DeliveryCursors;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::limit::{Excess, Limits};
 use crate::notice;
 use crate::plan::Step;
-use crate::preview::Unable;
+use crate::preview::PreviewError;
 use crate::secret::{DataKeyId, Sealed, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName, TokenId};
 use crate::spec::size::TooLong;
 use crate::spec::{Allowance, ExposedPort, Exposure, Host, Route, Settings, change};
-use crate::state::{Cluster, DataKey, JoinToken, NodeDuty, NodeRole, Removal, State, Token};
+use crate::state::Cluster;
+use crate::state::DataKey;
+use crate::state::JoinToken;
+use crate::state::Availability;
+use crate::state::NodeRole;
+use crate::state::Removal;
+use crate::state::State;
+use crate::state::Token;
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
-use crate::webhook::Update as WebhookUpdate;
+use crate::webhook::WebhookUpdate;
 use preview::PutPreview;
 use put::{PutOutcome, PutServices};
 
@@ -58,16 +69,16 @@ pub struct Entry {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Command {
-    Found(Box<Founding>),
+    Found(Box<BootstrapConfig>),
     Admit(NewNode),
     CreateJoinToken {
         id: TokenId,
         token: JoinToken,
     },
-    /// What is wanted of a node from now on; [`NodeDuty::Leave`] ends in its removal.
+    /// What is wanted of a node from now on; [`Availability::Leave`] ends in its removal.
     SetNodeDuty {
         node: NodeId,
-        duty: NodeDuty,
+        duty: Availability,
     },
     /// It is a member no more, and what it ran is given up.
     RemoveNode {
@@ -176,7 +187,7 @@ pub enum Command {
         id: TokenId,
     },
     /// What has come of the certificates.
-    Certificate(Box<Update>),
+    Certificate(Box<CertificateUpdate>),
     /// What has come of the webhooks.
     Webhook(Box<WebhookUpdate>),
     /// A copy of a project, for a limited time; or what it is to be from now on.
@@ -185,13 +196,13 @@ pub enum Command {
         project: Label,
     },
     /// What has come of backups.
-    Backup(Box<crate::backup::Update>),
+    Backup(Box<crate::backup::BackupUpdate>),
     /// Moves, replaces or deletes copies of volumes.
-    Volume(volume::Update),
+    Volume(volume::VolumeUpdate),
     /// Only an event: somebody was refused, a replica exited.
     Announce(Vec<Announcement>),
     /// Those who get events outside the cluster are done with all up to these.
-    Notified(Progress),
+    Notified(DeliveryCursors),
     /// Every node of the state at `parent` supports this version.
     RaiseVersion {
         parent: Generation,
@@ -205,7 +216,7 @@ pub enum Command {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Founding {
+pub struct BootstrapConfig {
     pub id: String,
     pub name: Label,
     pub ca_certificate: String,
@@ -245,7 +256,7 @@ impl NewNode {
 /// An event without the fields that `apply` fills in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
-    pub kind: Kind,
+    pub kind: EventKind,
     pub service: Option<ServiceName>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaId>,
@@ -370,7 +381,7 @@ pub enum Refusal {
     #[error("a cluster can have at most {} webhooks; remove one with `orca webhooks rm`", crate::webhook::WEBHOOKS_MAX)]
     TooManyWebhooks,
     #[error("{0}")]
-    Preview(Unable),
+    Preview(PreviewError),
     #[error("{0}")]
     Volume(volume::VolumeRefusal),
     /// Each for a reason of its own.
@@ -486,13 +497,13 @@ impl Change<'_> {
         }
     }
 
-    fn found(&mut self, founding: Founding) -> Result<Option<Detail>, Refusal> {
+    fn found(&mut self, founding: BootstrapConfig) -> Result<Option<Detail>, Refusal> {
         if self.state.cluster.is_some() {
             return Err(Refusal::Founded);
         }
-        let Founding { id, name, ca_certificate, ca_key, root, data_key, token, node, version } = founding;
+        let BootstrapConfig { id, name, ca_certificate, ca_key, root, data_key, token, node, version } = founding;
         self.state.version = version;
-        self.say(Kind::ClusterFounded, None, format!("cluster {name} bootstrapped"));
+        self.say(EventKind::ClusterFounded, None, format!("cluster {name} bootstrapped"));
         self.state.cluster = Some(Cluster { id, name, founded: self.wall(), ca_certificate, ca_key, root });
         // One use: the CA's key.
         self.state.data_keys.insert(data_key.id.clone(), DataKey { key: data_key, uses: 1, rotating: false });
@@ -510,11 +521,11 @@ impl Change<'_> {
         self.reschedule_backups(&before);
         self.forget_repositories(&before);
         notice::follow(&mut self.state.notified, &self.state.settings, self.index);
-        self.say(Kind::SettingsChanged, None, format!("cluster settings changed: {}", differences.join(", ")));
+        self.say(EventKind::SettingsChanged, None, format!("cluster settings changed: {}", differences.join(", ")));
         Ok(Some(Detail::None))
     }
 
-    fn notified(&mut self, progress: Progress) -> Option<Detail> {
+    fn notified(&mut self, progress: DeliveryCursors) -> Option<Detail> {
         let mut detail = None;
         for (key, index) in progress {
             // One that was removed meanwhile stays away.
@@ -538,11 +549,11 @@ impl Change<'_> {
         Ok(Some(Detail::None))
     }
 
-    pub(crate) fn say(&mut self, kind: Kind, service: Option<&ServiceName>, text: String) {
+    pub(crate) fn say(&mut self, kind: EventKind, service: Option<&ServiceName>, text: String) {
         self.say_of(kind, service, None, text);
     }
 
-    fn say_of(&mut self, kind: Kind, service: Option<&ServiceName>, replica: Option<ReplicaId>, text: String) {
+    fn say_of(&mut self, kind: EventKind, service: Option<&ServiceName>, replica: Option<ReplicaId>, text: String) {
         let event = Event {
             index: (self.index, self.events),
             at: self.wall(),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 use crate::inventory::Inventory;
-use crate::outbox::Forwarded;
+use crate::outbox::ExportStatus;
 use crate::plan::voters::voters_wanted;
 use crate::replica::Engine;
 use crate::resource::Memory;
@@ -271,8 +271,8 @@ fn node(id: NodeId, name: &str, inventory: &Inventory, needs_engine: bool, now: 
 }
 
 /// How a node gets on with a collector of log lines.
-fn forwarded(subject: String, collector: &Forwarded) -> Finding {
-    let Forwarded { to, acknowledged, lost, held, fault } = collector;
+fn forwarded(subject: String, collector: &ExportStatus) -> Finding {
+    let ExportStatus { to, acknowledged, lost, held, fault } = collector;
     let lost = match lost {
         0 => String::new(),
         lost => format!("; {lost} were lost since Orca was started there"),

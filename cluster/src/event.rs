@@ -17,7 +17,7 @@ pub const EVENTS_MAX: usize = 5_000;
 const CHANGES_KEPT: usize = EVENTS_MAX / 2;
 
 /// The index of the last event that was processed for each external receiver.
-pub type Progress = BTreeMap<String, (u64, u32)>;
+pub type DeliveryCursors = BTreeMap<String, (u64, u32)>;
 
 /// The originator of a change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -39,7 +39,7 @@ pub struct Event {
     pub actor: Actor,
     /// The address the actor spoke from, if it was another machine or process.
     pub source: Option<String>,
-    pub kind: Kind,
+    pub kind: EventKind,
     pub service: Option<ServiceName>,
     /// Whom it happened to, where that is one replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,7 +50,7 @@ pub struct Event {
 /// The type of an event. Notifications and filters match on it, never on the event's text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum EventKind {
     ClusterFounded,
     NodeAdmitted,
     NodeDead,
@@ -145,7 +145,7 @@ pub enum Kind {
 impl Event {
     /// Whether it records a change by a person or program: the audit trail.
     pub fn is_change(&self) -> bool {
-        matches!(self.actor, Actor::Token { .. } | Actor::Push { .. }) && self.kind != Kind::Refused
+        matches!(self.actor, Actor::Token { .. } | Actor::Push { .. }) && self.kind != EventKind::Refused
     }
 }
 
@@ -165,74 +165,74 @@ pub fn complete_since(events: &VecDeque<Arc<Event>>) -> Option<Timestamp> {
     oldest.filter(|_| events.len() >= EVENTS_MAX).map(|event| event.at)
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Kind::ClusterFounded => "cluster-founded",
-            Kind::NodeAdmitted => "node-admitted",
-            Kind::NodeDead => "node-dead",
-            Kind::NodeAlive => "node-alive",
-            Kind::NodeDrained => "node-drained",
-            Kind::NodeRemoved => "node-removed",
-            Kind::SettingsChanged => "settings-changed",
-            Kind::Deployed => "deployed",
-            Kind::Scaled => "scaled",
-            Kind::Stopped => "stopped",
-            Kind::Started => "started",
-            Kind::Restarted => "restarted",
-            Kind::Promoted => "promoted",
-            Kind::RolledBack => "rolled-back",
-            Kind::ServiceRemoved => "service-removed",
-            Kind::RolloutStarted => "rollout-started",
-            Kind::RolloutStep => "rollout-step",
-            Kind::RolloutDone => "rollout-done",
-            Kind::RolloutFailed => "rollout-failed",
-            Kind::ServiceDown => "service-down",
-            Kind::ServiceRecovered => "service-recovered",
-            Kind::ReplicaExited => "replica-exited",
-            Kind::ReplicaRecovered => "replica-recovered",
-            Kind::ScheduleRan => "schedule-ran",
-            Kind::ScheduleFailed => "schedule-failed",
-            Kind::ScheduleSkipped => "schedule-skipped",
-            Kind::RunAsked => "run-asked",
-            Kind::RunStarted => "run-started",
-            Kind::RunDone => "run-done",
-            Kind::RunFailed => "run-failed",
-            Kind::Executed => "executed",
-            Kind::SecretSet => "secret-set",
-            Kind::SecretRemoved => "secret-removed",
-            Kind::SecretsRotated => "secrets-rotated",
-            Kind::DataKeyMade => "data-key-made",
-            Kind::TokenCreated => "token-created",
-            Kind::ClockSet => "clock-set",
-            Kind::CertificateIssued => "certificate-issued",
-            Kind::CertificateFailed => "certificate-failed",
-            Kind::BackupMade => "backup-made",
-            Kind::BackupFailed => "backup-failed",
-            Kind::BackupWarning => "backup-warning",
-            Kind::BackupDrilled => "backup-drilled",
-            Kind::BackupRestored => "backup-restored",
-            Kind::BackupKeyUsed => "backup-key-used",
-            Kind::NotifyFailed => "notify-failed",
-            Kind::Rebalanced => "rebalanced",
-            Kind::VolumePinned => "volume-pinned",
-            Kind::VolumeAdopted => "volume-adopted",
-            Kind::VolumeMissing => "volume-missing",
-            Kind::VolumeRetained => "volume-retained",
-            Kind::VolumeMoved => "volume-moved",
-            Kind::VolumeMoveFailed => "volume-move-failed",
-            Kind::VolumeRemoved => "volume-removed",
-            Kind::NodeCloned => "node-cloned",
-            Kind::LogsLost => "logs-lost",
-            Kind::TokenRevoked => "token-revoked",
-            Kind::WebhookCreated => "webhook-created",
-            Kind::WebhookRemoved => "webhook-removed",
-            Kind::Pushed => "pushed",
-            Kind::PushFailed => "push-failed",
-            Kind::PreviewCreated => "preview-created",
-            Kind::PreviewEnds => "preview-ends",
-            Kind::PreviewRemoved => "preview-removed",
-            Kind::Refused => "refused",
+            EventKind::ClusterFounded => "cluster-founded",
+            EventKind::NodeAdmitted => "node-admitted",
+            EventKind::NodeDead => "node-dead",
+            EventKind::NodeAlive => "node-alive",
+            EventKind::NodeDrained => "node-drained",
+            EventKind::NodeRemoved => "node-removed",
+            EventKind::SettingsChanged => "settings-changed",
+            EventKind::Deployed => "deployed",
+            EventKind::Scaled => "scaled",
+            EventKind::Stopped => "stopped",
+            EventKind::Started => "started",
+            EventKind::Restarted => "restarted",
+            EventKind::Promoted => "promoted",
+            EventKind::RolledBack => "rolled-back",
+            EventKind::ServiceRemoved => "service-removed",
+            EventKind::RolloutStarted => "rollout-started",
+            EventKind::RolloutStep => "rollout-step",
+            EventKind::RolloutDone => "rollout-done",
+            EventKind::RolloutFailed => "rollout-failed",
+            EventKind::ServiceDown => "service-down",
+            EventKind::ServiceRecovered => "service-recovered",
+            EventKind::ReplicaExited => "replica-exited",
+            EventKind::ReplicaRecovered => "replica-recovered",
+            EventKind::ScheduleRan => "schedule-ran",
+            EventKind::ScheduleFailed => "schedule-failed",
+            EventKind::ScheduleSkipped => "schedule-skipped",
+            EventKind::RunAsked => "run-asked",
+            EventKind::RunStarted => "run-started",
+            EventKind::RunDone => "run-done",
+            EventKind::RunFailed => "run-failed",
+            EventKind::Executed => "executed",
+            EventKind::SecretSet => "secret-set",
+            EventKind::SecretRemoved => "secret-removed",
+            EventKind::SecretsRotated => "secrets-rotated",
+            EventKind::DataKeyMade => "data-key-made",
+            EventKind::TokenCreated => "token-created",
+            EventKind::ClockSet => "clock-set",
+            EventKind::CertificateIssued => "certificate-issued",
+            EventKind::CertificateFailed => "certificate-failed",
+            EventKind::BackupMade => "backup-made",
+            EventKind::BackupFailed => "backup-failed",
+            EventKind::BackupWarning => "backup-warning",
+            EventKind::BackupDrilled => "backup-drilled",
+            EventKind::BackupRestored => "backup-restored",
+            EventKind::BackupKeyUsed => "backup-key-used",
+            EventKind::NotifyFailed => "notify-failed",
+            EventKind::Rebalanced => "rebalanced",
+            EventKind::VolumePinned => "volume-pinned",
+            EventKind::VolumeAdopted => "volume-adopted",
+            EventKind::VolumeMissing => "volume-missing",
+            EventKind::VolumeRetained => "volume-retained",
+            EventKind::VolumeMoved => "volume-moved",
+            EventKind::VolumeMoveFailed => "volume-move-failed",
+            EventKind::VolumeRemoved => "volume-removed",
+            EventKind::NodeCloned => "node-cloned",
+            EventKind::LogsLost => "logs-lost",
+            EventKind::TokenRevoked => "token-revoked",
+            EventKind::WebhookCreated => "webhook-created",
+            EventKind::WebhookRemoved => "webhook-removed",
+            EventKind::Pushed => "pushed",
+            EventKind::PushFailed => "push-failed",
+            EventKind::PreviewCreated => "preview-created",
+            EventKind::PreviewEnds => "preview-ends",
+            EventKind::PreviewRemoved => "preview-removed",
+            EventKind::Refused => "refused",
         })
     }
 }
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn what_happens_by_itself_pushes_out_nothing_that_people_did() {
-        let at = |index: u64, actor: Actor, kind: Kind| Event {
+        let at = |index: u64, actor: Actor, kind: EventKind| Event {
             index: (index, 0),
             at: Timestamp(index),
             actor,
@@ -255,17 +255,17 @@ mod tests {
         };
         let alice = || Actor::Token { id: "1".to_owned(), name: "alice".to_owned() };
         let mut events = VecDeque::new();
-        keep(&mut events, at(0, alice(), Kind::SecretSet));
+        keep(&mut events, at(0, alice(), EventKind::SecretSet));
         assert_eq!(complete_since(&events), None);
         for index in 1..=20_000 {
-            let noise = if index % 2 == 0 { (alice(), Kind::Refused) } else { (Actor::Orca, Kind::ReplicaExited) };
+            let noise = if index % 2 == 0 { (alice(), EventKind::Refused) } else { (Actor::Orca, EventKind::ReplicaExited) };
             keep(&mut events, at(index, noise.0, noise.1));
         }
-        assert_eq!((events.len(), events[0].kind, events[1].index.0), (EVENTS_MAX, Kind::SecretSet, 15_002));
+        assert_eq!((events.len(), events[0].kind, events[1].index.0), (EVENTS_MAX, EventKind::SecretSet, 15_002));
         assert_eq!(complete_since(&events), Some(Timestamp(15_002)));
         // People who do much push out what they did long ago, and leave room for what happens.
         for index in 20_001..=40_000 {
-            let what = if index % 4 == 0 { (Actor::Orca, Kind::ReplicaExited) } else { (alice(), Kind::Deployed) };
+            let what = if index % 4 == 0 { (Actor::Orca, EventKind::ReplicaExited) } else { (alice(), EventKind::Deployed) };
             keep(&mut events, at(index, what.0, what.1));
         }
         let changes = events.iter().filter(|event| event.is_change()).count();

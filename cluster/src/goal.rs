@@ -30,9 +30,11 @@ use crate::spec::{
 };
 use crate::state::RevisionRecord;
 use crate::time::Timestamp;
-use crate::volume::scan::{Mount, VolumeGoal};
-pub use changes::{Difference, GoalChanges};
-pub use forwarding::Forwarding;
+use crate::volume::scan::Mount;
+use crate::volume::scan::DesiredVolumes;
+pub use changes::MapDelta;
+pub use changes::DesiredStateDelta;
+pub use forwarding::LogDestinations;
 pub(crate) use volumes::copies_on;
 
 /// A scheduled run may begin this long after it was due: time enough to give a silent node up and to have another replica
@@ -40,28 +42,28 @@ pub(crate) use volumes::copies_on;
 pub const RUN_WITHIN: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Goal {
+pub struct DesiredState {
     pub number: DesiredStateVersion,
     /// Of the state it was derived from.
     pub generation: Generation,
     /// Shared by the goals in which they are the same.
-    pub replicas: BTreeMap<ReplicaId, Arc<ReplicaGoal>>,
+    pub replicas: BTreeMap<ReplicaId, Arc<DesiredReplica>>,
     pub tables: Tables,
     /// Every secret that its replicas or its tables refer to, newest version, for this node only.
     pub secrets: BTreeMap<SecretName, Sealed>,
     /// The private keys of the certificates in its tables, and what proxies have of their own, for this node only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keys: BTreeMap<KeyName, Sealed>,
-    #[serde(default, skip_serializing_if = "Forwarding::is_nowhere")]
-    pub forwarding: Forwarding,
+    #[serde(default, skip_serializing_if = "LogDestinations::is_nowhere")]
+    pub forwarding: LogDestinations,
     /// `[policy] allow_outbound`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub allow_outbound: BTreeSet<IpNet>,
-    #[serde(default, skip_serializing_if = "VolumeGoal::is_empty")]
-    pub volumes: VolumeGoal,
+    #[serde(default, skip_serializing_if = "DesiredVolumes::is_empty")]
+    pub volumes: DesiredVolumes,
 }
 
-impl Goal {
+impl DesiredState {
     /// The secrets that it refers to.
     pub fn secret_names(&self) -> BTreeSet<&SecretName> {
         let of_replicas = self.replicas.values().flat_map(|replica| replica.secrets.values());
@@ -71,11 +73,11 @@ impl Goal {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplicaGoal {
+pub struct DesiredReplica {
     pub service: ServiceName,
     /// The template it was made from; it never changes in a replica's life.
     pub revision: Revision,
-    pub duty: Duty,
+    pub duty: DesiredPhase,
     /// How long the start of the container waits for a client to attach to its output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attach_timeout: Option<Duration>,
@@ -99,7 +101,7 @@ pub struct ReplicaGoal {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Duty {
+pub enum DesiredPhase {
     /// Be up; whether requests come is for the tables to say.
     Run,
     /// Have the image and the container ready to start, and do not start: another replica has to end first.
@@ -108,7 +110,7 @@ pub enum Duty {
     Once,
     /// Stop with the grace the service asks for, then be gone.
     Stop,
-    /// As [`Stop`](Duty::Stop), and take the service's volumes along.
+    /// As [`Stop`](DesiredPhase::Stop), and take the service's volumes along.
     StopAndErase,
 }
 
@@ -116,7 +118,7 @@ pub enum Duty {
 #[serde(rename_all = "snake_case")]
 pub enum Workload {
     Container(Container),
-    Module(ModuleGoal),
+    Module(DesiredModule),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,7 +146,7 @@ pub struct Container {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ModuleGoal {
+pub struct DesiredModule {
     /// For people.
     pub path: String,
     /// Hex SHA-256: how the node asks a control node for its bytes.
@@ -152,9 +154,9 @@ pub struct ModuleGoal {
     pub limits: ModuleLimits,
 }
 
-impl ReplicaGoal {
+impl DesiredReplica {
     pub fn is_running(&self) -> bool {
-        self.duty == Duty::Run
+        self.duty == DesiredPhase::Run
     }
 
     /// The secrets in its variables, arguments and files; see [`Service::replica_secrets`].
@@ -198,17 +200,17 @@ pub fn project_of_network(name: &str) -> Option<Label> {
 pub(crate) fn replica_goal(
     service: &ServiceName,
     revision: Revision,
-    duty: Duty,
+    duty: DesiredPhase,
     template: &RevisionRecord,
     newest: &RevisionRecord,
     means: impl Fn(&str) -> Option<SecretName>,
     runs: BTreeMap<String, Timestamp>,
-) -> ReplicaGoal {
+) -> DesiredReplica {
     let spec = &template.spec;
     let named = spec.secrets().into_iter().chain(newest.spec.probe_secrets());
     let secrets = named.filter_map(|name| Some((name.to_owned(), means(name)?))).collect();
     let probe = |probe: &Option<Probe>| probe.as_ref().map(|probe| as_asked(probe, &newest.spec));
-    ReplicaGoal {
+    DesiredReplica {
         service: service.clone(),
         revision,
         duty,
@@ -227,13 +229,13 @@ pub(crate) fn replica_goal(
 }
 
 /// The same of an attempt: nothing asks it anything and nobody reaches it, whatever its service is otherwise.
-pub(crate) fn attempt_goal(goal: ReplicaGoal, command: Option<&[String]>) -> ReplicaGoal {
+pub(crate) fn attempt_goal(goal: DesiredReplica, command: Option<&[String]>) -> DesiredReplica {
     let mut workload = goal.workload;
     if let (Workload::Container(container), Some(command)) = (&mut workload, command) {
         container.command = command.to_vec();
     }
     let (port, datagrams, liveness, readiness) = (None, false, None, None);
-    ReplicaGoal { workload, port, datagrams, liveness, readiness, runs: BTreeMap::new(), ..goal }
+    DesiredReplica { workload, port, datagrams, liveness, readiness, runs: BTreeMap::new(), ..goal }
 }
 
 /// How long a container waits for its client: long enough for a leader change. The wait counts towards a job's timeout, so
@@ -269,7 +271,7 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
             init: spec.init,
             options: Box::new(spec.container.clone()),
         }),
-        Source::Module(module) => Workload::Module(ModuleGoal {
+        Source::Module(module) => Workload::Module(DesiredModule {
             path: module.path.clone(),
             digest: module.digest.clone().unwrap_or_default(),
             limits: spec.limits.clone(),
@@ -314,9 +316,9 @@ mod tests {
         let service: ServiceName = "shop/web".parse().unwrap();
         let means = |name: &str| name.parse().ok();
         let goal = |newest: &RevisionRecord| {
-            replica_goal(&service, Revision(1), Duty::Run, &made_from, newest, means, BTreeMap::new())
+            replica_goal(&service, Revision(1), DesiredPhase::Run, &made_from, newest, means, BTreeMap::new())
         };
-        let ReplicaGoal { readiness, secrets, .. } = goal(&newest);
+        let DesiredReplica { readiness, secrets, .. } = goal(&newest);
         assert_eq!(readiness.unwrap().http.host.as_deref(), Some("new.test"));
         assert_eq!(secrets.keys().collect::<Vec<_>>(), ["A", "B"]);
         assert_eq!(goal(&newest).replica_secrets(), BTreeSet::from([&secrets["A"]]), "only the probe uses B");

@@ -44,7 +44,7 @@ const ENDED_KEPT: usize = 4;
 #[derive(Debug, Clone)]
 pub struct Inventory {
     began: Timestamp,
-    nodes: BTreeMap<NodeId, Heard>,
+    nodes: BTreeMap<NodeId, ReceivedReport>,
     /// When each node was last in touch. Of a new leader these may be from before its term.
     contacts: BTreeMap<NodeId, Timestamp>,
     restarts: BTreeMap<NodeId, Restart>,
@@ -74,7 +74,7 @@ pub struct Support {
 }
 
 #[derive(Debug, Clone)]
-struct Heard {
+struct ReceivedReport {
     at: Timestamp,
     observed: Arc<Observed>,
     /// By how many milliseconds its steady clock is ahead of ours.
@@ -168,7 +168,7 @@ impl Inventory {
                 ended.drain(..ended.len().saturating_sub(ENDED_KEPT));
             }
         }
-        self.nodes.insert(node, Heard { at: now, observed, ahead, ended });
+        self.nodes.insert(node, ReceivedReport { at: now, observed, ahead, ended });
         self.note_contact(node, now);
     }
 

@@ -1,7 +1,7 @@
 //! The leader's state machine for one term. It is created with the current state and an empty inventory when leadership
 //! is confirmed, and dropped when leadership is lost, so no data carries over between terms.
 //!
-//! Its inputs are new states, reports, heartbeats, proposal results and timeouts. Its outputs are [`Order`]s. It sends
+//! Its inputs are new states, reports, heartbeats, proposal results and timeouts. Its outputs are [`LeaderAction`]s. It sends
 //! no desired state and proposes nothing until every node has reported or timed out, because until then a healthy
 //! replica is indistinguishable from a missing one.
 //!
@@ -13,10 +13,18 @@ use std::time::Duration;
 
 use crate::backup::VolumeName;
 use crate::command::{Announcement, Command};
-use crate::event::{self, Event, Kind};
-use crate::goal::{
-    Duty, Forwarding, Goal, ReplicaGoal, Workload, attach_timeout, attempt_goal, copies_on, replica_goal,
-};
+use crate::event;
+use crate::event::Event;
+use crate::event::EventKind;
+use crate::goal::DesiredPhase;
+use crate::goal::LogDestinations;
+use crate::goal::DesiredState;
+use crate::goal::DesiredReplica;
+use crate::goal::Workload;
+use crate::goal::attach_timeout;
+use crate::goal::attempt_goal;
+use crate::goal::copies_on;
+use crate::goal::replica_goal;
 use crate::id::Generation;
 use crate::id::DesiredStateVersion;
 use crate::id::NodeId;
@@ -31,12 +39,12 @@ use crate::replica::{Observed, Phase, ReplicaReport, share};
 use crate::route::{Tables, Upstream};
 use crate::secret::SecretName;
 use crate::spec::VolumeSource;
-use crate::state::attempt::Purpose;
+use crate::state::attempt::AttemptPurpose;
 use crate::state::{Deployed, Placement, PlacementState, RevisionRecord, State, Window};
 use crate::time::Timestamp;
 use crate::view::View;
 use crate::volume::VolumeRecord;
-use crate::volume::scan::VolumeGoal;
+use crate::volume::scan::DesiredVolumes;
 use crate::waiting::Waiting;
 
 /// How far back `before` in a receipt looks.
@@ -60,7 +68,7 @@ pub struct Leader {
     inventory: Inventory,
     /// Counts the goals of this term.
     goals_sent: u64,
-    goals: BTreeMap<NodeId, Goal>,
+    goals: BTreeMap<NodeId, DesiredState>,
     /// What the last tables said of each service.
     upstreams: BTreeMap<ServiceName, Arc<Upstream>>,
     /// What each replica's part of its goal was made from when it was last made.
@@ -87,7 +95,7 @@ pub struct Leader {
     announced: BTreeMap<ReplicaId, Announced>,
     /// What the proposal under way announces, and what had been announced before it.
     announcing: Option<(Vec<Announcement>, BTreeMap<ReplicaId, Announced>)>,
-    orders: VecDeque<Order>,
+    orders: VecDeque<LeaderAction>,
 }
 
 /// A replica's part of its node's goal, and what it was made from.
@@ -95,7 +103,7 @@ pub struct Leader {
 struct Part {
     deployed: Arc<Deployed>,
     placement: Placement,
-    goal: Arc<ReplicaGoal>,
+    goal: Arc<DesiredReplica>,
 }
 
 /// What the proxies had counted at one moment.
@@ -113,10 +121,10 @@ struct Announced {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Order {
+pub enum LeaderAction {
     Propose(Command),
     /// The secrets of the goal are left for whoever has the vault.
-    SendGoal(NodeId, Box<Goal>),
+    SendGoal(NodeId, Box<DesiredState>),
 }
 
 impl Leader {
@@ -249,7 +257,7 @@ impl Leader {
         self.due = Some(now);
     }
 
-    pub fn poll_order(&mut self) -> Option<Order> {
+    pub fn poll_order(&mut self) -> Option<LeaderAction> {
         if let Some(now) = self.due.take() {
             self.decide(now);
         }
@@ -290,7 +298,7 @@ impl Leader {
     }
 
     /// The goals last sent, for whoever checks invariants.
-    pub fn goals(&self) -> &BTreeMap<NodeId, Goal> {
+    pub fn goals(&self) -> &BTreeMap<NodeId, DesiredState> {
         &self.goals
     }
 
@@ -319,7 +327,7 @@ impl Leader {
         }
         if let Some(to) = version::next(self.view(&self.recent, now)) {
             self.proposing = true;
-            self.orders.push_back(Order::Propose(Command::RaiseVersion { parent: self.state.generation, to }));
+            self.orders.push_back(LeaderAction::Propose(Command::RaiseVersion { parent: self.state.generation, to }));
             return;
         }
         self.recent = Arc::new(self.measure_recent());
@@ -343,7 +351,7 @@ impl Leader {
             (false, _) => Command::Adopt { parent: made.parent, steps, announcements },
         };
         self.proposing = true;
-        self.orders.push_back(Order::Propose(command));
+        self.orders.push_back(LeaderAction::Propose(command));
     }
 
     fn is_informed(&mut self, now: Timestamp) -> bool {
@@ -361,11 +369,11 @@ impl Leader {
             }
             let replicas = self.replica_goals(*node);
             let tables = route::tables_of(self.view(&BTreeMap::new(), now), tables, *node);
-            let forwarding = Forwarding::of(&self.state, *node);
+            let forwarding = LogDestinations::of(&self.state, *node);
             let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
-            let volumes = VolumeGoal { copies: copies_on(&self.state, *node), rescan };
+            let volumes = DesiredVolumes { copies: copies_on(&self.state, *node), rescan };
             let allow_outbound = self.state.settings.allow_outbound.clone();
-            let goal = Goal { replicas, tables, forwarding, allow_outbound, volumes, ..Goal::default() };
+            let goal = DesiredState { replicas, tables, forwarding, allow_outbound, volumes, ..DesiredState::default() };
             let secrets = self.secret_versions(&goal);
             let same = self.goals.get(node).is_some_and(|last| {
                 last.replicas == goal.replicas
@@ -389,12 +397,12 @@ impl Leader {
             self.sent.insert(node, (goal.number, goal.generation));
             self.secrets_sent.insert(node, secrets);
             self.goals.insert(node, goal.clone());
-            self.orders.push_back(Order::SendGoal(node, Box::new(goal)));
+            self.orders.push_back(LeaderAction::SendGoal(node, Box::new(goal)));
         }
     }
 
     /// The secrets that a goal refers to. Sealing one anew leaves its version.
-    fn secret_versions(&self, goal: &Goal) -> BTreeMap<SecretName, u32> {
+    fn secret_versions(&self, goal: &DesiredState) -> BTreeMap<SecretName, u32> {
         goal.secret_names()
             .into_iter()
             .filter_map(|name| Some((name.clone(), self.state.secrets.get(name)?.version)))
@@ -429,7 +437,7 @@ impl Leader {
         self.inventory.note_unrouted(&unrouted, now);
     }
 
-    fn replica_goals(&self, node: NodeId) -> BTreeMap<ReplicaId, Arc<ReplicaGoal>> {
+    fn replica_goals(&self, node: NodeId) -> BTreeMap<ReplicaId, Arc<DesiredReplica>> {
         let here = self.parts.iter().filter(|(_, part)| part.placement.node == node);
         here.map(|(id, part)| (*id, Arc::clone(&part.goal))).collect()
     }
@@ -469,13 +477,13 @@ impl Leader {
         placement: &Placement,
         template: &RevisionRecord,
         newest: &RevisionRecord,
-    ) -> ReplicaGoal {
+    ) -> DesiredReplica {
         let duty = match placement.state {
-            PlacementState::Serve | PlacementState::Drain { .. } => Duty::Run,
-            PlacementState::Prepare => Duty::Prepare,
-            PlacementState::Once { stop: false } => Duty::Once,
-            PlacementState::Stop { erase: false } | PlacementState::Once { stop: true } => Duty::Stop,
-            PlacementState::Stop { erase: true } => Duty::StopAndErase,
+            PlacementState::Serve | PlacementState::Drain { .. } => DesiredPhase::Run,
+            PlacementState::Prepare => DesiredPhase::Prepare,
+            PlacementState::Once { stop: false } => DesiredPhase::Once,
+            PlacementState::Stop { erase: false } | PlacementState::Once { stop: true } => DesiredPhase::Stop,
+            PlacementState::Stop { erase: true } => DesiredPhase::StopAndErase,
         };
         let means = |name: &str| self.state.secret(&placement.service.project, name).map(|(full, _)| full);
         // Also of a schedule that is not wanted any more: what was begun is followed to its end, and not forgotten and
@@ -483,7 +491,7 @@ impl Leader {
         let given = deployed.schedules.iter().filter_map(|(cron, record)| Some((cron, record.run?)));
         let runs = given.filter(|(_, run)| run.replica == id).map(|(cron, run)| (cron.clone(), run.due)).collect();
         let mut goal = replica_goal(&placement.service, placement.revision, duty, template, newest, means, runs);
-        if let (Duty::StopAndErase, Workload::Container(container)) = (duty, &mut goal.workload) {
+        if let (DesiredPhase::StopAndErase, Workload::Container(container)) = (duty, &mut goal.workload) {
             container.volumes.retain(|volume| match &volume.source {
                 // A volume with a record is deleted through its record.
                 VolumeSource::Named(name) => {
@@ -501,14 +509,14 @@ impl Leader {
                 container.omit_volumes(&attempt.omitted_volumes);
             }
             container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
-            let is_command = matches!(purpose, Some(Purpose::Command { .. })) && deployed.spec().job.is_none();
+            let is_command = matches!(purpose, Some(AttemptPurpose::Command { .. })) && deployed.spec().job.is_none();
             container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
         }
         match purpose {
             None => goal,
-            Some(Purpose::Job { .. }) => attempt_goal(goal, None),
-            Some(Purpose::Command { command }) => attempt_goal(goal, Some(command)),
-            Some(Purpose::Release) => {
+            Some(AttemptPurpose::Job { .. }) => attempt_goal(goal, None),
+            Some(AttemptPurpose::Command { command }) => attempt_goal(goal, Some(command)),
+            Some(AttemptPurpose::Release) => {
                 let release = template.spec.release.as_ref();
                 attempt_goal(goal, release.map(|release| release.command.as_slice()))
             }
@@ -562,7 +570,7 @@ impl Leader {
     /// What an earlier leader has said about a replica.
     fn told_before(&self, replica: ReplicaId) -> Announced {
         let events = &self.state.events;
-        let told = events.iter().rev().find(|e| e.kind == Kind::ReplicaExited && e.replica == Some(replica));
+        let told = events.iter().rev().find(|e| e.kind == EventKind::ReplicaExited && e.replica == Some(replica));
         // What is older than that was told, and has been forgotten.
         // An event tells the time by the wall clock, an exit by the steady one.
         let steady = |event: &Event| self.inventory.clock().when(event.at);
@@ -619,13 +627,13 @@ fn announce(
                 failures if failures >= CRASH_LOOP_AFTER => format!(", crash-looping ({failures} times)"),
                 _ => String::new(),
             };
-            say(Kind::ReplicaExited, format!("{id} exited{how} after {:.1} s{times}", exit.after_ms as f64 / 1000.0));
+            say(EventKind::ReplicaExited, format!("{id} exited{how} after {:.1} s{times}", exit.after_ms as f64 / 1000.0));
         }
     }
     let troubled = report.phase != Phase::Ready && report.trouble.is_some() && report.failures >= CRASH_LOOP_AFTER;
     if last.troubled && report.phase == Phase::Ready {
         last.troubled = false;
-        say(Kind::ReplicaRecovered, format!("{id} is ready again"));
+        say(EventKind::ReplicaRecovered, format!("{id} is ready again"));
     }
     last.troubled |= troubled;
 }
@@ -637,7 +645,9 @@ mod tests {
     use crate::command::{Applied, Entry, NewNode};
     use crate::event::Actor;
     use crate::id::Revision;
-    use crate::replica::{Ending, Exit, Usage};
+    use crate::replica::ExitReason;
+    use crate::replica::Exit;
+    use crate::replica::ReplicaUsage;
     use crate::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SealingPublicKey};
     use crate::state::{Run, ScheduleRecord};
     use crate::traffic::{Counters, ServiceTraffic, Traffic};
@@ -695,11 +705,11 @@ mod tests {
         }
     }
 
-    fn goals(leader: &mut Leader) -> Vec<Goal> {
+    fn goals(leader: &mut Leader) -> Vec<DesiredState> {
         let orders = std::iter::from_fn(|| leader.poll_order());
         let goals = orders.filter_map(|order| match order {
-            Order::SendGoal(_, goal) => Some(*goal),
-            Order::Propose(_) => None,
+            LeaderAction::SendGoal(_, goal) => Some(*goal),
+            LeaderAction::Propose(_) => None,
         });
         goals.collect()
     }
@@ -715,7 +725,7 @@ mod tests {
             out_of_memory: false,
             after_ms: 1_000,
             last_lines: vec![],
-            ending: Ending::default(),
+            ending: ExitReason::default(),
         };
         let report = ReplicaReport {
             restarts: 1,
@@ -731,7 +741,7 @@ mod tests {
         let mut told = Vec::new();
         for _ in 0..COUNT {
             let Some(order) = leader.poll_order() else { break };
-            let Order::Propose(command) = order else { continue };
+            let LeaderAction::Propose(command) = order else { continue };
             let (Command::Announce(announcements) | Command::Adopt { announcements, .. }) = &command else { panic!() };
             told.extend(announcements.iter().map(|announcement| announcement.text.clone()));
             world.apply(command);
@@ -741,10 +751,10 @@ mod tests {
         let distinct: BTreeSet<_> = told.iter().collect();
         assert_eq!((told.len(), distinct.len()), (COUNT, COUNT));
         let announces = std::iter::from_fn(|| leader.poll_order()).any(|order| match order {
-            Order::Propose(Command::Announce(announcements) | Command::Adopt { announcements, .. }) => {
+            LeaderAction::Propose(Command::Announce(announcements) | Command::Adopt { announcements, .. }) => {
                 !announcements.is_empty()
             }
-            Order::Propose(_) | Order::SendGoal(..) => false,
+            LeaderAction::Propose(_) | LeaderAction::SendGoal(..) => false,
         });
         assert!(!announces, "all of it is told");
     }
@@ -771,7 +781,7 @@ mod tests {
     fn report(phase: Phase, memory: u64) -> ReplicaReport {
         ReplicaReport {
             address: Some("172.18.0.2:8080".parse().unwrap()),
-            usage: Usage { memory: crate::resource::Memory(memory), ..Usage::default() },
+            usage: ReplicaUsage { memory: crate::resource::Memory(memory), ..ReplicaUsage::default() },
             ..ReplicaReport::bare("shop/web".parse().unwrap(), Revision(1), phase, Timestamp(1_000_000))
         }
     }
@@ -819,7 +829,7 @@ mod tests {
             let replicas = world.state.placements.keys().map(|id| (*id, Arc::new(report(phase, 1)))).collect();
             leader.handle_report(NODE, Observed { at, replicas, traffic, ..Observed::default() }, at);
             while let Some(order) = leader.poll_order() {
-                let Order::Propose(command) = order else { continue };
+                let LeaderAction::Propose(command) = order else { continue };
                 world.apply(command);
                 leader.handle_state(Arc::new(world.state.clone()), at);
                 leader.handle_proposed(at);

@@ -286,12 +286,14 @@ mod tests {
 
     use super::*;
     use crate::command::put::tests::put;
-    use crate::command::put::{Reach, preview_within};
+    use crate::command::put::CallerScope;
+    use crate::command::put::preview_within;
     use crate::command::{Applied, Command, Entry, NewNode, Refusal};
     use crate::event::Actor;
-    use crate::goal::Duty;
+    use crate::goal::DesiredPhase;
     use crate::id::{NodeId, Revision, ServiceName};
-    use crate::leader::{Leader, Order};
+    use crate::leader::Leader;
+    use crate::leader::LeaderAction;
     use crate::replica::{Observed, Phase, ReplicaReport};
     use crate::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealedValue, SealingPublicKey, TokenId};
     use crate::state::{Role, Token};
@@ -368,7 +370,7 @@ mod tests {
                 leader.handle_timeout(now);
                 while let Some(order) = leader.poll_order() {
                     match order {
-                        Order::Propose(command) => {
+                        LeaderAction::Propose(command) => {
                             self.apply(command).unwrap();
                             leader.handle_state(
                                 Arc::new(self.state.clone()),
@@ -377,7 +379,7 @@ mod tests {
                             );
                             leader.handle_proposed(now);
                         }
-                        Order::SendGoal(_, goal) => {
+                        LeaderAction::SendGoal(_, goal) => {
                             let counted = Usage::of(&self.state).goal_bytes + ENVELOPE_BYTES;
                             let length = json_bytes(&goal);
                             assert!(length <= counted, "{length} bytes, and {counted} were counted");
@@ -392,7 +394,7 @@ mod tests {
         }
     }
 
-    fn observed(goal: &crate::goal::Goal, now: Timestamp) -> Observed {
+    fn observed(goal: &crate::goal::DesiredState, now: Timestamp) -> Observed {
         let replicas = goal.replicas.iter().map(|(id, replica)| {
             let report = ReplicaReport {
                 address: Some("[2001:db8:1111:2222:3333:4444:5555:6666]:65535".parse().unwrap()),
@@ -401,7 +403,7 @@ mod tests {
                 ..ReplicaReport::bare(
                     replica.service.clone(),
                     replica.revision,
-                    if replica.duty == Duty::Run { Phase::Ready } else { Phase::Gone },
+                    if replica.duty == DesiredPhase::Run { Phase::Ready } else { Phase::Gone },
                     now,
                 )
             };
@@ -496,7 +498,7 @@ mod tests {
             format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nreplicas = {replicas}\n[service.env]\n{values}")
         };
         let large = put("shop", &text(100));
-        let Err(planned) = preview_within(&world.state, &large, Reach::Cluster, &Limits::OURS) else {
+        let Err(planned) = preview_within(&world.state, &large, CallerScope::Cluster, &Limits::OURS) else {
             panic!("it is accepted")
         };
         assert_eq!(world.apply(Command::PutServices(large)), Err(planned.clone()));

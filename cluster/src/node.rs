@@ -19,22 +19,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::certificate::KeyName;
-use crate::goal::{Duty, Goal, ReplicaGoal, Workload};
+use crate::goal::DesiredPhase;
+use crate::goal::DesiredState;
+use crate::goal::DesiredReplica;
+use crate::goal::Workload;
 use crate::id::Generation;
 use crate::id::DesiredStateVersion;
 use crate::id::ReplicaId;
 use crate::id::Revision;
 use crate::id::ServiceName;
 use crate::inventory::REPORT_INTERVAL;
-pub use crate::replica::Purpose;
-use crate::replica::{Cause, Phase, Pulled, Pulling, ReplicaReport, RunState, Saw, Usage};
+pub use crate::replica::ProbeKind;
+use crate::replica::Cause;
+use crate::replica::Phase;
+use crate::replica::Pulled;
+use crate::replica::Pulling;
+use crate::replica::ReplicaReport;
+use crate::replica::RunState;
+use crate::replica::ProbeFailure;
+use crate::replica::ReplicaUsage;
 use crate::route::{Reach, Tables};
 use crate::secret::{Sealed, SecretName};
 use crate::spec::Probe;
 use crate::time::{Timestamp, WallClock};
-use crate::traffic::Legacy;
-use crate::volume::scan::{VolumeGoal, VolumeReport};
-use replica::{Doing, Replica, Stage, Want};
+use crate::traffic::HandoverCounters;
+use crate::volume::scan::DesiredVolumes;
+use crate::volume::scan::VolumeReport;
+use replica::PendingOperation;
+use replica::Replica;
+use replica::Stage;
+use replica::NextOperation;
 use run::Runs;
 use scan::Scans;
 
@@ -51,33 +65,33 @@ pub struct Action {
 
 #[derive(Debug, Clone)]
 pub enum Task {
-    /// Have the image (or the module's bytes, compiled) on this node. Ends in [`Finished::Fetched`].
-    Fetch { replica: ReplicaId, goal: Arc<ReplicaGoal>, secrets: Arc<Secrets> },
-    /// Create the container, under the replica's labels, from the image with this id. Ends in [`Finished::Created`].
-    Create { replica: ReplicaId, goal: Arc<ReplicaGoal>, image: String, secrets: Arc<Secrets> },
-    /// Start what was created or has exited. Ends in [`Finished::Started`].
-    Start { replica: ReplicaId, goal: Arc<ReplicaGoal>, secrets: Arc<Secrets> },
-    /// Ends in [`Finished::Probed`].
+    /// Have the image (or the module's bytes, compiled) on this node. Ends in [`ActionResult::Fetched`].
+    Fetch { replica: ReplicaId, goal: Arc<DesiredReplica>, secrets: Arc<Secrets> },
+    /// Create the container, under the replica's labels, from the image with this id. Ends in [`ActionResult::Created`].
+    Create { replica: ReplicaId, goal: Arc<DesiredReplica>, image: String, secrets: Arc<Secrets> },
+    /// Start what was created or has exited. Ends in [`ActionResult::Started`].
+    Start { replica: ReplicaId, goal: Arc<DesiredReplica>, secrets: Arc<Secrets> },
+    /// Ends in [`ActionResult::Probed`].
     Probe {
         replica: ReplicaId,
-        purpose: Purpose,
+        purpose: ProbeKind,
         probe: Box<Probe>,
         address: Option<SocketAddr>,
-        goal: Arc<ReplicaGoal>,
+        goal: Arc<DesiredReplica>,
         secrets: Arc<Secrets>,
     },
-    /// Look at which sockets the replica's processes listen on. Ends in [`Finished::Listening`].
+    /// Look at which sockets the replica's processes listen on. Ends in [`ActionResult::Listening`].
     Inspect { replica: ReplicaId },
-    /// Ask it to end, and end it after `grace`. Ends in [`Finished::Stopped`] when it no longer runs.
+    /// Ask it to end, and end it after `grace`. Ends in [`ActionResult::Stopped`] when it no longer runs.
     Stop { replica: ReplicaId, grace: Duration },
     /// Take its remains away, with its volumes if `erase`. No goal: it was found here and belongs to nothing; its
-    /// labels say what it is. Ends in [`Finished::Removed`].
-    Remove { replica: ReplicaId, service: ServiceName, goal: Option<Arc<ReplicaGoal>>, erase: bool },
-    /// Give the data plane these tables. Ends in [`Finished::Applied`] when every worker uses them;
+    /// labels say what it is. Ends in [`ActionResult::Removed`].
+    Remove { replica: ReplicaId, service: ServiceName, goal: Option<Arc<DesiredReplica>>, erase: bool },
+    /// Give the data plane these tables. Ends in [`ActionResult::Applied`] when every worker uses them;
     /// anything else, and they are given once more.
     Apply { tables: Arc<Tables>, generation: Generation, secrets: Arc<Secrets>, keys: Arc<Keys> },
     /// Run the module's command once, because its schedule said so. It may have to wait for what the replica does
-    /// besides, and begins before `until` or not at all. Ends in [`Finished::Ran`].
+    /// besides, and begins before `until` or not at all. Ends in [`ActionResult::Ran`].
     Run { replica: ReplicaId, cron: String, due: Timestamp, until: Timestamp },
 }
 
@@ -89,14 +103,14 @@ pub type Keys = BTreeMap<KeyName, Sealed>;
 
 /// The result of an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Finished {
+pub enum ActionResult {
     /// `image` is the id to create from; `digest` is what identifies the same bytes anywhere, if anything does.
     Fetched {
         image: String,
         digest: Option<String>,
         pulled: Option<Pulled>,
     },
-    /// As [`Fetched`](Finished::Fetched), of an image that was to be asked for anew and is used as the node has it; why.
+    /// As [`Fetched`](ActionResult::Fetched), of an image that was to be asked for anew and is used as the node has it; why.
     Kept {
         image: String,
         digest: Option<String>,
@@ -107,7 +121,7 @@ pub enum Finished {
         address: Option<SocketAddr>,
         has_check: bool,
     },
-    Probed(Result<(), Saw>),
+    Probed(Result<(), ProbeFailure>),
     /// Nobody could say: what was last known stands.
     Unprobed,
     Listening(Option<Vec<SocketAddr>>),
@@ -126,11 +140,11 @@ pub enum Finished {
 
 /// An unsolicited event from a runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Seen {
+pub enum RuntimeEvent {
     /// Everything of ours that this runtime has: at start, and again after any gap in its events.
-    All(Vec<Found>),
+    All(Vec<DiscoveredReplica>),
     /// One of these that could not be looked into until now.
-    Found(Found),
+    Found(DiscoveredReplica),
     /// One replica's process has ended.
     Exited { replica: ReplicaId, exited: Exited },
     /// Someone else started one again, or it has another address, or was taken off its network and has none.
@@ -143,7 +157,7 @@ pub enum Seen {
 
 /// A replica that exists in a runtime, identified by its labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct DiscoveredReplica {
     pub replica: ReplicaId,
     pub service: ServiceName,
     pub revision: Revision,
@@ -188,7 +202,7 @@ const ORPHAN_GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct Reconciler {
-    goal: Goal,
+    goal: DesiredState,
     /// The replicas that its tables name.
     serving: BTreeSet<ReplicaId>,
     /// Shared by every action made from this goal.
@@ -219,15 +233,15 @@ pub struct Reconciler {
     scans: Scans,
     clock: WallClock,
     /// Of the proxy that ran here before ours and has handed over to it.
-    legacy: Option<Legacy>,
+    legacy: Option<HandoverCounters>,
     changed: bool,
 }
 
 impl Reconciler {
     /// A node that starts: with the goal of its ledger, if it has one.
-    pub fn new(ledger: Option<Goal>, now: Timestamp) -> Reconciler {
+    pub fn new(ledger: Option<DesiredState>, now: Timestamp) -> Reconciler {
         let mut reconciler = Reconciler {
-            goal: Goal::default(),
+            goal: DesiredState::default(),
             serving: BTreeSet::new(),
             secrets: Arc::default(),
             replicas: BTreeMap::new(),
@@ -270,7 +284,7 @@ impl Reconciler {
         now - self.clock.at(now).since(wall)
     }
 
-    fn in_steady_time(&self, mut found: Found, now: Timestamp) -> Found {
+    fn in_steady_time(&self, mut found: DiscoveredReplica, now: Timestamp) -> DiscoveredReplica {
         match &mut found.condition {
             Condition::Running { since, .. } => *since = self.steady(*since, now),
             Condition::Created | Condition::Exited(_) | Condition::Unreadable { .. } => {}
@@ -280,7 +294,7 @@ impl Reconciler {
 
     /// What the node should be doing. True if it is news and belongs in the ledger; an old leader's goal and a
     /// repeat are not.
-    pub fn handle_goal(&mut self, goal: Goal, now: Timestamp) -> bool {
+    pub fn handle_goal(&mut self, goal: DesiredState, now: Timestamp) -> bool {
         if self.has_goal && goal.number <= self.goal.number {
             return false;
         }
@@ -290,22 +304,22 @@ impl Reconciler {
     }
 
     /// Something a runtime reported by itself.
-    pub fn handle_seen(&mut self, seen: Seen, now: Timestamp) {
+    pub fn handle_seen(&mut self, seen: RuntimeEvent, now: Timestamp) {
         match seen {
-            Seen::All(found) => self.take_stock(found, now),
-            Seen::Found(found) => self.take_found(found, now),
-            Seen::Exited { replica, exited } => self.exited(replica, exited, now),
-            Seen::Running { replica, address, has_check } => {
+            RuntimeEvent::All(found) => self.take_stock(found, now),
+            RuntimeEvent::Found(found) => self.take_found(found, now),
+            RuntimeEvent::Exited { replica, exited } => self.exited(replica, exited, now),
+            RuntimeEvent::Running { replica, address, has_check } => {
                 if let Some(replica) = self.replicas.get_mut(&replica) {
                     replica.seen_running(address, has_check, now);
                 }
             }
-            Seen::Checked { replica } => {
+            RuntimeEvent::Checked { replica } => {
                 if let Some(replica) = self.replicas.get_mut(&replica) {
                     replica.checked(now);
                 }
             }
-            Seen::Vanished { replica } => {
+            RuntimeEvent::Vanished { replica } => {
                 if let Some(replica) = self.replicas.get_mut(&replica) {
                     replica.vanished(now);
                 }
@@ -316,10 +330,10 @@ impl Reconciler {
     }
 
     /// An action has ended.
-    pub fn handle_finished(&mut self, id: ActionId, finished: Finished, now: Timestamp) {
+    pub fn handle_finished(&mut self, id: ActionId, finished: ActionResult, now: Timestamp) {
         if self.applying == Some(id) {
             self.applying = None;
-            if let Finished::Applied { number, generation } = finished {
+            if let ActionResult::Applied { number, generation } = finished {
                 self.applied = (number, generation);
                 self.rerouted = std::mem::take(&mut self.rerouting);
             } else {
@@ -344,7 +358,7 @@ impl Reconciler {
     }
 
     /// How much each replica uses, as measured now and then.
-    pub fn handle_usage(&mut self, usage: BTreeMap<ReplicaId, Usage>) {
+    pub fn handle_usage(&mut self, usage: BTreeMap<ReplicaId, ReplicaUsage>) {
         for (id, usage) in usage {
             if let Some(replica) = self.replicas.get_mut(&id) {
                 replica.usage = usage;
@@ -354,7 +368,7 @@ impl Reconciler {
 
     /// The scan of the node's volumes to begin now, if one is due. Drivers call this at least once per report interval, and
     /// pass the result to [`handle_scan`](Reconciler::handle_scan).
-    pub fn poll_scan(&mut self, now: Timestamp) -> Option<VolumeGoal> {
+    pub fn poll_scan(&mut self, now: Timestamp) -> Option<DesiredVolumes> {
         if self.has_goal { self.scans.poll(now) } else { None }
     }
 
@@ -371,7 +385,7 @@ impl Reconciler {
     }
 
     /// What the proxy that has handed over to ours leaves.
-    pub fn handle_legacy(&mut self, legacy: Legacy, now: Timestamp) {
+    pub fn handle_legacy(&mut self, legacy: HandoverCounters, now: Timestamp) {
         self.changed |= legacy.is_choosing != self.predecessor_chooses();
         self.legacy = Some(legacy);
         self.work(now);
@@ -423,7 +437,7 @@ impl Reconciler {
     }
 
     /// What belongs to this node besides what our own proxy has and counts.
-    pub fn legacy(&self) -> Option<&Legacy> {
+    pub fn legacy(&self) -> Option<&HandoverCounters> {
         self.legacy.as_ref()
     }
 
@@ -440,7 +454,7 @@ impl Reconciler {
         if drains { DRAIN_REPORT_INTERVAL } else { REPORT_INTERVAL }
     }
 
-    pub fn goal(&self) -> &Goal {
+    pub fn goal(&self) -> &DesiredState {
         &self.goal
     }
 
@@ -497,7 +511,7 @@ impl Reconciler {
         (self.found || !containers) && self.replicas.values().all(Replica::is_judged)
     }
 
-    fn adopt(&mut self, goal: Goal, now: Timestamp) {
+    fn adopt(&mut self, goal: DesiredState, now: Timestamp) {
         let first = !self.has_goal;
         self.has_goal = true;
         self.secrets = Arc::new(goal.secrets.clone());
@@ -505,11 +519,11 @@ impl Reconciler {
             let stage = match (&wanted.workload, wanted.duty) {
                 // What the ledger names may be running: find out before anything is done about it.
                 (Workload::Container(_), _) if first && !self.found => Stage::Unknown,
-                (_, Duty::Run | Duty::Prepare | Duty::Once) => Stage::Pending,
+                (_, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => Stage::Pending,
                 // Never heard of here and to be stopped: there is nothing to stop. A container may still have been
                 // left by a life before, so its remains are looked for.
-                (Workload::Container(_), Duty::Stop | Duty::StopAndErase) => Stage::Stopped,
-                (Workload::Module(_), Duty::Stop | Duty::StopAndErase) => Stage::Gone,
+                (Workload::Container(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => Stage::Stopped,
+                (Workload::Module(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => Stage::Gone,
             };
             if matches!(stage, Stage::Unknown) {
                 self.scans.invalidate(*id);
@@ -541,7 +555,7 @@ impl Reconciler {
     }
 
     /// A runtime's whole list: what it has, and by absence what it has not.
-    fn take_stock(&mut self, found: Vec<Found>, now: Timestamp) {
+    fn take_stock(&mut self, found: Vec<DiscoveredReplica>, now: Timestamp) {
         self.found = true;
         let mut missing: BTreeSet<ReplicaId> =
             self.replicas.iter().filter(|(_, r)| r.is_container()).map(|(id, _)| *id).collect();
@@ -560,9 +574,9 @@ impl Reconciler {
         }
     }
 
-    fn take_found(&mut self, found: Found, now: Timestamp) {
+    fn take_found(&mut self, found: DiscoveredReplica, now: Timestamp) {
         let found = self.in_steady_time(found, now);
-        let Found { replica: id, service, revision, digest, condition } = found;
+        let DiscoveredReplica { replica: id, service, revision, digest, condition } = found;
         self.scans.invalidate(id);
         let replica =
             self.replicas.entry(id).or_insert_with(|| Replica::new(id, service, revision, Stage::Unknown, now));
@@ -577,35 +591,35 @@ impl Reconciler {
         }
         match &replica.stage {
             Stage::Running(_) | Stage::Unknown | Stage::Unreadable(_)
-                if matches!(replica.duty(), Duty::Run | Duty::Once) =>
+                if matches!(replica.duty(), DesiredPhase::Run | DesiredPhase::Once) =>
             {
                 replica.exited(exited, now);
             }
             Stage::Running(_) | Stage::Unknown | Stage::Unreadable(_) => replica.enter(Stage::Stopped, now),
             // Ended before its start, or the stop before another start, was reported: the result of that finds it.
-            Stage::Busy(_, Doing::Starting | Doing::Restarting) => replica.exited_early(exited),
+            Stage::Busy(_, PendingOperation::Starting | PendingOperation::Restarting) => replica.exited_early(exited),
             Stage::Busy(..) | Stage::Pending | Stage::BackOff { .. } | Stage::Stopped | Stage::Ended | Stage::Gone => {}
         }
     }
 
-    fn finish(&mut self, id: ReplicaId, action: ActionId, finished: Finished, now: Timestamp) {
-        if let Finished::Ran(state) = finished {
+    fn finish(&mut self, id: ReplicaId, action: ActionId, finished: ActionResult, now: Timestamp) {
+        if let ActionResult::Ran(state) = finished {
             self.runs.ended(action, state);
             self.changed = true;
             return;
         }
         let Some(replica) = self.replicas.get_mut(&id) else { return };
-        if matches!(finished, Finished::Created | Finished::Failed(Cause::VolumeMissing { .. }))
+        if matches!(finished, ActionResult::Created | ActionResult::Failed(Cause::VolumeMissing { .. }))
             && replica.is_container()
         {
             self.scans.invalidate(id);
-        } else if matches!(finished, Finished::Started { .. } | Finished::Ended(_) | Finished::Removed) {
+        } else if matches!(finished, ActionResult::Started { .. } | ActionResult::Ended(_) | ActionResult::Removed) {
             self.scans.invalidate_unrecorded(id);
         }
         self.changed |= match finished {
-            Finished::Probed(result) => replica.take_probe(action, Some(result), now),
-            Finished::Unprobed => replica.take_probe(action, None, now),
-            Finished::Listening(sockets) => replica.take_listening(action, sockets),
+            ActionResult::Probed(result) => replica.take_probe(action, Some(result), now),
+            ActionResult::Unprobed => replica.take_probe(action, None, now),
+            ActionResult::Listening(sockets) => replica.take_listening(action, sockets),
             finished => {
                 replica.take_result(action, finished, now);
                 true
@@ -663,8 +677,8 @@ impl Reconciler {
     }
 
     /// Turns a wish into an action. False if it has to wait.
-    fn carry_out(&mut self, id: ReplicaId, want: Want, now: Timestamp) -> bool {
-        if want == Want::Start
+    fn carry_out(&mut self, id: ReplicaId, want: NextOperation, now: Timestamp) -> bool {
+        if want == NextOperation::Start
             && let Some((volume, by)) = self.volume_holder(id)
         {
             return self.replicas.get_mut(&id).is_some_and(|replica| replica.must_wait(volume, by, now));
@@ -672,38 +686,38 @@ impl Reconciler {
         let Some(replica) = self.replicas.get(&id) else { return false };
         // Given up or drained while this node was away, and in use here until the tables are those of now.
         let may_serve = matches!(replica.stage, Stage::Running(_) | Stage::Unreadable(_));
-        let leaves = want == Want::Stop && replica.duty() != Duty::Run && may_serve;
+        let leaves = want == NextOperation::Stop && replica.duty() != DesiredPhase::Run && may_serve;
         let is_chosen = self.applied.0 < self.goal.tables.number || self.predecessor_chooses();
         if leaves && is_chosen {
             return false;
         }
         let goal = replica.goal.clone();
         let secrets = Arc::clone(&self.secrets);
-        let (task, doing): (Task, Option<Doing>) = match (want, goal) {
-            (Want::Fetch, Some(goal)) => (Task::Fetch { replica: id, goal, secrets }, Some(Doing::Fetching)),
-            (Want::Create, Some(goal)) => {
+        let (task, doing): (Task, Option<PendingOperation>) = match (want, goal) {
+            (NextOperation::Fetch, Some(goal)) => (Task::Fetch { replica: id, goal, secrets }, Some(PendingOperation::Fetching)),
+            (NextOperation::Create, Some(goal)) => {
                 let image = replica.image.clone().unwrap_or_default();
-                (Task::Create { replica: id, goal, image, secrets }, Some(Doing::Creating))
+                (Task::Create { replica: id, goal, image, secrets }, Some(PendingOperation::Creating))
             }
-            (Want::Start, Some(goal)) => (Task::Start { replica: id, goal, secrets }, Some(Doing::Starting)),
-            (Want::Restart, Some(goal)) => {
+            (NextOperation::Start, Some(goal)) => (Task::Start { replica: id, goal, secrets }, Some(PendingOperation::Starting)),
+            (NextOperation::Restart, Some(goal)) => {
                 let grace = goal.deploy.stop_grace;
-                (Task::Stop { replica: id, grace }, Some(Doing::Restarting))
+                (Task::Stop { replica: id, grace }, Some(PendingOperation::Restarting))
             }
-            (Want::Probe(purpose), Some(goal)) => match replica.probe(purpose, goal, secrets) {
+            (NextOperation::Probe(purpose), Some(goal)) => match replica.probe(purpose, goal, secrets) {
                 Some(task) => (task, None),
                 None => return false,
             },
-            (Want::Inspect, _) => (Task::Inspect { replica: id }, None),
-            (Want::Stop, goal) => {
+            (NextOperation::Inspect, _) => (Task::Inspect { replica: id }, None),
+            (NextOperation::Stop, goal) => {
                 let grace = goal.map_or(ORPHAN_GRACE, |goal| goal.deploy.stop_grace);
-                (Task::Stop { replica: id, grace }, Some(Doing::Stopping))
+                (Task::Stop { replica: id, grace }, Some(PendingOperation::Stopping))
             }
-            (Want::Remove { erase }, goal) => {
+            (NextOperation::Remove { erase }, goal) => {
                 let service = replica.service.clone();
-                (Task::Remove { replica: id, service, goal, erase }, Some(Doing::Removing))
+                (Task::Remove { replica: id, service, goal, erase }, Some(PendingOperation::Removing))
             }
-            (Want::Fetch | Want::Create | Want::Start | Want::Restart | Want::Probe(_), None) => return false,
+            (NextOperation::Fetch | NextOperation::Create | NextOperation::Start | NextOperation::Restart | NextOperation::Probe(_), None) => return false,
         };
         let action = self.act(Some(id), |_| task);
         if let Some(replica) = self.replicas.get_mut(&id) {
@@ -764,13 +778,13 @@ mod tests {
     use crate::route::{Absence, Backend, Upstream};
     use crate::spec::{Check, HostAccess, SecretsAs, Volume, VolumeSource};
 
-    fn goal(count: u64) -> Goal {
+    fn goal(count: u64) -> DesiredState {
         let number = DesiredStateVersion { term: 1, count };
         let tables = Tables { number, ..Tables::default() };
-        Goal { number, generation: Generation(count), tables, ..Goal::default() }
+        DesiredState { number, generation: Generation(count), tables, ..DesiredState::default() }
     }
 
-    fn container() -> ReplicaGoal {
+    fn container() -> DesiredReplica {
         let volume = Volume {
             path: "/data".to_owned(),
             source: VolumeSource::Named(Label::new("data").unwrap()),
@@ -790,12 +804,12 @@ mod tests {
             init: None,
             options: Default::default(),
         });
-        ReplicaGoal { workload, ..job(&[]) }
+        DesiredReplica { workload, ..job(&[]) }
     }
 
-    fn found(id: u64, condition: Condition) -> Found {
-        let ReplicaGoal { service, revision, .. } = container();
-        Found { replica: ReplicaId(id), service, revision, digest: None, condition }
+    fn found(id: u64, condition: Condition) -> DiscoveredReplica {
+        let DesiredReplica { service, revision, .. } = container();
+        DiscoveredReplica { replica: ReplicaId(id), service, revision, digest: None, condition }
     }
 
     fn unreadable() -> Condition {
@@ -813,16 +827,16 @@ mod tests {
         let start = Timestamp(1_000) + ORIENTATION_MAX;
         let mut node = Reconciler::new(None, Timestamp(1_000));
         node.handle_goal(
-            Goal { replicas: BTreeMap::from([(ReplicaId(1), Arc::new(job(&[("a", start)])))]), ..goal(1) },
+            DesiredState { replicas: BTreeMap::from([(ReplicaId(1), Arc::new(job(&[("a", start)])))]), ..goal(1) },
             start,
         );
         let run = loop {
             let Action { id, task } = node.poll_action().expect("it runs in the end");
             let finished = match task {
-                Task::Fetch { .. } => Finished::Fetched { image: "m".to_owned(), digest: None, pulled: None },
-                Task::Create { .. } => Finished::Created,
-                Task::Start { .. } => Finished::Started { address: None, has_check: false },
-                Task::Apply { tables, generation, .. } => Finished::Applied { number: tables.number, generation },
+                Task::Fetch { .. } => ActionResult::Fetched { image: "m".to_owned(), digest: None, pulled: None },
+                Task::Create { .. } => ActionResult::Created,
+                Task::Start { .. } => ActionResult::Started { address: None, has_check: false },
+                Task::Apply { tables, generation, .. } => ActionResult::Applied { number: tables.number, generation },
                 Task::Run { due, until, .. } => break (due, until),
                 other => panic!("{other:?}"),
             };
@@ -838,12 +852,12 @@ mod tests {
         Some(address.parse().unwrap())
     }
 
-    fn served(goal: &mut Goal, replica: u64, address: &str) {
-        let served = ReplicaGoal { port: Some(8080), ..container() };
+    fn served(goal: &mut DesiredState, replica: u64, address: &str) {
+        let served = DesiredReplica { port: Some(8080), ..container() };
         let served = match &served.workload {
             Workload::Container(container) => {
                 let container = Container { volumes: Vec::new(), ..container.clone() };
-                ReplicaGoal { workload: Workload::Container(container), ..served }
+                DesiredReplica { workload: Workload::Container(container), ..served }
             }
             Workload::Module(_) => unreachable!("it is a container"),
         };
@@ -866,7 +880,7 @@ mod tests {
             endpoint: Default::default(),
         };
         goal.tables.services.insert(service.clone(), Arc::new(upstream));
-        goal.replicas.insert(replica, Arc::new(ReplicaGoal { service, ..served }));
+        goal.replicas.insert(replica, Arc::new(DesiredReplica { service, ..served }));
     }
 
     /// Does what it asks, as far as its replicas can; what comes of it is the tables in use.
@@ -883,14 +897,14 @@ mod tests {
                 let finished = match task {
                     Task::Apply { tables, generation, .. } => {
                         self.tables = tables;
-                        Finished::Applied { number: self.tables.number, generation }
+                        ActionResult::Applied { number: self.tables.number, generation }
                     }
                     Task::Probe { replica, address, .. } => {
                         let answers = address.is_some() && self.answers.get(&replica).copied() == address;
-                        Finished::Probed(if answers { Ok(()) } else { Err(Saw::Refused) })
+                        ActionResult::Probed(if answers { Ok(()) } else { Err(ProbeFailure::Refused) })
                     }
                     Task::Start { replica, .. } => {
-                        Finished::Started { address: self.answers.get(&replica).copied(), has_check: false }
+                        ActionResult::Started { address: self.answers.get(&replica).copied(), has_check: false }
                     }
                     other => panic!("{other:?}"),
                 };
@@ -899,7 +913,7 @@ mod tests {
             self.node.invariants();
         }
 
-        fn seen(&mut self, seen: Seen, now: Timestamp) {
+        fn seen(&mut self, seen: RuntimeEvent, now: Timestamp) {
             self.node.handle_seen(seen, now);
             self.work(now);
         }
@@ -925,7 +939,7 @@ mod tests {
         assert!(node.poll_action().is_none(), "nobody knows yet who has these addresses");
         assert_eq!(node.poll_timeout().unwrap().0, start + ORIENTATION_MAX);
         let running = |address| Condition::Running { address: at(address), since: start, has_check: false };
-        node.handle_seen(Seen::All(vec![found(1, running(FIRST)), found(2, running(SECOND))]), start);
+        node.handle_seen(RuntimeEvent::All(vec![found(1, running(FIRST)), found(2, running(SECOND))]), start);
         let mut both = Served { node, tables: Arc::default(), answers: answers.into() };
         both.work(start);
         let expected = BTreeMap::from([(1, FIRST.to_owned()), (2, SECOND.to_owned())]);
@@ -939,7 +953,7 @@ mod tests {
         let mut both = two_served(now);
         // Both are taken off their network, and put back in the other order.
         for replica in [1, 2] {
-            both.seen(Seen::Running { replica: ReplicaId(replica), address: None, has_check: false }, now);
+            both.seen(RuntimeEvent::Running { replica: ReplicaId(replica), address: None, has_check: false }, now);
             assert!(!both.routed().contains_key(&replica));
             let report = both.report(replica);
             let container = format!("orca-shop-web-r{replica}-r{replica}");
@@ -955,7 +969,7 @@ mod tests {
         assert_eq!(both.report(1).restarts, 0);
 
         // It is there, and has not answered there yet.
-        both.seen(Seen::Running { replica: ReplicaId(2), address: at(FIRST), has_check: false }, later);
+        both.seen(RuntimeEvent::Running { replica: ReplicaId(2), address: at(FIRST), has_check: false }, later);
         assert!(both.routed().is_empty());
         both.answers = BTreeMap::from([(ReplicaId(2), at(FIRST).unwrap()), (ReplicaId(1), at(SECOND).unwrap())]);
         let again = later + Duration::from_secs(1);
@@ -963,7 +977,7 @@ mod tests {
         both.work(again);
         // No leader is needed for it.
         assert_eq!(both.routed(), BTreeMap::from([(2, FIRST.to_owned())]));
-        both.seen(Seen::Running { replica: ReplicaId(1), address: at(SECOND), has_check: false }, again);
+        both.seen(RuntimeEvent::Running { replica: ReplicaId(1), address: at(SECOND), has_check: false }, again);
         assert_eq!(both.routed(), BTreeMap::from([(1, SECOND.to_owned()), (2, FIRST.to_owned())]));
         assert_eq!((both.report(1).phase, both.report(1).trouble), (Phase::Ready, None));
         assert_eq!(both.report(1).address, at(SECOND));
@@ -974,10 +988,10 @@ mod tests {
         let now = Timestamp(1_000_000);
         let mut both = two_served(now);
         both.answers.insert(ReplicaId(1), at("172.18.0.4:8080").unwrap());
-        both.node.handle_seen(Seen::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
+        both.node.handle_seen(RuntimeEvent::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
         let (id, number) = next_tables(&mut both.node).expect("at once, and before it is started again");
         assert!(both.tables.services.len() == 2, "its route stays, and says why nobody answers");
-        both.node.handle_finished(id, Finished::Applied { number, generation: Generation(1) }, now);
+        both.node.handle_finished(id, ActionResult::Applied { number, generation: Generation(1) }, now);
         both.work(now);
         let expected = BTreeMap::from([(1, "172.18.0.4:8080".to_owned()), (2, SECOND.to_owned())]);
         let later = now + Duration::from_secs(5);
@@ -992,14 +1006,14 @@ mod tests {
         let mut both = two_served(now);
         let later = now + Duration::from_secs(9);
         let running = |address, since| Condition::Running { address: at(address), since, has_check: false };
-        both.seen(Seen::All(vec![found(1, running(SECOND, now)), found(2, running(FIRST, now))]), later);
+        both.seen(RuntimeEvent::All(vec![found(1, running(SECOND, now)), found(2, running(FIRST, now))]), later);
         assert!(both.routed().is_empty(), "neither has answered where it is now");
         assert_eq!(both.report(1).phase, Phase::Starting);
 
         // One that was stopped and started again in between is another process, at whatever address.
         let mut both = two_served(now);
         both.answers.clear();
-        both.seen(Seen::All(vec![found(1, running(FIRST, later)), found(2, running(SECOND, now))]), later);
+        both.seen(RuntimeEvent::All(vec![found(1, running(FIRST, later)), found(2, running(SECOND, now))]), later);
         assert_eq!((both.report(1).phase, both.report(2).phase), (Phase::Starting, Phase::Ready));
     }
 
@@ -1007,23 +1021,23 @@ mod tests {
     fn what_is_seen_of_an_address_while_a_start_is_under_way_is_newer_than_its_result() {
         let now = Timestamp(1_000_000);
         let mut both = two_served(now);
-        both.node.handle_seen(Seen::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
+        both.node.handle_seen(RuntimeEvent::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
         let mut start = None;
         while let Some(Action { id, task }) = both.node.poll_action() {
             match task {
                 Task::Apply { tables, generation, .. } => {
                     both.tables = tables;
                     let number = both.tables.number;
-                    both.node.handle_finished(id, Finished::Applied { number, generation }, now);
+                    both.node.handle_finished(id, ActionResult::Applied { number, generation }, now);
                 }
                 Task::Start { .. } => start = Some(id),
                 other => panic!("{other:?}"),
             }
         }
         let start = start.expect("it is started again at once");
-        both.node.handle_seen(Seen::Running { replica: ReplicaId(1), address: at(FIRST), has_check: false }, now);
-        both.node.handle_seen(Seen::Running { replica: ReplicaId(1), address: None, has_check: false }, now);
-        both.node.handle_finished(start, Finished::Started { address: at(FIRST), has_check: false }, now);
+        both.node.handle_seen(RuntimeEvent::Running { replica: ReplicaId(1), address: at(FIRST), has_check: false }, now);
+        both.node.handle_seen(RuntimeEvent::Running { replica: ReplicaId(1), address: None, has_check: false }, now);
+        both.node.handle_finished(start, ActionResult::Started { address: at(FIRST), has_check: false }, now);
         both.work(now);
         assert_eq!((both.report(1).phase, both.report(1).address), (Phase::Unready, None));
         assert!(!both.routed().contains_key(&1));
@@ -1035,7 +1049,7 @@ mod tests {
         let mut node = Reconciler::new(None, Timestamp(1_000));
         node.handle_goal(goal(1), start);
         let (id, first) = next_tables(&mut node).unwrap();
-        let failed = || Finished::Failed(Cause::Refused { reason: "the agent failed at it".to_owned() });
+        let failed = || ActionResult::Failed(Cause::Refused { reason: "the agent failed at it".to_owned() });
         node.handle_finished(id, failed(), start);
         assert!(next_tables(&mut node).is_none(), "it would be tried without a pause");
         assert_eq!(node.observed().1.0, DesiredStateVersion::default(), "they are not acknowledged");
@@ -1050,7 +1064,7 @@ mod tests {
         node.handle_timeout(again + APPLY_PAUSE);
         let (id, third) = next_tables(&mut node).unwrap();
         assert_eq!(third.count, 2);
-        node.handle_finished(id, Finished::Applied { number: third, generation: Generation(2) }, again + APPLY_PAUSE);
+        node.handle_finished(id, ActionResult::Applied { number: third, generation: Generation(2) }, again + APPLY_PAUSE);
         assert_eq!((node.observed().1.0, node.poll_timeout()), (third, None));
     }
 
@@ -1058,12 +1072,12 @@ mod tests {
     fn tables_are_acknowledged_when_a_predecessor_chooses_by_its_own_no_more() {
         let now = Timestamp(1_000);
         let mut node = Reconciler::new(Some(goal(1)), now);
-        node.handle_legacy(Legacy { is_choosing: true, ..Legacy::default() }, now);
+        node.handle_legacy(HandoverCounters { is_choosing: true, ..HandoverCounters::default() }, now);
         let (id, number) = next_tables(&mut node).unwrap();
-        node.handle_finished(id, Finished::Applied { number, generation: Generation(1) }, now);
+        node.handle_finished(id, ActionResult::Applied { number, generation: Generation(1) }, now);
         assert_eq!(node.observed().1, Default::default());
         node.take_changed();
-        node.handle_legacy(Legacy::default(), now);
+        node.handle_legacy(HandoverCounters::default(), now);
         assert!(node.take_changed(), "it is worth a report");
         assert_eq!(node.observed().1, (number, Generation(1)));
     }
@@ -1090,12 +1104,12 @@ mod tests {
         node.handle_pulls(&BTreeMap::from([(action.id, pulling), (ActionId(99), pulling)]));
         assert!(!node.take_changed());
         assert_eq!(node.observed().0[&ReplicaId(1)].pulling, Some(pulling));
-        node.handle_finished(action.id, Finished::Fetched { image: "m".to_owned(), digest: None, pulled: None }, later);
+        node.handle_finished(action.id, ActionResult::Fetched { image: "m".to_owned(), digest: None, pulled: None }, later);
         assert_eq!(node.observed().0[&ReplicaId(1)].pulling, None);
         let created = node.poll_action().expect("it is made");
-        node.handle_finished(created.id, Finished::Created, later);
+        node.handle_finished(created.id, ActionResult::Created, later);
         let started = node.poll_action().expect("it is started");
-        node.handle_finished(started.id, Finished::Started { address: None, has_check: false }, later);
+        node.handle_finished(started.id, ActionResult::Started { address: None, has_check: false }, later);
         assert!(next_tables(&mut node).is_some());
     }
 
@@ -1113,7 +1127,7 @@ mod tests {
             ledger.replicas.insert(ReplicaId(1), Arc::new(job(&[])));
             ledger.replicas.extend(beside.map(|container| (ReplicaId(2), Arc::new(container))));
             let mut node = Reconciler::new(Some(ledger), start);
-            node.handle_legacy(Legacy { is_choosing: predecessor, ..Legacy::default() }, start);
+            node.handle_legacy(HandoverCounters { is_choosing: predecessor, ..HandoverCounters::default() }, start);
             let fetch = node.poll_action().expect("the module is fetched");
             assert!(matches!(fetch.task, Task::Fetch { .. }), "{:?}", fetch.task);
             node.handle_timeout(start + ORIENTATION_MAX - Duration::from_millis(1));
@@ -1126,21 +1140,21 @@ mod tests {
     }
 
     /// A node whose first replica has just been found running, with a check of its own, and is asked for it.
-    fn found_with_check(goal: ReplicaGoal, start: Timestamp) -> (Reconciler, ActionId) {
+    fn found_with_check(goal: DesiredReplica, start: Timestamp) -> (Reconciler, ActionId) {
         let mut ledger = self::goal(1);
         ledger.replicas.insert(ReplicaId(1), Arc::new(goal));
         let mut node = Reconciler::new(Some(ledger), start);
         let (tables, number) = next_tables(&mut node).unwrap();
-        node.handle_finished(tables, Finished::Applied { number, generation: Generation(1) }, start);
+        node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
         let running = Condition::Running { address: None, since: start, has_check: true };
-        node.handle_seen(Seen::All(vec![found(1, running)]), start);
+        node.handle_seen(RuntimeEvent::All(vec![found(1, running)]), start);
         let asked = next_probe(&mut node).expect("it is asked at once");
         (node, asked)
     }
 
     fn next_probe(node: &mut Reconciler) -> Option<ActionId> {
         let Action { id, task } = node.poll_action()?;
-        let Task::Probe { probe, purpose: Purpose::Readiness, .. } = task else { panic!("{task:?}") };
+        let Task::Probe { probe, purpose: ProbeKind::Readiness, .. } = task else { panic!("{task:?}") };
         assert_eq!(probe.check, Check::OfImage);
         Some(id)
     }
@@ -1152,27 +1166,27 @@ mod tests {
     #[test]
     fn the_check_of_an_image_is_the_readiness_probe_of_a_container_that_has_no_other() {
         let start = Timestamp(1_000_000);
-        let saw = |code| Saw::Exit { code, output: "no database".to_owned() };
+        let saw = |code| ProbeFailure::Exit { code, output: "no database".to_owned() };
         let (mut node, asked) = found_with_check(container(), start);
-        node.handle_finished(asked, Finished::Probed(Err(saw(1))), start);
+        node.handle_finished(asked, ActionResult::Probed(Err(saw(1))), start);
         assert_eq!(phase(&node), Phase::Starting);
         let trouble = node.observed().0[&ReplicaId(1)].trouble.clone().map(|trouble| trouble.cause);
         let Some(Cause::ProbeFailing { check, saw: seen, .. }) = trouble else { panic!("{trouble:?}") };
         assert_eq!((check.as_str(), seen), (health::CHECK_OF_IMAGE, saw(1)));
 
         // The engine tells that it passes, and later that it does not: each is asked for at once.
-        node.handle_seen(Seen::Checked { replica: ReplicaId(1) }, start);
+        node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
         let asked = next_probe(&mut node).unwrap();
-        node.handle_finished(asked, Finished::Probed(Ok(())), start);
+        node.handle_finished(asked, ActionResult::Probed(Ok(())), start);
         assert_eq!(phase(&node), Phase::Ready);
-        node.handle_seen(Seen::Checked { replica: ReplicaId(1) }, start);
+        node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
         let asked = next_probe(&mut node).unwrap();
         // It changes once more while it is asked for: what comes back may be of before.
-        node.handle_seen(Seen::Checked { replica: ReplicaId(1) }, start);
-        node.handle_finished(asked, Finished::Probed(Err(saw(1))), start);
+        node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+        node.handle_finished(asked, ActionResult::Probed(Err(saw(1))), start);
         assert_eq!(phase(&node), Phase::Unready);
         let asked = next_probe(&mut node).expect("it is asked once more");
-        node.handle_finished(asked, Finished::Probed(Ok(())), start);
+        node.handle_finished(asked, ActionResult::Probed(Ok(())), start);
         assert_eq!(phase(&node), Phase::Ready);
         // It takes it out of the routes and ends nothing.
         assert!(node.poll_action().is_none());
@@ -1182,43 +1196,43 @@ mod tests {
     fn an_engine_that_does_not_answer_says_nothing_of_its_check() {
         let start = Timestamp(1_000_000);
         let (mut node, asked) = found_with_check(container(), start);
-        node.handle_finished(asked, Finished::Probed(Ok(())), start);
+        node.handle_finished(asked, ActionResult::Probed(Ok(())), start);
         let mut now = start;
         for _ in 0..5 {
             (now, _) = node.poll_timeout().expect("it is asked again");
             node.handle_timeout(now);
             let asked = next_probe(&mut node).unwrap();
-            node.handle_finished(asked, Finished::Unprobed, now);
+            node.handle_finished(asked, ActionResult::Unprobed, now);
             assert_eq!(phase(&node), Phase::Ready);
         }
         // After a gap in what it tells it is asked at once.
         let running = Condition::Running { address: None, since: start, has_check: true };
-        node.handle_seen(Seen::All(vec![found(1, running)]), now);
+        node.handle_seen(RuntimeEvent::All(vec![found(1, running)]), now);
         assert!(next_probe(&mut node).is_some());
     }
 
     #[test]
     fn a_readiness_probe_that_is_given_takes_the_place_of_the_check_of_the_image_and_gives_it_back() {
         let start = Timestamp(1_000_000);
-        let given = ReplicaGoal { readiness: Some(health::default_readiness()), ..container() };
+        let given = DesiredReplica { readiness: Some(health::default_readiness()), ..container() };
         let mut ledger = goal(1);
         ledger.replicas.insert(ReplicaId(1), Arc::new(given));
         let mut node = Reconciler::new(Some(ledger), start);
         let (tables, number) = next_tables(&mut node).unwrap();
-        node.handle_finished(tables, Finished::Applied { number, generation: Generation(1) }, start);
+        node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
         let running = Condition::Running { address: None, since: start, has_check: true };
-        node.handle_seen(Seen::All(vec![found(1, running)]), start);
+        node.handle_seen(RuntimeEvent::All(vec![found(1, running)]), start);
         let Action { id, task } = node.poll_action().unwrap();
         assert!(matches!(&task, Task::Probe { probe, .. } if probe.check == Check::Tcp), "{task:?}");
-        node.handle_seen(Seen::Checked { replica: ReplicaId(1) }, start);
-        node.handle_finished(id, Finished::Probed(Ok(())), start);
+        node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+        node.handle_finished(id, ActionResult::Probed(Ok(())), start);
         assert!(node.poll_action().is_none(), "what its image thinks of it is not asked");
 
-        let without = Goal { replicas: BTreeMap::from([(ReplicaId(1), Arc::new(container()))]), ..goal(2) };
+        let without = DesiredState { replicas: BTreeMap::from([(ReplicaId(1), Arc::new(container()))]), ..goal(2) };
         node.handle_goal(without, start);
         assert!(next_tables(&mut node).is_some());
         let asked = next_probe(&mut node).expect("it is asked now");
-        node.handle_finished(asked, Finished::Probed(Err(Saw::TimedOut)), start);
+        node.handle_finished(asked, ActionResult::Probed(Err(ProbeFailure::TimedOut)), start);
         assert_eq!(phase(&node), Phase::Ready, "a question nobody has answered well takes nothing away");
     }
 
@@ -1235,7 +1249,7 @@ mod tests {
             (report.phase, report.trouble.as_ref().map(|trouble| trouble.cause.clone()))
         };
 
-        node.handle_seen(Seen::All(vec![found(1, unreadable()), found(2, Condition::Created)]), start);
+        node.handle_seen(RuntimeEvent::All(vec![found(1, unreadable()), found(2, Condition::Created)]), start);
         assert!(node.poll_action().is_none(), "it may run, and have the volume that the other one needs");
         assert!(!node.is_oriented(start), "it may be known in a moment, and serve");
         assert!(node.is_oriented(start + ORIENTATION_MAX));
@@ -1245,10 +1259,10 @@ mod tests {
         assert_eq!(says(&node, 2).1, Some(busy));
 
         let running = Condition::Running { address: None, since: Timestamp(1_000), has_check: false };
-        node.handle_seen(Seen::Found(found(1, running)), start);
+        node.handle_seen(RuntimeEvent::Found(found(1, running)), start);
         assert_eq!(says(&node, 1), (Phase::Ready, None));
         // Nor is it known to be gone if that is all that is to be had after a gap.
-        node.handle_seen(Seen::All(vec![found(1, unreadable()), found(2, Condition::Created)]), start);
+        node.handle_seen(RuntimeEvent::All(vec![found(1, unreadable()), found(2, Condition::Created)]), start);
         assert_eq!(says(&node, 1), (Phase::Ready, None));
         assert!(node.poll_action().is_none());
         node.invariants();
@@ -1258,17 +1272,17 @@ mod tests {
     fn what_cannot_be_looked_into_and_is_to_go_leaves_the_tables_and_is_asked_to_end_first() {
         let start = Timestamp(1_000_000);
         let mut ledger = goal(1);
-        ledger.replicas.insert(ReplicaId(1), Arc::new(ReplicaGoal { duty: Duty::Stop, ..container() }));
+        ledger.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { duty: DesiredPhase::Stop, ..container() }));
         let mut node = Reconciler::new(Some(ledger), start);
         let (tables, number) = next_tables(&mut node).unwrap();
-        node.handle_seen(Seen::All(vec![found(1, unreadable()), found(7, unreadable())]), start);
+        node.handle_seen(RuntimeEvent::All(vec![found(1, unreadable()), found(7, unreadable())]), start);
         assert!(node.poll_action().is_none(), "the proxy may still send it requests");
-        node.handle_finished(tables, Finished::Applied { number, generation: Generation(1) }, start);
+        node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
         // The other one belongs to nothing, and runs perhaps as well.
         for id in [1, 7] {
             let Action { id: stop, task } = node.poll_action().unwrap();
             assert!(matches!(task, Task::Stop { replica: ReplicaId(of), .. } if of == id), "{task:?}");
-            node.handle_finished(stop, Finished::Stopped, start);
+            node.handle_finished(stop, ActionResult::Stopped, start);
         }
         for id in [1, 7] {
             let Action { task, .. } = node.poll_action().unwrap();
@@ -1280,21 +1294,21 @@ mod tests {
     fn once(ledger: bool, condition: Option<Condition>) -> (Reconciler, Vec<String>) {
         let now = Timestamp(1_000_000);
         let mut goal = goal(1);
-        goal.replicas.insert(ReplicaId(1), Arc::new(ReplicaGoal { duty: Duty::Once, ..container() }));
+        goal.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { duty: DesiredPhase::Once, ..container() }));
         let mut node = Reconciler::new(ledger.then(|| goal.clone()), now);
-        node.handle_seen(Seen::All(condition.map(|condition| found(1, condition)).into_iter().collect()), now);
+        node.handle_seen(RuntimeEvent::All(condition.map(|condition| found(1, condition)).into_iter().collect()), now);
         node.handle_goal(goal, now);
         let mut done = Vec::new();
         while let Some(Action { id, task }) = node.poll_action() {
             let (what, finished) = match task {
-                Task::Apply { tables, generation, .. } => ("", Finished::Applied { number: tables.number, generation }),
+                Task::Apply { tables, generation, .. } => ("", ActionResult::Applied { number: tables.number, generation }),
                 Task::Fetch { .. } => {
-                    ("fetch", Finished::Fetched { image: "web:1".to_owned(), digest: None, pulled: None })
+                    ("fetch", ActionResult::Fetched { image: "web:1".to_owned(), digest: None, pulled: None })
                 }
                 // It was made before, and is gone.
-                Task::Create { .. } if ledger => ("create", Finished::Failed(Cause::Lost)),
-                Task::Create { .. } => ("create", Finished::Created),
-                Task::Start { .. } => ("start", Finished::Started { address: None, has_check: true }),
+                Task::Create { .. } if ledger => ("create", ActionResult::Failed(Cause::Lost)),
+                Task::Create { .. } => ("create", ActionResult::Created),
+                Task::Start { .. } => ("start", ActionResult::Started { address: None, has_check: true }),
                 other => panic!("{other:?}"),
             };
             done.extend(Some(what.to_owned()).filter(|what| !what.is_empty()));
@@ -1314,10 +1328,10 @@ mod tests {
         };
         let (mut node, done) = once(false, None);
         assert_eq!(done, ["fetch", "create", "start"]);
-        node.handle_seen(Seen::Exited { replica: ReplicaId(1), exited: exited(3) }, now);
+        node.handle_seen(RuntimeEvent::Exited { replica: ReplicaId(1), exited: exited(3) }, now);
         assert_eq!((node.poll_action().is_none(), ended(&node)), (true, (Phase::Ended, Some(3))));
         // Its container is removed by somebody: how it ended is known.
-        node.handle_seen(Seen::Vanished { replica: ReplicaId(1) }, now);
+        node.handle_seen(RuntimeEvent::Vanished { replica: ReplicaId(1) }, now);
         assert_eq!((node.poll_action().is_none(), ended(&node)), (true, (Phase::Ended, Some(3))));
 
         let (node, done) = once(true, Some(Condition::Exited(exited(0))));

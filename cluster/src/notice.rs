@@ -7,11 +7,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::event::{Event, Kind, Progress};
+use crate::event::Event;
+use crate::event::EventKind;
+use crate::event::DeliveryCursors;
 use crate::human::grouped;
 use crate::id::NodeId;
 use crate::inventory::Inventory;
-use crate::outbox::{Answer, Forwarded, pause};
+use crate::outbox::ExportResult;
+use crate::outbox::ExportStatus;
+use crate::outbox::pause;
 use crate::spec::observability::Collector;
 use crate::spec::{Notify, Settings};
 use crate::state::State;
@@ -22,62 +26,62 @@ pub const BATCH_MAX: usize = 200;
 
 /// A receiver of the second kind also gets the first. [`Notify::EVENTS`] cannot have these kinds: the list is stored with each
 /// receiver, also by earlier releases and in clusters of version 1.
-const IMPLIED: [(Kind, Kind); 4] = [
-    (Kind::BackupWarning, Kind::BackupFailed),
-    (Kind::VolumeMissing, Kind::ServiceDown),
-    (Kind::VolumeMoveFailed, Kind::RolloutFailed),
-    (Kind::NodeCloned, Kind::NodeDead),
+const IMPLIED: [(EventKind, EventKind); 4] = [
+    (EventKind::BackupWarning, EventKind::BackupFailed),
+    (EventKind::VolumeMissing, EventKind::ServiceDown),
+    (EventKind::VolumeMoveFailed, EventKind::RolloutFailed),
+    (EventKind::NodeCloned, EventKind::NodeDead),
 ];
 
 /// A receiver of events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Target<'a> {
+pub enum NotificationTarget<'a> {
     Notify(&'a Notify),
     /// It gets all of them.
     Collector(Collector, &'a str),
 }
 
-impl Target<'_> {
+impl NotificationTarget<'_> {
     pub fn key(&self) -> String {
         match self {
-            Target::Notify(notify) => notify.to.key(),
-            Target::Collector(Collector::Otlp, address) => format!("otlp {address}"),
-            Target::Collector(Collector::Loki, address) => format!("loki {address}"),
+            NotificationTarget::Notify(notify) => notify.to.key(),
+            NotificationTarget::Collector(Collector::Otlp, address) => format!("otlp {address}"),
+            NotificationTarget::Collector(Collector::Loki, address) => format!("loki {address}"),
         }
     }
 
     fn wants(&self, event: &Event) -> bool {
         match self {
-            Target::Notify(notify) => {
-                let is_implied = |(kind, by): &(Kind, Kind)| *kind == event.kind && notify.events.contains(by);
+            NotificationTarget::Notify(notify) => {
+                let is_implied = |(kind, by): &(EventKind, EventKind)| *kind == event.kind && notify.events.contains(by);
                 notify.events.contains(&event.kind) || IMPLIED.iter().any(is_implied)
             }
-            Target::Collector(..) => true,
+            NotificationTarget::Collector(..) => true,
         }
     }
 
     fn at_once(&self) -> usize {
         match self {
-            Target::Notify(_) => 1,
-            Target::Collector(..) => BATCH_MAX,
+            NotificationTarget::Notify(_) => 1,
+            NotificationTarget::Collector(..) => BATCH_MAX,
         }
     }
 }
 
 /// For people.
-impl fmt::Display for Target<'_> {
+impl fmt::Display for NotificationTarget<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Target::Notify(notify) => notify.to.fmt(f),
-            Target::Collector(_, address) => f.write_str(address),
+            NotificationTarget::Notify(notify) => notify.to.fmt(f),
+            NotificationTarget::Collector(_, address) => f.write_str(address),
         }
     }
 }
 
-pub fn targets(settings: &Settings) -> impl Iterator<Item = Target<'_>> {
+pub fn targets(settings: &Settings) -> impl Iterator<Item = NotificationTarget<'_>> {
     let collectors = settings.observability.iter().flat_map(|observability| observability.collectors());
-    let collectors = collectors.map(|(collector, address)| Target::Collector(collector, address));
-    settings.notify.iter().map(Target::Notify).chain(collectors)
+    let collectors = collectors.map(|(collector, address)| NotificationTarget::Collector(collector, address));
+    settings.notify.iter().map(NotificationTarget::Notify).chain(collectors)
 }
 
 /// After so many failures in a row people are told.
@@ -108,7 +112,7 @@ impl Delivery {
     }
 
     /// What to send now, oldest first. [`handle_answer`](Delivery::handle_answer) must follow if it is anything.
-    pub fn poll(&mut self, state: &State, target: Target<'_>, now: Timestamp, wall: Timestamp) -> Vec<Arc<Event>> {
+    pub fn poll(&mut self, state: &State, target: NotificationTarget<'_>, now: Timestamp, wall: Timestamp) -> Vec<Arc<Event>> {
         if self.sending.is_some() || now < self.again {
             return Vec::new();
         }
@@ -128,10 +132,10 @@ impl Delivery {
 
     /// Whether people are to be told that it fails: once, until it works again.
     #[must_use]
-    pub fn handle_answer(&mut self, answer: Answer, now: Timestamp) -> bool {
+    pub fn handle_answer(&mut self, answer: ExportResult, now: Timestamp) -> bool {
         let Some(sent) = self.sending.take() else { return false };
         let after = match answer {
-            Answer::Accepted { rejected } => {
+            ExportResult::Accepted { rejected } => {
                 // Of several behind one target, some may not have it: that is told as a failure is, and not sent again.
                 let is_told = rejected > 0;
                 let is_news = is_told && !self.is_told;
@@ -139,12 +143,12 @@ impl Delivery {
                 return is_news;
             }
             // The next one may be right; and if none is, that was said.
-            Answer::Refused => {
+            ExportResult::Refused => {
                 self.done = sent;
                 self.failures = self.failures.max(FAILURES_TOLD - 1);
                 None
             }
-            Answer::Later { after } => after,
+            ExportResult::Later { after } => after,
         };
         self.failures = self.failures.saturating_add(1);
         self.again = now + pause(self.failures, after);
@@ -155,7 +159,7 @@ impl Delivery {
 }
 
 /// Those that are new get what happens after `now`, which is the index of the entry that names them.
-pub(crate) fn follow(progress: &mut Progress, settings: &Settings, now: u64) {
+pub(crate) fn follow(progress: &mut DeliveryCursors, settings: &Settings, now: u64) {
     let keys: BTreeSet<String> = targets(settings).map(|target| target.key()).collect();
     progress.retain(|key, _| keys.contains(key));
     for key in keys {
@@ -168,10 +172,10 @@ const LOSS_TOLD_EVERY: Duration = Duration::from_secs(600);
 
 /// The losses of log lines that have been reported in events.
 #[derive(Debug, Default)]
-pub struct Losses(BTreeMap<(NodeId, String), Told>);
+pub struct Losses(BTreeMap<(NodeId, String), ReportedLoss>);
 
 #[derive(Debug)]
-struct Told {
+struct ReportedLoss {
     lost: u64,
     again: Timestamp,
 }
@@ -181,9 +185,9 @@ impl Losses {
     pub fn news(&mut self, state: &State, inventory: &Inventory, now: Timestamp) -> Vec<String> {
         let mut news = Vec::new();
         for (node, seen) in inventory.all() {
-            for Forwarded { to, lost, fault, .. } in &seen.facts.forwarded {
+            for ExportStatus { to, lost, fault, .. } in &seen.facts.forwarded {
                 // What a new leader finds was told by the one before.
-                let new = || Told { lost: *lost, again: now };
+                let new = || ReportedLoss { lost: *lost, again: now };
                 let told = self.0.entry((node, to.clone())).or_insert_with(new);
                 // Its process was started anew.
                 told.lost = told.lost.min(*lost);
@@ -192,7 +196,7 @@ impl Losses {
                     news.push(format!(
                         "{count} log lines of {name} were lost: {to} was unreachable, was too slow or rejected them"
                     ));
-                    *told = Told { lost: *lost, again: now + LOSS_TOLD_EVERY };
+                    *told = ReportedLoss { lost: *lost, again: now + LOSS_TOLD_EVERY };
                 }
             }
         }
@@ -204,8 +208,10 @@ impl Losses {
 mod tests {
     use super::*;
     use crate::command::{Announcement, Command, Entry};
-    use crate::event::{Actor, Kind};
-    use crate::replica::{Facts, Observed};
+    use crate::event::Actor;
+    use crate::event::EventKind;
+    use crate::replica::HostFacts;
+    use crate::replica::Observed;
     use crate::spec::toml::{SourceFile, settings};
 
     const NOW: Timestamp = Timestamp(1_000_000);
@@ -214,7 +220,7 @@ mod tests {
         state.apply(index, Entry { at: NOW, actor: Actor::Orca, source: None, command });
     }
 
-    fn happen(state: &mut State, index: u64, kind: Kind) {
+    fn happen(state: &mut State, index: u64, kind: EventKind) {
         let announcement = Announcement { kind, service: None, replica: None, text: format!("{index}") };
         apply(state, index, Command::Announce(vec![announcement]));
     }
@@ -227,12 +233,12 @@ mod tests {
     #[test]
     fn each_gets_what_it_asked_for_from_then_on_whoever_leads() {
         let mut state = State::default();
-        happen(&mut state, 1, Kind::NodeDead);
+        happen(&mut state, 1, EventKind::NodeDead);
         let hook = "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n";
         set(&mut state, 2, hook);
-        happen(&mut state, 3, Kind::NodeDead);
-        happen(&mut state, 4, Kind::NodeAlive);
-        happen(&mut state, 5, Kind::NodeDead);
+        happen(&mut state, 3, EventKind::NodeDead);
+        happen(&mut state, 4, EventKind::NodeAlive);
+        happen(&mut state, 5, EventKind::NodeDead);
         let texts = |events: Vec<Arc<Event>>| events.iter().map(|event| event.text.clone()).collect::<Vec<_>>();
         let next = |state: &State, delivery: &mut Delivery, now| {
             let target = targets(&state.settings).next().unwrap();
@@ -242,7 +248,7 @@ mod tests {
         let mut delivery = Delivery::after(state.notified[key]);
         assert_eq!(next(&state, &mut delivery, NOW), ["3"]);
         assert!(next(&state, &mut delivery, NOW).is_empty(), "one at a time");
-        assert!(!delivery.handle_answer(Answer::Accepted { rejected: 0 }, NOW));
+        assert!(!delivery.handle_answer(ExportResult::Accepted { rejected: 0 }, NOW));
         apply(&mut state, 6, Command::Notified([(key.to_owned(), delivery.done())].into()));
         // Another leader goes on there. Other events leave how far it is.
         set(&mut state, 7, &hook.replace("\"node_dead\"", "\"node_dead\", \"settings_changed\""));
@@ -251,13 +257,13 @@ mod tests {
             .map(|_| {
                 let now = delivery.poll_timeout().unwrap_or(NOW);
                 assert_eq!(next(&state, &mut delivery, now), ["5"]);
-                delivery.handle_answer(Answer::Later { after: None }, now)
+                delivery.handle_answer(ExportResult::Later { after: None }, now)
             })
             .collect();
         assert_eq!(told, [false, false, true, false]);
         let now = delivery.poll_timeout().unwrap();
         assert_eq!(next(&state, &mut delivery, now), ["5"]);
-        assert!(!delivery.handle_answer(Answer::Refused, now), "it was told");
+        assert!(!delivery.handle_answer(ExportResult::Refused, now), "it was told");
         let now = delivery.poll_timeout().unwrap();
         assert_eq!(next(&state, &mut delivery, now).len(), 1, "the next one has its chance");
         // What is removed and set again begins anew.
@@ -278,10 +284,10 @@ mod tests {
             let target = targets(&state.settings).next().unwrap();
             Delivery::after(state.notified["https://a.test/x"]).poll(&state, target, NOW, NOW).len()
         };
-        for kind in [Kind::BackupWarning, Kind::VolumeMissing, Kind::VolumeMoveFailed, Kind::NodeCloned] {
+        for kind in [EventKind::BackupWarning, EventKind::VolumeMissing, EventKind::VolumeMoveFailed, EventKind::NodeCloned] {
             assert_eq!((delivered("", kind), delivered("events = [\"deployed\"]\n", kind)), (1, 0), "{kind}");
         }
-        assert_eq!(delivered("", Kind::VolumeMoved), 0);
+        assert_eq!(delivered("", EventKind::VolumeMoved), 0);
     }
 
     #[test]
@@ -290,9 +296,9 @@ mod tests {
         set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
         let mut delivery = Delivery::after(state.notified["https://a.test/x"]);
         let told = [1, 1, 0, 1].into_iter().zip(2..).map(|(rejected, index)| {
-            happen(&mut state, index, Kind::NodeDead);
+            happen(&mut state, index, EventKind::NodeDead);
             assert_eq!(delivery.poll(&state, targets(&state.settings).next().unwrap(), NOW, NOW).len(), 1);
-            delivery.handle_answer(Answer::Accepted { rejected }, NOW)
+            delivery.handle_answer(ExportResult::Accepted { rejected }, NOW)
         });
         assert_eq!(told.collect::<Vec<_>>(), [true, false, false, true]);
     }
@@ -301,16 +307,16 @@ mod tests {
     fn after_a_refusal_a_target_without_events_is_left_alone_until_there_is_one() {
         let mut state = State::default();
         set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
-        happen(&mut state, 2, Kind::NodeDead);
+        happen(&mut state, 2, EventKind::NodeDead);
         let mut delivery = Delivery::after(state.notified["https://a.test/x"]);
         let next = |state: &State, delivery: &mut Delivery, now| {
             delivery.poll(state, targets(&state.settings).next().unwrap(), now, NOW).len()
         };
         assert_eq!(next(&state, &mut delivery, NOW), 1);
-        assert!(delivery.handle_answer(Answer::Refused, NOW));
+        assert!(delivery.handle_answer(ExportResult::Refused, NOW));
         let again = delivery.poll_timeout().unwrap();
         assert_eq!((next(&state, &mut delivery, again), delivery.poll_timeout()), (0, None));
-        happen(&mut state, 3, Kind::NodeDead);
+        happen(&mut state, 3, EventKind::NodeDead);
         assert_eq!(next(&state, &mut delivery, again), 1);
     }
 
@@ -320,8 +326,8 @@ mod tests {
         let mut news = |lost: u64, fault: Option<&str>, minute: u64| {
             let now = NOW + Duration::from_secs(60 * minute);
             let forwarded =
-                Forwarded { to: "x".to_owned(), lost, fault: fault.map(str::to_owned), ..Default::default() };
-            let facts = Facts { forwarded: vec![forwarded], ..Facts::default() };
+                ExportStatus { to: "x".to_owned(), lost, fault: fault.map(str::to_owned), ..Default::default() };
+            let facts = HostFacts { forwarded: vec![forwarded], ..HostFacts::default() };
             inventory.record(NodeId(1), Observed { at: now, facts, ..Observed::default() }, now);
             let news = losses.news(&state, &inventory, now).into_iter();
             news.map(|one| one.split(' ').next().unwrap().to_owned()).collect::<Vec<_>>().join(" ")

@@ -127,7 +127,7 @@ impl fmt::Display for Loss {
 
 /// The content of the next export request.
 #[derive(Debug, Clone)]
-pub struct Parcel {
+pub struct ExportBatch {
     pub batch: Arc<Batch>,
     /// What the collector has missed and was not told yet. The batch may be empty then.
     pub loss: Option<Loss>,
@@ -135,7 +135,7 @@ pub struct Parcel {
 
 /// The result of an export request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum ExportResult {
     /// It has them, but for so many that it rejected.
     Accepted { rejected: u64 },
     /// It will never take this batch.
@@ -160,17 +160,17 @@ pub struct Counts {
 
 /// The position up to which a replica's lines are acknowledged or lost, and so must not be read again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct Mark {
+pub struct ExportPosition {
     pub at: Timestamp,
     /// How many lines of that millisecond.
     pub lines: u32,
 }
 
-impl Mark {
+impl ExportPosition {
     /// Includes the next line.
     pub fn pass(&mut self, at: Timestamp) {
         if at > self.at {
-            *self = Mark { at, lines: 1 };
+            *self = ExportPosition { at, lines: 1 };
         } else if at == self.at {
             self.lines += 1;
         }
@@ -194,13 +194,13 @@ pub struct Outbox {
     telling: Option<Loss>,
     untold: Option<Loss>,
     counts: Counts,
-    settled: BTreeMap<ReplicaId, Mark>,
+    settled: BTreeMap<ReplicaId, ExportPosition>,
 }
 
 impl Outbox {
     /// Holds no more than `bytes_max`, but always the batch that is being sent and the one that is being filled. `settled`
     /// and `untold` are what an earlier one ended with.
-    pub fn new(bytes_max: usize, settled: BTreeMap<ReplicaId, Mark>, untold: Option<Loss>) -> Outbox {
+    pub fn new(bytes_max: usize, settled: BTreeMap<ReplicaId, ExportPosition>, untold: Option<Loss>) -> Outbox {
         Outbox {
             bytes_max,
             full: VecDeque::new(),
@@ -225,7 +225,7 @@ impl Outbox {
         self.bytes
     }
 
-    pub fn settled(&self) -> &BTreeMap<ReplicaId, Mark> {
+    pub fn settled(&self) -> &BTreeMap<ReplicaId, ExportPosition> {
         &self.settled
     }
 
@@ -277,7 +277,7 @@ impl Outbox {
     }
 
     /// What to send now, if anything. [`handle_answer`](Outbox::handle_answer) must follow.
-    pub fn poll(&mut self, now: Timestamp) -> Option<Parcel> {
+    pub fn poll(&mut self, now: Timestamp) -> Option<ExportBatch> {
         if self.poll_timeout().is_none_or(|at| at > now) {
             return None;
         }
@@ -290,7 +290,7 @@ impl Outbox {
         if let Some(untold) = self.untold.take() {
             self.telling = Some(untold.with(self.telling));
         }
-        Some(Parcel { batch, loss: self.telling })
+        Some(ExportBatch { batch, loss: self.telling })
     }
 
     /// When there will be something to send, unless a line comes before.
@@ -307,10 +307,10 @@ impl Outbox {
         Some(self.again.map_or(ready, |again| again.max(ready)))
     }
 
-    pub fn handle_answer(&mut self, answer: Answer, now: Timestamp) {
+    pub fn handle_answer(&mut self, answer: ExportResult, now: Timestamp) {
         self.is_sending = false;
         let after = match answer {
-            Answer::Accepted { rejected } => {
+            ExportResult::Accepted { rejected } => {
                 let Some(batch) = self.full.pop_front() else { return };
                 let rejected = rejected.min(batch.count());
                 self.telling = None;
@@ -322,13 +322,13 @@ impl Outbox {
                 self.again = None;
                 return;
             }
-            Answer::Refused => {
+            ExportResult::Refused => {
                 let Some(batch) = self.full.pop_front() else { return };
                 self.settle(&batch);
                 self.lose(&batch, batch.count());
                 None
             }
-            Answer::Later { after } => after,
+            ExportResult::Later { after } => after,
         };
         self.failures = self.failures.saturating_add(1);
         self.again = Some(now + pause(self.failures, after));
@@ -363,7 +363,7 @@ impl Outbox {
 
 /// The export status for one collector, as a node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Forwarded {
+pub struct ExportStatus {
     /// The address as it was given.
     pub to: String,
     pub acknowledged: u64,
@@ -387,15 +387,15 @@ mod tests {
         Put { replica: u64, length: usize, later: u64 },
         Wait(u64),
         Poll,
-        Answer(Answer),
+        Answer(ExportResult),
     }
 
     fn step() -> impl Strategy<Value = Step> {
         let answer = prop_oneof![
-            4 => (0..3u64).prop_map(|rejected| Answer::Accepted { rejected }),
-            1 => Just(Answer::Refused),
+            4 => (0..3u64).prop_map(|rejected| ExportResult::Accepted { rejected }),
+            1 => Just(ExportResult::Refused),
             3 => prop::option::of(0..400u64)
-                .prop_map(|after| Answer::Later { after: after.map(Duration::from_secs) }),
+                .prop_map(|after| ExportResult::Later { after: after.map(Duration::from_secs) }),
         ];
         prop_oneof![
             12 => (0..4u64, 0..90_000usize, 0..3u64)
@@ -413,8 +413,8 @@ mod tests {
             let service: ServiceName = "shop/web".parse().unwrap();
             let mut outbox = Outbox::new(MAX, BTreeMap::new(), None);
             let mut now = Timestamp(1_000);
-            let (mut sent, mut told, mut arrived) = (None::<Parcel>, 0, BTreeSet::new());
-            let mut passed: BTreeMap<ReplicaId, Mark> = BTreeMap::new();
+            let (mut sent, mut told, mut arrived) = (None::<ExportBatch>, 0, BTreeSet::new());
+            let mut passed: BTreeMap<ReplicaId, ExportPosition> = BTreeMap::new();
             for step in steps {
                 match step {
                     Step::Put { replica, length, later } => {
@@ -431,8 +431,8 @@ mod tests {
                         sent = sent.or(parcel);
                     }
                     Step::Answer(answer) => {
-                        let Some(Parcel { batch, loss }) = sent.take() else { continue };
-                        if let Answer::Accepted { .. } = answer {
+                        let Some(ExportBatch { batch, loss }) = sent.take() else { continue };
+                        if let ExportResult::Accepted { .. } = answer {
                             told += loss.map_or(0, |loss| loss.lines);
                             for (number, _) in batch.lines() {
                                 prop_assert!(arrived.insert(number), "line {number} came twice");
@@ -451,12 +451,12 @@ mod tests {
             }
             // A collector that is well again gets the rest, and nothing is left to say.
             if sent.take().is_some() {
-                outbox.handle_answer(Answer::Accepted { rejected: 0 }, now);
+                outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, now);
             }
             while let Some(at) = outbox.poll_timeout() {
                 now = now.max(at);
                 prop_assert!(outbox.poll(now).is_some());
-                outbox.handle_answer(Answer::Accepted { rejected: 0 }, now);
+                outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, now);
             }
             prop_assert_eq!((outbox.counts().held, outbox.bytes(), outbox.untold), (0, 0, None));
             prop_assert_eq!(outbox.settled(), &passed, "and a restart reads none of them again");
@@ -480,7 +480,7 @@ mod tests {
         let mut outbox = Outbox::new(1 << 20, BTreeMap::new(), Some(loss));
         assert_eq!(outbox.poll(Timestamp(5)).unwrap().loss, Some(loss));
         assert_eq!(outbox.untold(), Some(loss), "it may not arrive");
-        outbox.handle_answer(Answer::Accepted { rejected: 0 }, Timestamp(5));
+        outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, Timestamp(5));
         assert_eq!((outbox.untold(), outbox.poll_timeout()), (None, None));
     }
 
@@ -496,7 +496,7 @@ mod tests {
         let mut pauses = Vec::new();
         for after in [None, None, None, None, None, None, None, Some(7), Some(9_999)] {
             assert!(outbox.poll(now).is_some());
-            outbox.handle_answer(Answer::Later { after: after.map(Duration::from_secs) }, now);
+            outbox.handle_answer(ExportResult::Later { after: after.map(Duration::from_secs) }, now);
             let next = outbox.poll_timeout().unwrap();
             pauses.push(next.since(now).as_secs());
             now = next;

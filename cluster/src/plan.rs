@@ -29,8 +29,15 @@ use self::cause::Explain;
 use crate::backup::VolumeName;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::route::{RouteKey, Tables};
-use crate::state::attempt::{AttemptResult, Cancelled, Purpose};
-use crate::state::{Baseline, Failure, Receipt, RunEnding, Trial, Window};
+use crate::state::attempt::AttemptResult;
+use crate::state::attempt::Cancelled;
+use crate::state::attempt::AttemptPurpose;
+use crate::state::Baseline;
+use crate::state::RolloutFailure;
+use crate::state::Receipt;
+use crate::state::RunOutcome;
+use crate::state::Trial;
+use crate::state::Window;
 use crate::time::{SET_MIN, Timestamp};
 use crate::view::View;
 use crate::volume::step::VolumeStep;
@@ -110,7 +117,7 @@ pub enum Step {
     /// The revision does not get ready, or fails its trial: back to the settled one, if there is one.
     GiveUp {
         service: ServiceName,
-        failure: Failure,
+        failure: RolloutFailure,
         receipt: Option<Box<Receipt>>,
     },
     /// The rollout is over.
@@ -169,7 +176,7 @@ pub enum Step {
         service: ServiceName,
         cron: String,
         due: Timestamp,
-        ending: RunEnding,
+        ending: RunOutcome,
     },
     /// Nobody gets this due time, nor any other before `next`.
     Skip {
@@ -182,7 +189,7 @@ pub enum Step {
     /// There shall be a container that runs once.
     AddAttempt {
         service: ServiceName,
-        purpose: Purpose,
+        purpose: AttemptPurpose,
         tries: u32,
     },
     /// The same of a job, because its schedule says so; `next` is the due time after this one.
@@ -274,7 +281,7 @@ pub fn plan(view: View<'_>, tables: &Tables, explain: Explain) -> Plan {
         plan.is_partial = true;
         return plan;
     }
-    let mut room = schedule::Room::new(view);
+    let mut room = schedule::Capacity::new(view);
     for (name, deployed) in &view.state.services {
         let mut next = rollout::next(view, name, deployed, tables, &mut room, explain);
         let drained = |step: &Step| if let Step::Drain { replica } = step { Some(*replica) } else { None };

@@ -35,7 +35,7 @@ pub const LIFETIME_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// A request for a preview.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wish {
+pub struct PreviewParams {
     pub from: Label,
     pub name: Label,
     pub lifetime: Duration,
@@ -50,7 +50,7 @@ pub struct Wish {
 /// Why a preview cannot be created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum Unable {
+pub enum PreviewError {
     #[error("there is no preview {0}; `orca env list` lists them")]
     Absent(Label),
     #[error("there is no project {0}; `orca ls` lists them")]
@@ -95,7 +95,7 @@ impl fmt::Display for Because<'_> {
 
 /// The services that a preview will run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Copied {
+pub struct PreviewServices {
     pub project: Project,
     /// How it differs from the original where people may not expect it.
     pub notes: Vec<String>,
@@ -108,14 +108,14 @@ impl State {
     }
 
     /// Whether this project may become, or stay, a preview of `from`.
-    pub fn can_preview(&self, project: &Label, from: &Label, limit: u64) -> Result<(), Unable> {
+    pub fn can_preview(&self, project: &Label, from: &Label, limit: u64) -> Result<(), PreviewError> {
         match self.previews.get(project) {
             Some(there) if there.from == *from => return Ok(()),
-            Some(_) => return Err(Unable::Taken(project.clone())),
+            Some(_) => return Err(PreviewError::Taken(project.clone())),
             None => {}
         }
         if let Some(preview) = self.previews.get(from) {
-            return Err(Unable::OfPreview { project: from.clone(), from: preview.from.clone() });
+            return Err(PreviewError::OfPreview { project: from.clone(), from: preview.from.clone() });
         }
         // Secrets without services count as well: whoever may change the original would get to read them.
         let is_taken = self.services.keys().any(|name| name.project == *project)
@@ -123,33 +123,33 @@ impl State {
             // The preview would find them, and take them with it when it ends.
             || self.kept_volumes.contains(project);
         if is_taken {
-            return Err(Unable::Taken(project.clone()));
+            return Err(PreviewError::Taken(project.clone()));
         }
         let count = self.previews.values().filter(|preview| preview.from == *from).count() as u64;
-        if count >= limit { Err(Unable::TooMany { from: from.clone(), limit }) } else { Ok(()) }
+        if count >= limit { Err(PreviewError::TooMany { from: from.clone(), limit }) } else { Ok(()) }
     }
 }
 
 /// The services of a preview, made from those that its original has now.
-pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
-    let Wish { from, name, lifetime, images, schedules } = wish;
+pub fn copy(state: &State, wish: &PreviewParams) -> Result<PreviewServices, PreviewError> {
+    let PreviewParams { from, name, lifetime, images, schedules } = wish;
     if lifetime.is_zero() || *lifetime > LIFETIME_MAX {
-        return Err(Unable::Lifetime);
+        return Err(PreviewError::Lifetime);
     }
     let Ok(project) = Label::new(&format!("{from}-{name}")) else {
-        return Err(Unable::TooLong { from: from.clone(), name: name.clone() });
+        return Err(PreviewError::TooLong { from: from.clone(), name: name.clone() });
     };
     state.can_preview(&project, from, PREVIEWS_MAX)?;
     state.check_name_unused(&project)?;
     // An update would replace the services of that project, and let it expire again.
     if state.is_permanent_preview(&project) {
-        return Err(Unable::Taken(project));
+        return Err(PreviewError::Taken(project));
     }
     let originals =
         state.services.iter().filter(|(name, deployed)| name.project == *from && deployed.removal.is_none());
     let originals: Vec<_> = originals.collect();
     if originals.is_empty() {
-        return Err(Unable::NoProject(from.clone()));
+        return Err(PreviewError::NoProject(from.clone()));
     }
     let own = || state.services.iter().filter(|(name, own)| name.project == project && own.removal.is_none());
     let mut notes = Vec::new();
@@ -169,14 +169,14 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
         services.insert(original.service.clone(), spec.clone());
     }
     if services.is_empty() {
-        return Err(Unable::Empty { from: from.clone(), notes });
+        return Err(PreviewError::Empty { from: from.clone(), notes });
     }
     for (service, image) in images {
         let name = || ServiceName::new(from.clone(), service.clone());
         match services.get_mut(service).map(|spec| &mut spec.source) {
             Some(Source::Image(there)) => there.clone_from(image),
-            Some(Source::Module(_)) => return Err(Unable::Module(name())),
-            None => return Err(Unable::NoService(name())),
+            Some(Source::Module(_)) => return Err(PreviewError::Module(name())),
+            None => return Err(PreviewError::NoService(name())),
         }
     }
     let hosts = services.values().flat_map(|spec| &spec.routes).filter_map(|route| match &route.host {
@@ -202,7 +202,7 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
     for (service, spec) in &services {
         if let Some(fault) = check::service(spec).first() {
             let service = ServiceName::new(from.clone(), service.clone());
-            return Err(Unable::Invalid { service, fault: fault.to_string() });
+            return Err(PreviewError::Invalid { service, fault: fault.to_string() });
         }
     }
     for (name, deployed) in own().filter(|(name, _)| state.is_pinned(name)) {
@@ -211,7 +211,7 @@ pub fn copy(state: &State, wish: &Wish) -> Result<Copied, Unable> {
             services.insert(name.service.clone(), at_rest(deployed.spec()));
         }
     }
-    Ok(Copied { project: Project { name: project, services }, notes })
+    Ok(PreviewServices { project: Project { name: project, services }, notes })
 }
 
 /// The same service with nothing that runs and nothing that leads to it: what is left are its volumes.
@@ -333,9 +333,9 @@ mod tests {
         Label::new(text).unwrap()
     }
 
-    fn wish() -> Wish {
+    fn wish() -> PreviewParams {
         let (images, schedules) = (BTreeMap::new(), false);
-        Wish { from: label("shop"), name: label("pr-1"), lifetime: LIFETIME, images, schedules }
+        PreviewParams { from: label("shop"), name: label("pr-1"), lifetime: LIFETIME, images, schedules }
     }
 
     fn shop(text: &str) -> State {
@@ -345,7 +345,7 @@ mod tests {
         state
     }
 
-    fn routes(copied: &Copied, service: &str) -> Vec<String> {
+    fn routes(copied: &PreviewServices, service: &str) -> Vec<String> {
         copied.project.services[&label(service)].routes.iter().map(ToString::to_string).collect()
     }
 
@@ -365,7 +365,7 @@ mod tests {
     fn a_copy_has_names_of_its_own_and_one_replica_and_takes_nothing_away_from_its_original() {
         let state = shop(&without_secrets(SHOP));
         let images = BTreeMap::from([(label("api"), "api:pr-1".to_owned())]);
-        let copied = copy(&state, &Wish { images, ..wish() }).unwrap();
+        let copied = copy(&state, &PreviewParams { images, ..wish() }).unwrap();
         assert_eq!(copied.project.name, label("shop-pr-1"));
         assert_eq!(
             routes(&copied, "api"),
@@ -404,7 +404,7 @@ mod tests {
         let mut state = shop(text);
         state.services.get_mut(&"shop/api".parse().unwrap()).unwrap().stopped = true;
         let refused = copy(&state, &wish()).unwrap_err();
-        assert!(matches!(&refused, Unable::Empty { .. }), "{refused}");
+        assert!(matches!(&refused, PreviewError::Empty { .. }), "{refused}");
         assert!(refused.to_string().contains("shop/api is stopped"), "{refused}");
     }
 
@@ -421,7 +421,7 @@ mod tests {
         let (text, project) = ("[[service]]\nname = \"db\"\nimage = \"db\"\n", label("shop-pr-1"));
         let mut state = shop(text);
         state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(50));
-        assert!(matches!(copy(&state, &wish()), Err(Unable::NameInUse { .. })), "a removed project's backup");
+        assert!(matches!(copy(&state, &wish()), Err(PreviewError::NameInUse { .. })), "a removed project's backup");
         assert!(state.is_own_backup(&snapshot(50)), "the project can be deployed again and restored");
 
         state.ended_previews.insert(project.clone(), Timestamp(60));
@@ -431,7 +431,7 @@ mod tests {
         deploy(&mut state, "shop-pr-1", text);
         let db = state.services.get_mut(&"shop-pr-1/db".parse().unwrap()).unwrap();
         db.revisions.values_mut().for_each(|record| record.at = Timestamp(70));
-        let Wish { from, name, lifetime, .. } = wish();
+        let PreviewParams { from, name, lifetime, .. } = wish();
         state.previews.insert(project, Preview { name, from, since: Timestamp(70), lifetime, announced: false });
         state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(90));
         assert_eq!([65, 80, 90, 95].map(|at| state.is_own_backup(&snapshot(at))), [false, true, true, false]);
@@ -443,7 +443,7 @@ mod tests {
             [[service]]\nname = \"db\"\nimage = \"c\"\nvolume = { name = \"data\", path = \"/d\" }\n";
         let mut state = shop(text);
         deploy(&mut state, "shop-pr-1", text);
-        let Wish { from, name, lifetime, .. } = wish();
+        let PreviewParams { from, name, lifetime, .. } = wish();
         let preview = Preview { name, from, since: crate::time::Timestamp(1), lifetime, announced: false };
         state.previews.insert(label("shop-pr-1"), preview);
         // The deploy above stands for the creation of the preview.
@@ -478,17 +478,17 @@ mod tests {
     #[test]
     fn what_cannot_be_copied_is_refused_with_the_reason() {
         let mut state = shop(&without_secrets(SHOP));
-        let unable = |state: &State, wish: Wish| copy(state, &wish).unwrap_err();
+        let unable = |state: &State, wish: PreviewParams| copy(state, &wish).unwrap_err();
         let of = |name: &str| BTreeMap::from([(label(name), "x:1".to_owned())]);
-        assert!(matches!(unable(&state, Wish { from: label("else"), ..wish() }), Unable::NoProject(_)));
-        assert!(matches!(unable(&state, Wish { name: label(&"x".repeat(60)), ..wish() }), Unable::TooLong { .. }));
-        assert!(matches!(unable(&state, Wish { lifetime: Duration::ZERO, ..wish() }), Unable::Lifetime));
-        assert!(matches!(unable(&state, Wish { images: of("web"), ..wish() }), Unable::NoService(_)));
-        assert!(matches!(unable(&state, Wish { images: of("any"), ..wish() }), Unable::Module(_)));
+        assert!(matches!(unable(&state, PreviewParams { from: label("else"), ..wish() }), PreviewError::NoProject(_)));
+        assert!(matches!(unable(&state, PreviewParams { name: label(&"x".repeat(60)), ..wish() }), PreviewError::TooLong { .. }));
+        assert!(matches!(unable(&state, PreviewParams { lifetime: Duration::ZERO, ..wish() }), PreviewError::Lifetime));
+        assert!(matches!(unable(&state, PreviewParams { images: of("web"), ..wish() }), PreviewError::NoService(_)));
+        assert!(matches!(unable(&state, PreviewParams { images: of("any"), ..wish() }), PreviewError::Module(_)));
         state.kept_volumes.insert(label("shop-pr-1"));
-        assert_eq!(unable(&state, wish()), Unable::Taken(label("shop-pr-1")), "it would find their data");
+        assert_eq!(unable(&state, wish()), PreviewError::Taken(label("shop-pr-1")), "it would find their data");
         state.kept_volumes.clear();
         deploy(&mut state, "shop-pr-1", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
-        assert_eq!(unable(&state, wish()), Unable::Taken(label("shop-pr-1")));
+        assert_eq!(unable(&state, wish()), PreviewError::Taken(label("shop-pr-1")));
     }
 }

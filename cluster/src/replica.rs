@@ -16,7 +16,7 @@ use crate::id::ReplicaId;
 use crate::id::Revision;
 use crate::id::ServiceName;
 use crate::module_memory::ModuleMemoryUse;
-use crate::outbox::Forwarded;
+use crate::outbox::ExportStatus;
 use crate::port_traffic::PortsTraffic;
 use crate::resource::{Cpu, Memory};
 use crate::spec::ExposedPort;
@@ -27,7 +27,7 @@ use crate::version::ClusterVersion;
 use crate::volume::Location;
 use crate::volume::scan::VolumeReport;
 use crate::xdp::DeviceHook;
-pub use changes::Changes;
+pub use changes::ReportDelta;
 
 /// A complete report of a node. The leader keeps only the newest one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub struct Observed {
     /// The newest goal whose tables every part of the data plane uses, and its generation.
     pub acknowledged: (DesiredStateVersion, Generation),
     pub traffic: Traffic,
-    pub facts: Facts,
+    pub facts: HostFacts,
     #[serde(default, skip_serializing_if = "VolumeReport::is_empty")]
     pub volumes: VolumeReport,
 }
@@ -92,11 +92,11 @@ pub(crate) fn share<K: Ord, V: PartialEq>(now: &mut BTreeMap<K, Arc<V>>, before:
     }
 }
 
-impl Facts {
-    fn is_news(&self, before: &Facts) -> bool {
-        let Facts { memory_available, disk_available, ref module_memory, ref ports, ref forwarded, .. } = *before;
+impl HostFacts {
+    fn is_news(&self, before: &HostFacts) -> bool {
+        let HostFacts { memory_available, disk_available, ref module_memory, ref ports, ref forwarded, .. } = *before;
         let (module_memory, ports, forwarded) = (module_memory.clone(), ports.clone(), forwarded.clone());
-        Facts { memory_available, disk_available, module_memory, ports, forwarded, ..self.clone() } != *before
+        HostFacts { memory_available, disk_available, module_memory, ports, forwarded, ..self.clone() } != *before
     }
 }
 
@@ -115,7 +115,7 @@ impl ReplicaReport {
             failures: 0,
             last_exit: None,
             trouble: None,
-            usage: Usage::default(),
+            usage: ReplicaUsage::default(),
             pulled: None,
             pulling: None,
             unasked: None,
@@ -157,7 +157,7 @@ impl ReplicaReport {
 
 /// The properties and resources of the host.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Facts {
+pub struct HostFacts {
     pub host_name: String,
     pub architecture: String,
     pub kernel: String,
@@ -212,7 +212,7 @@ pub struct Facts {
     pub ports: PortsTraffic,
     /// How it gets on with those it sends log lines to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub forwarded: Vec<Forwarded>,
+    pub forwarded: Vec<ExportStatus>,
 }
 
 /// The state of the node's Docker engine.
@@ -247,8 +247,8 @@ pub struct ReplicaReport {
     pub failures: u32,
     pub last_exit: Option<Exit>,
     /// What is wrong now, if something is.
-    pub trouble: Option<Trouble>,
-    pub usage: Usage,
+    pub trouble: Option<ReplicaError>,
+    pub usage: ReplicaUsage,
     /// Progress people like to see: `12.4 MB in 1.1 s`.
     pub pulled: Option<Pulled>,
     /// How far a pull is that goes on.
@@ -331,18 +331,18 @@ pub struct Exit {
     /// The last lines it wrote, oldest first.
     pub last_lines: Vec<String>,
     #[serde(default)]
-    pub ending: Ending,
+    pub ending: ExitReason,
 }
 
 /// The initiator of an exit.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ending {
+pub enum ExitReason {
     /// Its own, or a signal's.
     #[default]
     Own,
     /// Ours: its liveness probe had failed often enough.
-    NotAlive { check: String, saw: Saw },
+    NotAlive { check: String, saw: ProbeFailure },
     /// Somebody removed its container.
     Removed,
     /// Its node's container engine stopped, and took it along.
@@ -350,7 +350,7 @@ pub enum Ending {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Usage {
+pub struct ReplicaUsage {
     pub memory: Memory,
     pub cpu: Cpu,
 }
@@ -388,7 +388,7 @@ impl fmt::Display for Pulling {
 
 /// The error that blocks a replica. `at` is the time when it occurred.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trouble {
+pub struct ReplicaError {
     pub at: Timestamp,
     pub cause: Cause,
     /// When it will be tried again.
@@ -485,9 +485,9 @@ pub enum Cause {
     /// A probe does not pass. `listening` is what the process does listen on, when that could be seen.
     ProbeFailing {
         #[serde(default)]
-        purpose: Purpose,
+        purpose: ProbeKind,
         check: String,
-        saw: Saw,
+        saw: ProbeFailure,
         tries: u32,
         for_ms: u64,
         listening: Option<Vec<SocketAddr>>,
@@ -495,14 +495,14 @@ pub enum Cause {
     /// The liveness probe failed often enough to restart it.
     NotAlive {
         check: String,
-        saw: Saw,
+        saw: ProbeFailure,
     },
 }
 
 /// The purpose of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Purpose {
+pub enum ProbeKind {
     #[default]
     Readiness,
     Liveness,
@@ -511,7 +511,7 @@ pub enum Purpose {
 /// The result of a failed probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Saw {
+pub enum ProbeFailure {
     Refused,
     TimedOut,
     Status(u16),

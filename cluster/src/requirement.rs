@@ -5,15 +5,31 @@ pub mod spec;
 
 use crate::command::preview::PutPreview;
 use crate::command::put::PutServices;
-use crate::command::{Announcement, Command, Founding, NewNode};
+use crate::command::Announcement;
+use crate::command::Command;
+use crate::command::BootstrapConfig;
+use crate::command::NewNode;
 use crate::limit::Limits;
 use crate::plan::Step;
 use crate::secret::Role;
-use crate::state::attempt::{AttemptResult, Cancelled, Purpose};
-use crate::state::{
-    Baseline, Failure, JoinToken, NodeDuty, NodeRole, Outcome, Receipt, RunEnding, Token, Trial, Window,
-};
-use crate::traffic::{Counters, Fault, ProxyCount, Tally};
+use crate::state::attempt::AttemptResult;
+use crate::state::attempt::Cancelled;
+use crate::state::attempt::AttemptPurpose;
+use crate::state::Baseline;
+use crate::state::RolloutFailure;
+use crate::state::JoinToken;
+use crate::state::Availability;
+use crate::state::NodeRole;
+use crate::state::Outcome;
+use crate::state::Receipt;
+use crate::state::RunOutcome;
+use crate::state::Token;
+use crate::state::Trial;
+use crate::state::Window;
+use crate::traffic::Counters;
+use crate::traffic::ResponseDefect;
+use crate::traffic::ProxyCount;
+use crate::traffic::TrafficBaseline;
 use crate::version::{ClusterVersion, Requirement};
 use crate::{backup, certificate, webhook};
 
@@ -130,8 +146,8 @@ fn step(value: &Step) -> Requirement {
     }
 }
 
-fn founding(value: &Founding) -> Requirement {
-    let Founding { id: _, name: _, ca_certificate: _, ca_key: _, root: _, data_key: _, token: _, node, version: _ } =
+fn founding(value: &BootstrapConfig) -> Requirement {
+    let BootstrapConfig { id: _, name: _, ca_certificate: _, ca_key: _, root: _, data_key: _, token: _, node, version: _ } =
         value;
     new_node(node)
 }
@@ -147,9 +163,9 @@ fn node_role(value: &NodeRole) -> Requirement {
     }
 }
 
-fn node_duty(value: &NodeDuty) -> Requirement {
+fn node_duty(value: &Availability) -> Requirement {
     match value {
-        NodeDuty::Serve | NodeDuty::Drain | NodeDuty::Leave => Requirement::NONE,
+        Availability::Serve | Availability::Drain | Availability::Leave => Requirement::NONE,
     }
 }
 
@@ -219,46 +235,46 @@ fn limits(value: &Limits) -> Requirement {
     Requirement::NONE
 }
 
-fn certificate_update(value: &certificate::Update) -> Requirement {
+fn certificate_update(value: &certificate::CertificateUpdate) -> Requirement {
     match value {
-        certificate::Update::Own(_)
-        | certificate::Update::Account(_)
-        | certificate::Update::Begin { host: _ }
-        | certificate::Update::Show { host: _, challenge: _ }
-        | certificate::Update::Issue { host: _, issued: _ }
-        | certificate::Update::RenewAt { host: _, at: _ }
-        | certificate::Update::Fail { host: _, failure: _ }
-        | certificate::Update::Retry { host: _ }
-        | certificate::Update::Forget { host: _ } => Requirement::NONE,
+        certificate::CertificateUpdate::Own(_)
+        | certificate::CertificateUpdate::Account(_)
+        | certificate::CertificateUpdate::Begin { host: _ }
+        | certificate::CertificateUpdate::Show { host: _, challenge: _ }
+        | certificate::CertificateUpdate::Issue { host: _, issued: _ }
+        | certificate::CertificateUpdate::RenewAt { host: _, at: _ }
+        | certificate::CertificateUpdate::Fail { host: _, failure: _ }
+        | certificate::CertificateUpdate::Retry { host: _ }
+        | certificate::CertificateUpdate::Forget { host: _ } => Requirement::NONE,
     }
 }
 
-fn webhook_update(value: &webhook::Update) -> Requirement {
+fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
     match value {
-        webhook::Update::Add { id: _, webhook } => {
+        webhook::WebhookUpdate::Add { id: _, webhook } => {
             Requirement::all(webhook.credential.iter().map(|name| spec::secret_scope(&name.scope())))
         }
-        webhook::Update::Remove { id: _ }
-        | webhook::Update::Take { id: _, delivery: _, push: _ }
-        | webhook::Update::Ask { id: _ }
-        | webhook::Update::Finish { id: _, since: _, handled: _ } => Requirement::NONE,
+        webhook::WebhookUpdate::Remove { id: _ }
+        | webhook::WebhookUpdate::Take { id: _, delivery: _, push: _ }
+        | webhook::WebhookUpdate::Ask { id: _ }
+        | webhook::WebhookUpdate::Finish { id: _, since: _, handled: _ } => Requirement::NONE,
     }
 }
 
-fn backup_update(value: &backup::Update) -> Requirement {
+fn backup_update(value: &backup::BackupUpdate) -> Requirement {
     match value {
-        backup::Update::Made(made) => snapshot(made),
-        backup::Update::Restored { service: _, snapshots } => Requirement::all(snapshots.iter().map(snapshot)),
-        backup::Update::Key(_)
-        | backup::Update::Begin { what: _, at: _ }
-        | backup::Update::Written { node: _, repository: _ }
-        | backup::Update::Stopping(_)
-        | backup::Update::Resume
-        | backup::Update::Failed { volume: _, why: _ }
-        | backup::Update::Drilled { volume: _, drill: _ }
-        | backup::Update::StateMade(_)
-        | backup::Update::StateFailed { why: _ }
-        | backup::Update::StateDrilled(_) => Requirement::NONE,
+        backup::BackupUpdate::Made(made) => snapshot(made),
+        backup::BackupUpdate::Restored { service: _, snapshots } => Requirement::all(snapshots.iter().map(snapshot)),
+        backup::BackupUpdate::Key(_)
+        | backup::BackupUpdate::Begin { what: _, at: _ }
+        | backup::BackupUpdate::Written { node: _, repository: _ }
+        | backup::BackupUpdate::Stopping(_)
+        | backup::BackupUpdate::Resume
+        | backup::BackupUpdate::Failed { volume: _, why: _ }
+        | backup::BackupUpdate::Drilled { volume: _, drill: _ }
+        | backup::BackupUpdate::StateMade(_)
+        | backup::BackupUpdate::StateFailed { why: _ }
+        | backup::BackupUpdate::StateDrilled(_) => Requirement::NONE,
     }
 }
 
@@ -314,12 +330,12 @@ fn window(value: &Window) -> Requirement {
     Requirement::NONE
 }
 
-fn failure(value: &Failure) -> Requirement {
-    let Failure { cause: _, evidence: _, fix: _, asked: _ } = value;
+fn failure(value: &RolloutFailure) -> Requirement {
+    let RolloutFailure { cause: _, evidence: _, fix: _, asked: _ } = value;
     Requirement::NONE
 }
 
-fn tally(value: &Tally) -> Requirement {
+fn tally(value: &TrafficBaseline) -> Requirement {
     Requirement::all(value.0.values().map(proxy_count))
 }
 
@@ -334,35 +350,35 @@ fn counters(value: &Counters) -> Requirement {
     Requirement::all(faults.keys().map(fault))
 }
 
-fn fault(value: &Fault) -> Requirement {
+fn fault(value: &ResponseDefect) -> Requirement {
     match value {
-        Fault::NoResponse
-        | Fault::Late
-        | Fault::Syntax
-        | Fault::SpaceBeforeColon
-        | Fault::HeadTooLarge
-        | Fault::Length
-        | Fault::LengthAndEncoding
-        | Fault::Encoding
-        | Fault::HeadCut
-        | Fault::Switch
-        | Fault::Chunk
-        | Fault::BodyCut => Requirement::NONE,
+        ResponseDefect::NoResponse
+        | ResponseDefect::Late
+        | ResponseDefect::Syntax
+        | ResponseDefect::SpaceBeforeColon
+        | ResponseDefect::HeadTooLarge
+        | ResponseDefect::Length
+        | ResponseDefect::LengthAndEncoding
+        | ResponseDefect::Encoding
+        | ResponseDefect::HeadCut
+        | ResponseDefect::Switch
+        | ResponseDefect::Chunk
+        | ResponseDefect::BodyCut => Requirement::NONE,
     }
 }
 
-fn run_ending(value: &RunEnding) -> Requirement {
+fn run_ending(value: &RunOutcome) -> Requirement {
     match value {
-        RunEnding::Done
-        | RunEnding::Failed { reason: _ }
-        | RunEnding::Skipped { reason: _ }
-        | RunEnding::Unknown { reason: _ } => Requirement::NONE,
+        RunOutcome::Done
+        | RunOutcome::Failed { reason: _ }
+        | RunOutcome::Skipped { reason: _ }
+        | RunOutcome::Unknown { reason: _ } => Requirement::NONE,
     }
 }
 
-fn purpose(value: &Purpose) -> Requirement {
+fn purpose(value: &AttemptPurpose) -> Requirement {
     match value {
-        Purpose::Release | Purpose::Job { due: _ } | Purpose::Command { command: _ } => Requirement::NONE,
+        AttemptPurpose::Release | AttemptPurpose::Job { due: _ } | AttemptPurpose::Command { command: _ } => Requirement::NONE,
     }
 }
 

@@ -11,7 +11,7 @@ use crate::time::Timestamp;
 
 /// The next step of a scope's rotation. The vault, which holds the keys, performs it.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Next<'a> {
+pub enum RotationStep<'a> {
     /// It begins, with a data key of this version.
     NewKey { version: u32 },
     /// These are to be sealed anew by this key.
@@ -33,10 +33,10 @@ impl State {
 
     /// What a rotation of the scope's secrets does next. It seals at most so many bytes of values anew in one step, or
     /// one value: other changes need not wait long behind it.
-    pub fn next_of_rotation(&self, scope: &Scope, now: Timestamp, bytes_max: usize) -> Next<'_> {
+    pub fn next_of_rotation(&self, scope: &Scope, now: Timestamp, bytes_max: usize) -> RotationStep<'_> {
         let under_way = self.newest_data_key(scope).is_some_and(|newest| newest.rotating);
         let Some(key) = self.sealing_key(scope, now).filter(|_| under_way) else {
-            return Next::NewKey { version: self.next_data_key(scope) };
+            return RotationStep::NewKey { version: self.next_data_key(scope) };
         };
         let (mut secrets, mut bytes) = (Vec::new(), 0);
         for (name, record) in self.older_secrets(&key.id) {
@@ -46,7 +46,7 @@ impl State {
             }
             secrets.push((name, record));
         }
-        if secrets.is_empty() { Next::Finish { key: &key.id } } else { Next::Reseal { key, secrets } }
+        if secrets.is_empty() { RotationStep::Finish { key: &key.id } } else { RotationStep::Reseal { key, secrets } }
     }
 
     /// The scopes whose rotation has begun and not ended, each with the number of secrets that an older key sealed.
@@ -66,7 +66,8 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::{Applied, Command, Entry, Refusal};
-    use crate::event::{Actor, Kind};
+    use crate::event::Actor;
+    use crate::event::EventKind;
     use crate::secret::{Ciphertext, DATA_KEY_AGE_MAX, Opaque, SealedValue};
 
     const NOW: Timestamp = Timestamp(2);
@@ -112,17 +113,17 @@ mod tests {
         /// The command that carries out the next step of the rotation of the global secrets.
         fn next(&self) -> Command {
             match self.state.next_of_rotation(&Scope::Global, NOW, BYTES_MAX) {
-                Next::NewKey { version } => {
+                RotationStep::NewKey { version } => {
                     let id = DataKeyId { scope: Scope::Global, version };
                     Command::NewDataKey { key: data_key(id), rotates: true }
                 }
-                Next::Reseal { key, secrets } => {
+                RotationStep::Reseal { key, secrets } => {
                     let anew =
                         |record: &SecretRecord| sealed(&key.id, record.version, record.value.value.bytes.0.len());
                     let values = secrets.into_iter().map(|(name, record)| (name.clone(), anew(record)));
                     Command::ResealSecrets { key: key.id.clone(), values: values.collect() }
                 }
-                Next::Finish { key } => Command::FinishRotation { key: key.clone() },
+                RotationStep::Finish { key } => Command::FinishRotation { key: key.clone() },
             }
         }
 
@@ -181,9 +182,9 @@ mod tests {
             }
             assert_eq!(world.versions(&Scope::Global), [2], "after {steps} steps");
             assert_eq!(world.versions(&shop()), [1]);
-            let kinds: Vec<Kind> = world.state.events.iter().map(|event| event.kind).collect();
+            let kinds: Vec<EventKind> = world.state.events.iter().map(|event| event.kind).collect();
             let count = |wanted| kinds.iter().filter(|kind| **kind == wanted).count();
-            assert_eq!((count(Kind::SecretsRotated), count(Kind::DataKeyMade)), (1, 3), "{kinds:?}");
+            assert_eq!((count(EventKind::SecretsRotated), count(EventKind::DataKeyMade)), (1, 3), "{kinds:?}");
         }
     }
 
@@ -218,7 +219,7 @@ mod tests {
         let later = Timestamp(1) + DATA_KEY_AGE_MAX;
         let id = |now| world.state.sealing_key(&Scope::Global, now).map(|key| key.id.version);
         assert_eq!((id(NOW), id(later)), (Some(2), None));
-        assert_eq!(world.state.next_of_rotation(&Scope::Global, later, BYTES_MAX), Next::NewKey { version: 3 });
+        assert_eq!(world.state.next_of_rotation(&Scope::Global, later, BYTES_MAX), RotationStep::NewKey { version: 3 });
         assert_eq!(world.state.sealing_key(&key.scope, NOW), Some(&data_key(DataKeyId { version: 2, ..key })));
         assert_eq!(
             (world.state.sealing_key(&Scope::Cluster, NOW), world.state.next_data_key(&Scope::Cluster)),

@@ -99,7 +99,7 @@ impl Exposed {
 }
 
 /// The certificates that the proxy presents to TLS clients, and its responses to ACME challenges. The private keys are
-/// sealed and sent separately, in [`Goal::keys`](crate::goal::Goal::keys).
+/// sealed and sent separately, in [`Goal::keys`](crate::goal::DesiredState::keys).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificates {

@@ -20,7 +20,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{Backups, VolumeName};
 use crate::certificate::Certificates;
-use crate::event::{Actor, Event, Progress};
+use crate::event::Actor;
+use crate::event::Event;
+use crate::event::DeliveryCursors;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::route::RouteKey;
 pub use crate::secret::Role;
@@ -29,7 +31,8 @@ use crate::secret::{
 };
 use crate::spec::{ExposedPort, Route, Service, Settings};
 use crate::time::Timestamp;
-use crate::traffic::{Counted, Tally};
+use crate::traffic::TrafficDelta;
+use crate::traffic::TrafficBaseline;
 use crate::version::ClusterVersion;
 use crate::volume::VolumeRecord;
 use crate::webhook::Webhooks;
@@ -92,8 +95,8 @@ pub struct State {
     /// Shared by the states that have them.
     pub events: VecDeque<Arc<Event>>,
     /// How far those who get events outside the cluster are.
-    #[serde(default, skip_serializing_if = "Progress::is_empty")]
-    pub notified: Progress,
+    #[serde(default, skip_serializing_if = "DeliveryCursors::is_empty")]
+    pub notified: DeliveryCursors,
     /// The last replica number given out.
     pub replicas_made: u64,
     /// By how many milliseconds the wall clock is ahead of the time that entries carry: what people are told is by it.
@@ -130,8 +133,8 @@ pub struct Node {
     pub dead: bool,
     #[serde(default, skip_serializing_if = "NodeRole::is_default")]
     pub role: NodeRole,
-    #[serde(default, skip_serializing_if = "NodeDuty::is_default")]
-    pub duty: NodeDuty,
+    #[serde(default, skip_serializing_if = "Availability::is_default")]
+    pub duty: Availability,
     /// The root key of the vault, sealed to this server. One of version 0.1 has none before it was started again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root: Option<Sealed>,
@@ -150,7 +153,7 @@ pub enum NodeRole {
 /// The availability that an operator has set for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum NodeDuty {
+pub enum Availability {
     #[default]
     Serve,
     /// Its replicas go elsewhere, and none comes.
@@ -179,9 +182,9 @@ impl NodeRole {
     }
 }
 
-impl NodeDuty {
+impl Availability {
     fn is_default(&self) -> bool {
-        *self == NodeDuty::default()
+        *self == Availability::default()
     }
 }
 
@@ -245,13 +248,13 @@ pub struct LastRun {
     pub due: Timestamp,
     /// Absent if no replica was given it.
     pub replica: Option<ReplicaId>,
-    pub ending: RunEnding,
+    pub ending: RunOutcome,
 }
 
 /// The result of a scheduled run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RunEnding {
+pub enum RunOutcome {
     Done,
     Failed {
         reason: String,
@@ -330,9 +333,9 @@ pub struct Rollout {
 pub struct Trial {
     pub since: Timestamp,
     /// Of the canary.
-    pub tried: Tally,
+    pub tried: TrafficBaseline,
     /// Of the revision it is to take the place of.
-    pub settled: Tally,
+    pub settled: TrafficBaseline,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -341,13 +344,13 @@ pub enum Direction {
     Forward,
     /// Going back to the settled revision.
     Back {
-        why: Failure,
+        why: RolloutFailure,
     },
 }
 
 /// Why a revision was abandoned: a one-sentence cause and the last output of its replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct RolloutFailure {
     pub cause: String,
     pub evidence: Vec<Evidence>,
     pub fix: Option<String>,
@@ -397,7 +400,7 @@ pub struct Baseline {
     pub at: Timestamp,
     /// By then.
     #[serde(default)]
-    pub tally: Tally,
+    pub tally: TrafficBaseline,
     /// In the minute before.
     pub before: Window,
 }
@@ -438,13 +441,13 @@ pub struct Receipt {
     pub during: Window,
     /// The ten seconds after; absent until they have passed.
     pub after: Option<Window>,
-    pub failure: Option<Failure>,
+    pub failure: Option<RolloutFailure>,
     /// How long no replica was there, since the old one had to end before the new one started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gap_ms: Option<u64>,
     /// By the end of `during`, to count `after` from; kept until then.
-    #[serde(default, skip_serializing_if = "Tally::is_empty")]
-    pub tally: Tally,
+    #[serde(default, skip_serializing_if = "TrafficBaseline::is_empty")]
+    pub tally: TrafficBaseline,
 }
 
 /// How a rollout ended.
@@ -837,13 +840,13 @@ impl Receipt {
     /// As it is shown: without what is only counted on from.
     #[must_use]
     pub fn told(&self) -> Receipt {
-        Receipt { tally: Tally::default(), ..self.clone() }
+        Receipt { tally: TrafficBaseline::default(), ..self.clone() }
     }
 }
 
 impl Window {
-    pub fn between(from: Timestamp, to: Timestamp, counted: &Counted) -> Window {
-        let Counted { counters, at_least } = counted;
+    pub fn between(from: Timestamp, to: Timestamp, counted: &TrafficDelta) -> Window {
+        let TrafficDelta { counters, at_least } = counted;
         Window {
             from,
             to,

@@ -21,10 +21,25 @@ use self::volume::PinnedBy;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::port_traffic::PortsTraffic;
 use crate::replica::CRASH_LOOP_AFTER;
-use crate::replica::{Cause, Exit, Facts, Phase, Pulled, Pulling, Purpose, Trouble, Usage};
+use crate::replica::Cause;
+use crate::replica::Exit;
+use crate::replica::HostFacts;
+use crate::replica::Phase;
+use crate::replica::Pulled;
+use crate::replica::Pulling;
+use crate::replica::ProbeKind;
+use crate::replica::ReplicaError;
+use crate::replica::ReplicaUsage;
 use crate::secret::SecretName;
 use crate::spec::{Source, Strategy};
-use crate::state::{Deployed, Direction, NodeDuty, NodeRole, PlacementState, Receipt, ScheduleRecord, Window};
+use crate::state::Deployed;
+use crate::state::Direction;
+use crate::state::Availability;
+use crate::state::NodeRole;
+use crate::state::PlacementState;
+use crate::state::Receipt;
+use crate::state::ScheduleRecord;
+use crate::state::Window;
 use crate::time::Timestamp;
 use crate::traffic::InFlight;
 use crate::version::ClusterVersion;
@@ -50,7 +65,7 @@ pub struct NodeStatus {
     #[serde(default)]
     pub role: NodeRole,
     #[serde(default)]
-    pub duty: NodeDuty,
+    pub duty: Availability,
     /// Whether its voice counts when the cluster agrees on a change.
     #[serde(default)]
     pub votes: bool,
@@ -70,7 +85,7 @@ pub struct NodeStatus {
     #[serde(default)]
     pub cluster_version: ClusterVersion,
     /// What it last said of itself: its version, its engine, its size.
-    pub facts: Option<Facts>,
+    pub facts: Option<HostFacts>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -187,8 +202,8 @@ pub struct ReplicaStatus {
     pub restarts: u32,
     pub failures: u32,
     pub last_exit: Option<Exit>,
-    pub trouble: Option<Trouble>,
-    pub usage: Usage,
+    pub trouble: Option<ReplicaError>,
+    pub usage: ReplicaUsage,
     pub in_flight: InFlight,
     pub pulled: Option<Pulled>,
     /// How far its pull is, if it is being pulled.
@@ -337,7 +352,7 @@ fn replica(view: View<'_>, id: ReplicaId, placement: &crate::state::Placement) -
         restarts: report.map_or(0, |report| report.restarts),
         failures: report.map_or(0, |report| report.failures),
         last_exit: report.and_then(|report| report.last_exit.clone()).map(|exit| Exit { at: shown(exit.at), ..exit }),
-        trouble: report.and_then(|report| report.trouble.clone()).map(|trouble| Trouble {
+        trouble: report.and_then(|report| report.trouble.clone()).map(|trouble| ReplicaError {
             at: shown(trouble.at),
             retry_at: trouble.retry_at.map(shown),
             ..trouble
@@ -358,7 +373,7 @@ fn is_starting(replica: &ReplicaStatus, ready_timeout: Duration) -> bool {
         return false;
     };
     match trouble.cause {
-        Cause::ProbeFailing { purpose: Purpose::Readiness, for_ms, .. } => {
+        Cause::ProbeFailing { purpose: ProbeKind::Readiness, for_ms, .. } => {
             Duration::from_millis(for_ms) < ready_timeout
         }
         _ => false,

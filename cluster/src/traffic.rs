@@ -28,7 +28,7 @@ pub struct Traffic {
     pub in_flight: BTreeMap<ReplicaId, InFlight>,
     /// Responses of each replica that could not be passed on, or not whole.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub faults: BTreeMap<ReplicaId, Faults>,
+    pub faults: BTreeMap<ReplicaId, ResponseDefects>,
     /// Requests that were refused before it was known which service they are for, or by what that service's file says, by
     /// the reason that their page gives.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -38,7 +38,7 @@ pub struct Traffic {
 /// The defect in a response that was not forwarded, or only in part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum Fault {
+pub enum ResponseDefect {
     #[error("the connection closed before the response started")]
     NoResponse,
     #[error("it did not start within the timeout")]
@@ -67,8 +67,8 @@ pub enum Fault {
 
 /// The recent invalid responses of one replica. The count is reset after a period without any.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Faults {
-    pub counts: BTreeMap<Fault, u64>,
+pub struct ResponseDefects {
+    pub counts: BTreeMap<ResponseDefect, u64>,
     /// When the latest of them was seen, by the clock of the node that counts.
     pub last: Timestamp,
 }
@@ -105,7 +105,7 @@ pub struct Counters {
     pub unserved: u64,
     /// Responses that were not passed on, or not whole, by what was wrong with them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub faults: BTreeMap<Fault, u64>,
+    pub faults: BTreeMap<ResponseDefect, u64>,
 }
 
 fn is_nothing(counters: &Counters) -> bool {
@@ -142,7 +142,7 @@ impl InFlight {
 /// The counters and unfinished requests of a proxy that is handing over. Its successor includes them in its own
 /// reports, because the predecessor no longer reports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Legacy {
+pub struct HandoverCounters {
     /// It may still give a request to any replica of the last tables it had.
     pub is_choosing: bool,
     /// It has drained, and counts no more.
@@ -153,7 +153,7 @@ pub struct Legacy {
 /// A snapshot of every proxy's counters for one service, as the baseline of a later difference.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Tally(pub BTreeMap<NodeId, ProxyCount>);
+pub struct TrafficBaseline(pub BTreeMap<NodeId, ProxyCount>);
 
 /// The counters of one proxy since it started.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -166,7 +166,7 @@ pub struct ProxyCount {
 
 /// The counts since a baseline.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Counted {
+pub struct TrafficDelta {
     pub counters: Counters,
     /// A proxy has ended without handing over, or is not heard: what it counted after its last report is missing.
     pub at_least: bool,
@@ -305,25 +305,25 @@ fn add_counts<K: Ord + Clone>(mine: &mut BTreeMap<K, u64>, theirs: &BTreeMap<K, 
     }
 }
 
-impl Faults {
+impl ResponseDefects {
     pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(10 * 60);
 
     /// Counts one more.
-    pub fn note(&mut self, fault: Fault, now: Timestamp) {
-        if now.since(self.last) >= Faults::FORGOTTEN_AFTER {
+    pub fn note(&mut self, fault: ResponseDefect, now: Timestamp) {
+        if now.since(self.last) >= ResponseDefects::FORGOTTEN_AFTER {
             self.counts.clear();
         }
         *self.counts.entry(fault).or_default() += 1;
         self.last = now;
     }
 
-    pub fn add(&mut self, other: &Faults) {
+    pub fn add(&mut self, other: &ResponseDefects) {
         add_counts(&mut self.counts, &other.counts);
         self.last = self.last.max(other.last);
     }
 }
 
-impl Tally {
+impl TrafficBaseline {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -363,9 +363,9 @@ impl Traffic {
     }
 }
 
-impl Legacy {
+impl HandoverCounters {
     /// And what was left to the proxy that leaves this.
-    pub fn inherit(&mut self, before: &Legacy) {
+    pub fn inherit(&mut self, before: &HandoverCounters) {
         self.is_choosing |= before.is_choosing;
         self.is_final &= before.is_final;
         self.traffic.inherit(&before.traffic);
@@ -433,7 +433,7 @@ mod tests {
             latency: most,
             latency_total_us: 1,
             unserved: 0,
-            faults: BTreeMap::from([(Fault::Late, u64::MAX)]),
+            faults: BTreeMap::from([(ResponseDefect::Late, u64::MAX)]),
         };
         counters.add(&counters.clone());
         assert_eq!((counters.requests, counters.cut, counters.latency.total()), (u64::MAX, 2, u64::MAX));
@@ -462,8 +462,8 @@ mod tests {
             }
         };
         let first =
-            Legacy { is_choosing: true, is_final: false, traffic: traffic(1, &[(1, 10)], &[(1, 0, 2), (2, 3, 0)]) };
-        let mut second = Legacy { is_choosing: false, is_final: true, traffic: traffic(2, &[(2, 5)], &[(1, 1, 0)]) };
+            HandoverCounters { is_choosing: true, is_final: false, traffic: traffic(1, &[(1, 10)], &[(1, 0, 2), (2, 3, 0)]) };
+        let mut second = HandoverCounters { is_choosing: false, is_final: true, traffic: traffic(2, &[(2, 5)], &[(1, 1, 0)]) };
         second.inherit(&first);
         assert!(second.is_choosing && !second.is_final);
         let mut third = traffic(3, &[(2, 7)], &[(2, 4, 1)]);
@@ -474,7 +474,7 @@ mod tests {
         assert_eq!(third, all);
         // It is said from process to process.
         let said = serde_json::to_string(&second).unwrap();
-        assert_eq!(serde_json::from_str::<Legacy>(&said).unwrap(), second);
+        assert_eq!(serde_json::from_str::<HandoverCounters>(&said).unwrap(), second);
     }
 
     #[test]
@@ -482,12 +482,12 @@ mod tests {
         let busy = BTreeMap::from([(ReplicaId(1), InFlight { requests: 1, ..InFlight::default() })]);
         for (is_final, gaps) in [(true, 0), (false, 1)] {
             let traffic = Traffic { in_flight: busy.clone(), ..Traffic::default() };
-            let mut left = Legacy { is_choosing: true, is_final, traffic };
+            let mut left = HandoverCounters { is_choosing: true, is_final, traffic };
             // The second time nothing ends.
             for _ in 0..2 {
                 left.end();
                 let traffic = Traffic { gaps, ..Traffic::default() };
-                assert_eq!(left, Legacy { is_choosing: false, is_final: true, traffic });
+                assert_eq!(left, HandoverCounters { is_choosing: false, is_final: true, traffic });
             }
         }
     }
@@ -502,14 +502,14 @@ mod tests {
 
     #[test]
     fn faults_of_long_ago_are_forgotten() {
-        let mut faults = Faults::default();
+        let mut faults = ResponseDefects::default();
         let minutes = |minutes: u64| Timestamp(minutes * 60_000);
-        faults.note(Fault::Late, minutes(1));
-        faults.note(Fault::Late, minutes(10));
-        faults.note(Fault::Chunk, minutes(19));
-        assert_eq!(faults.counts, [(Fault::Late, 2), (Fault::Chunk, 1)].into());
-        faults.note(Fault::Chunk, minutes(29));
-        assert_eq!((faults.counts, faults.last), ([(Fault::Chunk, 1)].into(), minutes(29)));
+        faults.note(ResponseDefect::Late, minutes(1));
+        faults.note(ResponseDefect::Late, minutes(10));
+        faults.note(ResponseDefect::Chunk, minutes(19));
+        assert_eq!(faults.counts, [(ResponseDefect::Late, 2), (ResponseDefect::Chunk, 1)].into());
+        faults.note(ResponseDefect::Chunk, minutes(29));
+        assert_eq!((faults.counts, faults.last), ([(ResponseDefect::Chunk, 1)].into(), minutes(29)));
     }
 
     #[test]

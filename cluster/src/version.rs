@@ -97,7 +97,7 @@ impl Requirement {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::Facts;
+    use crate::replica::HostFacts;
     use crate::state::State;
 
     #[test]
@@ -105,9 +105,9 @@ mod tests {
         let state = serde_json::to_value(State::default()).unwrap();
         assert_eq!(state.get("version"), None);
         assert_eq!(serde_json::from_value::<State>(state).unwrap().version, ClusterVersion::V1);
-        let facts = serde_json::to_value(Facts::default()).unwrap();
+        let facts = serde_json::to_value(HostFacts::default()).unwrap();
         assert_eq!(facts.get("cluster_version_max"), None);
-        assert_eq!(serde_json::from_value::<Facts>(facts).unwrap().cluster_version_max, ClusterVersion::V1);
+        assert_eq!(serde_json::from_value::<HostFacts>(facts).unwrap().cluster_version_max, ClusterVersion::V1);
     }
 
     #[test]

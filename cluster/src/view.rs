@@ -15,9 +15,20 @@ use crate::inventory::{Inventory, LATE_AFTER, REPORTS_WITHIN};
 use crate::port_traffic::PortTraffic;
 use crate::replica::{Observed, Phase, ReplicaReport};
 use crate::spec::ExposedPort;
-use crate::state::{Node, NodeDuty, NodeRole, Placement, PlacementState, State, Window};
+use crate::state::Node;
+use crate::state::Availability;
+use crate::state::NodeRole;
+use crate::state::Placement;
+use crate::state::PlacementState;
+use crate::state::State;
+use crate::state::Window;
 use crate::time::Timestamp;
-use crate::traffic::{Counted, Counters, InFlight, ProxyCount, Tally, Traffic};
+use crate::traffic::TrafficDelta;
+use crate::traffic::Counters;
+use crate::traffic::InFlight;
+use crate::traffic::ProxyCount;
+use crate::traffic::TrafficBaseline;
+use crate::traffic::Traffic;
 
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
@@ -79,7 +90,7 @@ impl View<'_> {
     /// count on it.
     pub fn may_go(&self, node: NodeId) -> bool {
         let State { nodes, placements, .. } = self.state;
-        let Some(record) = nodes.get(&node).filter(|record| record.duty == NodeDuty::Leave) else { return false };
+        let Some(record) = nodes.get(&node).filter(|record| record.duty == Availability::Leave) else { return false };
         let is_server = |node: &Node| node.role == NodeRole::Server;
         let is_needed = is_server(record)
             && (self.inventory.votes(node) != Some(false)
@@ -156,24 +167,24 @@ impl View<'_> {
     }
 
     /// What every proxy that was heard has counted of a service so far.
-    pub fn tally(&self, service: &ServiceName) -> Tally {
+    pub fn tally(&self, service: &ServiceName) -> TrafficBaseline {
         self.tally_of(|traffic| traffic.total(service))
     }
 
     /// Of the requests that replicas of one template have answered.
-    pub fn tally_of_template(&self, service: &ServiceName, template: Revision) -> Tally {
+    pub fn tally_of_template(&self, service: &ServiceName, template: Revision) -> TrafficBaseline {
         self.tally_of(|traffic| traffic.of_template(service, template))
     }
 
-    fn tally_of(&self, count: impl Fn(&Traffic) -> Counters) -> Tally {
+    fn tally_of(&self, count: impl Fn(&Traffic) -> Counters) -> TrafficBaseline {
         let proxies = self.inventory.all().map(|(node, seen)| (node, &seen.traffic));
         let counted = |t: &Traffic| ProxyCount { started: t.started, gaps: t.gaps, counted: count(t) };
-        Tally(proxies.map(|(node, traffic)| (node, counted(traffic))).collect())
+        TrafficBaseline(proxies.map(|(node, traffic)| (node, counted(traffic))).collect())
     }
 
     /// What was counted of a service since this tally of it, which was taken at that time. Each proxy that has lived since
     /// then counts for itself; it is exact as long as none of them has ended without handing over.
-    pub fn counted_since(&self, service: &ServiceName, tally: &Tally, at: Timestamp) -> Counted {
+    pub fn counted_since(&self, service: &ServiceName, tally: &TrafficBaseline, at: Timestamp) -> TrafficDelta {
         self.difference(tally, at, |traffic| traffic.total(service))
     }
 
@@ -183,17 +194,17 @@ impl View<'_> {
         service: &ServiceName,
         reports: &BTreeMap<NodeId, Arc<Observed>>,
         at: Timestamp,
-    ) -> Counted {
+    ) -> TrafficDelta {
         if self.has_counted_nothing(service, reports) {
             // Most services of many are asked nothing for most of the time.
             let at_least = reports.keys().any(|node| self.inventory.is_silent(*node, self.now));
-            return Counted { at_least, ..Counted::default() };
+            return TrafficDelta { at_least, ..TrafficDelta::default() };
         }
         let count = |traffic: &Traffic| {
             let (started, gaps) = (traffic.started, traffic.gaps);
             ProxyCount { started, gaps, counted: traffic.total(service) }
         };
-        let tally = Tally(reports.iter().map(|(node, seen)| (*node, count(&seen.traffic))).collect());
+        let tally = TrafficBaseline(reports.iter().map(|(node, seen)| (*node, count(&seen.traffic))).collect());
         self.counted_since(service, &tally, at)
     }
 
@@ -221,14 +232,14 @@ impl View<'_> {
         &self,
         service: &ServiceName,
         template: Revision,
-        tally: &Tally,
+        tally: &TrafficBaseline,
         at: Timestamp,
-    ) -> Counted {
+    ) -> TrafficDelta {
         self.difference(tally, at, |traffic| traffic.of_template(service, template))
     }
 
-    fn difference(&self, tally: &Tally, at: Timestamp, count: impl Fn(&Traffic) -> Counters) -> Counted {
-        let mut counted = Counted::default();
+    fn difference(&self, tally: &TrafficBaseline, at: Timestamp, count: impl Fn(&Traffic) -> Counters) -> TrafficDelta {
+        let mut counted = TrafficDelta::default();
         for (node, seen) in self.inventory.all() {
             let base = tally.0.get(&node);
             let lives = self.inventory.ended(node).chain([&seen.traffic]);
@@ -327,12 +338,12 @@ mod tests {
             look(View { state: &state, inventory: &self.inventory, sent: &sent, recent: &recent, now: self.now })
         }
 
-        fn tally(&self) -> (Tally, Timestamp) {
+        fn tally(&self) -> (TrafficBaseline, Timestamp) {
             self.with(|view| (view.tally(&web()), view.counted_at()))
         }
 
         /// Requests since then, and whether these are all.
-        fn since(&self, (tally, at): &(Tally, Timestamp)) -> (u64, &'static str) {
+        fn since(&self, (tally, at): &(TrafficBaseline, Timestamp)) -> (u64, &'static str) {
             let counted = self.with(|view| view.counted_since(&web(), tally, *at));
             (counted.counters.requests, if counted.at_least { "at least" } else { "exactly" })
         }

@@ -16,7 +16,7 @@ use crate::backup::VolumeName;
 pub use crate::id::VolumeId;
 use crate::id::{LABEL_LENGTH_MAX, Label, NodeId, ServiceName};
 use crate::time::Timestamp;
-use scan::CopyGoal;
+use scan::DesiredCopy;
 
 /// How long the image volume of a replaced replica is kept.
 pub const REPLACED_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -106,9 +106,9 @@ pub enum RetainedReason {
 
 impl VolumeRecord {
     /// The current copy as its node's goal lists it.
-    pub fn copy_goal(&self) -> CopyGoal {
+    pub fn copy_goal(&self) -> DesiredCopy {
         let delete = self.status == VolumeStatus::Deleting;
-        CopyGoal { id: self.id, generation: self.generation, location: self.location.clone(), delete }
+        DesiredCopy { id: self.id, generation: self.generation, location: self.location.clone(), delete }
     }
 
     /// Whether this is the current copy or a retained one.
@@ -120,8 +120,8 @@ impl VolumeRecord {
 
 impl RetainedCopy {
     /// The copy as its node's goal lists it.
-    pub fn goal(&self, id: VolumeId) -> CopyGoal {
-        CopyGoal { id, generation: self.generation, location: self.location.clone(), delete: self.deleting }
+    pub fn goal(&self, id: VolumeId) -> DesiredCopy {
+        DesiredCopy { id, generation: self.generation, location: self.location.clone(), delete: self.deleting }
     }
 }
 

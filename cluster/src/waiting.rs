@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
-use crate::replica::Trouble;
+use crate::replica::ReplicaError;
 use crate::resource::{Cpu, Memory};
 use crate::route::RouteKey;
 use crate::time::Timestamp;
@@ -18,11 +18,11 @@ pub enum Waiting {
     ForReady {
         replica: ReplicaId,
         since: Timestamp,
-        trouble: Option<Trouble>,
+        trouble: Option<ReplicaError>,
     },
     /// No node has room; each says what it lacks.
     ForRoom {
-        refused: BTreeMap<NodeId, NoRoom>,
+        refused: BTreeMap<NodeId, NodeRejection>,
     },
     /// A replica's node is not heard and what it holds is not given to another.
     ForNode {
@@ -74,7 +74,7 @@ pub enum Waiting {
 /// Why a node cannot take a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum NoRoom {
+pub enum NodeRejection {
     /// The service is pinned to another.
     Pinned {
         to: String,
@@ -112,44 +112,44 @@ pub enum NoRoom {
     },
 }
 
-impl NoRoom {
+impl NodeRejection {
     /// What a person can do about it on that node, if it is about the node.
     pub fn next_step(&self, node: &str) -> Option<String> {
         match self {
-            NoRoom::NotHeard => Some(format!("check that Orca is running on {node}")),
-            NoRoom::Drained => Some(format!("orca undrain {node}")),
-            NoRoom::NoEngine { .. } => Some(format!("install or start Docker on {node}")),
-            NoRoom::Pinned { .. }
-            | NoRoom::VolumeElsewhere { .. }
-            | NoRoom::ImageElsewhere { .. }
-            | NoRoom::Label { .. }
-            | NoRoom::Memory { .. }
-            | NoRoom::Cpu { .. } => None,
+            NodeRejection::NotHeard => Some(format!("check that Orca is running on {node}")),
+            NodeRejection::Drained => Some(format!("orca undrain {node}")),
+            NodeRejection::NoEngine { .. } => Some(format!("install or start Docker on {node}")),
+            NodeRejection::Pinned { .. }
+            | NodeRejection::VolumeElsewhere { .. }
+            | NodeRejection::ImageElsewhere { .. }
+            | NodeRejection::Label { .. }
+            | NodeRejection::Memory { .. }
+            | NodeRejection::Cpu { .. } => None,
         }
     }
 }
 
-impl std::fmt::Display for NoRoom {
+impl std::fmt::Display for NodeRejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            NoRoom::Pinned { to } => write!(f, "the service is pinned to node `{to}`"),
-            NoRoom::VolumeElsewhere { on } => write!(f, "the service's volumes are on node `{on}`"),
-            NoRoom::Label { key, wanted, has: Some(has) } => write!(f, "label {key} is `{has}`, not `{wanted}`"),
-            NoRoom::Label { key, wanted, has: None } => write!(f, "it lacks the label {key} = `{wanted}`"),
-            NoRoom::Memory { wanted, free, total } => {
+            NodeRejection::Pinned { to } => write!(f, "the service is pinned to node `{to}`"),
+            NodeRejection::VolumeElsewhere { on } => write!(f, "the service's volumes are on node `{on}`"),
+            NodeRejection::Label { key, wanted, has: Some(has) } => write!(f, "label {key} is `{has}`, not `{wanted}`"),
+            NodeRejection::Label { key, wanted, has: None } => write!(f, "it lacks the label {key} = `{wanted}`"),
+            NodeRejection::Memory { wanted, free, total } => {
                 write!(f, "memory: {wanted} needed, {free} of {total} unreserved")
             }
-            NoRoom::Cpu { wanted, free, total } => write!(f, "cpu: {wanted} needed, {free} of {total} unreserved"),
-            NoRoom::NotHeard => f.write_str("it is unreachable"),
-            NoRoom::Drained => f.write_str("it is drained"),
-            NoRoom::ImageElsewhere { image, on } => {
+            NodeRejection::Cpu { wanted, free, total } => write!(f, "cpu: {wanted} needed, {free} of {total} unreserved"),
+            NodeRejection::NotHeard => f.write_str("it is unreachable"),
+            NodeRejection::Drained => f.write_str("it is drained"),
+            NodeRejection::ImageElsewhere { image, on } => {
                 write!(
                     f,
                     "image {image} exists only on {}, where it was built, and is not in a registry",
                     on.join(", ")
                 )
             }
-            NoRoom::NoEngine { reason } => write!(f, "its Docker engine does not respond: {reason}"),
+            NodeRejection::NoEngine { reason } => write!(f, "its Docker engine does not respond: {reason}"),
         }
     }
 }

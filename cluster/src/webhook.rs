@@ -5,7 +5,7 @@
 //! therefore remembers the commits that it has processed, and ignores those and older ones. An accepted push stays
 //! [`pending`](Progress::pending) until a leader has applied it, so it survives a change of leader and an unreachable
 //! repository. Every push with a new commit is accepted, because a Git host sends it only once. Pushes in quick
-//! succession are coalesced ([`Begun`]).
+//! succession are coalesced ([`PushThrottle`]).
 
 pub mod delivery;
 
@@ -89,7 +89,7 @@ pub struct Webhook {
     pub name: String,
     pub repo: Repo,
     pub branch: Branch,
-    pub target: Target,
+    pub target: WebhookTarget,
     /// What deliveries are signed with.
     pub secret: SealedValue,
     /// What a private repository asks for: a token, or for SSH a private key.
@@ -107,7 +107,7 @@ pub struct Webhook {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Target {
+pub enum WebhookTarget {
     /// Deploy the projects of the repository, below this directory of it.
     Infra {
         path: Option<String>,
@@ -154,14 +154,14 @@ pub struct Handled {
     pub at: Timestamp,
     /// Absent if the repository could not be read.
     pub commit: Option<Commit>,
-    pub ending: Ending,
+    pub ending: PushOutcome,
     /// What came of it, in one sentence.
     pub outcome: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ending {
+pub enum PushOutcome {
     Done,
     /// The commit was not to be deployed.
     Ignored,
@@ -171,7 +171,7 @@ pub enum Ending {
 /// A change to the webhooks, as a log entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Update {
+pub enum WebhookUpdate {
     Add {
         id: TokenId,
         webhook: Box<Webhook>,
@@ -226,9 +226,9 @@ impl Webhook {
         self.progress.judge(delivery, push)?;
         match &self.target {
             // Its history says what is new. The time of a commit is only that of somebody's clock.
-            Target::Infra { .. } => Ok(()),
-            Target::Redeploy(_) if self.progress.is_older(push) => Err(Ignored::Older),
-            Target::Redeploy(_) => Ok(()),
+            WebhookTarget::Infra { .. } => Ok(()),
+            WebhookTarget::Redeploy(_) if self.progress.is_older(push) => Err(Ignored::Older),
+            WebhookTarget::Redeploy(_) => Ok(()),
         }
     }
 }
@@ -277,9 +277,9 @@ impl Progress {
         }
         if let Some(commit) = &handled.commit {
             self.know(commit.id.clone());
-            if handled.ending != Ending::Ignored {
+            if handled.ending != PushOutcome::Ignored {
                 self.head = Some(commit.id.clone());
-                self.head_failed = handled.ending == Ending::Failed;
+                self.head_failed = handled.ending == PushOutcome::Failed;
             }
             // What the delivery said of it may be more than Git knows, and the reverse.
             if self.newest.as_ref().is_none_or(|newest| newest.at <= commit.at) {
@@ -300,9 +300,9 @@ impl Progress {
 
 /// The leader's record of when it last started to apply the pushes of one webhook.
 #[derive(Debug, Default)]
-pub struct Begun(VecDeque<Timestamp>);
+pub struct PushThrottle(VecDeque<Timestamp>);
 
-impl Begun {
+impl PushThrottle {
     /// How long the next one has to wait. Whatever comes until then is carried out with it.
     pub fn wait(&self, now: Timestamp) -> Duration {
         match self.0.front() {
@@ -333,7 +333,7 @@ pub enum Relation {
 
 /// Why the repository is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
+pub enum SyncTrigger {
     Push,
     Poll,
     /// Somebody asked for just this.
@@ -341,11 +341,11 @@ pub enum Cause {
 }
 
 /// Whether what the branch has is to be deployed; if not, why.
-pub fn is_due(cause: Cause, relation: Relation, last_failed: bool) -> Result<(), &'static str> {
+pub fn is_due(cause: SyncTrigger, relation: Relation, last_failed: bool) -> Result<(), &'static str> {
     match (cause, relation) {
-        (Cause::Person, _) | (_, Relation::First | Relation::Follows) => Ok(()),
+        (SyncTrigger::Person, _) | (_, Relation::First | Relation::Follows) => Ok(()),
         // What was missing may be there by now, a secret for instance.
-        (Cause::Poll, Relation::Same) if last_failed => Ok(()),
+        (SyncTrigger::Poll, Relation::Same) if last_failed => Ok(()),
         (_, Relation::Same) => Err("the commit has already been processed"),
         (_, Relation::Precedes) => Err("the branch was moved back to an older commit; nothing was deployed"),
         (_, Relation::Rewritten) => Err(

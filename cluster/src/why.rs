@@ -22,14 +22,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Generation, NodeId, ReplicaId, ServiceName};
 use crate::port_traffic::PortTraffic;
-use crate::replica::{Cause, Ending, Phase, ReplicaReport, Saw};
+use crate::replica::Cause;
+use crate::replica::ExitReason;
+use crate::replica::Phase;
+use crate::replica::ReplicaReport;
+use crate::replica::ProbeFailure;
 use crate::route::RouteKey;
 use crate::spec::{Protocol, Service};
-use crate::state::{Deployed, Direction, Evidence, Failure, LastRun, NodeDuty, Placement, PlacementState, RunEnding};
+use crate::state::Deployed;
+use crate::state::Direction;
+use crate::state::Evidence;
+use crate::state::RolloutFailure;
+use crate::state::LastRun;
+use crate::state::Availability;
+use crate::state::Placement;
+use crate::state::PlacementState;
+use crate::state::RunOutcome;
 use crate::time::Timestamp;
-use crate::traffic::{Fault, Faults};
+use crate::traffic::ResponseDefect;
+use crate::traffic::ResponseDefects;
 use crate::view::View;
-use crate::waiting::{NoRoom, Waiting};
+use crate::waiting::NodeRejection;
+use crate::waiting::Waiting;
 pub use failure::explain_failure;
 pub use replica::replica;
 
@@ -239,7 +253,7 @@ fn scaled_away(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
 /// A replica on a node that is drained, of a service that lacks none: what it waits for is a place elsewhere.
 fn on_drained(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(ReplicaId, NodeId)> {
     let serving = || view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
-    let is_drained = |node: &NodeId| view.state.nodes.get(node).is_some_and(|node| node.duty != NodeDuty::Serve);
+    let is_drained = |node: &NodeId| view.state.nodes.get(node).is_some_and(|node| node.duty != Availability::Serve);
     let is_complete = deployed.rollout.is_none() && serving().count() >= deployed.wanted() as usize;
     let mut on = serving().map(|(id, placement)| (id, placement.node)).filter(|_| is_complete);
     on.find(|(_, node)| is_drained(node))
@@ -253,7 +267,7 @@ fn undrainable(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
     })?;
     let (id, from) = on_drained(view, name, deployed)?;
     let node = view.state.node_name(from);
-    let others: BTreeMap<NodeId, NoRoom> =
+    let others: BTreeMap<NodeId, NodeRejection> =
         refused.iter().filter(|(other, _)| **other != from).map(|(other, reason)| (*other, reason.clone())).collect();
     let reason = match deployed.spec().placement.node {
         Some(_) => {
@@ -443,9 +457,9 @@ fn last_mishap(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Optio
 fn schedule_failed(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     let ended = deployed.schedules.iter().filter_map(|(cron, record)| Some((cron, record.last.as_ref()?)));
     let failed = ended.filter_map(|(cron, last)| match &last.ending {
-        RunEnding::Failed { reason } => Some((cron, last, "failed", reason)),
-        RunEnding::Unknown { reason } => Some((cron, last, "ended with an unknown result", reason)),
-        RunEnding::Done | RunEnding::Skipped { .. } => None,
+        RunOutcome::Failed { reason } => Some((cron, last, "failed", reason)),
+        RunOutcome::Unknown { reason } => Some((cron, last, "ended with an unknown result", reason)),
+        RunOutcome::Done | RunOutcome::Skipped { .. } => None,
     });
     let (cron, LastRun { due, replica, .. }, how, reason) = failed.max_by_key(|(_, last, ..)| last.due)?;
     let on = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
@@ -471,7 +485,7 @@ fn given_up(deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
     (deployed.target != last.revision).then(|| (last.ended, rolled_back(cause, failure)))
 }
 
-fn rolled_back(cause: String, failure: &Failure) -> Diagnosis {
+fn rolled_back(cause: String, failure: &RolloutFailure) -> Diagnosis {
     Diagnosis {
         code: Code::RolledBack,
         cause,
@@ -523,23 +537,23 @@ fn erring(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
 fn unfit(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     let found = serving.filter_map(|(id, placement)| {
-        let mut faults = Faults::default();
+        let mut faults = ResponseDefects::default();
         for (_, seen) in view.inventory.all() {
             let recent =
-                seen.traffic.faults.get(&id).filter(|faults| view.now.since(faults.last) < Faults::FORGOTTEN_AFTER);
+                seen.traffic.faults.get(&id).filter(|faults| view.now.since(faults.last) < ResponseDefects::FORGOTTEN_AFTER);
             recent.into_iter().for_each(|seen| faults.add(seen));
         }
         // A process that ends takes a few responses with it; one that answers wrongly does so again.
-        let is_wrong = |fault: &Fault| match fault {
-            Fault::NoResponse | Fault::Late | Fault::HeadCut | Fault::BodyCut => false,
-            Fault::Syntax
-            | Fault::SpaceBeforeColon
-            | Fault::HeadTooLarge
-            | Fault::Length
-            | Fault::LengthAndEncoding
-            | Fault::Encoding
-            | Fault::Switch
-            | Fault::Chunk => true,
+        let is_wrong = |fault: &ResponseDefect| match fault {
+            ResponseDefect::NoResponse | ResponseDefect::Late | ResponseDefect::HeadCut | ResponseDefect::BodyCut => false,
+            ResponseDefect::Syntax
+            | ResponseDefect::SpaceBeforeColon
+            | ResponseDefect::HeadTooLarge
+            | ResponseDefect::Length
+            | ResponseDefect::LengthAndEncoding
+            | ResponseDefect::Encoding
+            | ResponseDefect::Switch
+            | ResponseDefect::Chunk => true,
         };
         let worst = faults.counts.iter().max_by_key(|(fault, count)| (is_wrong(fault), **count));
         let (fault, count) = worst.map(|(fault, count)| (*fault, *count))?;
@@ -549,7 +563,7 @@ fn unfit(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diag
     let (count, id, placement, fault, faults) = found.max_by_key(|(count, ..)| *count)?;
     let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
     let responses = if count == 1 { "a response".to_owned() } else { format!("{count} responses") };
-    let is_partial = matches!(fault, Fault::BodyCut | Fault::Chunk);
+    let is_partial = matches!(fault, ResponseDefect::BodyCut | ResponseDefect::Chunk);
     let refused = if is_partial { "reached clients incomplete" } else { "could not be passed on" };
     let cause = format!("it is ready, but {responses} of {name}/{id} {refused}: {fault}");
     let mut diagnosis = Diagnosis::new(Code::BadResponse, cause, fault_fix(fault, name, spec));
@@ -562,31 +576,31 @@ fn unfit(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diag
     Some(diagnosis.seen([format!("last seen {}", faults.last.to_minute())]).seen(others))
 }
 
-fn fault_fix(fault: Fault, name: &ServiceName, spec: &Service) -> String {
+fn fault_fix(fault: ResponseDefect, name: &ServiceName, spec: &Service) -> String {
     match fault {
-        Fault::NoResponse | Fault::HeadCut | Fault::BodyCut => {
+        ResponseDefect::NoResponse | ResponseDefect::HeadCut | ResponseDefect::BodyCut => {
             format!("find out why it closes connections: orca logs {name} --tail 50")
         }
-        Fault::Late if spec.is_module() => "raise `timeout_secs`, or make it respond faster".to_owned(),
-        Fault::Late => "raise `response_timeout_secs`, or make it respond faster".to_owned(),
-        Fault::Syntax if spec.edge.protocol == Protocol::H2c => {
+        ResponseDefect::Late if spec.is_module() => "raise `timeout_secs`, or make it respond faster".to_owned(),
+        ResponseDefect::Late => "raise `response_timeout_secs`, or make it respond faster".to_owned(),
+        ResponseDefect::Syntax if spec.edge.protocol == Protocol::H2c => {
             "make sure that it speaks HTTP/2 without TLS on its `port`, or remove `protocol = \"h2c\"`".to_owned()
         }
-        Fault::Syntax => {
+        ResponseDefect::Syntax => {
             "make sure that it speaks HTTP/1 without TLS on its `port` (for gRPC, set `protocol = \"h2c\"`), and check \
              the response head it writes"
                 .to_owned()
         }
-        Fault::SpaceBeforeColon => "write its header fields as `Name: value`".to_owned(),
-        Fault::HeadTooLarge => {
+        ResponseDefect::SpaceBeforeColon => "write its header fields as `Name: value`".to_owned(),
+        ResponseDefect::HeadTooLarge => {
             let limit = spec.response_head_max();
             format!("send fewer or smaller header fields (usually cookies), or raise `response_head_max` (now {limit})")
         }
-        Fault::Length | Fault::LengthAndEncoding | Fault::Encoding => {
+        ResponseDefect::Length | ResponseDefect::LengthAndEncoding | ResponseDefect::Encoding => {
             "make it state the body length exactly once: one Content-Length, or `Transfer-Encoding: chunked`".to_owned()
         }
-        Fault::Switch => "make it answer 101 only to requests that ask for an upgrade".to_owned(),
-        Fault::Chunk => "make it write chunks as RFC 9112 defines them, or send a Content-Length".to_owned(),
+        ResponseDefect::Switch => "make it answer 101 only to requests that ask for an upgrade".to_owned(),
+        ResponseDefect::Chunk => "make it write chunks as RFC 9112 defines them, or send a Content-Length".to_owned(),
     }
 }
 
@@ -714,14 +728,14 @@ fn replica_failure(
     spec: &Service,
     id: ReplicaId,
     report: Option<&ReplicaReport>,
-) -> Failure {
+) -> RolloutFailure {
     // Ready at this moment, it has ended too often before.
     let exits = |report: &ReplicaReport| Some(replica::exited(name, spec, id, report, report.last_exit.as_ref()?));
     // That it is under way is no reason.
     // Nor is it that nothing answers a program that never was ready, and has exited before: it is about to exit again.
     let is_about_to_exit = |report: &ReplicaReport, found: &Diagnosis| {
         let is_silent = matches!(found.code, Code::ProbeFailing | Code::NotListening);
-        let ended = report.last_exit.as_ref().is_some_and(|exit| exit.ending == Ending::Own);
+        let ended = report.last_exit.as_ref().is_some_and(|exit| exit.ending == ExitReason::Own);
         is_silent && ended && report.ready_after_ms.is_none()
     };
     let found = |report| {
@@ -746,16 +760,16 @@ fn replica_failure(
     {
         evidence.push(Evidence::Seen(format!("{id} has been {} for {since} s", phase_word(report.phase))));
     }
-    Failure { cause: diagnosis.cause, evidence, fix: diagnosis.fix, asked: false }
+    RolloutFailure { cause: diagnosis.cause, evidence, fix: diagnosis.fix, asked: false }
 }
 
 /// No node could take a replica in time; `refused` says why each of them cannot now.
-pub fn no_room(view: View<'_>, refused: Option<&BTreeMap<NodeId, NoRoom>>) -> Failure {
+pub fn no_room(view: View<'_>, refused: Option<&BTreeMap<NodeId, NodeRejection>>) -> RolloutFailure {
     let diagnosis = match refused {
         Some(refused) => no_room_for(view, refused),
         None => Diagnosis::new(Code::Late, "its replicas were not placed in time", "deploy again"),
     };
-    Failure { cause: diagnosis.cause, evidence: diagnosis.evidence, fix: diagnosis.fix, asked: false }
+    RolloutFailure { cause: diagnosis.cause, evidence: diagnosis.evidence, fix: diagnosis.fix, asked: false }
 }
 
 fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Waiting) -> Option<Diagnosis> {
@@ -820,21 +834,21 @@ fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Wait
 const MAKE_ROOM: &str = "lower [service.resources], stop something, or add a node";
 
 /// In the words of what keeps all of them from it, where that is one thing.
-fn no_room_for(view: View<'_>, refused: &BTreeMap<NodeId, NoRoom>) -> Diagnosis {
+fn no_room_for(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
     let each = refused.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
     let home = refused.values().find_map(|reason| {
-        let NoRoom::VolumeElsewhere { on } = reason else { return None };
+        let NodeRejection::VolumeElsewhere { on } = reason else { return None };
         Some((on, "its volumes are on"))
     });
     let pin = refused.values().find_map(|reason| {
-        let NoRoom::Pinned { to } = reason else { return None };
+        let NodeRejection::Pinned { to } = reason else { return None };
         Some((to, "it is pinned to"))
     });
     if let Some((node, why)) = home.or(pin) {
         return no_room_at(view, node, why, refused).seen(each);
     }
     // A node that is not heard might be the one.
-    let mut reasons = refused.values().filter(|reason| **reason != NoRoom::NotHeard);
+    let mut reasons = refused.values().filter(|reason| **reason != NodeRejection::NotHeard);
     let Some(first) = reasons.next() else {
         let cause = match refused.len() {
             0 => "there is no node it could run on".to_owned(),
@@ -842,7 +856,7 @@ fn no_room_for(view: View<'_>, refused: &BTreeMap<NodeId, NoRoom>) -> Diagnosis 
         };
         return Diagnosis::new(Code::NoNode, cause, "bring a node back; `orca nodes` lists them").seen(each);
     };
-    let alike = |reason: &NoRoom| std::mem::discriminant(reason) == std::mem::discriminant(first);
+    let alike = |reason: &NodeRejection| std::mem::discriminant(reason) == std::mem::discriminant(first);
     if !reasons.all(alike) {
         let cause = format!("none of the {} nodes can take it, each for a different reason", refused.len());
         let each = refused.iter().map(|(node, reason)| {
@@ -853,43 +867,43 @@ fn no_room_for(view: View<'_>, refused: &BTreeMap<NodeId, NoRoom>) -> Diagnosis 
         return Diagnosis::new(Code::NoRoom, cause, MAKE_ROOM).seen(each);
     }
     let diagnosis = match first {
-        NoRoom::Label { key, wanted, .. } => Diagnosis::new(
+        NodeRejection::Label { key, wanted, .. } => Diagnosis::new(
             Code::NoSuchLabel,
             format!("no node has the label {key} = `{wanted}`, which it requires"),
             format!(
                 "correct `labels` in [service.placement], or start a node with `orca server --label {key}={wanted}`"
             ),
         ),
-        NoRoom::Memory { wanted, .. } => {
+        NodeRejection::Memory { wanted, .. } => {
             Diagnosis::new(Code::NoRoom, format!("no node has {wanted} of unreserved memory"), MAKE_ROOM)
         }
-        NoRoom::Cpu { wanted, .. } => {
+        NodeRejection::Cpu { wanted, .. } => {
             Diagnosis::new(Code::NoRoom, format!("no node has {wanted} unreserved CPUs"), MAKE_ROOM)
         }
-        NoRoom::Drained => Diagnosis::new(
+        NodeRejection::Drained => Diagnosis::new(
             Code::NodeDrained,
             "every node it could run on is drained",
             "let one take replicas again (`orca undrain NODE`), or add a node",
         ),
-        NoRoom::NoEngine { .. } => Diagnosis::new(
+        NodeRejection::NoEngine { .. } => Diagnosis::new(
             Code::NoEngine,
             "it is a container, but no Docker engine answers on any node",
             "install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with \
              `orca doctor`",
         ),
-        NoRoom::ImageElsewhere { image, on } => Diagnosis::new(
+        NodeRejection::ImageElsewhere { image, on } => Diagnosis::new(
             Code::ImageMissing,
             format!("image {image} is only on {}, where it was built, and in no registry", on.join(", ")),
             "push the image to a registry, or bring a node back that has it",
         ),
-        NoRoom::VolumeElsewhere { .. } | NoRoom::Pinned { .. } | NoRoom::NotHeard => unreachable!("left out above"),
+        NodeRejection::VolumeElsewhere { .. } | NodeRejection::Pinned { .. } | NodeRejection::NotHeard => unreachable!("left out above"),
     };
     diagnosis.seen(each)
 }
 
 /// It can run on one node only, for this reason: what keeps it from there is the cause.
-fn no_room_at(view: View<'_>, node: &str, why: &str, refused: &BTreeMap<NodeId, NoRoom>) -> Diagnosis {
-    let has_data = refused.values().any(|reason| matches!(reason, NoRoom::VolumeElsewhere { .. }));
+fn no_room_at(view: View<'_>, node: &str, why: &str, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
+    let has_data = refused.values().any(|reason| matches!(reason, NodeRejection::VolumeElsewhere { .. }));
     if !view.state.nodes.values().any(|known| known.name == node) {
         if has_data {
             return Diagnosis::new(
@@ -906,9 +920,9 @@ fn no_room_at(view: View<'_>, node: &str, why: &str, refused: &BTreeMap<NodeId, 
         );
     }
     let there = refused.iter().find(|(id, _)| view.state.node_name(**id) == *node).map(|(_, reason)| reason);
-    let cause = |reason: &NoRoom| format!("{why} node `{node}`, which cannot take it: {reason}");
+    let cause = |reason: &NodeRejection| format!("{why} node `{node}`, which cannot take it: {reason}");
     match there {
-        Some(NoRoom::NotHeard) | None => Diagnosis::new(
+        Some(NodeRejection::NotHeard) | None => Diagnosis::new(
             Code::NodeSilent,
             format!("{why} node `{node}`, which is silent"),
             match has_data {
@@ -916,19 +930,19 @@ fn no_room_at(view: View<'_>, node: &str, why: &str, refused: &BTreeMap<NodeId, 
                 false => "bring that node back, or correct `node` in [service.placement]",
             },
         ),
-        Some(reason @ (NoRoom::Memory { .. } | NoRoom::Cpu { .. })) => Diagnosis::new(
+        Some(reason @ (NodeRejection::Memory { .. } | NodeRejection::Cpu { .. })) => Diagnosis::new(
             Code::NoRoom,
             cause(reason),
             format!("lower [service.resources], or stop something else on `{node}`"),
         ),
-        Some(reason @ NoRoom::ImageElsewhere { .. }) => {
+        Some(reason @ NodeRejection::ImageElsewhere { .. }) => {
             Diagnosis::new(Code::ImageMissing, cause(reason), "push the image to a registry")
         }
-        Some(reason @ (NoRoom::Drained | NoRoom::NoEngine { .. })) => {
-            let code = if *reason == NoRoom::Drained { Code::NodeDrained } else { Code::NoEngine };
+        Some(reason @ (NodeRejection::Drained | NodeRejection::NoEngine { .. })) => {
+            let code = if *reason == NodeRejection::Drained { Code::NodeDrained } else { Code::NoEngine };
             Diagnosis::new(code, cause(reason), reason.next_step(node).unwrap_or_default())
         }
-        Some(reason @ (NoRoom::Pinned { .. } | NoRoom::Label { .. } | NoRoom::VolumeElsewhere { .. })) => {
+        Some(reason @ (NodeRejection::Pinned { .. } | NodeRejection::Label { .. } | NodeRejection::VolumeElsewhere { .. })) => {
             let fix = match has_data {
                 true => format!("allow `{node}` in [service.placement]: no other node has their data"),
                 false => "correct [service.placement]".to_owned(),
@@ -946,13 +960,13 @@ fn silent(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
     silent
 }
 
-pub fn saw_words(saw: &Saw) -> String {
+pub fn saw_words(saw: &ProbeFailure) -> String {
     match saw {
-        Saw::Refused => "connection refused".to_owned(),
-        Saw::TimedOut => "no answer in time".to_owned(),
-        Saw::Status(status) => format!("status {status}"),
-        Saw::Exit { code, .. } => format!("exit code {code}"),
-        Saw::Error(error) => error.clone(),
+        ProbeFailure::Refused => "connection refused".to_owned(),
+        ProbeFailure::TimedOut => "no answer in time".to_owned(),
+        ProbeFailure::Status(status) => format!("status {status}"),
+        ProbeFailure::Exit { code, .. } => format!("exit code {code}"),
+        ProbeFailure::Error(error) => error.clone(),
     }
 }
 

@@ -37,7 +37,7 @@ use orca_cluster::command::{Applied, Command, Detail, Entry, Refusal};
 use orca_cluster::event::Actor;
 use orca_cluster::id::{ClusterId, Generation, NodeId, ServiceName};
 use orca_cluster::limit::Limits;
-use orca_cluster::preview::Unable;
+use orca_cluster::preview::PreviewError;
 use orca_cluster::secret::TokenId;
 use orca_cluster::state::State;
 use orca_cluster::version::ClusterVersion;
@@ -618,9 +618,9 @@ pub fn refused(refusal: Refusal) -> Refused {
         | Refusal::JoinTokenUsed { .. }
         | Refusal::JoinTokenExpired
         | Refusal::LastServer(_) => (Reason::Conflict, None),
-        Refusal::Preview(Unable::Absent(_) | Unable::NoProject(_) | Unable::NoService(_)) => (Reason::NotFound, None),
+        Refusal::Preview(PreviewError::Absent(_) | PreviewError::NoProject(_) | PreviewError::NoService(_)) => (Reason::NotFound, None),
         Refusal::Preview(
-            Unable::Taken(_) | Unable::TooMany { .. } | Unable::NameInUse { .. } | Unable::IsPreview { .. },
+            PreviewError::Taken(_) | PreviewError::TooMany { .. } | PreviewError::NameInUse { .. } | PreviewError::IsPreview { .. },
         ) => (Reason::Conflict, None),
         Refusal::Preview(_) => (Reason::Invalid, None),
         Refusal::NothingBefore(_) => (Reason::Conflict, Some("`orca history` shows its revisions")),

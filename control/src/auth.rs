@@ -10,7 +10,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use orca_cluster::command::Announcement;
-use orca_cluster::event::{Actor, Kind};
+use orca_cluster::event::Actor;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::Label;
 use orca_cluster::secret::{TokenId, shown_name};
 use orca_cluster::state::{Role, State, Token};
@@ -376,7 +377,7 @@ impl Refusals {
             first
         });
         if tell {
-            let announcement = Announcement { kind: Kind::Refused, service: None, replica: None, text };
+            let announcement = Announcement { kind: EventKind::Refused, service: None, replica: None, text };
             // A full queue means there are plenty of them already.
             let _ = self.announce.try_send(Refusal { actor, source, announcement });
         }

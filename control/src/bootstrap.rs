@@ -14,7 +14,12 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use orca_cluster::command::{Applied, Command, Detail, Entry, Founding, NewNode};
+use orca_cluster::command::Applied;
+use orca_cluster::command::Command;
+use orca_cluster::command::Detail;
+use orca_cluster::command::Entry;
+use orca_cluster::command::BootstrapConfig;
+use orca_cluster::command::NewNode;
 use orca_cluster::event::Actor;
 use orca_cluster::id::{ClusterId, Label, NodeId};
 use orca_cluster::secret::{Scope, TokenId};
@@ -212,7 +217,7 @@ pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<B
     let sealing = SealingKey::load_or_create(&layout.node())?;
 
     let ca_certificate = pem::encode(&pem::Pem::new("CERTIFICATE", authority.certificate().to_vec()));
-    let founding = Founding {
+    let founding = BootstrapConfig {
         id: cluster.to_string(),
         name: config.cluster_name.clone(),
         ca_certificate,
@@ -316,7 +321,7 @@ async fn write(
     layout: &Layout,
     cluster: ClusterId,
     member: Member,
-    founding: Founding,
+    founding: BootstrapConfig,
     now: Timestamp,
 ) -> Result<(), BootstrapError> {
     let making = layout.founding();

@@ -8,14 +8,15 @@ use std::time::Duration;
 use orca_cluster::certificate::KeyName;
 use orca_cluster::command::Entry;
 use orca_cluster::event::Actor;
-use orca_cluster::goal::Goal;
+use orca_cluster::goal::DesiredState;
 use orca_cluster::id::ClusterId;
 use orca_cluster::id::Generation;
 use orca_cluster::id::DesiredStateVersion;
 use orca_cluster::id::NodeId;
 use orca_cluster::id::ServiceName;
 use orca_cluster::inventory::Inventory;
-use orca_cluster::leader::{Leader, Order};
+use orca_cluster::leader::Leader;
+use orca_cluster::leader::LeaderAction;
 use orca_cluster::secret::{Opaque, Sealed, SealedValue, SecretName};
 use orca_cluster::state::{State, Window};
 use orca_cluster::time::Timestamp;
@@ -160,11 +161,11 @@ impl Driver {
         loop {
             while let Some(order) = brain.poll_order() {
                 match order {
-                    Order::Propose(command) => {
+                    LeaderAction::Propose(command) => {
                         let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
                         proposals.spawn(propose(self.raft.clone(), entry));
                     }
-                    Order::SendGoal(node, goal) => {
+                    LeaderAction::SendGoal(node, goal) => {
                         let (secrets, keys) = sealed.entry(node).or_default();
                         let goal = self.with_secrets(brain.state(), node, *goal, secrets);
                         let goal = self.with_keys(brain.state(), node, goal, keys);
@@ -231,7 +232,7 @@ impl Driver {
 
     /// The goal with every secret that its replicas refer to, sealed to the node. A value that was sealed to it before is
     /// not sealed anew: it would be other bytes, and news of nothing.
-    fn with_secrets(&self, state: &State, node: NodeId, mut goal: Goal, before: &mut SealedTo) -> Goal {
+    fn with_secrets(&self, state: &State, node: NodeId, mut goal: DesiredState, before: &mut SealedTo) -> DesiredState {
         let node_name = || state.node_name(node);
         let mut known = std::mem::take(before);
         for name in goal.secret_names() {
@@ -250,7 +251,7 @@ impl Driver {
     }
 
     /// The goal with every private key that its proxy needs, sealed to the node.
-    fn with_keys(&self, state: &State, node: NodeId, mut goal: Goal, before: &mut KeysSealedTo) -> Goal {
+    fn with_keys(&self, state: &State, node: NodeId, mut goal: DesiredState, before: &mut KeysSealedTo) -> DesiredState {
         let node_name = || state.node_name(node);
         let mut known = std::mem::take(before);
         for (name, value) in state.certificates.keys() {

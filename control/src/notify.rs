@@ -10,10 +10,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, StatusCode};
-use orca_cluster::event::{Actor, Event, Kind};
+use orca_cluster::event::Actor;
+use orca_cluster::event::Event;
+use orca_cluster::event::EventKind;
 use orca_cluster::human::count;
-use orca_cluster::notice::{Target, targets};
-use orca_cluster::outbox::Answer;
+use orca_cluster::notice::NotificationTarget;
+use orca_cluster::notice::targets;
+use orca_cluster::outbox::ExportResult;
 use orca_cluster::spec::observability::Collector as Protocol;
 use orca_cluster::spec::template::Template;
 use orca_cluster::spec::{Notify, Receiver};
@@ -44,9 +47,9 @@ pub struct Notifier {
 }
 
 /// What came of one request, and why it failed in words.
-pub(crate) type Outcome = (Answer, Option<String>);
+pub(crate) type Outcome = (ExportResult, Option<String>);
 
-const LATER: Answer = Answer::Later { after: None };
+const LATER: ExportResult = ExportResult::Later { after: None };
 
 impl Notifier {
     /// Sends a message to everybody who is notified, and says what came of each.
@@ -57,7 +60,7 @@ impl Notifier {
             at: now(),
             actor: Actor::Orca,
             source: None,
-            kind: Kind::SettingsChanged,
+            kind: EventKind::SettingsChanged,
             service: None,
             replica: None,
             text: "this is a test notification; no action is required".to_owned(),
@@ -81,16 +84,16 @@ impl Notifier {
     pub(crate) async fn send(
         &self,
         state: &State,
-        target: Target<'_>,
+        target: NotificationTarget<'_>,
         events: &[Arc<Event>],
         client: &Client,
     ) -> Outcome {
         let sent = match target {
-            Target::Collector(protocol, address) => self.collect(state, protocol, address, events, client).await,
-            Target::Notify(Notify { to: Receiver::Webhook(address), .. }) => {
+            NotificationTarget::Collector(protocol, address) => self.collect(state, protocol, address, events, client).await,
+            NotificationTarget::Notify(Notify { to: Receiver::Webhook(address), .. }) => {
                 self.post(state, address, events, client).await
             }
-            Target::Notify(Notify { to: Receiver::Email(email), .. }) => {
+            NotificationTarget::Notify(Notify { to: Receiver::Email(email), .. }) => {
                 let open = |template: &Option<Template>| {
                     template.as_ref().map(|template| self.resolve(state, template)).transpose()
                 };
@@ -104,7 +107,7 @@ impl Notifier {
             }
         };
         match sent {
-            Ok(()) => (Answer::Accepted { rejected: 0 }, None),
+            Ok(()) => (ExportResult::Accepted { rejected: 0 }, None),
             Err((answer, why)) => (answer, Some(why)),
         }
     }
@@ -115,7 +118,7 @@ impl Notifier {
         address: &Template,
         events: &[Arc<Event>],
         client: &Client,
-    ) -> Result<(), (Answer, String)> {
+    ) -> Result<(), (ExportResult, String)> {
         let Some(event) = events.first() else { return Ok(()) };
         let address = self.resolve(state, address).map_err(|why| (LATER, why))?;
         // Slack, Mattermost and their like show `text`; programs read the rest.
@@ -132,8 +135,8 @@ impl Notifier {
         }
         let is_final =
             status.is_client_error() && !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT);
-        let later = Answer::Later { after: collector::retry_after(&response) };
-        Err((if is_final { Answer::Refused } else { later }, collector::said(&response)))
+        let later = ExportResult::Later { after: collector::retry_after(&response) };
+        Err((if is_final { ExportResult::Refused } else { later }, collector::said(&response)))
     }
 
     async fn collect(
@@ -143,7 +146,7 @@ impl Notifier {
         address: &str,
         events: &[Arc<Event>],
         client: &Client,
-    ) -> Result<(), (Answer, String)> {
+    ) -> Result<(), (ExportResult, String)> {
         let later = |why: String| (LATER, why);
         let protocol = match protocol {
             Protocol::Otlp => collector::Protocol::Otlp,
@@ -162,10 +165,10 @@ impl Notifier {
             collector::Delivery::Accepted { rejected: 0, .. } => Ok(()),
             collector::Delivery::Accepted { rejected, why } => {
                 let why = why.unwrap_or_else(|| "no reason was given".to_owned());
-                Err((Answer::Accepted { rejected }, format!("it rejected {}: {why}", count(rejected, "event"))))
+                Err((ExportResult::Accepted { rejected }, format!("it rejected {}: {why}", count(rejected, "event"))))
             }
-            collector::Delivery::Refused { why } => Err((Answer::Refused, why)),
-            collector::Delivery::Later { after, why } => Err((Answer::Later { after }, why)),
+            collector::Delivery::Refused { why } => Err((ExportResult::Refused, why)),
+            collector::Delivery::Later { after, why } => Err((ExportResult::Later { after }, why)),
         }
     }
 

@@ -13,7 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use orca_cluster::command::{Command, Entry};
 use orca_cluster::event::Actor;
-use orca_cluster::goal::{Goal, GoalChanges};
+use orca_cluster::goal::DesiredState;
+use orca_cluster::goal::DesiredStateDelta;
 use orca_cluster::id::NodeId;
 use orca_cluster::inventory::Restart;
 use orca_cluster::replica::Observed;
@@ -66,7 +67,7 @@ struct SessionTable {
 struct Session {
     serial: u64,
     connection: Connection,
-    goal: watch::Sender<Option<Arc<Goal>>>,
+    goal: watch::Sender<Option<Arc<DesiredState>>>,
     instance: Option<String>,
 }
 
@@ -84,7 +85,7 @@ pub enum AgentRpcError {
 
 impl Sessions {
     /// Gives the node its goal; one that is not connected gets it when it comes back, since its brain is told then.
-    pub fn send_goal(&self, node: NodeId, goal: Goal) {
+    pub fn send_goal(&self, node: NodeId, goal: DesiredState) {
         self.with(|held| {
             if let Some(session) = held.sessions.get(&node) {
                 session.goal.send_replace(Some(Arc::new(goal)));
@@ -110,7 +111,7 @@ impl Sessions {
         })
     }
 
-    fn open(&self, node: NodeId, connection: Connection) -> (u64, watch::Receiver<Option<Arc<Goal>>>) {
+    fn open(&self, node: NodeId, connection: Connection) -> (u64, watch::Receiver<Option<Arc<DesiredState>>>) {
         let (goal, goals) = watch::channel(None);
         let (serial, older) = self.with(|held| {
             held.opened += 1;
@@ -231,7 +232,7 @@ impl AgentPlane {
         let down = async {
             leadership.mark_changed();
             states.mark_changed();
-            let mut last: Option<Arc<Goal>> = None;
+            let mut last: Option<Arc<DesiredState>> = None;
             let mut servers = BTreeMap::new();
             loop {
                 let message = tokio::select! {
@@ -269,8 +270,8 @@ impl AgentPlane {
                         let goal = goals.borrow_and_update().clone();
                         let Some(goal) = goal else { continue };
                         let message = match &last {
-                            Some(last) => ToAgent::GoalChanges(Box::new(GoalChanges::between(last, &goal))),
-                            None => ToAgent::Goal(Box::new(Goal::clone(&goal))),
+                            Some(last) => ToAgent::GoalChanges(Box::new(DesiredStateDelta::between(last, &goal))),
+                            None => ToAgent::Goal(Box::new(DesiredState::clone(&goal))),
                         };
                         match sender.send(&message).await {
                             // Ending the session would bring the agent back for the same goal at once, for ever.

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use orca_cluster::route::Tables;
 use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::{Legacy, Traffic};
+use orca_cluster::traffic::HandoverCounters;
+use orca_cluster::traffic::Traffic;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::config::AccessLog;
@@ -217,12 +218,12 @@ impl DataPlane {
 
     /// What it has counted and not finished, which whoever takes over from it has to know until it has
     /// [ended](DataPlane::shutdown).
-    pub fn legacy(&self, now: Timestamp) -> Legacy {
+    pub fn legacy(&self, now: Timestamp) -> HandoverCounters {
         // The order matters: what is chosen in between is in flight when that is read, and a worker that has ended has
         // counted all it had.
         let is_choosing = self.expects_requests();
         let is_final = self.0.workers.iter().all(|worker| worker.orders.is_closed());
-        Legacy { is_choosing, is_final, traffic: self.traffic(now) }
+        HandoverCounters { is_choosing, is_final, traffic: self.traffic(now) }
     }
 
     /// Requests that wait for a replica now.

@@ -29,7 +29,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use orca_agent::{Agent, Mesh};
-use orca_cluster::traffic::Legacy;
+use orca_cluster::traffic::HandoverCounters;
 use orca_control::BootstrapInfo;
 use orca_dataplane::DataPlane;
 use tokio::sync::watch;
@@ -70,7 +70,7 @@ pub struct Server {
     /// Stops the control plane.
     ending: CancellationToken,
     /// The traffic counts of the predecessor, after a handover.
-    legacy: Option<watch::Receiver<Legacy>>,
+    legacy: Option<watch::Receiver<HandoverCounters>>,
     /// The predecessor, which may still be draining.
     predecessor: Option<PredecessorProcess>,
     /// The exclusive lock on the data directory.

@@ -17,8 +17,10 @@ use orca_cluster::command::preview::PutPreview;
 use orca_cluster::command::{Applied, Command};
 use orca_cluster::id::{Label, NodeId};
 use orca_cluster::plan::version::explain;
-use orca_cluster::preview::{self, PREVIEWS_MAX, Wish};
-use orca_cluster::state::NodeDuty;
+use orca_cluster::preview;
+use orca_cluster::preview::PREVIEWS_MAX;
+use orca_cluster::preview::PreviewParams;
+use orca_cluster::state::Availability;
 use orca_cluster::status;
 use orca_cluster::time::Timestamp;
 use orca_cluster::version::ClusterVersion;
@@ -384,12 +386,12 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             let lifetime = Duration::from_secs(seconds.parse().expect("a number of seconds"));
             let (from, name) = (label("app"), label(name));
             let (images, schedules) = (BTreeMap::new(), false);
-            let wish = Wish { from, name, lifetime, images, schedules };
+            let wish = PreviewParams { from, name, lifetime, images, schedules };
             match preview::copy(&world.state, &wish) {
                 Ok(copied) => {
                     let put = put(copied.project, true, true);
                     let Command::PutServices(put) = put else { unreachable!("it puts services") };
-                    let Wish { from, name, lifetime, .. } = wish;
+                    let PreviewParams { from, name, lifetime, .. } = wish;
                     Command::PutPreview(Box::new(PutPreview {
                         name,
                         from,
@@ -409,9 +411,9 @@ fn step(world: &mut World, command: &str) -> Option<String> {
             let (name, replicas) = rest.split_once(' ').expect("scale web 3");
             Command::Scale { service: service(name, world), replicas: replicas.parse().expect("a number") }
         }
-        "drain" => Command::SetNodeDuty { node: node(world, rest), duty: NodeDuty::Drain },
-        "undrain" => Command::SetNodeDuty { node: node(world, rest), duty: NodeDuty::Serve },
-        "leave" => Command::SetNodeDuty { node: node(world, rest), duty: NodeDuty::Leave },
+        "drain" => Command::SetNodeDuty { node: node(world, rest), duty: Availability::Drain },
+        "undrain" => Command::SetNodeDuty { node: node(world, rest), duty: Availability::Serve },
+        "leave" => Command::SetNodeDuty { node: node(world, rest), duty: Availability::Leave },
         // A job, or with more words that command beside a service.
         "run" => {
             let (name, command) = rest.split_once(' ').unwrap_or((rest, ""));

@@ -17,18 +17,30 @@ use std::time::Duration;
 
 use orca_cluster::command::{Applied, Command, Entry, NewNode};
 use orca_cluster::event::Actor;
-use orca_cluster::goal::{Goal, GoalChanges};
+use orca_cluster::goal::DesiredState;
+use orca_cluster::goal::DesiredStateDelta;
 use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::inventory::Restart;
-use orca_cluster::leader::{Leader, Order};
-use orca_cluster::node::{ActionId, Condition, Finished, Found, Reconciler, Seen, Task};
+use orca_cluster::leader::Leader;
+use orca_cluster::leader::LeaderAction;
+use orca_cluster::node::ActionId;
+use orca_cluster::node::Condition;
+use orca_cluster::node::ActionResult;
+use orca_cluster::node::DiscoveredReplica;
+use orca_cluster::node::Reconciler;
+use orca_cluster::node::RuntimeEvent;
+use orca_cluster::node::Task;
 use orca_cluster::plan::rebalance::{self, Rebalance};
-use orca_cluster::replica::{Engine, Facts, Observed};
+use orca_cluster::replica::Engine;
+use orca_cluster::replica::HostFacts;
+use orca_cluster::replica::Observed;
 use orca_cluster::requirement;
 use orca_cluster::resource::{Cpu, Memory};
 use orca_cluster::route::Tables;
 use orca_cluster::secret::{Opaque, SealingPublicKey};
-use orca_cluster::state::{NodeDuty, PlacementState, State};
+use orca_cluster::state::Availability;
+use orca_cluster::state::PlacementState;
+use orca_cluster::state::State;
 use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::Traffic;
 use orca_cluster::version::ClusterVersion;
@@ -104,7 +116,7 @@ pub struct Node {
     /// When a control node last heard of it, with a report or without one.
     contact: Option<Timestamp>,
     pub runtime: Runtime,
-    ledger: Option<Goal>,
+    ledger: Option<DesiredState>,
     /// When its agent, and with it its proxy, was started last.
     started: Timestamp,
     /// Counts restarts: what was meant for an earlier life is dropped.
@@ -126,15 +138,15 @@ pub struct Node {
     said: Option<Observed>,
     /// The last goal that was sent to this life of its agent by the leader of this term and was not lost, and what came of
     /// such goals at the agent.
-    told: Option<(u64, u64, Goal)>,
-    heard: Option<Goal>,
+    told: Option<(u64, u64, DesiredState)>,
+    heard: Option<DesiredState>,
 }
 
 /// A goal as it is sent.
 #[derive(Debug)]
 enum Told {
-    Whole(Box<Goal>),
-    Changes(Box<GoalChanges>),
+    Whole(Box<DesiredState>),
+    Changes(Box<DesiredStateDelta>),
 }
 
 #[derive(Debug)]
@@ -161,7 +173,7 @@ enum Happening {
     Goal {
         node: NodeId,
         life: u64,
-        goal: Box<Goal>,
+        goal: Box<DesiredState>,
     },
     AgentStarts {
         node: NodeId,
@@ -178,12 +190,12 @@ enum Happening {
         node: NodeId,
         life: u64,
         id: ActionId,
-        finished: Finished,
+        finished: ActionResult,
     },
     Seen {
         node: NodeId,
         life: u64,
-        seen: Seen,
+        seen: RuntimeEvent,
     },
     Scanned {
         node: NodeId,
@@ -466,7 +478,7 @@ impl World {
             }
             Happening::AgentReports { node, life } => self.report(node, life),
             Happening::Finished { node, life, id, finished } => {
-                if let Finished::Applied { number, .. } = &finished
+                if let ActionResult::Applied { number, .. } = &finished
                     && let Some(node) = self.nodes.get_mut(&node)
                     && node.life == life
                     && node.applying.number == *number
@@ -574,7 +586,7 @@ impl World {
         invariant::first_judgement::check(self, orders.len());
         for order in orders {
             match order {
-                Order::Propose(command) => {
+                LeaderAction::Propose(command) => {
                     invariant::availability::check(self, &command);
                     invariant::served::check_drains(self, &command);
                     invariant::drained::note_unserved(self, &command);
@@ -582,7 +594,7 @@ impl World {
                     let (term, delay) = (self.term, self.rng.random_range(1..30));
                     self.at(delay, Happening::Commit { term, command });
                 }
-                Order::SendGoal(id, goal) => {
+                LeaderAction::SendGoal(id, goal) => {
                     let (now, term) = (self.now, self.term);
                     let Some(node) = self.nodes.get_mut(&id) else { continue };
                     if node.cut_off {
@@ -593,7 +605,7 @@ impl World {
                     let session = (term, node.life);
                     let before = node.told.take().filter(|(term, life, _)| (*term, *life) == session);
                     let told = match before {
-                        Some((_, _, before)) => Told::Changes(Box::new(GoalChanges::between(&before, &goal))),
+                        Some((_, _, before)) => Told::Changes(Box::new(DesiredStateDelta::between(&before, &goal))),
                         None => Told::Whole(goal.clone()),
                     };
                     node.told = Some((term, node.life, *goal));
@@ -736,7 +748,7 @@ impl World {
         let (replicas, acknowledged) = brain.observed();
         let (services, in_flight) = (node.runtime.counted(), node.runtime.in_flight());
         let traffic = Traffic { at: now, started: node.started, gaps: 0, services, in_flight, ..Traffic::default() };
-        let facts = Facts {
+        let facts = HostFacts {
             memory: Memory(8 << 30),
             cpu: Cpu(8_000),
             containers: match node.runtime.engine_down {
@@ -745,7 +757,7 @@ impl World {
             },
             labels: node.labels.clone(),
             cluster_version_max: node.supports,
-            ..Facts::default()
+            ..HostFacts::default()
         };
         // The first report of a session, to a leader it did not know before, makes it send its goal again.
         let fresh = node.attached != term * 1_000_000 + node.life;
@@ -938,7 +950,7 @@ impl World {
     fn list(&mut self, id: NodeId, millis: u64) {
         let Some(node) = self.nodes.get(&id) else { return };
         let (life, mut found) = (node.life, node.runtime.list(node.local(self.now)));
-        for Found { replica, condition, .. } in &mut found {
+        for DiscoveredReplica { replica, condition, .. } in &mut found {
             if self.faults.engines && self.rng.random_bool(0.2) {
                 self.tell(format!("the engine of {id} cannot look into {replica}"));
                 let (container, reason) = (replica.to_string(), "unexpectedly nil".to_owned());
@@ -947,7 +959,7 @@ impl World {
                 self.at(delay, Happening::Looks { node: id, life, replica: *replica });
             }
         }
-        self.at(millis, Happening::Seen { node: id, life, seen: Seen::All(found) });
+        self.at(millis, Happening::Seen { node: id, life, seen: RuntimeEvent::All(found) });
     }
 
     /// The engine is asked again about one that it could not look into.
@@ -956,7 +968,7 @@ impl World {
         if let Some(found) = node.runtime.list(node.local(self.now)).into_iter().find(|found| found.replica == replica)
         {
             // As long as an event takes, so that what happened before it is told before it.
-            self.at(2, Happening::Seen { node: id, life, seen: Seen::Found(found) });
+            self.at(2, Happening::Seen { node: id, life, seen: RuntimeEvent::Found(found) });
         }
     }
 
@@ -1147,7 +1159,7 @@ impl World {
 
     fn undrain(&mut self) {
         for node in self.nodes.keys().copied().collect::<Vec<_>>() {
-            self.command(Command::SetNodeDuty { node, duty: NodeDuty::Serve });
+            self.command(Command::SetNodeDuty { node, duty: Availability::Serve });
         }
     }
 

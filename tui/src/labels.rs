@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use orca_cluster::human::age;
 use orca_cluster::replica::Phase;
-use orca_cluster::state::{NodeDuty, NodeRole};
+use orca_cluster::state::Availability;
+use orca_cluster::state::NodeRole;
 use orca_cluster::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState};
 use orca_cluster::why::phase_word;
 use ratatui::style::Style;
@@ -69,10 +70,10 @@ pub fn condition(node: &NodeStatus, silent: Option<Duration>) -> (Style, String)
         NodeCondition::Unheard => (YELLOW, "no report yet".to_owned()),
     };
     match (node.duty, node.replicas) {
-        (NodeDuty::Serve, _) => (style, word),
-        (NodeDuty::Drain, 0) => (YELLOW, format!("{word}, drained")),
-        (NodeDuty::Drain, _) => (YELLOW, format!("{word}, draining")),
-        (NodeDuty::Leave, _) => (YELLOW, format!("{word}, leaving")),
+        (Availability::Serve, _) => (style, word),
+        (Availability::Drain, 0) => (YELLOW, format!("{word}, drained")),
+        (Availability::Drain, _) => (YELLOW, format!("{word}, draining")),
+        (Availability::Leave, _) => (YELLOW, format!("{word}, leaving")),
     }
 }
 

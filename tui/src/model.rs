@@ -6,7 +6,8 @@ mod key;
 
 use std::collections::VecDeque;
 
-use orca_cluster::event::{Event, Kind};
+use orca_cluster::event::Event;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::{Generation, Label, ServiceName};
 use orca_cluster::state::Role;
 use orca_cluster::status::{NodeStatus, ServiceState, ServiceStatus, Status};
@@ -330,15 +331,15 @@ impl Model {
     }
 
     /// What an event has made old of what is looked at.
-    fn outdated(&self, kind: Kind) -> Option<Load> {
+    fn outdated(&self, kind: EventKind) -> Option<Load> {
         match (&self.place().view, kind) {
-            (View::Secrets, Kind::SecretSet | Kind::SecretRemoved | Kind::SecretsRotated | Kind::Deployed) => {
+            (View::Secrets, EventKind::SecretSet | EventKind::SecretRemoved | EventKind::SecretsRotated | EventKind::Deployed) => {
                 Some(Load::Secrets)
             }
-            (View::Certificates, Kind::CertificateIssued | Kind::CertificateFailed | Kind::Deployed) => {
+            (View::Certificates, EventKind::CertificateIssued | EventKind::CertificateFailed | EventKind::Deployed) => {
                 Some(Load::Certificates)
             }
-            (View::Webhooks, Kind::WebhookCreated | Kind::WebhookRemoved | Kind::Pushed | Kind::PushFailed) => {
+            (View::Webhooks, EventKind::WebhookCreated | EventKind::WebhookRemoved | EventKind::Pushed | EventKind::PushFailed) => {
                 Some(Load::Webhooks)
             }
             _ => None,

@@ -5,7 +5,7 @@
 mod world;
 
 use expect_test::{Expect, expect};
-use orca_cluster::event::Kind;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::{Generation, ReplicaId, ServiceName};
 use orca_cluster::state::Role;
 use orca_tui::CertificateRow;
@@ -263,8 +263,8 @@ fn a_rollout_is_seen_while_it_goes_and_for_a_while_after() {
 fn events_come_first_and_the_first_stays_selected() {
     let mut model = model(Role::Viewer);
     press(&mut model, ":events<enter>");
-    let deployed = event(7, Kind::Deployed, Some("shop/api"), "v5: image myorg/api:1.4.3");
-    model.learn(ModelUpdate::Events(vec![event(3, Kind::NodeAlive, None, "n1 is back"), deployed.clone()]));
+    let deployed = event(7, EventKind::Deployed, Some("shop/api"), "v5: image myorg/api:1.4.3");
+    model.learn(ModelUpdate::Events(vec![event(3, EventKind::NodeAlive, None, "n1 is back"), deployed.clone()]));
     check(
         &mut model,
         8,
@@ -280,7 +280,7 @@ fn events_come_first_and_the_first_stays_selected() {
         "#]],
     );
     // The same again after a new connection is the same.
-    let crash = event(9, Kind::ReplicaExited, Some("shop/worker"), "r9 exited with code 1\x1b[2J");
+    let crash = event(9, EventKind::ReplicaExited, Some("shop/worker"), "r9 exited with code 1\x1b[2J");
     model.learn(ModelUpdate::Events(vec![deployed, crash]));
     check(
         &mut model,
@@ -342,7 +342,7 @@ fn secrets_certificates_and_webhooks_are_rows() {
         "#]],
     );
     // An event says that they are old.
-    let set = event(11, Kind::SecretSet, None, "shop/DB_URL");
+    let set = event(11, EventKind::SecretSet, None, "shop/DB_URL");
     assert_eq!(model.learn(ModelUpdate::Events(vec![set])), [Intent::Load(Load::Secrets)]);
 
     press(&mut model, ":certs<enter>");

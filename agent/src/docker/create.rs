@@ -8,9 +8,11 @@ use bollard::models::{
     ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum, VolumeCreateRequest,
 };
 use bollard::query_parameters::CreateContainerOptionsBuilder;
-use orca_cluster::goal::{Container, ReplicaGoal, Workload};
+use orca_cluster::goal::Container;
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::goal::Workload;
 use orca_cluster::id::{Label, ReplicaId};
-use orca_cluster::node::Finished;
+use orca_cluster::node::ActionResult;
 use orca_cluster::replica::Cause;
 use orca_cluster::spec::VolumeSource;
 use orca_cluster::spec::container::Ulimit;
@@ -40,22 +42,22 @@ impl Docker {
     pub async fn create(
         &self,
         replica: ReplicaId,
-        goal: &ReplicaGoal,
+        goal: &DesiredReplica,
         image: &str,
         hosts: &[(String, IpAddr)],
         open: Open<'_>,
-    ) -> Finished {
-        self.try_create(replica, goal, image, hosts, open).await.unwrap_or_else(Finished::Failed)
+    ) -> ActionResult {
+        self.try_create(replica, goal, image, hosts, open).await.unwrap_or_else(ActionResult::Failed)
     }
 
     async fn try_create(
         &self,
         replica: ReplicaId,
-        goal: &ReplicaGoal,
+        goal: &DesiredReplica,
         image: &str,
         hosts: &[(String, IpAddr)],
         open: Open<'_>,
-    ) -> Result<Finished, Cause> {
+    ) -> Result<ActionResult, Cause> {
         let container = container(goal)?;
         self.check_mounts(container)?;
         let mut mounts = self.volume_mounts(goal, container).await?;
@@ -114,7 +116,7 @@ impl Docker {
                 for warning in created.warnings {
                     tracing::debug!(%replica, warning, "Docker created the container with a warning");
                 }
-                Ok(Finished::Created)
+                Ok(ActionResult::Created)
             }
             Err(error) => match error::status(&error) {
                 Some(409) => self.adopt(replica, &name).await,
@@ -141,11 +143,11 @@ impl Docker {
     }
 
     /// Takes the container that has the name already, if it is this replica's.
-    async fn adopt(&self, replica: ReplicaId, name: &str) -> Result<Finished, Cause> {
+    async fn adopt(&self, replica: ReplicaId, name: &str) -> Result<ActionResult, Cause> {
         let found = self.inspect(name).await?;
         let labels = found.and_then(|found| found.config?.labels);
         match labels.as_ref().and_then(Identity::of) {
-            Some(known) if known.cluster == self.config().cluster && known.replica == replica => Ok(Finished::Created),
+            Some(known) if known.cluster == self.config().cluster && known.replica == replica => Ok(ActionResult::Created),
             _ => Err(Cause::Refused {
                 reason: format!(
                     "a container {name} already exists and does not belong to this cluster; remove it: docker rm \
@@ -158,7 +160,7 @@ impl Docker {
     fn labels(
         &self,
         replica: ReplicaId,
-        goal: &ReplicaGoal,
+        goal: &DesiredReplica,
         container: &Container,
         image: &str,
         naming: DnsMode,
@@ -178,7 +180,7 @@ impl Docker {
     }
 
     /// The volumes of the service's file, and the image volumes that have records.
-    async fn volume_mounts(&self, goal: &ReplicaGoal, container: &Container) -> Result<Vec<Mount>, Cause> {
+    async fn volume_mounts(&self, goal: &DesiredReplica, container: &Container) -> Result<Vec<Mount>, Cause> {
         let mount = |typ, source, path: &String, read_only| Mount {
             target: Some(path.clone()),
             source: Some(source),
@@ -211,7 +213,7 @@ impl Docker {
     }
 
     /// The name of the Docker volume that a record names. The engine would create a missing one, empty.
-    async fn recorded_volume(&self, goal: &ReplicaGoal, recorded: &scan::Mount) -> Result<String, Cause> {
+    async fn recorded_volume(&self, goal: &DesiredReplica, recorded: &scan::Mount) -> Result<String, Cause> {
         let missing = || Cause::VolumeMissing { location: recorded.location.clone() };
         match &recorded.location {
             Location::Docker(name) if recorded.create => self.ensure_volume(goal, name.clone()).await,
@@ -224,7 +226,7 @@ impl Docker {
     }
 
     /// Makes sure a named volume is there, and that it is ours.
-    async fn ensure_volume(&self, goal: &ReplicaGoal, name: String) -> Result<String, Cause> {
+    async fn ensure_volume(&self, goal: &DesiredReplica, name: String) -> Result<String, Cause> {
         let request = VolumeCreateRequest {
             name: Some(name.clone()),
             labels: Some(HashMap::from([
@@ -252,7 +254,7 @@ fn image_missing(container: &Container) -> Cause {
 }
 
 /// The parts of a goal that concern a container; a module has none.
-pub(super) fn container(goal: &ReplicaGoal) -> Result<&Container, Cause> {
+pub(super) fn container(goal: &DesiredReplica) -> Result<&Container, Cause> {
     match &goal.workload {
         Workload::Container(container) => Ok(container),
         Workload::Module(module) => {
@@ -261,16 +263,16 @@ pub(super) fn container(goal: &ReplicaGoal) -> Result<&Container, Cause> {
     }
 }
 
-pub(super) fn container_name(replica: ReplicaId, goal: &ReplicaGoal) -> String {
+pub(super) fn container_name(replica: ReplicaId, goal: &DesiredReplica) -> String {
     goal.container_name(replica)
 }
 
-pub(super) fn volume_name(goal: &ReplicaGoal, volume: &Label) -> String {
+pub(super) fn volume_name(goal: &DesiredReplica, volume: &Label) -> String {
     super::volume::name(&goal.service.project, volume)
 }
 
 fn host_config(
-    goal: &ReplicaGoal,
+    goal: &DesiredReplica,
     container: &Container,
     network: Option<String>,
     mounts: Vec<Mount>,

@@ -15,7 +15,10 @@ use bollard::models::{ContainerInspectResponse, ContainerSummary, EventMessage};
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::StreamExt as _;
 use orca_cluster::id::ReplicaId;
-use orca_cluster::node::{Condition, Exited, Found, Seen};
+use orca_cluster::node::Condition;
+use orca_cluster::node::Exited;
+use orca_cluster::node::DiscoveredReplica;
+use orca_cluster::node::RuntimeEvent;
 use orca_cluster::replica::{Cause, Engine};
 use orca_cluster::time::Timestamp;
 use tokio::sync::mpsc;
@@ -54,7 +57,7 @@ const GAPS_SAID: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContainerEvent {
-    Seen(Seen),
+    Seen(RuntimeEvent),
     /// The engine came, went, or is another version. Told before anything is seen through it.
     Engine(Engine),
 }
@@ -228,10 +231,10 @@ impl Watch {
             };
             all.extend(found);
         }
-        self.see(Seen::All(all)).await
+        self.see(RuntimeEvent::All(all)).await
     }
 
-    async fn found(&mut self, inspected: ContainerInspectResponse) -> Option<Found> {
+    async fn found(&mut self, inspected: ContainerInspectResponse) -> Option<DiscoveredReplica> {
         let found = self.docker.found(&inspected).await?;
         if let Condition::Exited(_) = found.condition
             && let Some(finished) = inspected.state.and_then(|state| state.finished_at)
@@ -254,7 +257,7 @@ impl Watch {
                 Inspection::Here(inspected) => {
                     self.unreadable.remove(&id);
                     if let Some(found) = self.found(*inspected).await {
-                        self.see(Seen::Found(found)).await?;
+                        self.see(RuntimeEvent::Found(found)).await?;
                     }
                 }
                 // An event tells that.
@@ -303,9 +306,9 @@ impl Watch {
                 self.oom.remove(&id);
                 self.ours.remove(&id);
                 self.told.remove(&replica);
-                self.see(Seen::Vanished { replica }).await
+                self.see(RuntimeEvent::Vanished { replica }).await
             }
-            Some(action) if action.starts_with("health_status") => self.see(Seen::Checked { replica }).await,
+            Some(action) if action.starts_with("health_status") => self.see(RuntimeEvent::Checked { replica }).await,
             _ => Ok(()),
         }
     }
@@ -316,7 +319,7 @@ impl Watch {
             Inspection::Here(inspected) if is_running(&inspected) => {
                 self.unreadable.remove(&id);
                 let has_check = healthcheck::is_in(&inspected);
-                self.see(Seen::Running { replica, address: address(&inspected), has_check }).await
+                self.see(RuntimeEvent::Running { replica, address: address(&inspected), has_check }).await
             }
             // What became of it is another event.
             Inspection::Here(_) | Inspection::Gone => Ok(()),
@@ -341,7 +344,7 @@ impl Watch {
             last_lines = self.docker.last_lines(&inspected, before.map(|before| before.end)).await;
             self.told.insert(replica, Exit { finished, end });
         }
-        self.see(Seen::Exited { replica, exited: Exited { code, out_of_memory, last_lines } }).await
+        self.see(RuntimeEvent::Exited { replica, exited: Exited { code, out_of_memory, last_lines } }).await
     }
 
     async fn look(&self, id: &str) -> Result<Inspection, Gap> {
@@ -364,7 +367,7 @@ impl Watch {
         }
     }
 
-    async fn see(&self, seen: Seen) -> Result<(), Gap> {
+    async fn see(&self, seen: RuntimeEvent) -> Result<(), Gap> {
         self.tell(ContainerEvent::Seen(seen)).await.map_err(|Closed| Gap::Closed)
     }
 

@@ -18,7 +18,7 @@ use hyper::client::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use orca_cluster::id::ReplicaId;
-use orca_cluster::replica::Saw;
+use orca_cluster::replica::ProbeFailure;
 use rustix::process::Signal;
 use serde::Deserialize;
 use tokio::io::WriteHalf;
@@ -139,24 +139,24 @@ impl Docker {
     }
 
     /// Runs a command to its end, at most so long. One that takes longer is killed, where this process may do that.
-    pub async fn run(&self, replica: ReplicaId, argv: &[String], longest: Duration) -> Result<ExecResult, Saw> {
+    pub async fn run(&self, replica: ReplicaId, argv: &[String], longest: Duration) -> Result<ExecResult, ProbeFailure> {
         let request = ExecRequest { argv: argv.to_vec(), ..Default::default() };
         let begun = tokio::time::timeout(longest, self.exec(replica, request));
         let mut exec = match begun.await {
             Ok(Ok(exec)) => exec,
-            Ok(Err(error)) => return Err(Saw::Error(error.to_string())),
-            Err(_late) => return Err(Saw::TimedOut),
+            Ok(Err(error)) => return Err(ProbeFailure::Error(error.to_string())),
+            Err(_late) => return Err(ProbeFailure::TimedOut),
         };
         let finish = async {
             let mut end = Vec::new();
             while let Some(piece) = exec.output.next().await {
-                end.extend_from_slice(&piece.map_err(|error| Saw::Error(error.to_string()))?.bytes);
+                end.extend_from_slice(&piece.map_err(|error| ProbeFailure::Error(error.to_string()))?.bytes);
                 end.drain(..end.len().saturating_sub(PROBE_OUTPUT_KEPT));
             }
-            let code = exec.control.code().await.map_err(|error| Saw::Error(error.to_string()))?;
+            let code = exec.control.code().await.map_err(|error| ProbeFailure::Error(error.to_string()))?;
             let output = String::from_utf8_lossy(&end).trim().to_owned();
             match not_started(&output) {
-                Some(reason) if code != 0 => Err(Saw::Error(reason.to_owned())),
+                Some(reason) if code != 0 => Err(ProbeFailure::Error(reason.to_owned())),
                 _ => Ok(ExecResult { code, output }),
             }
         };
@@ -164,7 +164,7 @@ impl Docker {
             Ok(ended) => ended,
             Err(_late) => {
                 exec.control.kill().await;
-                Err(Saw::TimedOut)
+                Err(ProbeFailure::TimedOut)
             }
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, Health, HealthConfig, HealthStatusEnum};
 use orca_cluster::id::ReplicaId;
-use orca_cluster::replica::Saw;
+use orca_cluster::replica::ProbeFailure;
 
 use super::Docker;
 use super::ExecResult;
@@ -38,7 +38,7 @@ fn config(inspected: &ContainerInspectResponse) -> Option<&HealthConfig> {
 
 impl Docker {
     /// What the replica's own check says of it. Nothing if nobody can say, because the engine does not answer.
-    pub async fn own_check(&self, replica: ReplicaId) -> Option<Result<(), Saw>> {
+    pub async fn own_check(&self, replica: ReplicaId) -> Option<Result<(), ProbeFailure>> {
         let id = self.find(replica).await.ok()??;
         let inspected = self.inspect(&id).await.ok()??;
         // How it ended is told by other ways.
@@ -48,15 +48,15 @@ impl Docker {
         let health = inspected.state.as_ref().and_then(|state| state.health.as_ref());
         match health.and_then(|health| health.status) {
             Some(HealthStatusEnum::HEALTHY) => Some(Ok(())),
-            Some(HealthStatusEnum::UNHEALTHY) => Some(Err(health.map_or(Saw::TimedOut, last_result))),
+            Some(HealthStatusEnum::UNHEALTHY) => Some(Err(health.map_or(ProbeFailure::TimedOut, last_result))),
             Some(HealthStatusEnum::STARTING) => Some(self.run_check(replica, &inspected).await),
             Some(HealthStatusEnum::NONE | HealthStatusEnum::EMPTY) | None => {
-                Some(Err(Saw::Error("Docker does not run the image's health check".to_owned())))
+                Some(Err(ProbeFailure::Error("Docker does not run the image's health check".to_owned())))
             }
         }
     }
 
-    async fn run_check(&self, replica: ReplicaId, inspected: &ContainerInspectResponse) -> Result<(), Saw> {
+    async fn run_check(&self, replica: ReplicaId, inspected: &ContainerInspectResponse) -> Result<(), ProbeFailure> {
         let shell = inspected.config.as_ref().and_then(|config| config.shell.clone());
         let (argv, timeout) = match config(inspected) {
             Some(check) => (command(check, shell), timeout(check)),
@@ -64,7 +64,7 @@ impl Docker {
         };
         match self.run(replica, &argv, timeout).await? {
             ExecResult { code: 0, .. } => Ok(()),
-            ExecResult { code, output } => Err(Saw::Exit { code, output }),
+            ExecResult { code, output } => Err(ProbeFailure::Exit { code, output }),
         }
     }
 }
@@ -87,15 +87,15 @@ fn timeout(check: &HealthConfig) -> Duration {
 }
 
 /// The newest result that the engine has.
-fn last_result(health: &Health) -> Saw {
-    let Some(last) = health.log.as_ref().and_then(|log| log.last()) else { return Saw::TimedOut };
+fn last_result(health: &Health) -> ProbeFailure {
+    let Some(last) = health.log.as_ref().and_then(|log| log.last()) else { return ProbeFailure::TimedOut };
     let code = last.exit_code.unwrap_or_default();
     let output = last.output.as_deref().unwrap_or_default().trim();
     if code == TIMED_OUT.0 && output.starts_with(TIMED_OUT.1) {
-        return Saw::TimedOut;
+        return ProbeFailure::TimedOut;
     }
     let start = output.ceil_char_boundary(output.len().saturating_sub(OUTPUT_MAX));
-    Saw::Exit { code, output: output[start..].to_owned() }
+    ProbeFailure::Exit { code, output: output[start..].to_owned() }
 }
 
 #[cfg(test)]
@@ -144,12 +144,12 @@ mod tests {
             };
             Health { log: Some(results.iter().map(result).collect()), ..Default::default() }
         };
-        let saw = |code, output: &str| Saw::Exit { code, output: output.to_owned() };
+        let saw = |code, output: &str| ProbeFailure::Exit { code, output: output.to_owned() };
         assert_eq!(last_result(&health(&[(0, "fine"), (1, "no database\n")])), saw(1, "no database"));
-        assert_eq!(last_result(&health(&[(-1, "Health check exceeded timeout (3s)")])), Saw::TimedOut);
-        assert_eq!(last_result(&health(&[])), Saw::TimedOut);
+        assert_eq!(last_result(&health(&[(-1, "Health check exceeded timeout (3s)")])), ProbeFailure::TimedOut);
+        assert_eq!(last_result(&health(&[])), ProbeFailure::TimedOut);
         let long = "ü".repeat(OUTPUT_MAX);
-        let Saw::Exit { output, .. } = last_result(&health(&[(1, &long)])) else { panic!("it has a code") };
+        let ProbeFailure::Exit { output, .. } = last_result(&health(&[(1, &long)])) else { panic!("it has a code") };
         assert!(output.len() <= OUTPUT_MAX && output.ends_with('ü'));
     }
 }

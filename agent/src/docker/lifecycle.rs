@@ -8,9 +8,14 @@ use bollard::query_parameters::{
     ContainerArchiveInfoOptionsBuilder, KillContainerOptionsBuilder, ListContainersOptionsBuilder,
     RemoveContainerOptionsBuilder, RemoveVolumeOptions, StartContainerOptions, StopContainerOptionsBuilder,
 };
-use orca_cluster::goal::{Container, Duty, ReplicaGoal, network_name};
+use orca_cluster::goal::Container;
+use orca_cluster::goal::DesiredPhase;
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::goal::network_name;
 use orca_cluster::id::{ReplicaId, ServiceName};
-use orca_cluster::node::{Condition, Finished, Found};
+use orca_cluster::node::Condition;
+use orca_cluster::node::ActionResult;
+use orca_cluster::node::DiscoveredReplica;
 use orca_cluster::replica::Cause;
 use orca_cluster::spec::template::argument_secrets;
 use orca_cluster::spec::{SecretsAs, Transport, VolumeSource};
@@ -46,11 +51,11 @@ const GO_MODE_LINK: u32 = 1 << 27;
 
 impl Docker {
     /// Starts what was created or has exited, and says where it can be reached. One that runs already is a success.
-    pub async fn start(&self, replica: ReplicaId, goal: &ReplicaGoal, open: Open<'_>) -> Finished {
-        self.try_start(replica, goal, open).await.unwrap_or_else(Finished::Failed)
+    pub async fn start(&self, replica: ReplicaId, goal: &DesiredReplica, open: Open<'_>) -> ActionResult {
+        self.try_start(replica, goal, open).await.unwrap_or_else(ActionResult::Failed)
     }
 
-    async fn try_start(&self, replica: ReplicaId, goal: &ReplicaGoal, open: Open<'_>) -> Result<Finished, Cause> {
+    async fn try_start(&self, replica: ReplicaId, goal: &DesiredReplica, open: Open<'_>) -> Result<ActionResult, Cause> {
         self.start_found(replica, goal, open).await.map_err(|cause| match cause {
             // They quote the command, in which a secret may be.
             Cause::NoSuchCommand { command, reason } => {
@@ -62,23 +67,23 @@ impl Docker {
         })
     }
 
-    async fn start_found(&self, replica: ReplicaId, goal: &ReplicaGoal, open: Open<'_>) -> Result<Finished, Cause> {
+    async fn start_found(&self, replica: ReplicaId, goal: &DesiredReplica, open: Open<'_>) -> Result<ActionResult, Cause> {
         let id = match self.find(replica).await? {
             Some(id) => id,
             None => return Err(Cause::Vanished),
         };
         if let Some(inspected) = self.inspect(&id).await? {
             if is_running(&inspected) {
-                return Ok(Finished::Started { address: address(&inspected), has_check: healthcheck::is_in(&inspected) });
+                return Ok(ActionResult::Started { address: address(&inspected), has_check: healthcheck::is_in(&inspected) });
             }
             // It may have been started by a life of this agent that did not get to say so.
-            if goal.duty == Duty::Once
-                && let Some(Found { condition: Condition::Exited(exited), .. }) = self.found(&inspected).await
+            if goal.duty == DesiredPhase::Once
+                && let Some(DiscoveredReplica { condition: Condition::Exited(exited), .. }) = self.found(&inspected).await
             {
-                return Ok(Finished::Ended(exited));
+                return Ok(ActionResult::Ended(exited));
             }
             if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
-                if goal.duty != Duty::Once && !has_mounts(&inspected, container(goal)?) {
+                if goal.duty != DesiredPhase::Once && !has_mounts(&inspected, container(goal)?) {
                     // The data of its predecessor was adopted after it was prepared.
                     self.take_away(replica, &goal.network(), true).await?;
                     return Err(Cause::Vanished);
@@ -117,11 +122,11 @@ impl Docker {
             Err(error) => return Err(start_cause(&error, goal).unwrap_or_else(|| self.cause(error))),
         }
         let (address, has_check) = self.running_address(&id, goal).await?;
-        Ok(Finished::Started { address, has_check })
+        Ok(ActionResult::Started { address, has_check })
     }
 
     /// Where it can be reached, and whether its image brings a check.
-    async fn running_address(&self, id: &str, goal: &ReplicaGoal) -> Result<(Option<SocketAddr>, bool), Cause> {
+    async fn running_address(&self, id: &str, goal: &DesiredReplica) -> Result<(Option<SocketAddr>, bool), Cause> {
         for _ in 0..ADDRESS_TRIES {
             let Some(inspected) = self.inspect(id).await? else { return Err(Cause::Vanished) };
             // It was started, and has ended since: that is an event of its own, with all there is to say of it.
@@ -173,8 +178,8 @@ impl Docker {
     }
 
     /// Asks the replica's process to end, ends it after `grace`, and returns when it has ended.
-    pub async fn stop(&self, replica: ReplicaId, grace: Duration) -> Finished {
-        self.try_stop(replica, grace).await.map_or_else(Finished::Failed, |()| Finished::Stopped)
+    pub async fn stop(&self, replica: ReplicaId, grace: Duration) -> ActionResult {
+        self.try_stop(replica, grace).await.map_or_else(ActionResult::Failed, |()| ActionResult::Stopped)
     }
 
     async fn try_stop(&self, replica: ReplicaId, grace: Duration) -> Result<(), Cause> {
@@ -201,18 +206,18 @@ impl Docker {
     }
 
     /// Takes a replica's container away, running or not, with its secrets' files; with its volumes if `erase`.
-    pub async fn remove(&self, replica: ReplicaId, goal: &ReplicaGoal, erase: bool) -> Finished {
-        self.try_remove(replica, goal, erase).await.map_or_else(Finished::Failed, |()| Finished::Removed)
+    pub async fn remove(&self, replica: ReplicaId, goal: &DesiredReplica, erase: bool) -> ActionResult {
+        self.try_remove(replica, goal, erase).await.map_or_else(ActionResult::Failed, |()| ActionResult::Removed)
     }
 
     /// As [`remove`](Docker::remove), for one that was found here and belongs to no goal: its volumes stay.
-    pub async fn remove_found(&self, replica: ReplicaId, service: &ServiceName) -> Finished {
+    pub async fn remove_found(&self, replica: ReplicaId, service: &ServiceName) -> ActionResult {
         self.take_away(replica, &network_name(service), false)
             .await
-            .map_or_else(Finished::Failed, |()| Finished::Removed)
+            .map_or_else(ActionResult::Failed, |()| ActionResult::Removed)
     }
 
-    async fn try_remove(&self, replica: ReplicaId, goal: &ReplicaGoal, erase: bool) -> Result<(), Cause> {
+    async fn try_remove(&self, replica: ReplicaId, goal: &DesiredReplica, erase: bool) -> Result<(), Cause> {
         self.take_away(replica, &goal.network(), erase).await?;
         if erase {
             for volume in &container(goal)?.volumes {
@@ -304,7 +309,7 @@ fn has_mounts(inspected: &ContainerInspectResponse, container: &Container) -> bo
 }
 
 /// The secrets that the command of a container has in it.
-fn named(goal: &ReplicaGoal, open: Open<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
+fn named(goal: &DesiredReplica, open: Open<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
     let Ok(container) = container(goal) else { return Vec::new() };
     let arguments = container.options.entrypoint.iter().flatten().chain(&container.command);
     let secrets = arguments.flat_map(|argument| argument_secrets(argument));
@@ -313,7 +318,7 @@ fn named(goal: &ReplicaGoal, open: Open<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)
 
 /// On the host's network its port must be free: otherwise it would end without saying why, and probes would reach
 /// whoever has the port.
-async fn check_port(goal: &ReplicaGoal) -> Result<(), Cause> {
+async fn check_port(goal: &DesiredReplica) -> Result<(), Cause> {
     let Some(port) = goal.port else { return Ok(()) };
     let looking = tokio::task::spawn_blocking(move || holder(port, Transport::Tcp, |_| false)).await;
     match looking.expect("looking neither panics nor is cancelled") {
@@ -328,7 +333,7 @@ fn is_network_missing(message: &str) -> bool {
 }
 
 /// What the engine's words on a failed start mean, where they mean something known.
-fn start_cause(error: &bollard::errors::Error, goal: &ReplicaGoal) -> Option<Cause> {
+fn start_cause(error: &bollard::errors::Error, goal: &DesiredReplica) -> Option<Cause> {
     let reason = error::message(error);
     // `container is marked for removal and cannot be started`
     if reason.contains("marked for removal") {

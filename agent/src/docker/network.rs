@@ -14,7 +14,10 @@ use bollard::models::{
 };
 use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
 use ipnet::Ipv4Net;
-use orca_cluster::goal::{Duty, ReplicaGoal, network_name, project_of_network};
+use orca_cluster::goal::DesiredPhase;
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::goal::network_name;
+use orca_cluster::goal::project_of_network;
 use orca_cluster::id::{Label, ReplicaId, ServiceName};
 use orca_cluster::replica::Cause;
 use tokio::time::timeout;
@@ -32,7 +35,7 @@ const SERVERS_MAX: usize = 3;
 
 impl Docker {
     /// Makes sure the project's network is there.
-    pub(super) async fn ensure_network(&self, goal: &ReplicaGoal) -> Result<String, Cause> {
+    pub(super) async fn ensure_network(&self, goal: &DesiredReplica) -> Result<String, Cause> {
         let (client, name) = (self.client()?, goal.network());
         match client.inspect_network(&name, None::<InspectNetworkOptions>).await {
             Ok(network) => {
@@ -73,7 +76,7 @@ impl Docker {
     }
 
     /// Puts a container that does not run on a network made anew: it knows its network by an id that is gone.
-    pub(super) async fn join_again(&self, container: &str, goal: &ReplicaGoal) -> Result<(), Cause> {
+    pub(super) async fn join_again(&self, container: &str, goal: &DesiredReplica) -> Result<(), Cause> {
         let endpoint = self.endpoint(goal).await?;
         let _networks = self.inner.networks.lock().await;
         let name = self.ensure_network(goal).await?;
@@ -86,7 +89,7 @@ impl Docker {
     }
 
     /// Puts a container that does not run back on its project's network.
-    pub(super) async fn join(&self, container: &str, goal: &ReplicaGoal) -> Result<(), Cause> {
+    pub(super) async fn join(&self, container: &str, goal: &DesiredReplica) -> Result<(), Cause> {
         let endpoint = self.endpoint(goal).await?;
         let _networks = self.inner.networks.lock().await;
         let name = self.ensure_network(goal).await?;
@@ -116,9 +119,9 @@ impl Docker {
     }
 
     /// How a container is known on its project's network.
-    pub(super) async fn endpoint(&self, goal: &ReplicaGoal) -> Result<EndpointSettings, Cause> {
+    pub(super) async fn endpoint(&self, goal: &DesiredReplica) -> Result<EndpointSettings, Cause> {
         // Nobody calls what runs once: its service's name is for those that serve.
-        if goal.duty == Duty::Once {
+        if goal.duty == DesiredPhase::Once {
             return Ok(EndpointSettings::default());
         }
         let ServiceName { project, service } = &goal.service;

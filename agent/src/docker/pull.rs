@@ -10,8 +10,9 @@ use bollard::models::ImageInspect;
 use bollard::query_parameters::{CreateImageOptionsBuilder, ListImagesOptions};
 use futures_util::StreamExt as _;
 use http::{HeaderValue, Request};
-use orca_cluster::goal::{Container, ReplicaGoal};
-use orca_cluster::node::Finished;
+use orca_cluster::goal::Container;
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::node::ActionResult;
 use orca_cluster::replica::{Cause, Pulled, Pulling};
 use orca_cluster::spec::container::PullPolicy;
 use orca_cluster::spec::image::{LocalImage, can_move};
@@ -33,19 +34,19 @@ impl Docker {
     /// Has the goal's image on this node. `progress` hears of a pull as it goes on.
     pub async fn fetch(
         &self,
-        goal: &ReplicaGoal,
+        goal: &DesiredReplica,
         open: Open<'_>,
         mut progress: impl FnMut(Pulling) + Send,
-    ) -> Finished {
-        self.try_fetch(goal, open, &mut progress).await.unwrap_or_else(Finished::Failed)
+    ) -> ActionResult {
+        self.try_fetch(goal, open, &mut progress).await.unwrap_or_else(ActionResult::Failed)
     }
 
     async fn try_fetch(
         &self,
-        goal: &ReplicaGoal,
+        goal: &DesiredReplica,
         open: Open<'_>,
         progress: &mut (dyn FnMut(Pulling) + Send),
-    ) -> Result<Finished, Cause> {
+    ) -> Result<ActionResult, Cause> {
         let container = container(goal)?;
         let reference = Reference::parse(&container.image);
         let wanted = match &container.digest {
@@ -84,8 +85,8 @@ impl Docker {
         let id = image.id.clone().unwrap_or_default();
         let digest = container.digest.clone().or_else(|| reference.digest_of(&image)).unwrap_or_else(|| id.clone());
         Ok(match unasked {
-            None => Finished::Fetched { image: id, digest: Some(digest), pulled },
-            Some(reason) => Finished::Kept { image: id, digest: Some(digest), reason },
+            None => ActionResult::Fetched { image: id, digest: Some(digest), pulled },
+            Some(reason) => ActionResult::Kept { image: id, digest: Some(digest), reason },
         })
     }
 
@@ -163,7 +164,7 @@ impl Docker {
 
     async fn pull(
         &self,
-        goal: &ReplicaGoal,
+        goal: &DesiredReplica,
         container: &Container,
         reference: &Reference<'_>,
         open: Open<'_>,

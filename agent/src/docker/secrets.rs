@@ -11,7 +11,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use orca_cluster::goal::{Container, ReplicaGoal};
+use orca_cluster::goal::Container;
+use orca_cluster::goal::DesiredReplica;
 use orca_cluster::id::ReplicaId;
 use orca_cluster::replica::Cause;
 use orca_cluster::secret::SecretName;
@@ -54,7 +55,7 @@ pub struct Environment {
 }
 
 impl Environment {
-    pub fn of(goal: &ReplicaGoal, container: &Container, open: Open<'_>) -> Result<Environment, Cause> {
+    pub fn of(goal: &DesiredReplica, container: &Container, open: Open<'_>) -> Result<Environment, Cause> {
         let arguments = arguments(&container.command, goal, open)?;
         let options = &container.options;
         let entrypoint = options.entrypoint.as_ref().map(|entrypoint| self::arguments(entrypoint, goal, open));
@@ -101,12 +102,12 @@ impl Environment {
 }
 
 /// The arguments of a command with every secret in its place.
-pub fn arguments(command: &[String], goal: &ReplicaGoal, open: Open<'_>) -> Result<Vec<Zeroizing<String>>, Cause> {
+pub fn arguments(command: &[String], goal: &DesiredReplica, open: Open<'_>) -> Result<Vec<Zeroizing<String>>, Cause> {
     command.iter().map(|argument| for_process(&Template::of_stored_argument(argument), goal, open)).collect()
 }
 
 /// A variable or an argument. The engine refuses a NUL byte in it, with an error that can quote the value.
-fn for_process(template: &Template, goal: &ReplicaGoal, open: Open<'_>) -> Result<Zeroizing<String>, Cause> {
+fn for_process(template: &Template, goal: &DesiredReplica, open: Open<'_>) -> Result<Zeroizing<String>, Cause> {
     let text = resolve(template, goal, open)?;
     if text.contains('\0') && template.secrets().next().is_some() { Err(binary(template)) } else { Ok(text) }
 }
@@ -127,12 +128,12 @@ pub fn concealed(text: String, named: &[(String, Zeroizing<Vec<u8>>)]) -> String
 }
 
 /// The text of a template with every secret in its place.
-pub fn resolve(template: &Template, goal: &ReplicaGoal, open: Open<'_>) -> Result<Zeroizing<String>, Cause> {
+pub fn resolve(template: &Template, goal: &DesiredReplica, open: Open<'_>) -> Result<Zeroizing<String>, Cause> {
     let bytes = resolve_bytes(template, goal, open)?;
     str::from_utf8(&bytes).map(|text| Zeroizing::new(text.to_owned())).map_err(|_| binary(template))
 }
 
-fn resolve_bytes(template: &Template, goal: &ReplicaGoal, open: Open<'_>) -> Result<Zeroizing<Vec<u8>>, Cause> {
+fn resolve_bytes(template: &Template, goal: &DesiredReplica, open: Open<'_>) -> Result<Zeroizing<Vec<u8>>, Cause> {
     let mut damaged = None;
     let resolved = template.resolve_bytes(|name| match open(goal.secrets.get(name)?) {
         Ok(value) => Some(value),

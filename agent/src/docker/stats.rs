@@ -8,7 +8,8 @@ use bollard::models::ContainerStatsResponse;
 use bollard::query_parameters::{ListContainersOptionsBuilder, StatsOptionsBuilder};
 use futures_util::{StreamExt as _, stream};
 use orca_cluster::id::ReplicaId;
-use orca_cluster::replica::{Cause, Usage};
+use orca_cluster::replica::Cause;
+use orca_cluster::replica::ReplicaUsage;
 use orca_cluster::resource::{Cpu, Memory};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -24,7 +25,7 @@ const READ_TIME_MAX: Duration = Duration::from_secs(60);
 /// The resource usage of replicas, sampled periodically until this is dropped.
 #[derive(Debug)]
 pub struct Measurements {
-    taken: mpsc::Receiver<BTreeMap<ReplicaId, Usage>>,
+    taken: mpsc::Receiver<BTreeMap<ReplicaId, ReplicaUsage>>,
     task: JoinHandle<()>,
 }
 
@@ -54,7 +55,7 @@ impl Docker {
 
 impl Measurements {
     /// Waits for the next: what each running replica uses. Nothing is lost when the wait is given up.
-    pub async fn next(&mut self) -> BTreeMap<ReplicaId, Usage> {
+    pub async fn next(&mut self) -> BTreeMap<ReplicaId, ReplicaUsage> {
         match self.taken.recv().await {
             Some(usage) => usage,
             // The task ends only by a panic, and has no more to say.
@@ -70,7 +71,7 @@ impl Drop for Measurements {
 }
 
 impl Meter {
-    async fn run(mut self, every: Duration, sender: mpsc::Sender<BTreeMap<ReplicaId, Usage>>) {
+    async fn run(mut self, every: Duration, sender: mpsc::Sender<BTreeMap<ReplicaId, ReplicaUsage>>) {
         let mut due = interval(every);
         due.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -83,7 +84,7 @@ impl Meter {
         }
     }
 
-    async fn read(&mut self) -> Result<BTreeMap<ReplicaId, Usage>, Cause> {
+    async fn read(&mut self) -> Result<BTreeMap<ReplicaId, ReplicaUsage>, Cause> {
         let filters = std::collections::HashMap::from([
             ("label", vec![format!("{LABEL_CLUSTER}={}", self.docker.config().cluster)]),
             ("status", vec!["running".to_owned()]),
@@ -127,14 +128,14 @@ impl Reading {
         })
     }
 
-    fn usage(&self, before: Option<&Reading>) -> Usage {
+    fn usage(&self, before: Option<&Reading>) -> ReplicaUsage {
         let cpu = before.and_then(|before| {
             let time = u64::try_from(self.at - before.at).ok().filter(|time| *time > 0)?;
             // Less than before: it was started again in between.
             let used = self.cpu.checked_sub(before.cpu)?;
             u32::try_from(u128::from(used) * 1000 / u128::from(time)).ok()
         });
-        Usage { memory: Memory(self.memory), cpu: Cpu(cpu.unwrap_or_default()) }
+        ReplicaUsage { memory: Memory(self.memory), cpu: Cpu(cpu.unwrap_or_default()) }
     }
 }
 

@@ -4,7 +4,7 @@
 //! A write can take seconds, so it runs in the background. One state is written at a time; of those that arrive
 //! meanwhile, only the newest is written next.
 
-use orca_cluster::goal::Goal;
+use orca_cluster::goal::DesiredState;
 use orca_wire::cause::chain;
 use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, sleep_until};
@@ -25,7 +25,7 @@ pub struct Intake {
     /// Absent while it writes.
     writer: Option<CheckpointWriter>,
     /// The newest that came, if it is not being written.
-    waiting: Option<Goal>,
+    waiting: Option<DesiredState>,
     writing: Option<PendingWrite>,
     /// Why the last one could not be written, and when that is tried again.
     fault: Option<(String, Instant)>,
@@ -33,7 +33,7 @@ pub struct Intake {
 
 #[derive(Debug)]
 struct PendingWrite {
-    goal: Goal,
+    goal: DesiredState,
     begun: Instant,
     task: JoinHandle<(CheckpointWriter, Result<(), CheckpointError>)>,
 }
@@ -44,7 +44,7 @@ impl Intake {
     }
 
     /// Has this goal written, unless one as new is on its way already.
-    pub fn take(&mut self, goal: Goal) {
+    pub fn take(&mut self, goal: DesiredState) {
         let known = self.waiting.as_ref().or(self.writing.as_ref().map(|writing| &writing.goal));
         if known.is_none_or(|known| known.number < goal.number) {
             self.waiting = Some(goal);
@@ -59,7 +59,7 @@ impl Intake {
     }
 
     /// The next goal that is in the ledger. Can be given up at any point and taken up again.
-    pub async fn written(&mut self) -> Goal {
+    pub async fn written(&mut self) -> DesiredState {
         loop {
             if self.writing.is_none() {
                 if self.waiting.is_none() {
@@ -124,7 +124,7 @@ mod tests {
             let mut intake = Intake::new(Checkpoint::in_directory(directory.path()));
             let (release, held) = std::sync::mpsc::channel::<()>();
             let disk = tokio::task::spawn_blocking(move || held.recv());
-            intake.take(Goal { number: DesiredStateVersion { term: 1, count: 1 }, ..Goal::default() });
+            intake.take(DesiredState { number: DesiredStateVersion { term: 1, count: 1 }, ..DesiredState::default() });
             assert!(futures_util::FutureExt::now_or_never(intake.written()).is_none());
             assert_eq!(intake.fault(), None);
             tokio::time::pause();

@@ -6,7 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::goal::ReplicaGoal;
+use orca_cluster::goal::DesiredReplica;
 use orca_cluster::id::{ClusterId, NodeId, ReplicaId};
 use orca_cluster::node::Secrets;
 use orca_cluster::replica::Cause;
@@ -37,7 +37,7 @@ impl SecretSets {
     }
 
     /// The replica's stored set. Empty if it has none, or if the file is unusable: the current values then keep it running.
-    pub fn read(&self, replica: ReplicaId, goal: &ReplicaGoal) -> Secrets {
+    pub fn read(&self, replica: ReplicaId, goal: &DesiredReplica) -> Secrets {
         if goal.secrets.is_empty() {
             return Secrets::new();
         }
@@ -57,7 +57,7 @@ impl SecretSets {
     }
 
     /// Stores the current values as the replica's set, and returns when they are on disk.
-    pub fn write(&self, replica: ReplicaId, goal: &ReplicaGoal, current: &Secrets) -> Result<(), Cause> {
+    pub fn write(&self, replica: ReplicaId, goal: &DesiredReplica, current: &Secrets) -> Result<(), Cause> {
         let used = goal.replica_secrets().into_iter();
         let secrets: Secrets = used.filter_map(|name| Some((name.clone(), current.get(name)?.clone()))).collect();
         if secrets.is_empty() {
@@ -79,7 +79,7 @@ impl SecretSets {
         self.directory.join(replica.to_string())
     }
 
-    fn owner(&self, goal: &ReplicaGoal) -> String {
+    fn owner(&self, goal: &DesiredReplica) -> String {
         format!("{} {} {} {}", self.cluster, self.node, goal.service, goal.revision)
     }
 }

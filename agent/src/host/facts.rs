@@ -9,19 +9,19 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use orca_cluster::replica::Facts;
+use orca_cluster::replica::HostFacts;
 use orca_cluster::resource::{Cpu, Memory};
 use orca_cluster::version::ClusterVersion;
 
 use self::cgroup::{Groups, Limits};
 
 /// What the host itself knows, read now; `data` is the directory whose disk matters. A few system calls, no waiting.
-pub fn host(data: &Path) -> Facts {
+pub fn host(data: &Path) -> HostFacts {
     let name = rustix::system::uname();
     let machine = Machine::now();
     // A directory that is yet to be made is on the disk of the one above.
     let disk = data.ancestors().find_map(|directory| rustix::fs::statvfs(directory).ok());
-    Facts {
+    HostFacts {
         cluster_version_max: ClusterVersion::NEWEST,
         host_name: name.nodename().to_string_lossy().into_owned(),
         architecture: image_architecture(std::env::consts::ARCH).to_owned(),
@@ -30,7 +30,7 @@ pub fn host(data: &Path) -> Facts {
         memory: machine.memory,
         memory_available: machine.memory_available,
         disk_available: disk.map_or(Memory(0), |disk| Memory(disk.f_bavail.saturating_mul(disk.f_frsize))),
-        ..Facts::default()
+        ..HostFacts::default()
     }
 }
 

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use orca_cluster::id::ReplicaId;
-use orca_cluster::outbox::{BATCH_BYTES, Line, LogStream, Mark};
+use orca_cluster::outbox::BATCH_BYTES;
+use orca_cluster::outbox::Line;
+use orca_cluster::outbox::LogStream;
+use orca_cluster::outbox::ExportPosition;
 use orca_cluster::time::Timestamp;
 use orca_wire::cause::chain;
 use tokio::time::sleep;
@@ -26,7 +29,7 @@ pub struct Follower {
     pub replica: ReplicaId,
     pub source: Source,
     /// The last line that was read.
-    pub read: Mark,
+    pub read: ExportPosition,
 }
 
 /// Why there are no more lines for now.
@@ -40,7 +43,7 @@ enum End {
 
 impl Follower {
     /// Until the replica has gone. Gives the last line that was read.
-    pub async fn run(mut self) -> (ReplicaId, Mark) {
+    pub async fn run(mut self) -> (ReplicaId, ExportPosition) {
         let mut starts = self.shipper.0.starts.subscribe();
         let mut wanted = self.shipper.0.wanted.subscribe();
         loop {
@@ -152,18 +155,18 @@ fn stream(source: module_log::Source) -> LogStream {
 
 /// The position at which a reopened log resumes. Lines of the same millisecond are read again and must be skipped.
 struct ResumePosition {
-    mark: Mark,
+    mark: ExportPosition,
     /// Until a line is newer than this. After that all are: two streams of one container may be a little out of order.
-    read: Option<Mark>,
+    read: Option<ExportPosition>,
 }
 
 impl ResumePosition {
-    fn after(read: Mark) -> ResumePosition {
-        ResumePosition { mark: Mark { at: read.at, lines: 0 }, read: Some(read) }
+    fn after(read: ExportPosition) -> ResumePosition {
+        ResumePosition { mark: ExportPosition { at: read.at, lines: 0 }, read: Some(read) }
     }
 
     /// The place of the next line, unless it was read before.
-    fn next(&mut self, at: Timestamp) -> Option<Mark> {
+    fn next(&mut self, at: Timestamp) -> Option<ExportPosition> {
         self.mark.pass(at);
         if self.read.is_some_and(|read| self.mark <= read) {
             return None;
@@ -179,12 +182,12 @@ mod tests {
 
     #[test]
     fn a_log_that_is_read_again_goes_on_after_the_last_line() {
-        let read = |from: Mark, times: &[u64]| {
+        let read = |from: ExportPosition, times: &[u64]| {
             let mut place = ResumePosition::after(from);
             let new = times.iter().filter_map(|at| place.next(Timestamp(*at)));
             new.map(|mark| (mark.at.0, mark.lines)).collect::<Vec<_>>()
         };
-        let mark = |at, lines| Mark { at: Timestamp(at), lines };
+        let mark = |at, lines| ExportPosition { at: Timestamp(at), lines };
         assert_eq!(read(mark(5, 0), &[5, 5, 6]), [(5, 1), (5, 2), (6, 1)]);
         assert_eq!(read(mark(5, 2), &[5, 5, 5, 6]), [(5, 3), (6, 1)]);
         // The other stream was a little late.

@@ -5,7 +5,8 @@ use std::io;
 use std::path::PathBuf;
 
 use orca_cluster::id::{ReplicaId, ServiceName};
-use orca_cluster::outbox::{Loss, Mark};
+use orca_cluster::outbox::Loss;
+use orca_cluster::outbox::ExportPosition;
 use orca_cluster::spec::observability::Collector as Protocol;
 use orca_cluster::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,7 @@ pub struct Progress {
     pub since: Timestamp,
     /// Replicas that may have lines which no collector has.
     pub services: BTreeMap<ReplicaId, ServiceName>,
-    pub collectors: BTreeMap<String, BTreeMap<ReplicaId, Mark>>,
+    pub collectors: BTreeMap<String, BTreeMap<ReplicaId, ExportPosition>>,
     /// What each collector has missed and was not told yet.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub losses: BTreeMap<String, Loss>,
@@ -33,7 +34,7 @@ pub fn key(protocol: Protocol, address: &str) -> String {
 }
 
 impl Progress {
-    pub fn of(&self, (protocol, address): &(Protocol, String)) -> Option<&BTreeMap<ReplicaId, Mark>> {
+    pub fn of(&self, (protocol, address): &(Protocol, String)) -> Option<&BTreeMap<ReplicaId, ExportPosition>> {
         self.collectors.get(&key(*protocol, address))
     }
 
@@ -42,10 +43,10 @@ impl Progress {
     }
 
     /// The place in a replica's log that all collectors are past. Nothing if one of them has no line of it.
-    pub fn earliest(&self, replica: ReplicaId) -> Option<Mark> {
-        let marks: Option<Vec<&Mark>> = self.collectors.values().map(|marks| marks.get(&replica)).collect();
+    pub fn earliest(&self, replica: ReplicaId) -> Option<ExportPosition> {
+        let marks: Option<Vec<&ExportPosition>> = self.collectors.values().map(|marks| marks.get(&replica)).collect();
         // Others are told apart when they come: see `Inner::before`.
-        marks?.into_iter().min().map(|mark| Mark { at: mark.at, lines: 0 })
+        marks?.into_iter().min().map(|mark| ExportPosition { at: mark.at, lines: 0 })
     }
 }
 

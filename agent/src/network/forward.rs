@@ -22,7 +22,7 @@ use std::time::Duration;
 use orca_cluster::id::ServiceName;
 use orca_cluster::route::{Exposed, Tables};
 use orca_cluster::spec::ExposedPort;
-use orca_cluster::traffic::Legacy;
+use orca_cluster::traffic::HandoverCounters;
 use orca_dataplane::mesh::Channel;
 use orca_dataplane::mesh::Duplex;
 use orca_dataplane::SelectedReplica;
@@ -118,7 +118,7 @@ impl ForwardedConnections {
     }
 
     /// Adds what is unfinished here to what a successor is told.
-    pub fn add_to(&self, legacy: &mut Legacy) {
+    pub fn add_to(&self, legacy: &mut HandoverCounters) {
         legacy.is_choosing |= !self.choosing.is_empty();
         legacy.is_final &= self.is_over.load(Ordering::Relaxed);
     }

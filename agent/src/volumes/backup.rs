@@ -25,7 +25,7 @@ use orca_backup::Task;
 use orca_backup::WorkerMessage;
 use orca_cluster::backup::{Drill, Lineage, Snapshot, VolumeName};
 use orca_cluster::id::ReplicaId;
-use orca_cluster::replica::Saw;
+use orca_cluster::replica::ProbeFailure;
 use orca_cluster::secret::Opaque;
 use orca_cluster::spec::BackupSettings;
 use orca_cluster::volume::Location;
@@ -272,7 +272,7 @@ impl Backups<'_> {
                     let output = docker::ending(&output);
                     return Err(format!("the pre-backup command `{program}` exited with {code}: {output}"));
                 }
-                Err(Saw::Error(why)) => {
+                Err(ProbeFailure::Error(why)) => {
                     return Err(format!("the pre-backup command `{program}` did not run: {why}"));
                 }
                 Err(_late) => {

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
 use orca_cluster::backup::VolumeName;
-use orca_cluster::goal::ReplicaGoal;
-use orca_cluster::node::Finished;
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::node::ActionResult;
 use orca_cluster::secret::{Opaque, SecretName};
 use orca_cluster::volume::Location;
 use orca_wire::Stream;
@@ -98,7 +98,7 @@ async fn measure(docker: &Docker, locations: &[Location]) -> Result<TransferRepl
 async fn prepare(
     docker: &Docker,
     volumes: &BTreeMap<VolumeName, BTreeSet<Location>>,
-    replicas: &[ReplicaGoal],
+    replicas: &[DesiredReplica],
     secrets: &BTreeMap<SecretName, Opaque>,
 ) -> Result<TransferReply, TransferError> {
     let open = |name: &SecretName| {
@@ -107,7 +107,7 @@ async fn prepare(
     };
     for replica in replicas {
         let checked = match docker.fetch(replica, &open, |_| {}).await {
-            Finished::Failed(cause) => Err(cause.into()),
+            ActionResult::Failed(cause) => Err(cause.into()),
             _ => docker.check_host_paths(replica),
         };
         checked

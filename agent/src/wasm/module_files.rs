@@ -8,7 +8,8 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use orca_cluster::goal::{Goal, Workload};
+use orca_cluster::goal::DesiredState;
+use orca_cluster::goal::Workload;
 
 /// Most bytes that one directory keeps of modules no goal names: some earlier revisions of tens of modules.
 const UNNAMED_BYTES_MAX: u64 = 512 << 20;
@@ -17,7 +18,7 @@ const UNNAMED_BYTES_MAX: u64 = 512 << 20;
 const WRITING_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The digests of all modules that a goal names.
-pub fn named(goal: &Goal) -> BTreeSet<String> {
+pub fn named(goal: &DesiredState) -> BTreeSet<String> {
     let modules = goal.replicas.values().filter_map(|replica| match &replica.workload {
         Workload::Module(module) => Some(module.digest.clone()),
         Workload::Container(_) => None,

@@ -13,9 +13,13 @@ use orca_agent::docker::Events;
 use orca_agent::docker::ContainerEvent;
 use orca_agent::docker::UnsealError;
 use orca_agent::docker::socket_from_environment;
-use orca_cluster::goal::{Container, Duty, ReplicaGoal, Workload};
+use orca_cluster::goal::Container;
+use orca_cluster::goal::DesiredPhase;
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::goal::Workload;
 use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
-use orca_cluster::node::{Finished, Seen};
+use orca_cluster::node::ActionResult;
+use orca_cluster::node::RuntimeEvent;
 use orca_cluster::replica::Cause;
 use orca_cluster::resource::Resources;
 use orca_cluster::secret::SecretName;
@@ -55,12 +59,12 @@ impl Bed {
     }
 
     /// A replica of the test service that does nothing special.
-    pub fn goal(&self) -> ReplicaGoal {
-        ReplicaGoal {
+    pub fn goal(&self) -> DesiredReplica {
+        DesiredReplica {
             datagrams: false,
             service: ServiceName::new(self.project.clone(), Label::new("web").unwrap()),
             revision: Revision(1),
-            duty: Duty::Run,
+            duty: DesiredPhase::Run,
             attach_timeout: None,
             workload: Workload::Container(Container {
                 image: "orca-test/app:1".to_owned(),
@@ -96,35 +100,35 @@ impl Bed {
         }
     }
 
-    pub fn goal_with<'a>(&self, change: impl FnOnce(&mut ReplicaGoal, &mut BTreeMap<&'a str, &'a str>)) -> ReplicaGoal {
+    pub fn goal_with<'a>(&self, change: impl FnOnce(&mut DesiredReplica, &mut BTreeMap<&'a str, &'a str>)) -> DesiredReplica {
         let (mut goal, mut env) = (self.goal(), BTreeMap::new());
         change(&mut goal, &mut env);
         goal.env = env.into_iter().map(|(name, text)| (name.to_owned(), text.parse().unwrap())).collect();
         goal
     }
 
-    pub async fn fetch(&self, goal: &ReplicaGoal) -> Result<(String, Option<String>, bool), Cause> {
+    pub async fn fetch(&self, goal: &DesiredReplica) -> Result<(String, Option<String>, bool), Cause> {
         match self.docker.fetch(goal, &open, |_| {}).await {
-            Finished::Fetched { image, digest, pulled } => Ok((image, digest, pulled.is_some())),
-            Finished::Failed(cause) => Err(cause),
+            ActionResult::Fetched { image, digest, pulled } => Ok((image, digest, pulled.is_some())),
+            ActionResult::Failed(cause) => Err(cause),
             other => panic!("{other:?}"),
         }
     }
 
-    pub async fn create(&self, replica: ReplicaId, goal: &ReplicaGoal) -> Finished {
+    pub async fn create(&self, replica: ReplicaId, goal: &DesiredReplica) -> ActionResult {
         let (image, _, _) = self.fetch(goal).await.unwrap();
         self.docker.create(replica, goal, &image, &[], &open).await
     }
 
-    pub async fn start(&self, replica: ReplicaId, goal: &ReplicaGoal) -> Finished {
+    pub async fn start(&self, replica: ReplicaId, goal: &DesiredReplica) -> ActionResult {
         self.docker.start(replica, goal, &open).await
     }
 
     /// Has a replica running, and gives where.
-    pub async fn up(&self, replica: ReplicaId, goal: &ReplicaGoal) -> std::net::SocketAddr {
-        assert_eq!(self.create(replica, goal).await, Finished::Created);
+    pub async fn up(&self, replica: ReplicaId, goal: &DesiredReplica) -> std::net::SocketAddr {
+        assert_eq!(self.create(replica, goal).await, ActionResult::Created);
         match self.start(replica, goal).await {
-            Finished::Started { address, .. } => address.unwrap(),
+            ActionResult::Started { address, .. } => address.unwrap(),
             other => panic!("{other:?}"),
         }
     }
@@ -192,7 +196,7 @@ pub async fn wait<T>(events: &mut Events, mut find: impl FnMut(ContainerEvent) -
     tokio::time::timeout(PATIENCE, search).await.expect("it was not seen in time")
 }
 
-pub async fn wait_seen(events: &mut Events, is_it: impl Fn(&Seen) -> bool) -> Seen {
+pub async fn wait_seen(events: &mut Events, is_it: impl Fn(&RuntimeEvent) -> bool) -> RuntimeEvent {
     wait(events, |notice| match notice {
         ContainerEvent::Seen(seen) if is_it(&seen) => Some(seen),
         _ => None,

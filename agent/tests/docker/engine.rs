@@ -6,7 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use orca_agent::docker::Docker;
 use orca_agent::docker::ContainerEvent;
 use orca_cluster::id::ReplicaId;
-use orca_cluster::node::{Condition, Exited, Finished, Found, Seen};
+use orca_cluster::node::Condition;
+use orca_cluster::node::Exited;
+use orca_cluster::node::ActionResult;
+use orca_cluster::node::DiscoveredReplica;
+use orca_cluster::node::RuntimeEvent;
 use orca_cluster::replica::{Cause, Engine};
 use tokio::net::UnixListener;
 
@@ -26,7 +30,7 @@ async fn without_an_engine_everything_says_what_to_do() {
     };
     assert!(reason(docker.engine().await).contains("apt-get install docker.io"));
     let failed = docker.fetch(&bed.goal(), &open, |_| {}).await;
-    assert!(matches!(failed, Finished::Failed(Cause::NoEngine { .. })), "{failed:?}");
+    assert!(matches!(failed, ActionResult::Failed(Cause::NoEngine { .. })), "{failed:?}");
     // A socket nobody listens on any more.
     drop(UnixListener::bind(place.path().join("docker.sock")).unwrap());
     assert!(reason(docker.engine().await).contains("systemctl start docker"));
@@ -49,17 +53,17 @@ async fn after_every_gap_everything_is_listed() {
 
     let relay = Relay::start(&config.socket, &bed.config.socket, |_| None);
     assert!(matches!(wait(&mut events, engine).await, Engine::Ready { version } if !version.is_empty()));
-    assert_eq!(wait_seen(&mut events, |_| true).await, Seen::All(vec![]));
+    assert_eq!(wait_seen(&mut events, |_| true).await, RuntimeEvent::All(vec![]));
     let replica = ReplicaId(1);
     bed.up(replica, &bed.goal()).await;
-    wait_seen(&mut events, |seen| matches!(seen, Seen::Running { .. })).await;
+    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Running { .. })).await;
 
     drop(relay);
     assert!(matches!(wait(&mut events, engine).await, Engine::Unreachable { .. }));
     run("docker", &["kill", &bed.container(replica)]).unwrap();
     let _relay = Relay::start(&config.socket, &bed.config.socket, |_| None);
     let all = wait_seen(&mut events, |_| true).await;
-    let Seen::All(found) = all else { panic!("{all:?}") };
+    let RuntimeEvent::All(found) = all else { panic!("{all:?}") };
     assert!(matches!(&found[..], [found] if found.replica == replica));
 }
 
@@ -76,7 +80,7 @@ async fn a_container_that_cannot_be_looked_into_hides_no_other() {
     let mut events = docker.events();
 
     let all = wait_seen(&mut events, |_| true).await;
-    let Seen::All(mut found) = all else { panic!("{all:?}") };
+    let RuntimeEvent::All(mut found) = all else { panic!("{all:?}") };
     found.sort_by_key(|found| found.replica);
     let [first, second] = &found[..] else { panic!("{found:?}") };
     assert_eq!((first.replica, &first.service), (broken, &bed.goal().service));
@@ -86,11 +90,11 @@ async fn a_container_that_cannot_be_looked_into_hides_no_other() {
     assert!(matches!(second.condition, Condition::Running { .. }), "{second:?}");
     // That it ended is known all the same; only nothing more of it.
     run("docker", &["kill", &bed.container(broken)]).unwrap();
-    let exited = wait_seen(&mut events, |seen| matches!(seen, Seen::Exited { .. })).await;
-    assert_eq!(exited, Seen::Exited { replica: broken, exited: killed() });
+    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    assert_eq!(exited, RuntimeEvent::Exited { replica: broken, exited: killed() });
     run("docker", &["kill", &bed.container(whole)]).unwrap();
-    let exited = wait_seen(&mut events, |seen| matches!(seen, Seen::Exited { .. })).await;
-    let Seen::Exited { replica, exited } = exited else { panic!("{exited:?}") };
+    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    let RuntimeEvent::Exited { replica, exited } = exited else { panic!("{exited:?}") };
     assert_eq!((replica, exited.code), (whole, 137));
 }
 
@@ -109,19 +113,19 @@ async fn what_could_not_be_looked_into_is_told_as_soon_as_it_can() {
         fails.then(|| answer.clone())
     });
     let mut events = docker.events();
-    let Seen::All(found) = wait_seen(&mut events, |_| true).await else { panic!("the list comes first") };
-    assert!(matches!(&found[..], [Found { condition: Condition::Unreadable { .. }, .. }]), "{found:?}");
-    let is_it = |seen: &Seen| match seen {
+    let RuntimeEvent::All(found) = wait_seen(&mut events, |_| true).await else { panic!("the list comes first") };
+    assert!(matches!(&found[..], [DiscoveredReplica { condition: Condition::Unreadable { .. }, .. }]), "{found:?}");
+    let is_it = |seen: &RuntimeEvent| match seen {
         // Its start, if that was a moment ago only.
-        Seen::Found(Found { condition: Condition::Running { address: at, .. }, .. })
-        | Seen::Running { address: at, .. } => *at == Some(address),
+        RuntimeEvent::Found(DiscoveredReplica { condition: Condition::Running { address: at, .. }, .. })
+        | RuntimeEvent::Running { address: at, .. } => *at == Some(address),
         _ => false,
     };
     wait_seen(&mut events, is_it).await;
 
     // Nor is a start lost that somebody else made.
     run("docker", &["stop", "--time", "0", &bed.container(replica)]).unwrap();
-    wait_seen(&mut events, |seen| matches!(seen, Seen::Exited { .. })).await;
+    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
     fails.store(true, Ordering::SeqCst);
     run("docker", &["start", &bed.container(replica)]).unwrap();
     // What could not be looked into may have been its joining its network, which comes with a start.
@@ -157,11 +161,11 @@ async fn an_exit_is_told_also_when_the_engine_never_ends_its_last_lines() {
         })
     });
     let mut events = docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, Seen::All(_))).await;
+    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
     run("docker", &["kill", &bed.container(replica)]).unwrap();
     was_asked.wait_for(|asked| *asked).await.unwrap();
     // From here on nothing but time passes, and that at once.
     tokio::time::pause();
-    let exited = wait_seen(&mut events, |seen| matches!(seen, Seen::Exited { .. })).await;
-    assert_eq!(exited, Seen::Exited { replica, exited: killed() });
+    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    assert_eq!(exited, RuntimeEvent::Exited { replica, exited: killed() });
 }

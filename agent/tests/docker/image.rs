@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use orca_cluster::goal::{ReplicaGoal, Workload};
-use orca_cluster::node::Finished;
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::goal::Workload;
+use orca_cluster::node::ActionResult;
 use orca_cluster::replica::{Cause, Pulling};
 use orca_cluster::spec::Registry as Credentials;
 use orca_cluster::spec::image::LocalImage;
@@ -16,7 +17,7 @@ use super::bed::{Bed, Registry, open, run};
 /// Of `p?>~~~???w`: in plain base64 the credentials have `+` and `/`, which the engine does not read.
 const PASSWORD_HASH: &str = "$2b$05$abcdefghijklmnopqrstuufNWTq9mSgOPNieerXLd5jRtarfgMCU2";
 
-fn of_image(bed: &Bed, image: &str, digest: Option<&str>) -> ReplicaGoal {
+fn of_image(bed: &Bed, image: &str, digest: Option<&str>) -> DesiredReplica {
     bed.goal_with(|goal, _| {
         let Workload::Container(container) = &mut goal.workload else { unreachable!("the tests' goal is a container") };
         container.image = image.to_owned();
@@ -122,7 +123,7 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
     drop(registry);
     // There may be a newer one, and nobody to ask: what is here is better than nothing, and is said to be that.
     let kept = bed.docker.fetch(&goal, &open, |_| {}).await;
-    let Finished::Kept { image, digest: Some(_), reason } = kept else { panic!("{kept:?}") };
+    let ActionResult::Kept { image, digest: Some(_), reason } = kept else { panic!("{kept:?}") };
     assert!(image == by_name.trim() && reason.contains("refused"), "{image}: {reason}");
     let _ = run("docker", &["rmi", &tag]);
     let unreachable = bed.fetch(&of_image(&bed, &format!("{address}/org/other:1"), None)).await;
@@ -156,7 +157,7 @@ async fn a_pull_that_falls_silent_fails_and_says_so() {
         failed = fetching => failed,
         () = silence => unreachable!("it is for ever"),
     };
-    let Finished::Failed(Cause::PullFailed { image, reason, .. }) = failed else { panic!("{failed:?}") };
+    let ActionResult::Failed(Cause::PullFailed { image, reason, .. }) = failed else { panic!("{failed:?}") };
     assert_eq!(image, "127.0.0.1:1/silent:1");
     assert!(reason.contains("the registry sent no data"), "{reason}");
 }
@@ -176,7 +177,7 @@ async fn a_registry_lets_in_who_has_the_password() {
     let registry = Registry::start(storage.path(), Some(PASSWORD_HASH)).await;
     let image = format!("{}/private:1", registry.address);
     let mut goal = of_image(&bed, &image, None);
-    let denied = Finished::Failed(Cause::ImageDenied { image: image.clone() });
+    let denied = ActionResult::Failed(Cause::ImageDenied { image: image.clone() });
     assert_eq!(bed.docker.fetch(&goal, &open, |_| {}).await, denied);
 
     let mut with = |password: &str| {
@@ -188,7 +189,7 @@ async fn a_registry_lets_in_who_has_the_password() {
     };
     assert_eq!(bed.docker.fetch(&with("wrong"), &open, |_| {}).await, denied);
     let fetched = bed.docker.fetch(&with("${secrets.REGISTRY_PASSWORD}"), &open, |_| {}).await;
-    assert!(matches!(fetched, Finished::Fetched { pulled: Some(_), .. }), "{fetched:?}");
+    assert!(matches!(fetched, ActionResult::Fetched { pulled: Some(_), .. }), "{fetched:?}");
     let _ = run("docker", &["rmi", &image]);
 }
 

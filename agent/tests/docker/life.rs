@@ -10,8 +10,13 @@ use orca_agent::health::ProbeRequest;
 use orca_agent::health::probe;
 use orca_cluster::goal::Workload;
 use orca_cluster::id::{Label, ReplicaId};
-use orca_cluster::node::{Condition, Exited, Finished, Seen};
-use orca_cluster::replica::{Cause, Engine, Saw};
+use orca_cluster::node::Condition;
+use orca_cluster::node::Exited;
+use orca_cluster::node::ActionResult;
+use orca_cluster::node::RuntimeEvent;
+use orca_cluster::replica::Cause;
+use orca_cluster::replica::Engine;
+use orca_cluster::replica::ProbeFailure;
 use orca_cluster::resource::{Cpu, Memory};
 use orca_cluster::spec::{Protocol, Scheme, SecretsAs, Volume, VolumeSource};
 
@@ -20,7 +25,7 @@ use super::bed::{Bed, PATIENCE, eventually, get, open, run, wait, wait_seen};
 const R1: ReplicaId = ReplicaId(1);
 const GRACE: Duration = Duration::from_secs(10);
 
-fn container(goal: &mut orca_cluster::goal::ReplicaGoal) -> &mut orca_cluster::goal::Container {
+fn container(goal: &mut orca_cluster::goal::DesiredReplica) -> &mut orca_cluster::goal::Container {
     match &mut goal.workload {
         Workload::Container(container) => container,
         Workload::Module(_) => unreachable!("the tests' goal is a container"),
@@ -34,35 +39,35 @@ async fn a_replica_is_created_started_stopped_and_removed_and_each_twice_is_once
     let goal = bed.goal();
     let mut events = bed.docker.events();
     wait(&mut events, |notice| (matches!(notice, ContainerEvent::Engine(Engine::Ready { .. }))).then_some(())).await;
-    assert_eq!(wait_seen(&mut events, |_| true).await, Seen::All(vec![]));
+    assert_eq!(wait_seen(&mut events, |_| true).await, RuntimeEvent::All(vec![]));
 
     for _ in 0..2 {
-        assert_eq!(bed.create(R1, &goal).await, Finished::Created);
+        assert_eq!(bed.create(R1, &goal).await, ActionResult::Created);
     }
     let first = bed.start(R1, &goal).await;
     assert_eq!(bed.start(R1, &goal).await, first);
-    let Finished::Started { address: Some(address), has_check: false } = first else { panic!("{first:?}") };
-    let running = wait_seen(&mut events, |seen| matches!(seen, Seen::Running { .. })).await;
-    assert_eq!(running, Seen::Running { replica: R1, address: Some(address), has_check: false });
+    let ActionResult::Started { address: Some(address), has_check: false } = first else { panic!("{first:?}") };
+    let running = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Running { .. })).await;
+    assert_eq!(running, RuntimeEvent::Running { replica: R1, address: Some(address), has_check: false });
     assert_eq!(eventually(async || get(address, "/version").await).await, "1\n");
 
     let begun = Instant::now();
     for _ in 0..2 {
-        assert_eq!(bed.docker.stop(R1, GRACE).await, Finished::Stopped);
+        assert_eq!(bed.docker.stop(R1, GRACE).await, ActionResult::Stopped);
     }
     assert!(begun.elapsed() < GRACE, "it ends on SIGTERM");
-    let exited = wait_seen(&mut events, |seen| matches!(seen, Seen::Exited { .. })).await;
-    let Seen::Exited { exited: Exited { code: 0, out_of_memory: false, last_lines }, .. } = exited else {
+    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    let RuntimeEvent::Exited { exited: Exited { code: 0, out_of_memory: false, last_lines }, .. } = exited else {
         panic!("{exited:?}")
     };
     assert_eq!(last_lines.last().map(String::as_str), Some("stopped, 0 connections unfinished"));
 
     for _ in 0..2 {
-        assert_eq!(bed.docker.remove(R1, &goal, false).await, Finished::Removed);
+        assert_eq!(bed.docker.remove(R1, &goal, false).await, ActionResult::Removed);
     }
-    wait_seen(&mut events, |seen| *seen == Seen::Vanished { replica: R1 }).await;
+    wait_seen(&mut events, |seen| *seen == RuntimeEvent::Vanished { replica: R1 }).await;
     assert!(!bed.network_exists());
-    assert_eq!(bed.docker.stop(R1, GRACE).await, Finished::Stopped);
+    assert_eq!(bed.docker.stop(R1, GRACE).await, ActionResult::Stopped);
 }
 
 #[tokio::test]
@@ -74,10 +79,10 @@ async fn what_ignores_sigterm_is_killed_after_its_grace() {
     eventually(async || get(address, "/healthz").await).await;
     let mut events = bed.docker.events();
     let begun = Instant::now();
-    assert_eq!(bed.docker.stop(R1, Duration::from_secs(1)).await, Finished::Stopped);
+    assert_eq!(bed.docker.stop(R1, Duration::from_secs(1)).await, ActionResult::Stopped);
     assert!(begun.elapsed() >= Duration::from_secs(1));
-    let exited = wait_seen(&mut events, |seen| matches!(seen, Seen::Exited { .. })).await;
-    let Seen::Exited { exited, .. } = exited else { panic!("{exited:?}") };
+    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    let RuntimeEvent::Exited { exited, .. } = exited else { panic!("{exited:?}") };
     assert_eq!((exited.code, exited.out_of_memory), (137, false));
 }
 
@@ -89,18 +94,18 @@ async fn a_container_killed_from_outside_is_seen_with_its_last_lines() {
     let address = bed.up(R1, &goal).await;
     eventually(async || get(address, "/healthz").await).await;
     let mut events = bed.docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, Seen::All(_))).await;
+    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
 
     run("docker", &["kill", &bed.container(R1)]).unwrap();
-    let exited = wait_seen(&mut events, |seen| matches!(seen, Seen::Exited { .. })).await;
+    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
     let last_lines = vec!["version 1 listening on http://0.0.0.0:8080".to_owned()];
     let killed = Exited { code: 137, out_of_memory: false, last_lines };
-    assert_eq!(exited, Seen::Exited { replica: R1, exited: killed });
+    assert_eq!(exited, RuntimeEvent::Exited { replica: R1, exited: killed });
 
     // And it is started again, with the same logs to come and none of the old ones told again.
-    assert!(matches!(bed.start(R1, &goal).await, Finished::Started { address: Some(_), .. }));
+    assert!(matches!(bed.start(R1, &goal).await, ActionResult::Started { address: Some(_), .. }));
     run("docker", &["rm", "--force", &bed.container(R1)]).unwrap();
-    wait_seen(&mut events, |seen| *seen == Seen::Vanished { replica: R1 }).await;
+    wait_seen(&mut events, |seen| *seen == RuntimeEvent::Vanished { replica: R1 }).await;
 }
 
 #[tokio::test]
@@ -111,11 +116,11 @@ async fn memory_over_the_limit_is_seen_as_that() {
     let address = bed.up(R1, &goal).await;
     let mut events = bed.docker.events();
     // What ends before the list is made is in the list.
-    wait_seen(&mut events, |seen| matches!(seen, Seen::All(_))).await;
+    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
     eventually(async || get(address, "/healthz").await).await;
     let _cut_off = get(address, "/eat").await;
-    let exited = wait_seen(&mut events, |seen| matches!(seen, Seen::Exited { .. })).await;
-    let Seen::Exited { exited: Exited { code: 137, out_of_memory: true, last_lines }, .. } = exited else {
+    let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+    let RuntimeEvent::Exited { exited: Exited { code: 137, out_of_memory: true, last_lines }, .. } = exited else {
         panic!("{exited:?}")
     };
     assert_eq!(last_lines.last().map(String::as_str), Some("told to eat memory"));
@@ -126,14 +131,14 @@ async fn what_exits_at_once_shows_its_code_and_last_words_of_this_start_only() {
     requires_docker!();
     let bed = Bed::new("exits");
     let goal = bed.goal_with(|_, env| env.extend([("EXIT_AT_START", "3")]));
-    assert_eq!(bed.create(R1, &goal).await, Finished::Created);
+    assert_eq!(bed.create(R1, &goal).await, ActionResult::Created);
     let mut events = bed.docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, Seen::All(_))).await;
+    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
     for _ in 0..3 {
         let started = bed.start(R1, &goal).await;
-        assert!(matches!(started, Finished::Started { .. } | Finished::Failed(Cause::Exited)), "{started:?}");
-        let exited = wait_seen(&mut events, |seen| matches!(seen, Seen::Exited { .. })).await;
-        let Seen::Exited { exited, .. } = exited else { panic!("{exited:?}") };
+        assert!(matches!(started, ActionResult::Started { .. } | ActionResult::Failed(Cause::Exited)), "{started:?}");
+        let exited = wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::Exited { .. })).await;
+        let RuntimeEvent::Exited { exited, .. } = exited else { panic!("{exited:?}") };
         assert_eq!((exited.code, exited.last_lines), (3, vec!["fatal: told to exit with 3 at start".to_owned()]));
     }
 }
@@ -146,14 +151,14 @@ async fn a_new_handle_finds_everything_again() {
     let exits = bed.goal_with(|_, env| env.extend([("EXIT_AT_START", "4")]));
     let (r2, r3) = (ReplicaId(2), ReplicaId(3));
     let address = bed.up(R1, &goal).await;
-    assert_eq!(bed.create(r2, &exits).await, Finished::Created);
+    assert_eq!(bed.create(r2, &exits).await, ActionResult::Created);
     bed.start(r2, &exits).await;
-    assert_eq!(bed.create(r3, &goal).await, Finished::Created);
+    assert_eq!(bed.create(r3, &goal).await, ActionResult::Created);
     run("docker", &["wait", &bed.container(r2)]).unwrap();
 
     let again = Docker::new(bed.config.clone());
     let mut events = again.events();
-    let Seen::All(mut found) = wait_seen(&mut events, |_| true).await else { panic!("the list comes first") };
+    let RuntimeEvent::All(mut found) = wait_seen(&mut events, |_| true).await else { panic!("the list comes first") };
     found.sort_by_key(|found| found.replica);
     let (_, digest, _) = bed.fetch(&goal).await.unwrap();
     for found in &found {
@@ -170,8 +175,8 @@ async fn a_new_handle_finds_everything_again() {
 
     // The exit was in the list: it is not told a second time by the events from just before it.
     run("docker", &["kill", &bed.container(R1)]).unwrap();
-    let next = wait_seen(&mut events, |seen| !matches!(seen, Seen::Running { .. })).await;
-    assert!(matches!(next, Seen::Exited { replica: R1, .. }), "{next:?}");
+    let next = wait_seen(&mut events, |seen| !matches!(seen, RuntimeEvent::Running { .. })).await;
+    assert!(matches!(next, RuntimeEvent::Exited { replica: R1, .. }), "{next:?}");
 }
 
 #[tokio::test]
@@ -184,7 +189,7 @@ async fn limits_and_confinement_are_what_the_goal_and_the_house_say() {
     });
     let hosts = [("db".to_owned(), "10.1.2.3".parse().unwrap())];
     let (image, _, _) = bed.fetch(&goal).await.unwrap();
-    assert_eq!(bed.docker.create(R1, &goal, &image, &hosts, &open).await, Finished::Created);
+    assert_eq!(bed.docker.create(R1, &goal, &image, &hosts, &open).await, ActionResult::Created);
     let inspected = bed.inspect(R1).replace(char::is_whitespace, "");
     for expect in [
         "\"Memory\":67108864",
@@ -227,7 +232,7 @@ async fn a_network_that_someone_pruned_is_made_again() {
     bed.up(R1, &goal).await;
     bed.docker.stop(R1, GRACE).await;
     run("docker", &["network", "rm", &format!("orca-{}", bed.project)]).unwrap();
-    assert!(matches!(bed.start(R1, &goal).await, Finished::Started { address: Some(_), .. }));
+    assert!(matches!(bed.start(R1, &goal).await, ActionResult::Started { address: Some(_), .. }));
 }
 
 #[tokio::test]
@@ -275,9 +280,9 @@ async fn secrets_as_files_are_in_memory_and_nowhere_in_docker() {
     // After a reboot the files are gone, and a start brings them back.
     bed.docker.stop(R1, GRACE).await;
     std::fs::remove_dir_all(&source).unwrap();
-    assert!(matches!(bed.start(R1, &goal).await, Finished::Started { .. }));
+    assert!(matches!(bed.start(R1, &goal).await, ActionResult::Started { .. }));
     assert!(std::fs::read_to_string(format!("{source}/DATABASE")).unwrap().contains("ORCA-CANARY"));
-    assert_eq!(bed.docker.remove(R1, &goal, false).await, Finished::Removed);
+    assert_eq!(bed.docker.remove(R1, &goal, false).await, ActionResult::Removed);
     assert!(!std::path::Path::new(&source).exists());
 
     for (name, expect) in [
@@ -290,7 +295,7 @@ async fn secrets_as_files_are_in_memory_and_nowhere_in_docker() {
     ] {
         goal.env = [("X".to_owned(), format!("${{secrets.{name}}}").parse().unwrap())].into();
         goal.secrets = ["ABSENT", "DAMAGED"].map(|name| (name.to_owned(), name.parse().unwrap())).into();
-        assert_eq!(bed.create(R1, &goal).await, Finished::Failed(expect));
+        assert_eq!(bed.create(R1, &goal).await, ActionResult::Failed(expect));
     }
 }
 
@@ -318,7 +323,7 @@ async fn secrets_as_files_go_where_they_can_when_the_first_place_is_somebody_els
     let place = tempfile::tempdir_in("/dev/shm").unwrap();
     bed.config.runtime_directory = place.path().join("orca");
     bed.docker = Docker::new(bed.config.clone());
-    assert_eq!(bed.docker.remove(R1, &goal, false).await, Finished::Removed);
+    assert_eq!(bed.docker.remove(R1, &goal, false).await, ActionResult::Removed);
     assert!(!std::path::Path::new(&source).exists());
 }
 
@@ -373,19 +378,19 @@ async fn named_volumes_outlive_the_container_and_go_only_when_erased() {
     let exists = || run("docker", &["volume", "inspect", &volume]).is_ok();
     bed.up(R1, &goal).await;
     let r2 = ReplicaId(2);
-    assert_eq!(bed.create(r2, &goal).await, Finished::Created);
+    assert_eq!(bed.create(r2, &goal).await, ActionResult::Created);
     let busy = Cause::VolumeBusy { volume: volume.clone(), by: r2 };
-    assert_eq!(bed.docker.remove(R1, &goal, true).await, Finished::Failed(busy));
-    assert_eq!(bed.docker.remove(r2, &goal, false).await, Finished::Removed);
+    assert_eq!(bed.docker.remove(R1, &goal, true).await, ActionResult::Failed(busy));
+    assert_eq!(bed.docker.remove(r2, &goal, false).await, ActionResult::Removed);
     assert!(exists());
     for _ in 0..2 {
-        assert_eq!(bed.docker.remove(R1, &goal, true).await, Finished::Removed);
+        assert_eq!(bed.docker.remove(R1, &goal, true).await, ActionResult::Removed);
     }
     assert!(!exists());
 
     // What no goal speaks of is taken away, and what it kept stays.
     bed.up(R1, &goal).await;
-    assert_eq!(bed.docker.remove_found(R1, &goal.service).await, Finished::Removed);
+    assert_eq!(bed.docker.remove_found(R1, &goal.service).await, ActionResult::Removed);
     assert!(exists() && !bed.network_exists());
 }
 
@@ -411,7 +416,7 @@ async fn the_host_is_not_mounted_whatever_it_is_called() {
     for bad in ["/", "/etc", "/proc/1", "/var/run/docker.sock", "/run", &path("innocent"), &path("state"), &path("")] {
         let refused = bed.create(R1, &with(bad)).await;
         assert!(
-            matches!(&refused, Finished::Failed(Cause::Refused { reason }) if reason.contains(bad)),
+            matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains(bad)),
             "{bad}: {refused:?}"
         );
     }
@@ -423,12 +428,12 @@ async fn the_host_is_not_mounted_whatever_it_is_called() {
     std::fs::rename(path("ok"), path("was-ok")).unwrap();
     std::os::unix::fs::symlink("/etc", path("ok")).unwrap();
     let refused = bed.start(R1, &with(&path("ok"))).await;
-    assert!(matches!(&refused, Finished::Failed(Cause::Refused { .. })), "{refused:?}");
+    assert!(matches!(&refused, ActionResult::Failed(Cause::Refused { .. })), "{refused:?}");
     std::fs::remove_file(path("ok")).unwrap();
     std::os::unix::fs::symlink(path("was-ok"), path("ok")).unwrap();
     let refused = bed.start(R1, &with(&path("ok"))).await;
     let told = format!("set `host = \"{}\"`", path("was-ok"));
-    assert!(matches!(&refused, Finished::Failed(Cause::Refused { reason }) if reason.contains(&told)), "{refused:?}");
+    assert!(matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains(&told)), "{refused:?}");
 }
 
 #[tokio::test]
@@ -441,9 +446,9 @@ async fn a_command_that_is_not_there_is_named() {
             container(goal).image = "orca-test/bare:1".to_owned();
             container(goal).command = vec![command.to_owned(), "argument".to_owned()];
         });
-        assert_eq!(bed.create(replica, &goal).await, Finished::Created);
+        assert_eq!(bed.create(replica, &goal).await, ActionResult::Created);
         let failed = bed.start(replica, &goal).await;
-        let Finished::Failed(Cause::NoSuchCommand { command: named, .. }) = failed else { panic!("{failed:?}") };
+        let ActionResult::Failed(Cause::NoSuchCommand { command: named, .. }) = failed else { panic!("{failed:?}") };
         assert_eq!(named, command);
     }
     let goal = bed.goal_with(|goal, _| container(goal).image = "orca-test/bare:1".to_owned());
@@ -460,7 +465,7 @@ async fn what_is_in_the_way_and_not_ours_is_named_and_left_alone() {
     let refused = bed.create(R1, &goal).await;
     run("docker", &["rm", &name]).unwrap();
     assert!(
-        matches!(&refused, Finished::Failed(Cause::Refused { reason }) if reason.contains("docker rm")),
+        matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains("docker rm")),
         "{refused:?}"
     );
 }
@@ -484,7 +489,7 @@ async fn a_loopback_address_is_the_evidence_for_a_failing_probe() {
     .await;
     let no_exec = async |_: Vec<String>, _| panic!("nothing to run");
     let saw = probe(&http("/healthz"), Some(address), GRACE, no_exec).await;
-    assert_eq!(saw, Err(Saw::Refused));
+    assert_eq!(saw, Err(ProbeFailure::Refused));
     assert_eq!(bed.docker.listening(ReplicaId(99)).await, None);
 }
 
@@ -501,18 +506,18 @@ async fn probes_look_at_a_real_replica() {
     let exec = |argv: &[&str]| ProbeRequest::Exec(argv.iter().map(|a| (*a).to_owned().into()).collect());
     eventually(async || look(ProbeRequest::Tcp, GRACE).await).await;
     assert_eq!(look(http("/healthz"), GRACE).await, Ok(()));
-    assert_eq!(look(http("/nothing"), GRACE).await, Err(Saw::Status(404)));
-    assert_eq!(look(http("/hang"), Duration::from_millis(100)).await, Err(Saw::TimedOut));
+    assert_eq!(look(http("/nothing"), GRACE).await, Err(ProbeFailure::Status(404)));
+    assert_eq!(look(http("/hang"), Duration::from_millis(100)).await, Err(ProbeFailure::TimedOut));
     assert_eq!(look(exec(&["/orca-test-app", "echo", "fine"]), GRACE).await, Ok(()));
-    let failed = Saw::Exit { code: 7, output: "exit 7".to_owned() };
+    let failed = ProbeFailure::Exit { code: 7, output: "exit 7".to_owned() };
     assert_eq!(look(exec(&["/orca-test-app", "exit", "7"]), GRACE).await, Err(failed));
     let absent = look(exec(&["/nope"]), GRACE).await;
     assert!(
-        matches!(&absent, Err(Saw::Exit { output, .. } | Saw::Error(output)) if output.contains("/nope")),
+        matches!(&absent, Err(ProbeFailure::Exit { output, .. } | ProbeFailure::Error(output)) if output.contains("/nope")),
         "{absent:?}"
     );
     let begun = Instant::now();
-    assert_eq!(look(exec(&["/orca-test-app", "sleep", "60000"]), Duration::from_millis(300)).await, Err(Saw::TimedOut));
+    assert_eq!(look(exec(&["/orca-test-app", "sleep", "60000"]), Duration::from_millis(300)).await, Err(ProbeFailure::TimedOut));
     assert!(begun.elapsed() < Duration::from_secs(10));
     // The command was ended with its time.
     eventually(async || match run("docker", &["top", &bed.container(R1)]).unwrap() {
@@ -521,9 +526,9 @@ async fn probes_look_at_a_real_replica() {
     })
     .await;
     // HTTP/1.1 is no gRPC.
-    assert!(matches!(look(ProbeRequest::Grpc, GRACE).await, Err(Saw::Error(_))));
+    assert!(matches!(look(ProbeRequest::Grpc, GRACE).await, Err(ProbeFailure::Error(_))));
     get(address, "/unready").await.unwrap();
-    assert_eq!(look(http("/healthz"), GRACE).await, Err(Saw::Status(503)));
+    assert_eq!(look(http("/healthz"), GRACE).await, Err(ProbeFailure::Status(503)));
 }
 
 #[tokio::test]
@@ -534,9 +539,9 @@ async fn an_address_is_followed_to_wherever_its_network_has_it() {
     let goal = bed.goal();
     let (first, second) = (bed.up(R1, &goal).await, bed.up(R2, &goal).await);
     let mut events = bed.docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, Seen::All(_))).await;
+    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
     let network = goal.network();
-    let is_at = |replica, address| move |seen: &Seen| *seen == Seen::Running { replica, address, has_check: false };
+    let is_at = |replica, address| move |seen: &RuntimeEvent| *seen == RuntimeEvent::Running { replica, address, has_check: false };
 
     // In the other order, each gets the address that the other one had.
     for replica in [R1, R2] {
@@ -558,8 +563,8 @@ async fn an_address_is_followed_to_wherever_its_network_has_it() {
     wait_seen(&mut events, is_at(R1, None)).await;
 
     // What is started again is put back on its network.
-    assert_eq!(bed.docker.stop(R1, GRACE).await, Finished::Stopped);
-    let Finished::Started { address: Some(address), .. } = bed.start(R1, &goal).await else {
+    assert_eq!(bed.docker.stop(R1, GRACE).await, ActionResult::Stopped);
+    let ActionResult::Started { address: Some(address), .. } = bed.start(R1, &goal).await else {
         panic!("it has no address")
     };
     assert_eq!(address, second);

@@ -1,9 +1,13 @@
 //! What an image brings: an init of its own, and a check.
 
-use orca_cluster::goal::{ReplicaGoal, Workload};
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::goal::Workload;
 use orca_cluster::id::ReplicaId;
-use orca_cluster::node::{Condition, Finished, Found, Seen};
-use orca_cluster::replica::Saw;
+use orca_cluster::node::Condition;
+use orca_cluster::node::ActionResult;
+use orca_cluster::node::DiscoveredReplica;
+use orca_cluster::node::RuntimeEvent;
+use orca_cluster::replica::ProbeFailure;
 
 use super::bed::{Bed, eventually, run, wait_seen};
 
@@ -36,7 +40,7 @@ impl Drop for Image {
     }
 }
 
-fn of(bed: &Bed, image: &str, init: Option<bool>) -> ReplicaGoal {
+fn of(bed: &Bed, image: &str, init: Option<bool>) -> DesiredReplica {
     bed.goal_with(|goal, _| {
         let Workload::Container(container) = &mut goal.workload else { unreachable!("the tests' goal is a container") };
         container.image = image.to_owned();
@@ -62,7 +66,7 @@ async fn an_init_is_process_1_unless_the_image_brings_one_or_the_service_says_so
     .enumerate()
     {
         let replica = ReplicaId(10 + number as u64);
-        assert_eq!(bed.create(replica, &of(&bed, image, said)).await, Finished::Created);
+        assert_eq!(bed.create(replica, &of(&bed, image, said)).await, ActionResult::Created);
         let container = bed.container(replica);
         let init = run("docker", &["inspect", "--format", "{{.HostConfig.Init}}", &container]).unwrap();
         assert_eq!(init.trim(), has_init, "{image} {said:?}");
@@ -71,7 +75,7 @@ async fn an_init_is_process_1_unless_the_image_brings_one_or_the_service_says_so
     let mut goal = of(&bed, &after.0, None);
     let Workload::Container(container) = &mut goal.workload else { unreachable!("the tests' goal is a container") };
     container.command = vec!["/orca-test-app".to_owned()];
-    assert_eq!(bed.create(R1, &goal).await, Finished::Created);
+    assert_eq!(bed.create(R1, &goal).await, ActionResult::Created);
     let init = run("docker", &["inspect", "--format", "{{.HostConfig.Init}}", &bed.container(R1)]).unwrap();
     assert_eq!(init.trim(), "true");
 }
@@ -83,26 +87,26 @@ async fn the_check_of_an_image_is_followed_as_the_engine_tells_it() {
     let health = "HEALTHCHECK --interval=1s --retries=1 CMD [\"/orca-test-app\", \"exit\", \"4\"]";
     let image = Image::with(&bed, "unhealthy", APP, &[health]);
     let mut events = bed.docker.events();
-    wait_seen(&mut events, |seen| matches!(seen, Seen::All(_))).await;
+    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
     let goal = of(&bed, &image.0, None);
-    assert_eq!(bed.create(R1, &goal).await, Finished::Created);
+    assert_eq!(bed.create(R1, &goal).await, ActionResult::Created);
     let started = bed.start(R1, &goal).await;
-    assert!(matches!(started, Finished::Started { has_check: true, .. }), "{started:?}");
+    assert!(matches!(started, ActionResult::Started { has_check: true, .. }), "{started:?}");
     // While the engine says `starting`, and when it says `unhealthy`.
-    let failed = Err(Saw::Exit { code: 4, output: "exit 4".to_owned() });
+    let failed = Err(ProbeFailure::Exit { code: 4, output: "exit 4".to_owned() });
     eventually(async || match bed.docker.own_check(R1).await {
         Some(result) if result == failed => Ok(()),
         other => Err(other),
     })
     .await;
-    wait_seen(&mut events, |seen| *seen == Seen::Checked { replica: R1 }).await;
+    wait_seen(&mut events, |seen| *seen == RuntimeEvent::Checked { replica: R1 }).await;
     let status = ["inspect", "--format", "{{.State.Health.Status}}", &bed.container(R1)];
     assert_eq!(run("docker", &status).unwrap().trim(), "unhealthy");
     assert_eq!(bed.docker.own_check(R1).await, Some(failed));
 
     // An agent that comes later finds that there is one.
-    let Seen::All(all) = wait_seen(&mut bed.docker.events(), |_| true).await else { panic!("it begins with a list") };
-    let [Found { condition: Condition::Running { has_check: true, .. }, .. }] = all.as_slice() else {
+    let RuntimeEvent::All(all) = wait_seen(&mut bed.docker.events(), |_| true).await else { panic!("it begins with a list") };
+    let [DiscoveredReplica { condition: Condition::Running { has_check: true, .. }, .. }] = all.as_slice() else {
         panic!("{all:?}")
     };
 }
@@ -122,7 +126,7 @@ async fn a_check_that_the_engine_has_not_run_yet_is_run_at_once() {
     let other = ReplicaId(2);
     bed.up(other, &of(&bed, &no_shell.0, None)).await;
     let saw = bed.docker.own_check(other).await;
-    assert!(matches!(&saw, Some(Err(Saw::Error(reason))) if reason.contains("/bin/sh")), "{saw:?}");
+    assert!(matches!(&saw, Some(Err(ProbeFailure::Error(reason))) if reason.contains("/bin/sh")), "{saw:?}");
 }
 
 #[tokio::test]
@@ -131,9 +135,9 @@ async fn none_is_no_check_and_what_does_not_run_has_nothing_to_say() {
     let bed = Bed::new("no-check");
     let image = Image::with(&bed, "none", APP, &["HEALTHCHECK NONE"]);
     let goal = of(&bed, &image.0, None);
-    assert_eq!(bed.create(R1, &goal).await, Finished::Created);
+    assert_eq!(bed.create(R1, &goal).await, ActionResult::Created);
     let started = bed.start(R1, &goal).await;
-    assert!(matches!(started, Finished::Started { has_check: false, .. }), "{started:?}");
+    assert!(matches!(started, ActionResult::Started { has_check: false, .. }), "{started:?}");
     assert_eq!(bed.docker.own_check(ReplicaId(9)).await, None);
     let (away, _relay) = bed.relayed(|_| Some("HTTP/1.1 500 No\r\ncontent-length: 2\r\n\r\n{}".to_owned()));
     assert_eq!(away.own_check(R1).await, None);

@@ -4,7 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use orca_cluster::backup::{Copied, Snapshot, VolumeName};
+use orca_cluster::backup::CopyConsistency;
+use orca_cluster::backup::Snapshot;
+use orca_cluster::backup::VolumeName;
 use orca_cluster::spec::backup::RetentionPolicy;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
@@ -116,7 +118,7 @@ fn volume() -> VolumeName {
 fn snapshot() -> SnapshotFile {
     let mut options = SnapshotOptions::default();
     options.host = Some(HOST.to_owned());
-    options.add_tags(&format!("orca,{}", Copied::AtRest.as_str())).unwrap().to_snapshot().unwrap()
+    options.add_tags(&format!("orca,{}", CopyConsistency::AtRest.as_str())).unwrap().to_snapshot().unwrap()
 }
 
 fn random_bytes(seed: u64, length: usize) -> Vec<u8> {

@@ -4,7 +4,9 @@ use std::cell::Cell;
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 
-use orca_cluster::backup::{Copied, Lineage, Snapshot};
+use orca_cluster::backup::CopyConsistency;
+use orca_cluster::backup::Lineage;
+use orca_cluster::backup::Snapshot;
 use orca_cluster::spec::backup::RetentionPolicy;
 use orca_cluster::volume::VolumeId;
 
@@ -16,7 +18,7 @@ use crate::{Job, Outcome, Task};
 impl World {
     /// The usual volume and `shop/wal`, after a `before` command.
     fn two_volumes(&self) -> Creation {
-        let mut creation = Creation { copied: Copied::Prepared, pause: PAUSE, ..self.creation(HOST, &[]) };
+        let mut creation = Creation { copied: CopyConsistency::Prepared, pause: PAUSE, ..self.creation(HOST, &[]) };
         let volume = "shop/wal".parse().unwrap();
         creation.volumes.push(Member { volume, directory: self.path("wal"), lineage: None });
         creation
@@ -60,7 +62,7 @@ fn all_volumes_have_the_content_of_the_pause_that_succeeded() {
 
     assert_eq!((pauses.get(), made.len(), made[0].at), (2, 2, made[1].at));
     for ((snapshot, then), name) in made.into_iter().zip(then).zip(["my-data", "wal"]) {
-        assert_eq!((snapshot.copied, snapshot.why), (Copied::Frozen, None));
+        assert_eq!((snapshot.copied, snapshot.why), (CopyConsistency::Frozen, None));
         let into = world.path(&format!("restored-{name}"));
         let (volume, host) = (snapshot.volume, HOST.to_owned());
         world.job(Task::Restore { volume, snapshot: Some(snapshot.id), host, into: into.clone() }).unwrap();
@@ -81,17 +83,17 @@ fn a_set_with_an_unreadable_volume_stores_no_snapshot() {
 #[test]
 fn a_volume_is_at_rest_only_if_no_container_appeared_during_the_backup() {
     let world = World::in_directory();
-    let at_rest = || Creation { copied: Copied::AtRest, pause: PAUSE, ..world.creation(HOST, &[]) };
+    let at_rest = || Creation { copied: CopyConsistency::AtRest, pause: PAUSE, ..world.creation(HOST, &[]) };
     world.create_set(at_rest(), Writing::default()).unwrap();
     world.create_set(at_rest(), Writing { before: Some(Box::new(|| {})), after: None }).unwrap();
-    assert_eq!(Vec::from_iter(world.list().iter().map(|one| one.copied)), [Copied::AtRest, Copied::Frozen]);
+    assert_eq!(Vec::from_iter(world.list().iter().map(|one| one.copied)), [CopyConsistency::AtRest, CopyConsistency::Frozen]);
 }
 
 #[test]
 fn retention_keeps_the_last_backup_of_a_replaced_volume() {
     let world = World::in_directory();
     let create = |id: Option<u64>| {
-        let mut creation = Creation { copied: Copied::AtRest, ..world.creation(HOST, &[]) };
+        let mut creation = Creation { copied: CopyConsistency::AtRest, ..world.creation(HOST, &[]) };
         creation.volumes[0].lineage = id.map(|id| Lineage { id: VolumeId(id), generation: 1 });
         world.create_set(creation, Writing::default()).unwrap().remove(0)
     };

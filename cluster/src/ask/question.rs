@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::facts::{Facts, Known};
 use super::line::is_file;
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::{Label, NodeId, ServiceName};
 use crate::spec::Host;
 use crate::time::Timestamp;
@@ -37,7 +37,7 @@ pub struct History {
     pub from: Timestamp,
     pub until: Timestamp,
     /// Without any, all.
-    pub kinds: Vec<Kind>,
+    pub kinds: Vec<EventKind>,
 }
 
 /// A kind of trouble.
@@ -102,15 +102,15 @@ const PRONOUNS: &[&str] = &[
 ];
 
 /// What was done, and the events that tell it; none of them: all.
-const DEEDS: &[(&[&str], &[Kind])] = &[
+const DEEDS: &[(&[&str], &[EventKind])] = &[
     (
         &["deployed", "released", "updated", "upgraded", "ausgerollt", "déployé"],
-        &[Kind::Deployed, Kind::Promoted, Kind::RolledBack],
+        &[EventKind::Deployed, EventKind::Promoted, EventKind::RolledBack],
     ),
-    (&["scaled", "skaliert"], &[Kind::Scaled]),
-    (&["stopped", "gestoppt", "arrêté"], &[Kind::Stopped]),
-    (&["restarted", "redémarré"], &[Kind::Restarted]),
-    (&["removed", "deleted", "gelöscht"], &[Kind::ServiceRemoved, Kind::SecretRemoved, Kind::NodeRemoved]),
+    (&["scaled", "skaliert"], &[EventKind::Scaled]),
+    (&["stopped", "gestoppt", "arrêté"], &[EventKind::Stopped]),
+    (&["restarted", "redémarré"], &[EventKind::Restarted]),
+    (&["removed", "deleted", "gelöscht"], &[EventKind::ServiceRemoved, EventKind::SecretRemoved, EventKind::NodeRemoved]),
     (&["changed", "changes", "geändert", "edited", "touched", "changé"], &[]),
 ];
 /// Who asks for the last of these asks what was done, too.
@@ -481,7 +481,7 @@ fn history(words: &[&str], now: Timestamp) -> Option<History> {
     let has = |known: &[&str]| words.iter().any(|word| known.contains(word));
     // "Was" asks in German, and only there.
     let asks = has(&["who", "what", "when", "wer", "wann", "qui", "quand"]) || words.first() == Some(&"was");
-    let deeds: Vec<&[Kind]> = DEEDS.iter().filter(|(said, _)| has(said)).map(|(_, kinds)| *kinds).collect();
+    let deeds: Vec<&[EventKind]> = DEEDS.iter().filter(|(said, _)| has(said)).map(|(_, kinds)| *kinds).collect();
     let is_last = has(&["last", "latest", "recent", "letzte", "letzten"]) && has(LAST_DEEDS);
     if !asks || deeds.is_empty() && !is_last || begins(words, TROUBLES) || has(&["but", "not", "nicht"]) {
         return None;
@@ -499,7 +499,7 @@ fn history(words: &[&str], now: Timestamp) -> Option<History> {
         () if has(&["week", "woche", "semaine"]) => (now.0.saturating_sub(7 * DAY), now.0),
         () => (0, now.0),
     };
-    let secrets = [Kind::SecretSet, Kind::SecretRemoved, Kind::SecretsRotated];
+    let secrets = [EventKind::SecretSet, EventKind::SecretRemoved, EventKind::SecretsRotated];
     let kinds = match begins(words, &["secret", "password", "passwort"]) {
         true => secrets.to_vec(),
         // With "changed" alone, or besides, everything is meant.

@@ -15,7 +15,8 @@ use super::question::{Question, Topic};
 use super::{Evidence, Kind, listed};
 use crate::event;
 use crate::id::ServiceName;
-use crate::replica::{Cause as Trouble, Saw};
+use crate::replica::Cause as Trouble;
+use crate::replica::ProbeFailure;
 use crate::state::Evidence as Shown;
 use crate::status::ServiceState;
 use crate::status::backup::VolumeBackup;
@@ -428,7 +429,7 @@ fn weigh(known: &Known, found: &Diagnosis) -> Option<(u32, bool)> {
 fn answers_5xx(known: &Known) -> bool {
     let troubles = known.status.replicas.iter().filter_map(|replica| replica.trouble.as_ref());
     let mut saw = troubles.filter_map(|trouble| match &trouble.cause {
-        Trouble::ProbeFailing { saw: Saw::Status(status), .. } => Some(*status),
+        Trouble::ProbeFailing { saw: ProbeFailure::Status(status), .. } => Some(*status),
         _ => None,
     });
     saw.any(|status| status >= 500)
@@ -484,7 +485,7 @@ fn waits(name: &ServiceName, waiting: &Waiting) -> Option<Suspect> {
 
 /// Who stopped it.
 fn stopped_by(facts: &Facts, name: &ServiceName) -> impl Iterator<Item = Evidence> {
-    let is_stop = |kind| matches!(kind, event::Kind::Stopped | event::Kind::Scaled);
+    let is_stop = |kind| matches!(kind, event::EventKind::Stopped | event::EventKind::Scaled);
     let stops = facts.events.iter().rev().filter(move |event| is_stop(event.kind));
     stops.filter(|event| event.service.as_ref() == Some(name)).take(1).map(|event| told(event))
 }

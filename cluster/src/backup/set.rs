@@ -8,7 +8,7 @@ use crate::time::Timestamp;
 
 /// The request of a restore or a drill.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct SnapshotQuery<'a> {
     /// The volumes of the service.
     pub volumes: &'a BTreeSet<VolumeName>,
     /// Those among them that have no data on the target node.
@@ -72,7 +72,7 @@ impl<'a> Sets<'a> {
 }
 
 /// Chooses the snapshots to restore from all that the repository has.
-pub fn select(all: &[Snapshot], wanted: Wanted<'_>) -> Result<Selection, Unavailable> {
+pub fn select(all: &[Snapshot], wanted: SnapshotQuery<'_>) -> Result<Selection, Unavailable> {
     let sets = Sets::of(all);
     let own: Vec<&Snapshot> = all.iter().filter(|snapshot| wanted.volumes.contains(&snapshot.volume)).collect();
     // Another cluster may have newer backups of a volume that only has the same name.
@@ -167,7 +167,9 @@ pub fn protected(all: &[Snapshot]) -> BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::{Copied, Lineage, Origin};
+    use crate::backup::CopyConsistency;
+    use crate::backup::Lineage;
+    use crate::backup::Origin;
     use crate::id::VolumeId;
 
     /// A set of the cluster `prod` with one volume for each letter. An ID is the letter and the time.
@@ -180,7 +182,7 @@ mod tests {
             bytes: 1,
             added: 1,
             resized: Vec::new(),
-            copied: Copied::Frozen,
+            copied: CopyConsistency::Frozen,
             why: None,
             origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(letters.len()) }),
         };
@@ -197,13 +199,13 @@ mod tests {
     }
 
     fn in_use(set: Vec<Snapshot>) -> Vec<Snapshot> {
-        set.into_iter().map(|snapshot| Snapshot { copied: Copied::InUse, ..snapshot }).collect()
+        set.into_iter().map(|snapshot| Snapshot { copied: CopyConsistency::InUse, ..snapshot }).collect()
     }
 
     /// The IDs and warnings for a service with the volumes `a` and `b`.
     fn selected(sets: &[Vec<Snapshot>], required: &str, id: Option<&str>) -> String {
         let names = |letters: &str| set(0, letters).into_iter().map(|snapshot| snapshot.volume).collect();
-        let wanted = Wanted { volumes: &names("ab"), required: &names(required), id, cluster: "prod" };
+        let wanted = SnapshotQuery { volumes: &names("ab"), required: &names(required), id, cluster: "prod" };
         match select(&sets.concat(), wanted) {
             Ok(Selection { snapshots, warnings }) => {
                 Vec::from_iter(snapshots.into_iter().map(|snapshot| snapshot.id).chain(warnings)).join(", ")

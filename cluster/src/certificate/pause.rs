@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use super::{Host, Problem};
+use super::HostCertificate;
+use super::Problem;
 use crate::time::Timestamp;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
@@ -19,7 +20,7 @@ const PAUSE_TOLD_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Failures of one host within an hour, after which nobody gets another try. Let's Encrypt allows five.
 const FAILURES_PER_HOUR_MAX: usize = 3;
 
-impl Host {
+impl HostCertificate {
     /// When an order should begin at the authority of this directory, by a clock that shows `wall`; nothing while there is one.
     /// What failed later than that failed while the clock was wrong, and must not hold up anything until that time has come.
     pub fn order_at(&self, directory: &str, wall: Timestamp) -> Option<Timestamp> {
@@ -40,13 +41,13 @@ impl Host {
 }
 
 /// The failures at the end that have the same reason.
-fn alike(record: &Host) -> usize {
+fn alike(record: &HostCertificate) -> usize {
     let last = record.failures.back().map(|failure| failure.problem);
     record.failures.iter().rev().take_while(|failure| Some(failure.problem) == last).count()
 }
 
 /// When the pause after the last failure is over.
-fn pause_ends(record: &Host) -> Timestamp {
+fn pause_ends(record: &HostCertificate) -> Timestamp {
     let Some(last) = record.failures.back() else { return Timestamp::default() };
     if let Some(at) = last.retry_at {
         return at.clamp(last.at + PAUSE_UNHEARD, last.at + PAUSE_TOLD_MAX);
@@ -71,7 +72,7 @@ fn pause_ends(record: &Host) -> Timestamp {
 }
 
 /// From when on another failure would not be one too many.
-fn allowed_at(record: &Host, wall: Timestamp) -> Timestamp {
+fn allowed_at(record: &HostCertificate, wall: Timestamp) -> Timestamp {
     let heard = |problem| !matches!(problem, Problem::Unreachable | Problem::Untrusted);
     let counted = record.failures.iter().rev().filter(|failure| heard(failure.problem) && failure.at <= wall);
     counted.map(|failure| failure.at + HOUR).nth(FAILURES_PER_HOUR_MAX - 1).unwrap_or_default()

@@ -4,17 +4,28 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Announcement, Change, Detail, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::human::count;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::plan::Step;
 use crate::route::RouteKey;
-use crate::state::{
-    Baseline, Deployed, Direction, Failure, LastRun, Outcome, Placement, PlacementState, Receipt, Rollout, Run,
-    RunEnding, ScheduleRecord, Trial, Window,
-};
+use crate::state::Baseline;
+use crate::state::Deployed;
+use crate::state::Direction;
+use crate::state::RolloutFailure;
+use crate::state::LastRun;
+use crate::state::Outcome;
+use crate::state::Placement;
+use crate::state::PlacementState;
+use crate::state::Receipt;
+use crate::state::Rollout;
+use crate::state::Run;
+use crate::state::RunOutcome;
+use crate::state::ScheduleRecord;
+use crate::state::Trial;
+use crate::state::Window;
 use crate::time::Timestamp;
-use crate::traffic::Tally;
+use crate::traffic::TrafficBaseline;
 
 /// Receipts kept for each service.
 const RECEIPTS_KEPT: usize = 50;
@@ -107,7 +118,7 @@ impl Change<'_> {
     fn place_revision(&mut self, service: &ServiceName, revision: Revision, node: NodeId, state: PlacementState) {
         let replica = self.new_replica(service, revision, node, state);
         let name = self.state.node_name(node);
-        self.say(Kind::RolloutStep, Some(service), format!("{replica} ({revision}) placed on {name}"));
+        self.say(EventKind::RolloutStep, Some(service), format!("{replica} ({revision}) placed on {name}"));
     }
 
     fn start(&mut self, replica: ReplicaId) -> Option<()> {
@@ -116,7 +127,7 @@ impl Change<'_> {
         // Its time to get ready counts from here.
         placement.since = self.at;
         let (service, revision) = (placement.service.clone(), placement.revision);
-        self.say(Kind::RolloutStep, Some(&service), format!("{replica} ({revision}) is starting"));
+        self.say(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is starting"));
         Some(())
     }
 
@@ -126,7 +137,7 @@ impl Change<'_> {
         let revision = deployed.template();
         let replica = self.new_replica(service, revision, node, PlacementState::Stop { erase: true });
         let name = self.state.node_name(node);
-        self.say(Kind::RolloutStep, Some(service), format!("{replica} is erasing the service's volumes on {name}"));
+        self.say(EventKind::RolloutStep, Some(service), format!("{replica} is erasing the service's volumes on {name}"));
         Some(())
     }
 
@@ -164,7 +175,7 @@ impl Change<'_> {
         {
             rollout.replaced += 1;
         }
-        self.say(Kind::RolloutStep, Some(&service), format!("{replica} ({revision}) is draining"));
+        self.say(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is draining"));
         Some(())
     }
 
@@ -184,13 +195,13 @@ impl Change<'_> {
             rollout.cut = rollout.cut.saturating_add(connections.into());
         }
         let text = format!("{replica} is stopped with {}", count(connections, "open connection"));
-        self.say(Kind::RolloutStep, Some(&service), text);
+        self.say(EventKind::RolloutStep, Some(&service), text);
         Some(())
     }
 
     fn forget(&mut self, replica: ReplicaId) -> Option<()> {
         let placement = self.state.placements.remove(&replica)?;
-        self.say(Kind::RolloutStep, Some(&placement.service), format!("{replica} was removed"));
+        self.say(EventKind::RolloutStep, Some(&placement.service), format!("{replica} was removed"));
         Some(())
     }
 
@@ -203,7 +214,7 @@ impl Change<'_> {
             Some(from) => format!("rollout from {from} to {} started", rollout.to),
             None => format!("rollout of {} started", rollout.to),
         };
-        self.say(Kind::RolloutStarted, Some(service), text);
+        self.say(EventKind::RolloutStarted, Some(service), text);
         Some(())
     }
 
@@ -223,11 +234,11 @@ impl Change<'_> {
     fn promote_because(&mut self, service: &ServiceName, because: &str) -> Option<()> {
         let text = format!("{} promoted: {because}", self.rollout(service)?.to);
         self.set_promoted(service);
-        self.say(Kind::Promoted, Some(service), text);
+        self.say(EventKind::Promoted, Some(service), text);
         Some(())
     }
 
-    fn give_up(&mut self, service: &ServiceName, failure: Failure, receipt: Option<Box<Receipt>>) -> Option<()> {
+    fn give_up(&mut self, service: &ServiceName, failure: RolloutFailure, receipt: Option<Box<Receipt>>) -> Option<()> {
         let deployed = self.deployed(service)?;
         let target = deployed.target;
         let text = match receipt {
@@ -243,7 +254,7 @@ impl Change<'_> {
                 text
             }
         };
-        self.say(Kind::RolloutFailed, Some(service), text);
+        self.say(EventKind::RolloutFailed, Some(service), text);
         Some(())
     }
 
@@ -254,17 +265,17 @@ impl Change<'_> {
         let (kind, text) = match receipt.outcome {
             // What no replica has shown to get ready is nothing to return to: it is judged when it starts.
             Outcome::Done if deployed.wanted() == 0 && !deployed.is_proven() && deployed.spec().job.is_none() => {
-                (Kind::RolloutDone, format!("{revision} will run at the next start"))
+                (EventKind::RolloutDone, format!("{revision} will run at the next start"))
             }
             Outcome::Done => {
                 deployed.settled = Some(revision);
                 let does = if deployed.spec().job.is_some() { "will be used for the next run" } else { "is serving" };
-                (Kind::RolloutDone, format!("{revision} {does}"))
+                (EventKind::RolloutDone, format!("{revision} {does}"))
             }
-            Outcome::RolledBack => (Kind::RolledBack, format!("{target} is serving again instead of {revision}")),
+            Outcome::RolledBack => (EventKind::RolledBack, format!("{target} is serving again instead of {revision}")),
             Outcome::Failed => {
                 let text = format!("the rollback from {revision} failed: {target} did not become ready");
-                (Kind::RolloutFailed, text)
+                (EventKind::RolloutFailed, text)
             }
         };
         keep_receipt(deployed, receipt);
@@ -276,22 +287,22 @@ impl Change<'_> {
     fn complete(&mut self, service: &ServiceName, revision: Revision, after: Window) -> Option<()> {
         let receipt = self.deployed(service)?.receipts.iter_mut().rev().find(|receipt| receipt.revision == revision)?;
         receipt.after = Some(after);
-        receipt.tally = Tally::default();
+        receipt.tally = TrafficBaseline::default();
         Some(())
     }
 
     fn recover(&mut self, service: &ServiceName) -> Option<()> {
         let deployed = self.deployed(service)?;
         deployed.settled = Some(deployed.target);
-        self.say(Kind::ReplicaRecovered, Some(service), "became ready after its rollout failed".to_owned());
+        self.say(EventKind::ReplicaRecovered, Some(service), "became ready after its rollout failed".to_owned());
         Some(())
     }
 
     fn note_down(&mut self, service: &ServiceName, down: bool) -> Option<()> {
         self.deployed(service)?.down = down;
         let (kind, text) = match down {
-            true => (Kind::ServiceDown, "no replica has been ready for a minute"),
-            false => (Kind::ServiceRecovered, "a replica has been ready again for a minute"),
+            true => (EventKind::ServiceDown, "no replica has been ready for a minute"),
+            false => (EventKind::ServiceRecovered, "a replica has been ready again for a minute"),
         };
         self.say(kind, Some(service), text.to_owned());
         Some(())
@@ -321,7 +332,7 @@ impl Change<'_> {
                 from.to_minute(),
                 to.to_minute()
             );
-            self.say(Kind::ClockSet, None, text);
+            self.say(EventKind::ClockSet, None, text);
         }
         Some(())
     }
@@ -331,7 +342,7 @@ impl Change<'_> {
         record.decided = record.decided.max(record.next);
         record.next = Some(next);
         let text = format!("`{cron}`: the clock was set back; the next run is due at {}", next.to_minute());
-        self.say(Kind::ScheduleSkipped, Some(service), text);
+        self.say(EventKind::ScheduleSkipped, Some(service), text);
         Some(())
     }
 
@@ -342,7 +353,7 @@ impl Change<'_> {
         Some(())
     }
 
-    fn ran(&mut self, service: &ServiceName, cron: &str, due: Timestamp, ending: RunEnding) -> Option<()> {
+    fn ran(&mut self, service: &ServiceName, cron: &str, due: Timestamp, ending: RunOutcome) -> Option<()> {
         let replica = self.schedule_record(service, cron)?.run.take().map(|run| run.replica);
         self.ended(service, cron, LastRun { due, replica, ending })
     }
@@ -356,7 +367,7 @@ impl Change<'_> {
         next: Option<Timestamp>,
     ) -> Option<()> {
         self.schedule_record(service, cron)?.next = next;
-        self.ended(service, cron, LastRun { due, replica: None, ending: RunEnding::Skipped { reason } })
+        self.ended(service, cron, LastRun { due, replica: None, ending: RunOutcome::Skipped { reason } })
     }
 
     /// Remembers how a run ended and tells of it. What ends each time as it did the time before is told once in a while
@@ -364,16 +375,16 @@ impl Change<'_> {
     fn ended(&mut self, service: &ServiceName, cron: &str, last: LastRun) -> Option<()> {
         let at = self.at;
         let record = self.schedule_record(service, cron)?;
-        let way = |ending: &RunEnding| std::mem::discriminant(ending);
+        let way = |ending: &RunOutcome| std::mem::discriminant(ending);
         let alike = record.last.as_ref().is_some_and(|before| way(&before.ending) == way(&last.ending));
         let LastRun { due, replica, ending } = &last;
         let on = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
         let (kind, what) = match ending {
-            RunEnding::Done => (Kind::ScheduleRan, format!("ran{on}")),
-            RunEnding::Failed { reason } => (Kind::ScheduleFailed, format!("failed{on}: {reason}")),
-            RunEnding::Skipped { reason } => (Kind::ScheduleSkipped, format!("skipped: {reason}")),
-            RunEnding::Unknown { reason } => {
-                (Kind::ScheduleFailed, format!("may have started{on}; its result is unknown: {reason}"))
+            RunOutcome::Done => (EventKind::ScheduleRan, format!("ran{on}")),
+            RunOutcome::Failed { reason } => (EventKind::ScheduleFailed, format!("failed{on}: {reason}")),
+            RunOutcome::Skipped { reason } => (EventKind::ScheduleSkipped, format!("skipped: {reason}")),
+            RunOutcome::Unknown { reason } => {
+                (EventKind::ScheduleFailed, format!("may have started{on}; its result is unknown: {reason}"))
             }
         };
         let mut text = format!("`{cron}` due at {}: {what}", due.to_minute());
@@ -399,7 +410,7 @@ impl Change<'_> {
             None => self.state.routes.remove(&route),
         };
         if let (Some(from), Some(to)) = (before, service) {
-            self.say(Kind::RolloutStep, Some(&to), format!("{} now routes to this service instead of {from}", route.0));
+            self.say(EventKind::RolloutStep, Some(&to), format!("{} now routes to this service instead of {from}", route.0));
         }
         Some(())
     }
@@ -413,7 +424,7 @@ impl Change<'_> {
         }
         self.state.services.remove(service).then_some(())?;
         self.state.routes.retain(|_, holder| holder != service);
-        self.say(Kind::ServiceRemoved, Some(service), "gone".to_owned());
+        self.say(EventKind::ServiceRemoved, Some(service), "gone".to_owned());
         Some(())
     }
 
@@ -421,7 +432,7 @@ impl Change<'_> {
         let record = self.state.nodes.get_mut(&node)?;
         record.dead = true;
         let text = format!("{} is unreachable; its replicas are being rescheduled", record.name);
-        self.say(Kind::NodeDead, None, text);
+        self.say(EventKind::NodeDead, None, text);
         Some(())
     }
 
@@ -429,7 +440,7 @@ impl Change<'_> {
         let record = self.state.nodes.get_mut(&node)?;
         record.dead = false;
         let text = format!("{} is reachable again", record.name);
-        self.say(Kind::NodeAlive, None, text);
+        self.say(EventKind::NodeAlive, None, text);
         Some(())
     }
 

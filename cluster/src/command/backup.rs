@@ -1,48 +1,53 @@
 //! Records the results of backup operations.
 
 use super::{Change, Detail, Refusal};
-use crate::backup::{Drill, Failure, Schedulable, Snapshot, Update, WHY_LENGTH_MAX};
-use crate::event::Kind;
+use crate::backup::Drill;
+use crate::backup::BackupFailure;
+use crate::backup::Schedulable;
+use crate::backup::Snapshot;
+use crate::backup::BackupUpdate;
+use crate::backup::WHY_LENGTH_MAX;
+use crate::event::EventKind;
 use crate::spec::Settings;
 
 const STATE: &str = "the cluster state";
 
-fn drilled(what: &str, drill: &Drill) -> (Kind, String) {
+fn drilled(what: &str, drill: &Drill) -> (EventKind, String) {
     match drill {
-        Drill { why: Some(why), .. } => (Kind::BackupFailed, format!("the backup of {what} cannot be restored: {why}")),
+        Drill { why: Some(why), .. } => (EventKind::BackupFailed, format!("the backup of {what} cannot be restored: {why}")),
         Drill { snapshot, took_ms, .. } => {
             let made = snapshot.as_ref().map_or_else(String::new, |(_, at)| at.to_minute());
             let secs = took_ms.div_ceil(1000);
-            (Kind::BackupDrilled, format!("{what} is restorable as of {made}; restoring took {secs} s"))
+            (EventKind::BackupDrilled, format!("{what} is restorable as of {made}; restoring took {secs} s"))
         }
     }
 }
 
 impl Change<'_> {
-    pub(super) fn update_backups(&mut self, update: Update) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn update_backups(&mut self, update: BackupUpdate) -> Result<Option<Detail>, Refusal> {
         let now = self.wall();
         let has_records = self.state.has_volume_records();
         let backups = &mut self.state.backups;
         match update {
-            Update::Written { node, repository } => _ = backups.written.insert(node, repository),
-            Update::Stopping(services) => backups.stopped = services,
-            Update::Resume => self.resume_restored(),
-            Update::Key(key) => backups.key = Some(key),
-            Update::Begin { what, at } => _ = backups.begun.insert(what, at),
-            Update::Made(mut snapshot) => {
+            BackupUpdate::Written { node, repository } => _ = backups.written.insert(node, repository),
+            BackupUpdate::Stopping(services) => backups.stopped = services,
+            BackupUpdate::Resume => self.resume_restored(),
+            BackupUpdate::Key(key) => backups.key = Some(key),
+            BackupUpdate::Begin { what, at } => _ = backups.begun.insert(what, at),
+            BackupUpdate::Made(mut snapshot) => {
                 snapshot.why = snapshot.why.map(|why| why.chars().take(WHY_LENGTH_MAX).collect());
                 let text = format!("{} backed up as {}, {}", snapshot.volume, snapshot.short_id(), snapshot.manner());
                 let record = backups.volumes.entry(snapshot.volume.clone()).or_default();
                 (record.last, record.failure, record.lost) = (Some(snapshot), None, false);
-                self.say(Kind::BackupMade, None, text);
+                self.say(EventKind::BackupMade, None, text);
             }
-            Update::Failed { volume, why } => {
+            BackupUpdate::Failed { volume, why } => {
                 let why: String = why.chars().take(WHY_LENGTH_MAX).collect();
                 let text = format!("{volume} was not backed up: {why}");
-                backups.volumes.entry(volume).or_default().failure = Some(Failure { at: now, why });
-                self.say(Kind::BackupFailed, None, text);
+                backups.volumes.entry(volume).or_default().failure = Some(BackupFailure { at: now, why });
+                self.say(EventKind::BackupFailed, None, text);
             }
-            Update::Drilled { volume, mut drill } => {
+            BackupUpdate::Drilled { volume, mut drill } => {
                 if let Some(why) = &mut drill.why {
                     *why = why.chars().take(WHY_LENGTH_MAX).collect();
                 }
@@ -50,7 +55,7 @@ impl Change<'_> {
                 backups.volumes.entry(volume).or_default().drill = Some(drill);
                 self.say(kind, None, text);
             }
-            Update::Restored { service, snapshots } => {
+            BackupUpdate::Restored { service, snapshots } => {
                 let of = |snapshot: &Snapshot| format!("{} of {}", snapshot.volume, snapshot.at.to_minute());
                 let restored: Vec<String> = snapshots.iter().map(of).collect();
                 for snapshot in &snapshots {
@@ -61,20 +66,20 @@ impl Change<'_> {
                         }
                     }
                 }
-                self.say(Kind::BackupRestored, Some(&service), format!("restored {}", restored.join(", ")));
+                self.say(EventKind::BackupRestored, Some(&service), format!("restored {}", restored.join(", ")));
             }
-            Update::StateMade(made) => {
+            BackupUpdate::StateMade(made) => {
                 let text = format!("{STATE} backed up as {}", made.short_id());
                 (backups.state.last, backups.state.failure) = (Some(made), None);
-                self.say(Kind::BackupMade, None, text);
+                self.say(EventKind::BackupMade, None, text);
             }
-            Update::StateFailed { why } => {
+            BackupUpdate::StateFailed { why } => {
                 let why: String = why.chars().take(WHY_LENGTH_MAX).collect();
                 let text = format!("{STATE} was not backed up: {why}");
-                backups.state.failure = Some(Failure { at: now, why });
-                self.say(Kind::BackupFailed, None, text);
+                backups.state.failure = Some(BackupFailure { at: now, why });
+                self.say(EventKind::BackupFailed, None, text);
             }
-            Update::StateDrilled(mut drill) => {
+            BackupUpdate::StateDrilled(mut drill) => {
                 if let Some(why) = &mut drill.why {
                     *why = why.chars().take(WHY_LENGTH_MAX).collect();
                 }
@@ -93,7 +98,7 @@ impl Change<'_> {
             if let Ok(Some(_)) = self.set_stopped(&service, false) {
                 let text = "the server that coordinated the restore of its volumes was lost, so the service was \
                             restarted; if it still has the old data, repeat the restore";
-                self.say(Kind::BackupFailed, Some(&service), text.to_owned());
+                self.say(EventKind::BackupFailed, Some(&service), text.to_owned());
             }
         }
     }
@@ -130,10 +135,14 @@ mod tests {
     use std::time::Duration;
 
     use crate::backup::state::StateBackup;
-    use crate::backup::{Backups, Copied, Snapshot, Update};
+    use crate::backup::Backups;
+    use crate::backup::CopyConsistency;
+    use crate::backup::Snapshot;
+    use crate::backup::BackupUpdate;
     use crate::command::service::tests::{deploy, deployed, web};
     use crate::command::{Applied, Command, Entry};
-    use crate::event::{Actor, Kind};
+    use crate::event::Actor;
+    use crate::event::EventKind;
     use crate::id::{NodeId, ServiceName};
     use crate::spec::backup::Repository;
     use crate::spec::{BackupSettings, Settings};
@@ -152,7 +161,7 @@ mod tests {
         assert!(matches!(state.apply(index, entry), Applied::Done { .. }));
     }
 
-    fn update(state: &mut State, at: Timestamp, update: Update) {
+    fn update(state: &mut State, at: Timestamp, update: BackupUpdate) {
         apply(state, at, Command::Backup(Box::new(update)));
     }
 
@@ -181,7 +190,7 @@ mod tests {
         // Three days without a leader.
         let late = START + 76 * HOUR;
         assert_eq!(state.due_backup(late), Some(Schedulable::Backup));
-        update(&mut state, late, Update::Begin { what: Schedulable::Backup, at: late });
+        update(&mut state, late, BackupUpdate::Begin { what: Schedulable::Backup, at: late });
         assert_eq!(state.due_backup(late), None);
         assert_eq!(state.next_backup(late), Some(START + 99 * HOUR));
         // Another schedule begins anew, and a clock that is set back silences nothing.
@@ -195,15 +204,15 @@ mod tests {
         let mut state = State::default();
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         let run = START + 3 * HOUR;
-        update(&mut state, run, Update::Begin { what: Schedulable::Backup, at: run });
+        update(&mut state, run, BackupUpdate::Begin { what: Schedulable::Backup, at: run });
         assert_eq!(state.backup_retry(), None);
         for (failed, due) in [(1, 31), (31, 62), (600, 1_200), (36_000, 50_400)] {
             let [failed, due] = [failed, due].map(|secs| run + Duration::from_secs(secs));
-            update(&mut state, failed, Update::StateFailed { why: "no space".to_owned() });
+            update(&mut state, failed, BackupUpdate::StateFailed { why: "no space".to_owned() });
             assert_eq!(state.backup_retry(), Some(due));
         }
         let made = StateBackup { id: "01".to_owned(), cluster: "prod".to_owned(), at: run, bytes: 1, added: 1 };
-        update(&mut state, run + 14 * HOUR, Update::StateMade(made));
+        update(&mut state, run + 14 * HOUR, BackupUpdate::StateMade(made));
         assert_eq!(state.backup_retry(), None);
     }
 
@@ -212,8 +221,8 @@ mod tests {
         let mut state = State::default();
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         let failed = START + 3 * HOUR;
-        let begin = Update::Begin { what: Schedulable::Backup, at: failed + Duration::from_secs(2) };
-        update(&mut state, failed, Update::StateFailed { why: "connection refused".to_owned() });
+        let begin = BackupUpdate::Begin { what: Schedulable::Backup, at: failed + Duration::from_secs(2) };
+        update(&mut state, failed, BackupUpdate::StateFailed { why: "connection refused".to_owned() });
         update(&mut state, failed, begin.clone());
         assert_eq!(state.backup_retry(), Some(failed + Duration::from_secs(30)));
         apply(&mut state, failed, Command::SetSettings(Box::default()));
@@ -229,7 +238,7 @@ mod tests {
         apply(&mut state, START, Command::SetSettings(Box::new(both)));
         assert_eq!(state.due_backup(START + 2 * HOUR), Some(Schedulable::Backup));
         // That took an hour and a half, and the next one is due again.
-        update(&mut state, START, Update::Begin { what: Schedulable::Backup, at: START + 2 * HOUR });
+        update(&mut state, START, BackupUpdate::Begin { what: Schedulable::Backup, at: START + 2 * HOUR });
         assert_eq!(state.due_backup(START + 4 * HOUR), Some(Schedulable::Drill));
     }
 
@@ -240,14 +249,14 @@ mod tests {
         let (disk, bucket) = (repository("/mnt/backups"), repository("s3:https://s3.example.com/orca"));
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         assert!(!state.backups.expects(NodeId(1), &disk));
-        update(&mut state, START, Update::Written { node: NodeId(1), repository: disk.clone() });
+        update(&mut state, START, BackupUpdate::Written { node: NodeId(1), repository: disk.clone() });
         assert!(state.backups.expects(NodeId(1), &disk));
         assert!(!state.backups.expects(NodeId(2), &disk), "each node has its own directory");
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 4 * * *"))));
         assert!(state.backups.expects(NodeId(1), &disk));
         apply(&mut state, START, Command::SetSettings(Box::default()));
         assert!(!state.backups.expects(NodeId(1), &disk));
-        update(&mut state, START, Update::Written { node: NodeId(1), repository: bucket.clone() });
+        update(&mut state, START, BackupUpdate::Written { node: NodeId(1), repository: bucket.clone() });
         assert!(state.backups.expects(NodeId(2), &bucket), "all nodes see one bucket");
     }
 
@@ -256,18 +265,18 @@ mod tests {
         let mut state = State::default();
         deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
         let gone: ServiceName = "shop/gone".parse().unwrap();
-        update(&mut state, START, Update::Stopping([web(), gone].into()));
+        update(&mut state, START, BackupUpdate::Stopping([web(), gone].into()));
         apply(&mut state, START, Command::Stop { service: web() });
-        update(&mut state, START, Update::Resume);
+        update(&mut state, START, BackupUpdate::Resume);
         assert!(!deployed(&mut state).stopped && state.backups.stopped.is_empty());
         let texts: Vec<&str> = state.events.iter().rev().take(2).map(|event| event.text.as_str()).collect();
         assert!(texts[0].contains("repeat the restore") && texts[1] == "started", "{texts:?}");
 
         // Once the restore has ended, a service that is stopped is meant to be.
-        update(&mut state, START, Update::Stopping([web()].into()));
-        update(&mut state, START, Update::Stopping(Default::default()));
+        update(&mut state, START, BackupUpdate::Stopping([web()].into()));
+        update(&mut state, START, BackupUpdate::Stopping(Default::default()));
         apply(&mut state, START, Command::Stop { service: web() });
-        update(&mut state, START, Update::Resume);
+        update(&mut state, START, BackupUpdate::Resume);
         assert!(deployed(&mut state).stopped);
     }
 
@@ -276,7 +285,7 @@ mod tests {
         let mut state = State::default();
         let volume: crate::backup::VolumeName = "shop/data".parse().unwrap();
         let why = "x".repeat(2 * WHY_LENGTH_MAX);
-        update(&mut state, START, Update::Failed { volume: volume.clone(), why });
+        update(&mut state, START, BackupUpdate::Failed { volume: volume.clone(), why });
         assert_eq!(state.backups.volumes[&volume].trouble().map(str::len), Some(WHY_LENGTH_MAX));
         let made = Snapshot {
             id: "0123456789abcdef".to_owned(),
@@ -285,27 +294,27 @@ mod tests {
             bytes: 1,
             added: 1,
             resized: Vec::new(),
-            copied: Copied::InUse,
+            copied: CopyConsistency::InUse,
             why: None,
             origin: None,
         };
-        update(&mut state, START, Update::Made(made.clone()));
+        update(&mut state, START, BackupUpdate::Made(made.clone()));
         assert_eq!(state.backups.volumes[&volume].trouble(), None);
         let drill = Drill { at: START, snapshot: None, took_ms: 5, why: Some("broken".to_owned()) };
-        update(&mut state, START, Update::Drilled { volume: volume.clone(), drill });
-        update(&mut state, START, Update::Made(made.clone()));
+        update(&mut state, START, BackupUpdate::Drilled { volume: volume.clone(), drill });
+        update(&mut state, START, BackupUpdate::Made(made.clone()));
         assert_eq!(state.backups.volumes[&volume].trouble(), Some("broken"));
         let drill = Drill { at: START, snapshot: Some((made.id, START)), took_ms: 1_500, why: None };
-        update(&mut state, START, Update::Drilled { volume: volume.clone(), drill });
+        update(&mut state, START, BackupUpdate::Drilled { volume: volume.clone(), drill });
         assert_eq!(state.backups.volumes[&volume].trouble(), None);
         let last = state.events.back().unwrap();
-        assert_eq!(last.kind, Kind::BackupDrilled);
+        assert_eq!(last.kind, EventKind::BackupDrilled);
         assert_eq!(last.text, "shop/data is restorable as of 2026-01-01 00:00 UTC; restoring took 2 s");
     }
     #[test]
     fn the_clusters_own_state_is_recorded_like_a_volume() {
         let mut state = State::default();
-        update(&mut state, START, Update::StateFailed { why: "no space".to_owned() });
+        update(&mut state, START, BackupUpdate::StateFailed { why: "no space".to_owned() });
         assert_eq!(state.backups.state.trouble(), Some("no space"));
         let made = StateBackup {
             id: "0123456789abcdef".to_owned(),
@@ -314,10 +323,10 @@ mod tests {
             bytes: 1,
             added: 1,
         };
-        update(&mut state, START, Update::StateMade(made.clone()));
+        update(&mut state, START, BackupUpdate::StateMade(made.clone()));
         assert_eq!(state.backups.state.trouble(), None);
         let drill = Drill { at: START, snapshot: Some((made.id, START)), took_ms: 10, why: None };
-        update(&mut state, START, Update::StateDrilled(drill));
+        update(&mut state, START, BackupUpdate::StateDrilled(drill));
         let last = state.events.back().unwrap();
         assert_eq!(last.text, "the cluster state is restorable as of 2026-01-01 00:00 UTC; restoring took 1 s");
     }

@@ -1,49 +1,55 @@
 //! Records the progress of certificate orders.
 
 use super::{Change, Detail, Refusal};
-use crate::certificate::{
-    CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX, DETAIL_LENGTH_MAX, FAILURES_KEPT, Failure, Host, Order, Problem, Update,
-};
-use crate::event::Kind;
+use crate::certificate::CHAIN_BYTES_MAX;
+use crate::certificate::CHALLENGE_BYTES_MAX;
+use crate::certificate::DETAIL_LENGTH_MAX;
+use crate::certificate::FAILURES_KEPT;
+use crate::certificate::CertificateFailure;
+use crate::certificate::HostCertificate;
+use crate::certificate::Order;
+use crate::certificate::Problem;
+use crate::certificate::CertificateUpdate;
+use crate::event::EventKind;
 use crate::id::Generation;
 use crate::spec::Settings;
 use crate::time::Timestamp;
 
 impl Change<'_> {
-    pub(super) fn update_certificates(&mut self, update: Update) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn update_certificates(&mut self, update: CertificateUpdate) -> Result<Option<Detail>, Refusal> {
         let now = self.wall();
         // What this very change makes of the state: the first that has the challenge.
         let generation = Generation(self.state.generation.0 + 1);
         let certificates = &mut self.state.certificates;
         match update {
-            Update::Own(own) => certificates.own = Some(own),
-            Update::Account(account) => certificates.account = Some(account),
-            Update::Begin { host } => {
+            CertificateUpdate::Own(own) => certificates.own = Some(own),
+            CertificateUpdate::Account(account) => certificates.account = Some(account),
+            CertificateUpdate::Begin { host } => {
                 let record = certificates.hosts.entry(host).or_default();
                 (record.order, record.asked) = (Some(Order { begun: now, challenge: None }), false);
             }
-            Update::Show { host, challenge }
+            CertificateUpdate::Show { host, challenge }
                 if challenge.token.len() + challenge.authorization.len() > CHALLENGE_BYTES_MAX =>
             {
                 self.fail_certificate(host, too_large(now, "the certificate authority's challenge"));
             }
-            Update::Show { host, challenge } => {
+            CertificateUpdate::Show { host, challenge } => {
                 let order = certificates.hosts.get_mut(&host).and_then(|record| record.order.as_mut());
                 order.ok_or(Refusal::NoOrder { host })?.challenge = Some((challenge, generation));
             }
-            Update::Issue { host, issued } if issued.chain.len() > CHAIN_BYTES_MAX => {
+            CertificateUpdate::Issue { host, issued } if issued.chain.len() > CHAIN_BYTES_MAX => {
                 self.fail_certificate(host, too_large(now, "the certificate"));
             }
-            Update::Issue { host, issued } => {
+            CertificateUpdate::Issue { host, issued } => {
                 let text = format!(
                     "certificate for {host} issued by {}, valid until {}",
                     issued.issuer,
                     issued.not_after.to_minute()
                 );
-                certificates.hosts.insert(host, Host { issued: Some(issued), ..Host::default() });
-                self.say(Kind::CertificateIssued, None, text);
+                certificates.hosts.insert(host, HostCertificate { issued: Some(issued), ..HostCertificate::default() });
+                self.say(EventKind::CertificateIssued, None, text);
             }
-            Update::RenewAt { host, at } => {
+            CertificateUpdate::RenewAt { host, at } => {
                 let record = certificates.hosts.get_mut(&host);
                 let Some(issued) =
                     record.and_then(|record| record.issued.as_mut()).filter(|issued| issued.renew_at != at)
@@ -52,13 +58,13 @@ impl Change<'_> {
                 };
                 issued.renew_at = at;
             }
-            Update::Fail { host, failure } => self.fail_certificate(host, failure),
+            CertificateUpdate::Fail { host, failure } => self.fail_certificate(host, failure),
             // One that has no record has never failed, and waits for nothing.
-            Update::Retry { host } => match certificates.hosts.get_mut(&host) {
+            CertificateUpdate::Retry { host } => match certificates.hosts.get_mut(&host) {
                 Some(record) if !record.asked => record.asked = true,
                 Some(_) | None => return Ok(None),
             },
-            Update::Forget { host } => {
+            CertificateUpdate::Forget { host } => {
                 if certificates.hosts.remove(&host).is_none() {
                     return Ok(None);
                 }
@@ -66,11 +72,11 @@ impl Change<'_> {
         }
         Ok(Some(Detail::None))
     }
-    fn fail_certificate(&mut self, host: String, mut failure: Failure) {
+    fn fail_certificate(&mut self, host: String, mut failure: CertificateFailure) {
         failure.detail = failure.detail.chars().take(DETAIL_LENGTH_MAX).collect();
         let record = self.state.certificates.hosts.entry(host.clone()).or_default();
         record.order = None;
-        let Failure { problem, detail, .. } = &failure;
+        let CertificateFailure { problem, detail, .. } = &failure;
         let text = format!("no certificate for {host}: {problem}: {detail}");
         // That a leader ended is news of its own, and the order begins again at once.
         let is_news = *problem != Problem::Interrupted;
@@ -79,7 +85,7 @@ impl Change<'_> {
             record.failures.pop_front();
         }
         if is_news {
-            self.say(Kind::CertificateFailed, None, text);
+            self.say(EventKind::CertificateFailed, None, text);
         }
     }
 
@@ -101,9 +107,9 @@ impl Change<'_> {
     }
 }
 
-fn too_large(at: Timestamp, what: &str) -> Failure {
+fn too_large(at: Timestamp, what: &str) -> CertificateFailure {
     let detail = format!("{what} exceeds the size limit");
-    Failure { at, problem: Problem::Other, detail, retry_at: None }
+    CertificateFailure { at, problem: Problem::Other, detail, retry_at: None }
 }
 
 #[cfg(test)]
@@ -126,21 +132,21 @@ mod tests {
             self.0.apply(index, Entry { at: Timestamp(index), actor: Actor::Orca, source: None, command })
         }
 
-        fn update(&mut self, update: Update) -> Applied {
+        fn update(&mut self, update: CertificateUpdate) -> Applied {
             self.apply(Command::Certificate(Box::new(update)))
         }
 
         fn fail(&mut self, problem: Problem, detail: &str) {
-            let failure = Failure { at: Timestamp(1), problem, detail: detail.to_owned(), retry_at: None };
-            self.update(Update::Fail { host: HOST.to_owned(), failure });
+            let failure = CertificateFailure { at: Timestamp(1), problem, detail: detail.to_owned(), retry_at: None };
+            self.update(CertificateUpdate::Fail { host: HOST.to_owned(), failure });
         }
 
-        fn record(&self) -> &Host {
+        fn record(&self) -> &HostCertificate {
             &self.0.certificates.hosts[HOST]
         }
     }
 
-    fn issued(chain: &str) -> Update {
+    fn issued(chain: &str) -> CertificateUpdate {
         let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
         let issued = Issued {
             chain: chain.to_owned(),
@@ -151,16 +157,16 @@ mod tests {
             not_after: Timestamp(9),
             renew_at: Timestamp(6),
         };
-        Update::Issue { host: HOST.to_owned(), issued }
+        CertificateUpdate::Issue { host: HOST.to_owned(), issued }
     }
 
     #[test]
     fn a_challenge_is_shown_from_the_generation_that_has_it() {
         let mut world = World::default();
         let challenge = Challenge { token: "t".to_owned(), authorization: "t.k".to_owned() };
-        let show = Update::Show { host: HOST.to_owned(), challenge: challenge.clone() };
+        let show = CertificateUpdate::Show { host: HOST.to_owned(), challenge: challenge.clone() };
         assert!(matches!(world.update(show.clone()), Applied::Refused(Refusal::NoOrder { .. })));
-        world.update(Update::Begin { host: HOST.to_owned() });
+        world.update(CertificateUpdate::Begin { host: HOST.to_owned() });
         let Applied::Done { generation, .. } = world.update(show) else { panic!("it is refused") };
         assert_eq!(world.record().order.as_ref().unwrap().challenge, Some((challenge, generation)));
         world.update(issued("PEM"));
@@ -175,9 +181,9 @@ mod tests {
         }
         assert_eq!(world.record().failures.len(), FAILURES_KEPT);
         assert!(world.record().failures.iter().all(|failure| failure.detail.chars().count() == DETAIL_LENGTH_MAX));
-        world.update(Update::Begin { host: HOST.to_owned() });
+        world.update(CertificateUpdate::Begin { host: HOST.to_owned() });
         let challenge = Challenge { token: "t".repeat(CHALLENGE_BYTES_MAX), authorization: "k".to_owned() };
-        world.update(Update::Show { host: HOST.to_owned(), challenge });
+        world.update(CertificateUpdate::Show { host: HOST.to_owned(), challenge });
         world.update(issued(&"x".repeat(CHAIN_BYTES_MAX + 1)));
         assert_eq!((&world.record().order, &world.record().issued), (&None, &None));
     }
@@ -203,7 +209,7 @@ mod tests {
     #[test]
     fn asking_again_for_a_host_that_nobody_knows_makes_no_record() {
         let mut world = World::default();
-        let retry = Update::Retry { host: HOST.to_owned() };
+        let retry = CertificateUpdate::Retry { host: HOST.to_owned() };
         assert!(matches!(world.update(retry.clone()), Applied::Unchanged { .. }));
         world.fail(Problem::Dns, "");
         assert!(matches!(world.update(retry.clone()), Applied::Done { .. }));

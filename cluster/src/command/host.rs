@@ -76,7 +76,8 @@ fn has(deployed: &Deployed, host: &Host) -> bool {
 mod tests {
     use super::*;
     use crate::command::put::tests::put;
-    use crate::command::put::{Reach, preview};
+    use crate::command::put::CallerScope;
+    use crate::command::put::preview;
     use crate::command::service::tests::{deploy, web};
 
     #[test]
@@ -84,9 +85,9 @@ mod tests {
         let mut state = State::default();
         state.settings.domain = Some("orca.test".to_owned());
         let text = "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"orca.test\"\n";
-        let refused = preview(&state, &put("blog", text), Reach::Project);
+        let refused = preview(&state, &put("blog", text), CallerScope::Project);
         assert!(matches!(refused, Err(Refusal::HostOfCluster { .. })), "{refused:?}");
-        assert!(preview(&state, &put("blog", text), Reach::Cluster).is_ok());
+        assert!(preview(&state, &put("blog", text), CallerScope::Cluster).is_ok());
     }
 
     #[test]
@@ -111,27 +112,27 @@ mod tests {
         ] {
             let put = asked("blog", domain, route);
             let refused = matches!(
-                preview(&state, &put, Reach::Project),
+                preview(&state, &put, CallerScope::Project),
                 Err(Refusal::HostTaken { owner, .. }) if owner == web()
             );
             assert_eq!(refused, taken, "{domain}{route}");
-            assert!(preview(&state, &put, Reach::Cluster).is_ok(), "{domain}{route}");
+            assert!(preview(&state, &put, CallerScope::Cluster).is_ok(), "{domain}{route}");
         }
-        assert!(preview(&state, &asked("shop", "www.a.test", "/*"), Reach::Project).is_ok(), "its own");
+        assert!(preview(&state, &asked("shop", "www.a.test", "/*"), CallerScope::Project).is_ok(), "its own");
         // A longer path of what has no name takes requests from it just so; a name of one's own does not.
         let nameless = |route: &str| {
             format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\nroutes = [\"{route}\"]\n")
         };
         deploy(&mut state, "hello", &nameless("/*"));
-        let refused = preview(&state, &put("blog", &nameless("/login/*")), Reach::Project).unwrap_err();
+        let refused = preview(&state, &put("blog", &nameless("/login/*")), CallerScope::Project).unwrap_err();
         assert_eq!(
             refused.to_string(),
             "blog/web has no domain, and hello/web already serves requests to any host; a token limited to blog \
              cannot claim them: give blog/web a domain"
         );
-        assert!(preview(&state, &asked("blog", "login.test", "/*"), Reach::Project).is_ok());
+        assert!(preview(&state, &asked("blog", "login.test", "/*"), CallerScope::Project).is_ok());
         // What somebody who may has given the project stays its own, and no more than that.
         deploy(&mut state, "blog", &text("www.a.test", "/blog"));
-        assert!(preview(&state, &asked("blog", "www.a.test", "/blog"), Reach::Project).is_ok());
+        assert!(preview(&state, &asked("blog", "www.a.test", "/blog"), CallerScope::Project).is_ok());
     }
 }

@@ -3,10 +3,14 @@
 
 use super::{Change, Detail, Refusal};
 use crate::attempts::is_busy;
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::{NodeId, ServiceName};
 use crate::state::PlacementState;
-use crate::state::attempt::{Attempt, AttemptResult, Cancelled, Ended, Purpose};
+use crate::state::attempt::Attempt;
+use crate::state::attempt::AttemptResult;
+use crate::state::attempt::Cancelled;
+use crate::state::attempt::AttemptEnd;
+use crate::state::attempt::AttemptPurpose;
 use crate::time::Timestamp;
 
 /// Attempts of one service that may wait or run at the same time: more are a mistake in somebody's loop.
@@ -54,10 +58,10 @@ impl Change<'_> {
         // What is being tried out may never serve.
         let settled = deployed.settled_record().filter(|_| !is_job).map(|record| record.template);
         let template = settled.unwrap_or_else(|| deployed.template());
-        let purpose = if command.is_empty() { Purpose::Job { due: None } } else { Purpose::Command { command } };
+        let purpose = if command.is_empty() { AttemptPurpose::Job { due: None } } else { AttemptPurpose::Command { command } };
         let what = match &purpose {
-            Purpose::Job { .. } => "run requested".to_owned(),
-            Purpose::Release | Purpose::Command { .. } => "command requested".to_owned(),
+            AttemptPurpose::Job { .. } => "run requested".to_owned(),
+            AttemptPurpose::Release | AttemptPurpose::Command { .. } => "command requested".to_owned(),
         };
         let spec = deployed.revisions.get(&template).map_or(deployed.spec(), |record| &record.spec);
         let omitted_volumes = spec.written_volumes().filter(|_| is_contended && attached).cloned().collect();
@@ -65,7 +69,7 @@ impl Change<'_> {
         attempt.attached = attached;
         attempt.omitted_volumes = omitted_volumes;
         let number = attempt.number;
-        self.say(Kind::RunAsked, Some(name), format!("{what} as attempt {number}"));
+        self.say(EventKind::RunAsked, Some(name), format!("{what} as attempt {number}"));
         Ok(Some(Detail::Attempt(number)))
     }
 
@@ -80,12 +84,12 @@ impl Change<'_> {
         Ok(Some(Detail::None))
     }
 
-    pub(super) fn add_attempt(&mut self, name: &ServiceName, purpose: Purpose, tries: u32) -> Option<()> {
+    pub(super) fn add_attempt(&mut self, name: &ServiceName, purpose: AttemptPurpose, tries: u32) -> Option<()> {
         let at = self.at;
         let deployed = self.state.services.get_mut(name)?;
         let template = deployed.template();
         // The client follows a run to its last try.
-        let is_retry = tries > 1 && matches!(purpose, Purpose::Job { .. });
+        let is_retry = tries > 1 && matches!(purpose, AttemptPurpose::Job { .. });
         let attached = is_retry && deployed.attempts.last_run().is_some_and(|last| last.attached);
         deployed.attempts.add(purpose, template, tries, at).attached = attached;
         Some(())
@@ -100,7 +104,7 @@ impl Change<'_> {
         next: Option<Timestamp>,
     ) -> Option<()> {
         self.state.services.get_mut(name)?.schedules.get_mut(cron)?.next = next;
-        self.add_attempt(name, Purpose::Job { due: Some(due) }, 1)
+        self.add_attempt(name, AttemptPurpose::Job { due: Some(due) }, 1)
     }
 
     pub(super) fn place_attempt(&mut self, name: &ServiceName, number: u64, node: NodeId) -> Option<()> {
@@ -114,7 +118,7 @@ impl Change<'_> {
         self.state.services.get_mut(name)?.attempts.get_mut(number)?.replica = Some(replica);
         let node = self.state.node_name(node);
         let what = self.what(name, number)?;
-        self.say(Kind::RunStarted, Some(name), format!("{what} is running as {replica} on {node}"));
+        self.say(EventKind::RunStarted, Some(name), format!("{what} is running as {replica} on {node}"));
         Some(())
     }
 
@@ -136,13 +140,13 @@ impl Change<'_> {
         let deployed = self.state.services.get_mut(name)?;
         let attempt = deployed.attempts.get_mut(number).filter(|attempt| attempt.ended.is_none())?;
         let text = result.to_string();
-        attempt.ended = Some(Ended { at, result });
+        attempt.ended = Some(AttemptEnd { at, result });
         let attempt = attempt.clone();
         if attempt.has_succeeded() {
             match attempt.purpose {
-                Purpose::Release => deployed.revisions.get_mut(&attempt.revision)?.unreleased = false,
-                Purpose::Job { .. } => deployed.attempts.completed = Some(attempt.revision),
-                Purpose::Command { .. } => {}
+                AttemptPurpose::Release => deployed.revisions.get_mut(&attempt.revision)?.unreleased = false,
+                AttemptPurpose::Job { .. } => deployed.attempts.completed = Some(attempt.revision),
+                AttemptPurpose::Command { .. } => {}
             }
         }
         // Its container is taken away like any other; it does not run any more.
@@ -150,7 +154,7 @@ impl Change<'_> {
             placement.state = PlacementState::Stop { erase: false };
         }
         let what = self.what(name, number)?;
-        let kind = if attempt.has_succeeded() { Kind::RunDone } else { Kind::RunFailed };
+        let kind = if attempt.has_succeeded() { EventKind::RunDone } else { EventKind::RunFailed };
         self.say(kind, Some(name), format!("{what} {text}"));
         Some(())
     }
@@ -165,12 +169,12 @@ impl Attempt {
     pub fn in_words(&self) -> String {
         let Attempt { number, revision, tries, .. } = self;
         match &self.purpose {
-            Purpose::Release => format!("the release command of {revision} (attempt {number})"),
-            Purpose::Command { command } => {
+            AttemptPurpose::Release => format!("the release command of {revision} (attempt {number})"),
+            AttemptPurpose::Command { command } => {
                 format!("`{}` (attempt {number})", command.first().map(String::as_str).unwrap_or_default())
             }
-            Purpose::Job { .. } if *tries > 1 => format!("attempt {number} (try {tries} of this run)"),
-            Purpose::Job { .. } => format!("attempt {number}"),
+            AttemptPurpose::Job { .. } if *tries > 1 => format!("attempt {number} (try {tries} of this run)"),
+            AttemptPurpose::Job { .. } => format!("attempt {number}"),
         }
     }
 }

@@ -3,11 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Change, Detail, NewNode, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::NodeId;
 use crate::secret::TokenId;
 use crate::spec::Source;
-use crate::state::{JoinToken, Node, NodeDuty, NodeRole, State};
+use crate::state::JoinToken;
+use crate::state::Node;
+use crate::state::Availability;
+use crate::state::NodeRole;
+use crate::state::State;
 use crate::time::Timestamp;
 use crate::volume::VolumeStatus;
 
@@ -25,7 +29,7 @@ impl State {
     /// placed anew.
     pub fn refound(&mut self, id: NodeId, node: NewNode, now: Timestamp) {
         let NewNode { name, address, sealing_key, role, token: _, root } = node;
-        let (dead, duty) = (false, NodeDuty::Serve);
+        let (dead, duty) = (false, Availability::Serve);
         let node = Node { name, address, sealing_key, admitted: now, dead, role, duty, root };
         self.nodes = BTreeMap::from([(id, node)]);
         self.placements = crate::state::Placements::default();
@@ -107,8 +111,8 @@ impl Change<'_> {
         if let Some(record) = token.and_then(|token| self.state.join_tokens.get_mut(&token)) {
             record.used = Some(id);
         }
-        self.say(Kind::NodeAdmitted, None, format!("node {name} admitted to the cluster"));
-        let (admitted, dead, duty) = (self.wall(), false, NodeDuty::Serve);
+        self.say(EventKind::NodeAdmitted, None, format!("node {name} admitted to the cluster"));
+        let (admitted, dead, duty) = (self.wall(), false, Availability::Serve);
         self.state.nodes.insert(id, Node { name, address, sealing_key, admitted, dead, role, duty, root });
         Ok(Some(Detail::Node(id)))
     }
@@ -116,31 +120,31 @@ impl Change<'_> {
     pub(super) fn create_join_token(&mut self, id: TokenId, token: JoinToken) -> Result<Option<Detail>, Refusal> {
         let now = self.wall();
         self.state.join_tokens.retain(|_, token| now < token.expires);
-        self.say(Kind::TokenCreated, None, format!("join token {id} created"));
+        self.say(EventKind::TokenCreated, None, format!("join token {id} created"));
         self.state.join_tokens.insert(id, token);
         Ok(Some(Detail::None))
     }
 
-    pub(super) fn set_node_duty(&mut self, id: NodeId, duty: NodeDuty) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn set_node_duty(&mut self, id: NodeId, duty: Availability) -> Result<Option<Detail>, Refusal> {
         let stays = |(other, node): (&NodeId, &Node)| {
-            *other != id && node.role == NodeRole::Server && node.duty != NodeDuty::Leave
+            *other != id && node.role == NodeRole::Server && node.duty != Availability::Leave
         };
         let is_last = !self.state.nodes.iter().any(stays);
         let node = self.state.nodes.get_mut(&id).ok_or(Refusal::NoNode(id))?;
         if node.duty == duty {
             return Ok(None);
         }
-        if duty == NodeDuty::Leave && node.role == NodeRole::Server && is_last {
+        if duty == Availability::Leave && node.role == NodeRole::Server && is_last {
             return Err(Refusal::LastServer(node.name.clone()));
         }
         node.duty = duty;
         let name = node.name.clone();
         let text = match duty {
-            NodeDuty::Serve => format!("node {name} accepts replicas again"),
-            NodeDuty::Drain => format!("node {name} is being drained"),
-            NodeDuty::Leave => format!("node {name} is being drained and will then be removed"),
+            Availability::Serve => format!("node {name} accepts replicas again"),
+            Availability::Drain => format!("node {name} is being drained"),
+            Availability::Leave => format!("node {name} is being drained and will then be removed"),
         };
-        self.say(Kind::NodeDrained, None, text);
+        self.say(EventKind::NodeDrained, None, text);
         Ok(Some(Detail::None))
     }
 
@@ -157,7 +161,7 @@ impl Change<'_> {
         }
         self.state.nodes.remove(&id);
         self.state.lose_volume_records(|node| node == id);
-        self.say(Kind::NodeRemoved, None, format!("node {name} removed"));
+        self.say(EventKind::NodeRemoved, None, format!("node {name} removed"));
         Ok(Some(Detail::None))
     }
 
@@ -174,7 +178,9 @@ impl Change<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::{Copied, Snapshot, Update};
+    use crate::backup::CopyConsistency;
+    use crate::backup::Snapshot;
+    use crate::backup::BackupUpdate;
     use crate::command::Command;
     use crate::command::service::tests::{apply, deploy};
     use crate::id::ServiceName;
@@ -197,11 +203,11 @@ mod tests {
             bytes: 1,
             added: 1,
             resized: Vec::new(),
-            copied: Copied::AtRest,
+            copied: CopyConsistency::AtRest,
             why: None,
             origin: None,
         };
-        apply(&mut state, Command::Backup(Box::new(Update::Made(made.clone()))));
+        apply(&mut state, Command::Backup(Box::new(BackupUpdate::Made(made.clone()))));
         assert_eq!(without_data(&state), []);
 
         let node = NewNode::server("n1", "", SealingPublicKey(Opaque(vec![])));
@@ -209,7 +215,7 @@ mod tests {
         let (_, record) = state.unavailable_volume(&db, state.services[&db].spec()).expect("the service waits");
         assert_eq!(record.status, VolumeStatus::Lost, "also from a version 1 state");
         assert_eq!(without_data(&state), std::slice::from_ref(&db));
-        let restored = Update::Restored { service: db, snapshots: vec![made] };
+        let restored = BackupUpdate::Restored { service: db, snapshots: vec![made] };
         apply(&mut state, Command::Backup(Box::new(restored)));
         assert_eq!(without_data(&state), []);
     }

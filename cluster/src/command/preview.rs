@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::put::{PutServices, ServiceOutcome};
 use super::{Change, Detail, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::{Label, ServiceName};
-use crate::preview::{Preview, Unable};
+use crate::preview::Preview;
+use crate::preview::PreviewError;
 use crate::secret::{SealedValue, SecretName};
 use crate::state::Removal;
 use crate::version::ClusterVersion;
@@ -81,14 +82,14 @@ impl Change<'_> {
                 self.remove(name, WITH_VOLUMES)?;
             }
         }
-        self.say(Kind::PreviewCreated, None, text);
+        self.say(EventKind::PreviewCreated, None, text);
         Ok(Some(detail))
     }
 
     /// It goes with its volumes. The leader forgets it when its last service is gone.
     pub(super) fn remove_preview(&mut self, project: &Label) -> Result<Option<Detail>, Refusal> {
         if !self.state.previews.contains_key(project) {
-            return Err(Refusal::Preview(Unable::Absent(project.clone())));
+            return Err(Refusal::Preview(PreviewError::Absent(project.clone())));
         }
         let services = self
             .state
@@ -109,14 +110,14 @@ impl Change<'_> {
         let left = Span(preview.ends().since(at));
         let again = format!("orca env create {} --from {}", preview.name, preview.from);
         let text = format!("{project} will be removed in {left}, with its volumes; to keep it: {again}");
-        self.say(Kind::PreviewEnds, None, text);
+        self.say(EventKind::PreviewEnds, None, text);
         Some(())
     }
 
     pub(super) fn end_preview(&mut self, project: &Label) -> Option<()> {
         let lifetime = Span(self.state.previews.get(project)?.lifetime);
         self.say(
-            Kind::PreviewEnds,
+            EventKind::PreviewEnds,
             None,
             format!("{project} is being removed: its lifetime of {lifetime} has expired"),
         );
@@ -137,7 +138,7 @@ impl Change<'_> {
                 ended.retain(|_, at| Some(*at) > oldest);
             }
         }
-        self.say(Kind::PreviewRemoved, None, format!("{project} was removed"));
+        self.say(EventKind::PreviewRemoved, None, format!("{project} was removed"));
         Some(())
     }
 }

@@ -9,7 +9,7 @@ use super::service::{busy, next_revision};
 use super::{Change, Command, Detail, Refusal, WILDCARD_HINT, host};
 use crate::attempts;
 use crate::certificate::Untrusted;
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::{Generation, Label, NodeId, Revision, ServiceName};
 use crate::limit::Limits;
 use crate::plan::certificate;
@@ -22,7 +22,12 @@ use crate::spec::image::{LocalImage, can_move, short_digest};
 use crate::spec::size::{self, TooLong};
 use crate::spec::template::{Template, argument_secrets};
 use crate::spec::{Allowance, Check, Exposure, Host, Project, Service, Settings, Source, Volume, VolumeSource};
-use crate::state::{Deployed, Direction, Failure, Removal, RevisionRecord, State};
+use crate::state::Deployed;
+use crate::state::Direction;
+use crate::state::RolloutFailure;
+use crate::state::Removal;
+use crate::state::RevisionRecord;
+use crate::state::State;
 use crate::version::ClusterVersion;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -144,7 +149,7 @@ pub struct PutOutcome {
     /// Services that have too few nodes to run on as things are, and why. Only a plan says so: when it is deployed, things may
     /// be otherwise.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub unplaced: BTreeMap<ServiceName, Failure>,
+    pub unplaced: BTreeMap<ServiceName, RolloutFailure>,
     /// Only in a plan; see [`warning`](super::warning).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -200,7 +205,7 @@ impl PutOutcome {
 
 /// The scope of the caller's permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
+pub enum CallerScope {
     Cluster,
     /// One project only: hosts of others are not its to take.
     Project,
@@ -216,12 +221,12 @@ enum Rules {
 }
 
 /// What `put` would do to this state.
-pub fn preview(state: &State, put: &PutServices, reach: Reach) -> Result<PutOutcome, Refusal> {
+pub fn preview(state: &State, put: &PutServices, reach: CallerScope) -> Result<PutOutcome, Refusal> {
     let outcome = preview_by(Rules::Today, state, put, reach)?;
     Ok(PutOutcome { untrusted: untrusted(state, put.settings.as_deref(), Some(put)), ..outcome })
 }
 
-fn preview_by(rules: Rules, state: &State, put: &PutServices, reach: Reach) -> Result<PutOutcome, Refusal> {
+fn preview_by(rules: Rules, state: &State, put: &PutServices, reach: CallerScope) -> Result<PutOutcome, Refusal> {
     if let Some(planned) = put.if_generation
         && planned != state.generation
     {
@@ -257,7 +262,7 @@ fn preview_by(rules: Rules, state: &State, put: &PutServices, reach: Reach) -> R
 }
 
 /// Everything that conflicts with the cluster, so that the author of the files sees all of it at once.
-fn unfit(rules: Rules, state: &State, put: &PutServices, reach: Reach) -> Vec<Refusal> {
+fn unfit(rules: Rules, state: &State, put: &PutServices, reach: CallerScope) -> Vec<Refusal> {
     let mut unfit = Vec::new();
     let mut missing = Vec::new();
     // Made once: each service looking through all others would be felt with hundreds of them.
@@ -299,7 +304,7 @@ fn unfit(rules: Rules, state: &State, put: &PutServices, reach: Reach) -> Vec<Re
             let uncertified = uncertified(state, put, &name, spec).into_iter();
             unfit.extend(uncertified.map(|host| Refusal::NoCertificate { service: name.clone(), host }));
         }
-        if reach == Reach::Project
+        if reach == CallerScope::Project
             && let Err(taken) = host::check(state, &name, spec)
         {
             unfit.push(taken);
@@ -596,7 +601,7 @@ fn secret_place(spec: &Service, secret: &str) -> KeyPath {
 }
 
 /// What `put` would do, for changes that must stay within these limits.
-pub fn preview_within(state: &State, put: &PutServices, reach: Reach, limits: &Limits) -> Result<PutOutcome, Refusal> {
+pub fn preview_within(state: &State, put: &PutServices, reach: CallerScope, limits: &Limits) -> Result<PutOutcome, Refusal> {
     let outcome = preview(state, put, reach)?;
     match limits.refuses(state, &Command::PutServices(put.clone())) {
         // The services of a preview are put by another command, whose limits are checked when it is proposed.
@@ -663,7 +668,7 @@ fn preview_service(
 impl Change<'_> {
     pub(super) fn put_services(&mut self, put: PutServices) -> Result<Option<Detail>, Refusal> {
         // How far the caller reaches was judged on this very state: such a put is bound to its generation.
-        let outcome = preview_by(Rules::First, self.state, &put, Reach::Cluster)?;
+        let outcome = preview_by(Rules::First, self.state, &put, CallerScope::Cluster)?;
         if !outcome.changes_anything() {
             return Ok(None);
         }
@@ -696,13 +701,13 @@ impl Change<'_> {
                     let spec = services.remove(&name.service).expect("previewed from this map");
                     let built_on = built_on(&spec);
                     self.create(name, *revision, spec, built_on);
-                    self.say(Kind::Deployed, Some(name), format!("created as {revision}"));
+                    self.say(EventKind::Deployed, Some(name), format!("created as {revision}"));
                 }
                 ServiceOutcome::Changed { revision, replaces, differences, .. } => {
                     let spec = services.remove(&name.service).expect("previewed from this map");
                     let built_on = built_on(&spec);
                     self.update(name, *revision, *replaces, spec, built_on);
-                    self.say(Kind::Deployed, Some(name), format!("{revision}: {}", differences.join(", ")));
+                    self.say(EventKind::Deployed, Some(name), format!("{revision}: {}", differences.join(", ")));
                 }
             }
         }
@@ -828,13 +833,13 @@ pub(crate) mod tests {
         state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
         let api =
             "[[service]]\nname = \"api\"\nimage = \"a\"\nport = 1\nroutes = [\"/*\"]\nenv = { A = \"${secrets.A}\" }\n";
-        let refused = preview(&state, &put("shop", api), Reach::Cluster).unwrap_err();
+        let refused = preview(&state, &put("shop", api), CallerScope::Cluster).unwrap_err();
         assert_eq!(
             refused.to_string(),
             "/* is already routed to hello/web; give shop/api another domain or path; \
              shop/api needs secret A, which is not set: `orca secrets set A --project shop`"
         );
-        let again = preview(&state, &hello, Reach::Cluster).unwrap().services.into_values().next();
+        let again = preview(&state, &hello, CallerScope::Cluster).unwrap().services.into_values().next();
         let unproven = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: true, proven: false };
         assert_eq!(again, Some(unproven));
     }
@@ -845,7 +850,7 @@ pub(crate) mod tests {
         let text = "[[service]]\nname = \"api\"\nimage = \"a\"\nport = 1\ncommand = [\"run\", \"${HOME}\", \"${secrets.A}\"]\n\
             liveness.exec = [\"check\", \"${secrets.B}\"]\nreadiness = { path = \"/\", headers = { X = \"${secrets.C}\" } }\n";
         let asked = put("shop", text);
-        let refused = preview(&state, &asked, Reach::Cluster).unwrap_err();
+        let refused = preview(&state, &asked, CallerScope::Cluster).unwrap_err();
         let project = Project { name: asked.project.clone(), services: asked.services.clone() };
         let faults = faults(&project, misfits(&refused));
         let places: Vec<String> = faults.iter().map(|(_, fault)| fault.to_string()).collect();
@@ -867,7 +872,7 @@ pub(crate) mod tests {
         let text = "[[service]]\nname = \"api\"\nimage = \"a\"\nport = 1\ndomain = \"a.example.com\"\n\
                     tls = { cert = \"${secrets.CERT}\", key = \"${secrets.KEY}\" }\nbasic_auth = [\"ann:${secrets.ANN}\"]\n";
         let asked = put("shop", text);
-        let refused = preview(&State::default(), &asked, Reach::Cluster).unwrap_err();
+        let refused = preview(&State::default(), &asked, CallerScope::Cluster).unwrap_err();
         let project = Project { name: asked.project, services: asked.services };
         let places: Vec<String> =
             faults(&project, misfits(&refused)).iter().map(|(_, fault)| fault.at.to_string()).collect();
@@ -894,7 +899,7 @@ pub(crate) mod tests {
     fn hosts_that_browsers_will_not_trust_are_told_when_their_service_changes() {
         use Untrusted::{NoEmail, NotPublic, Wildcard};
         let told = |state: &State, keys: &str| {
-            let outcome = preview(state, &put("shop", &web(keys)), Reach::Cluster).unwrap();
+            let outcome = preview(state, &put("shop", &web(keys)), CallerScope::Cluster).unwrap();
             outcome.untrusted.into_iter().collect::<Vec<_>>()
         };
         let says = |host: &str, why| vec![(host.to_owned(), why)];
@@ -928,14 +933,14 @@ pub(crate) mod tests {
         let wildcard = web("domains = [\"example.com\", \"*.example.com\"]");
         let ordering = with(Some("ops@example.com"), "shop", "");
         let asked = put("shop", &wildcard);
-        let refused = preview(&ordering, &asked, Reach::Cluster).unwrap_err();
+        let refused = preview(&ordering, &asked, CallerScope::Cluster).unwrap_err();
         let project = Project { name: asked.project.clone(), services: asked.services.clone() };
         let (_, fault) = faults(&project, misfits(&refused)).remove(0);
         assert_eq!((fault.at.to_string().as_str(), fault.kind), ("domain.*.example.com", Mistake::Unsupported));
         // It was deployed before certificates were ordered, and works over HTTP.
         let served = with(Some("ops@example.com"), "shop", &wildcard);
         let other = put("shop", &wildcard.replace("port = 1", "port = 2"));
-        let outcome = preview(&served, &other, Reach::Cluster).unwrap();
+        let outcome = preview(&served, &other, CallerScope::Cluster).unwrap();
         assert_eq!(outcome.untrusted, BTreeMap::from([("*.example.com".to_owned(), Untrusted::Wildcard)]));
     }
 
@@ -954,7 +959,7 @@ pub(crate) mod tests {
         state.secrets.insert("LONG".parse().unwrap(), record);
         let refused = |text: &str| {
             let asked = put("shop", &format!("[[service]]\nname = \"api\"\nimage = \"a\"\n{text}"));
-            let refused = preview(&state, &asked, Reach::Cluster).err()?;
+            let refused = preview(&state, &asked, CallerScope::Cluster).err()?;
             let project = Project { name: asked.project.clone(), services: asked.services };
             Some(faults(&project, misfits(&refused)).remove(0).1.to_string())
         };
@@ -1020,15 +1025,15 @@ pub(crate) mod tests {
         let pruned = PutServices { prune: true, ..kept.clone() };
         let names: BTreeSet<ServiceName> = ["shop/old", "shop/older"].map(|name| name.parse().unwrap()).into();
 
-        let outcome = preview(&state, &kept, Reach::Cluster).unwrap();
+        let outcome = preview(&state, &kept, CallerScope::Cluster).unwrap();
         assert_eq!((&outcome.unlisted, outcome.services.len(), outcome.changes_anything()), (&names, 1, false));
         assert!(outcome.of_picked().unlisted.is_empty());
-        let outcome = preview(&state, &pruned, Reach::Cluster).unwrap();
+        let outcome = preview(&state, &pruned, CallerScope::Cluster).unwrap();
         assert!(outcome.unlisted.is_empty());
         assert!(names.iter().all(|name| outcome.services[name] == ServiceOutcome::Removed));
         // What is going already is neither.
         let state = apply(pruned);
-        assert!(preview(&state, &kept, Reach::Cluster).unwrap().unlisted.is_empty());
+        assert!(preview(&state, &kept, CallerScope::Cluster).unwrap().unlisted.is_empty());
     }
 
     #[test]
@@ -1058,7 +1063,7 @@ pub(crate) mod tests {
             PutServices { images: BTreeMap::from([(NodeId(1), images)]), ..put("shop", text) }
         };
         let outcome = |state: &State, put: &PutServices| {
-            preview(state, put, Reach::Cluster).unwrap().services.into_values().next().unwrap()
+            preview(state, put, CallerScope::Cluster).unwrap().services.into_values().next().unwrap()
         };
         for mut same in [local(&old, &[]), local(&new, &[&old]), put("shop", text)] {
             assert!(matches!(outcome(&state, &same), ServiceOutcome::Unchanged { .. }));
@@ -1107,7 +1112,7 @@ pub(crate) mod tests {
 
         // Another project's cluster.toml takes away what shop/web has; shop itself may be deployed as it is.
         let narrower = PutServices { settings: Some(Box::new(allowing(&["/opt"]))), ..put("blog", &mounts("/opt")) };
-        let outcome = preview(&state, &narrower, Reach::Cluster).unwrap();
+        let outcome = preview(&state, &narrower, CallerScope::Cluster).unwrap();
         let lost =
             BTreeMap::from([(crate::command::service::tests::web(), BTreeSet::from(["/srv/a".to_owned().into()]))]);
         assert_eq!(outcome.taken_away, lost);
@@ -1115,12 +1120,12 @@ pub(crate) mod tests {
         assert!(taken_away(&state, &allowing(&["/srv/a"]), None).is_empty());
         let as_it_is = PutServices { settings: Some(Box::new(allowing(&[]))), ..put("shop", &mounts("/srv/a")) };
         assert!(forbidden(&state, &as_it_is).is_empty());
-        assert_eq!(preview(&state, &as_it_is, Reach::Cluster).unwrap().taken_away, lost);
+        assert_eq!(preview(&state, &as_it_is, CallerScope::Cluster).unwrap().taken_away, lost);
         // One that gives it up itself loses nothing.
         let without = PutServices {
             settings: Some(Box::new(allowing(&[]))),
             ..put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")
         };
-        assert!(preview(&state, &without, Reach::Cluster).unwrap().taken_away.is_empty());
+        assert!(preview(&state, &without, CallerScope::Cluster).unwrap().taken_away.is_empty());
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Change, Detail, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::human::count;
 use crate::id::{Generation, NodeId, ReplicaId, ServiceName};
 use crate::state::PlacementState;
@@ -31,7 +31,7 @@ impl Change<'_> {
         let replicas = count(moves.values().flatten().count() as u64, "replica");
         let services = count(moves.len() as u64, "service");
         self.state.moves = moves;
-        self.say(Kind::Rebalanced, None, format!("rebalance started: moving {replicas} of {services}"));
+        self.say(EventKind::Rebalanced, None, format!("rebalance started: moving {replicas} of {services}"));
         Ok(Some(Detail::None))
     }
 
@@ -41,7 +41,7 @@ impl Change<'_> {
         let successor = self.new_replica(service, revision, to, PlacementState::Serve);
         self.move_of(service, replica)?.phase = MovePhase::Starting { successor };
         let text = format!("{successor} ({revision}) placed on {} to replace {replica}", self.state.node_name(to));
-        self.say(Kind::RolloutStep, Some(service), text);
+        self.say(EventKind::RolloutStep, Some(service), text);
         Some(())
     }
 
@@ -61,7 +61,7 @@ impl Change<'_> {
             (None, MovePhase::Pending | MovePhase::Done { .. } | MovePhase::Failed { .. }) => return None,
         };
         self.move_of(service, replica)?.phase = phase;
-        self.say(Kind::Rebalanced, Some(service), text);
+        self.say(EventKind::Rebalanced, Some(service), text);
         Some(())
     }
 

@@ -2,7 +2,7 @@
 
 use super::Change;
 use crate::backup::VolumeName;
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::{NodeId, Revision, ServiceName};
 use crate::state::State;
 use crate::time::Timestamp;
@@ -125,7 +125,7 @@ impl Change<'_> {
             VolumeStep::Found => {
                 let record = self.state.volumes.get_mut(name)?;
                 if std::mem::replace(&mut record.status, VolumeStatus::Ready) == VolumeStatus::Missing {
-                    self.announce_volume(Kind::VolumeAdopted, name, format!("volume {name} exists again"));
+                    self.announce_volume(EventKind::VolumeAdopted, name, format!("volume {name} exists again"));
                 }
             }
             VolumeStep::Missing => {
@@ -133,7 +133,7 @@ impl Change<'_> {
                 record.status = VolumeStatus::Missing;
                 let (node, location) = (record.node, record.location.clone());
                 let text = format!("volume {name} is missing: {} has no {location}", self.state.node_name(node));
-                self.announce_volume(Kind::VolumeMissing, name, text);
+                self.announce_volume(EventKind::VolumeMissing, name, text);
             }
             VolumeStep::Release => {
                 let record = self.state.volumes.get_mut(name)?;
@@ -154,7 +154,7 @@ impl Change<'_> {
                 retained.iter_mut().find(|copy| copy.node == node && copy.location == location)?.deleting = true;
                 let node = self.state.node_name(node);
                 let text = format!("a retained copy of volume {name} has expired and is deleted: {location} on {node}");
-                self.announce_volume(Kind::VolumeRemoved, name, text);
+                self.announce_volume(EventKind::VolumeRemoved, name, text);
             }
             VolumeStep::ForgetCopy { node, location } => {
                 self.state
@@ -180,9 +180,9 @@ impl Change<'_> {
                     "{path} holds data ({location}) and is now volume {name}: the service stays on {on}, and its replica \
                      stops before the next one starts; {hint}"
                 );
-                (Kind::VolumePinned, text)
+                (EventKind::VolumePinned, text)
             }
-            None => (Kind::VolumeAdopted, format!("volume {name} was found on {on} ({location})")),
+            None => (EventKind::VolumeAdopted, format!("volume {name} was found on {on} ({location})")),
         };
         let now = self.wall();
         self.state.put_volume(name, (node, location), kind, VolumeStatus::Ready, now);
@@ -211,12 +211,12 @@ impl Change<'_> {
         };
         let generation = record.generation;
         record.retained.push(RetainedCopy { node, location, generation, reason, since, expires, deleting: false });
-        self.announce_volume(Kind::VolumeRetained, name, text);
+        self.announce_volume(EventKind::VolumeRetained, name, text);
         Some(())
     }
 
     /// The event belongs to the volume's service, so that tokens of its project see it.
-    fn announce_volume(&mut self, kind: Kind, name: &VolumeName, text: String) {
+    fn announce_volume(&mut self, kind: EventKind, name: &VolumeName, text: String) {
         let owner = self.state.volumes.get(name).and_then(|record| record.kind.service());
         let owner = owner.map(|service| ServiceName::new(name.project.clone(), service.clone()));
         let service = owner.or_else(|| self.state.services_using(name).pop_first());

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Change, Detail, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::ReplicaId;
 use crate::secret::{DataKeyId, SealedDataKey, SealedValue, SecretName};
 use crate::state::{DataKey, SecretRecord};
@@ -28,7 +28,7 @@ impl Change<'_> {
         key.uses += 1;
         let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_made));
         let record = SecretRecord { version, value, at: self.wall(), by: self.actor.clone(), last_replica };
-        self.say(Kind::SecretSet, None, format!("secret {name} set, version {version}"));
+        self.say(EventKind::SecretSet, None, format!("secret {name} set, version {version}"));
         self.state.secrets.insert(name, record);
         Ok(Some(Detail::None))
     }
@@ -41,7 +41,7 @@ impl Change<'_> {
         if self.state.secrets.remove(&name).is_none() {
             return Err(Refusal::NoSecret(name));
         }
-        self.say(Kind::SecretRemoved, None, format!("secret {name} removed"));
+        self.say(EventKind::SecretRemoved, None, format!("secret {name} removed"));
         Ok(Some(Detail::None))
     }
 
@@ -62,7 +62,7 @@ impl Change<'_> {
         }
         let what = if rotates { "to re-encrypt its secrets" } else { "for new values" };
         let text = format!("data key {} of {} created {what}", id.version, id.scope);
-        self.say(Kind::DataKeyMade, None, text);
+        self.say(EventKind::DataKeyMade, None, text);
         self.state.data_keys.insert(id, DataKey { key, uses: 0, rotating: rotates });
         Ok(Some(Detail::None))
     }
@@ -102,7 +102,7 @@ impl Change<'_> {
         self.state.data_keys.retain(|other, _| other.scope != id.scope || other.version >= id.version);
         let count = self.state.secrets.keys().filter(|name| name.scope() == id.scope).count();
         let text = format!("{count} secrets of {} re-encrypted with data key {}", id.scope, id.version);
-        self.say(Kind::SecretsRotated, None, text);
+        self.say(EventKind::SecretsRotated, None, text);
         Ok(Some(Detail::None))
     }
 
@@ -130,7 +130,7 @@ impl Change<'_> {
         }
         self.state.data_keys.insert(id.clone(), DataKey { key, uses, rotating: false });
         self.say(
-            Kind::SecretsRotated,
+            EventKind::SecretsRotated,
             None,
             format!("{uses} secrets of {scope} re-encrypted with data key {}", id.version),
         );

@@ -49,7 +49,8 @@ mod tests {
     use super::*;
     use crate::command::Command;
     use crate::command::put::tests::put;
-    use crate::command::put::{Reach, preview};
+    use crate::command::put::CallerScope;
+    use crate::command::put::preview;
     use crate::command::service::tests::{apply, deploy, settle, web};
     use crate::id::{NodeId, ReplicaId, Revision};
     use crate::requirement::spec::service;
@@ -105,7 +106,7 @@ mod tests {
     fn a_secret_is_outdated_until_the_replicas_from_before_it_are_replaced() {
         let text = format!("{WEB}env.A = \"${{secrets.KEY}}\"\nliveness.exec = [\"check\", \"${{secrets.PROBE}}\"]\n");
         let warnings = |state: &State, text: &str| {
-            of_outdated(state, &preview(state, &put("shop", text), Reach::Cluster).unwrap())
+            of_outdated(state, &preview(state, &put("shop", text), CallerScope::Cluster).unwrap())
         };
         for version in [ClusterVersion::V1, ClusterVersion::V2] {
             // A new value, and a project's secret in place of the global one.

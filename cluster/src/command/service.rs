@@ -3,12 +3,18 @@
 use std::collections::BTreeMap;
 
 use super::{Change, Detail, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::{Revision, ServiceName};
 use crate::spec::{Service, Strategy, VolumeSource, check};
-use crate::state::{
-    Deployed, Direction, Failure, PlacementState, REVISIONS_KEPT, Removal, RevisionRecord, Rollout, State,
-};
+use crate::state::Deployed;
+use crate::state::Direction;
+use crate::state::RolloutFailure;
+use crate::state::PlacementState;
+use crate::state::REVISIONS_KEPT;
+use crate::state::Removal;
+use crate::state::RevisionRecord;
+use crate::state::Rollout;
+use crate::state::State;
 use crate::version::ClusterVersion;
 
 impl Change<'_> {
@@ -30,7 +36,7 @@ impl Change<'_> {
         if scaled {
             self.scale_settled(name, replicas);
         }
-        self.say(Kind::Scaled, Some(name), format!("scaled from {before} to {replicas} replicas"));
+        self.say(EventKind::Scaled, Some(name), format!("scaled from {before} to {replicas} replicas"));
         Ok(Some(Detail::Revision(revision)))
     }
 
@@ -62,8 +68,8 @@ impl Change<'_> {
             Some(_) | None => {}
         }
         match stopped {
-            true => self.say(Kind::Stopped, Some(name), "stopped".to_owned()),
-            false => self.say(Kind::Started, Some(name), "started".to_owned()),
+            true => self.say(EventKind::Stopped, Some(name), "stopped".to_owned()),
+            false => self.say(EventKind::Started, Some(name), "started".to_owned()),
         }
         Ok(Some(Detail::None))
     }
@@ -96,7 +102,7 @@ impl Change<'_> {
             self.set_promoted(name);
         }
         let what = if pull { "redeployed" } else { "restarted" };
-        self.say(Kind::Restarted, Some(name), format!("{what} as {revision}"));
+        self.say(EventKind::Restarted, Some(name), format!("{what} as {revision}"));
         Ok(Some(Detail::Revision(revision)))
     }
 
@@ -108,7 +114,7 @@ impl Change<'_> {
         deployed.removal = Some(removal);
         deployed.rollout = None;
         let text = if removal.volumes { "removed, with its volumes" } else { "removed" };
-        self.say(Kind::ServiceRemoved, Some(name), text.to_owned());
+        self.say(EventKind::ServiceRemoved, Some(name), text.to_owned());
         Ok(Some(Detail::None))
     }
 
@@ -119,7 +125,7 @@ impl Change<'_> {
             Some(rollout) if canary && rollout.direction == Direction::Forward && !rollout.promoted => {
                 let to = rollout.to;
                 self.set_promoted(name);
-                self.say(Kind::Promoted, Some(name), format!("{to} promoted"));
+                self.say(EventKind::Promoted, Some(name), format!("{to} promoted"));
                 Ok(Some(Detail::None))
             }
             _ => Err(Refusal::NothingToPromote(name.clone())),
@@ -138,14 +144,14 @@ impl Change<'_> {
             if rollout.direction != Direction::Forward {
                 return Ok(None);
             }
-            let why = Failure {
+            let why = RolloutFailure {
                 cause: format!("{} asked for a rollback", self.actor),
                 evidence: Vec::new(),
                 fix: None,
                 asked: true,
             };
             self.turn_back(name, why);
-            self.say(Kind::RolledBack, Some(name), format!("rollout of {to} cancelled"));
+            self.say(EventKind::RolledBack, Some(name), format!("rollout of {to} cancelled"));
             return Ok(Some(Detail::None));
         }
         // An entry names no revision if there is none to return to, if the rollout has finished since it was proposed, or if
@@ -197,7 +203,7 @@ impl Change<'_> {
             self.scale_settled(name, replicas);
         }
         self.set_promoted(name);
-        self.say(Kind::RolledBack, Some(name), format!("rolled back to {to}, as {revision}"));
+        self.say(EventKind::RolledBack, Some(name), format!("rolled back to {to}, as {revision}"));
         Ok(Some(Detail::Revision(revision)))
     }
 
@@ -267,7 +273,7 @@ impl Change<'_> {
     }
 
     /// Makes the settled revision the target again.
-    pub(super) fn turn_back(&mut self, name: &ServiceName, why: Failure) {
+    pub(super) fn turn_back(&mut self, name: &ServiceName, why: RolloutFailure) {
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         if let (Some(settled), Some(rollout)) = (deployed.settled, &mut deployed.rollout) {
             rollout.direction = Direction::Back { why };

@@ -1,7 +1,7 @@
 //! Commands about tokens.
 
 use super::{Change, Detail, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::secret::{TokenId, shown_name};
 use crate::state::{Role, Token};
 
@@ -9,14 +9,14 @@ impl Change<'_> {
     pub(super) fn create_token(&mut self, id: TokenId, token: Token) -> Result<Option<Detail>, Refusal> {
         let whose = shown_name(&token.name, id.as_str());
         let text = format!("token {id} created for {whose} ({:?})", token.role).to_lowercase();
-        self.say(Kind::TokenCreated, None, text);
+        self.say(EventKind::TokenCreated, None, text);
         self.state.tokens.insert(id, token);
         Ok(Some(Detail::None))
     }
 
     pub(super) fn revoke(&mut self, id: &TokenId) -> Result<Option<Detail>, Refusal> {
         if self.state.join_tokens.remove(id).is_some() {
-            self.say(Kind::TokenRevoked, None, format!("join token {id} revoked"));
+            self.say(EventKind::TokenRevoked, None, format!("join token {id} revoked"));
             return Ok(Some(Detail::None));
         }
         let Some(token) = self.state.tokens.get(id) else {
@@ -29,7 +29,7 @@ impl Change<'_> {
         }
         let name = shown_name(&token.name, id.as_str());
         self.state.tokens.remove(id);
-        self.say(Kind::TokenRevoked, None, format!("token {id} of {name} revoked"));
+        self.say(EventKind::TokenRevoked, None, format!("token {id} of {name} revoked"));
         Ok(Some(Detail::None))
     }
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use super::put::{PutOutcome, PutServices, ServiceOutcome};
 use crate::id::ServiceName;
-use crate::plan::schedule::Room;
-use crate::state::Failure;
+use crate::plan::schedule::Capacity;
+use crate::state::RolloutFailure;
 use crate::view::View;
 use crate::why;
 
 /// The services of a deploy that have too few nodes to run on as things are, and why.
-pub fn unplaced<'a>(view: View<'a>, put: &'a PutServices, outcome: &'a PutOutcome) -> BTreeMap<ServiceName, Failure> {
-    let mut room = Room::new(view);
+pub fn unplaced<'a>(view: View<'a>, put: &'a PutServices, outcome: &'a PutOutcome) -> BTreeMap<ServiceName, RolloutFailure> {
+    let mut room = Capacity::new(view);
     let mut unplaced = BTreeMap::new();
     for (name, what) in &outcome.services {
         let Some(spec) = put.services.get(&name.service) else { continue };

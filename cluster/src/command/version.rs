@@ -1,7 +1,7 @@
 //! Raising the cluster version, and the migrations that go with it.
 
 use super::{Change, Detail, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::Generation;
 use crate::state::State;
 use crate::version::ClusterVersion;
@@ -26,7 +26,7 @@ impl Change<'_> {
         }
         raise(self.state, to, MIGRATIONS);
         // An existing kind of event, because an older CLI cannot decode a list of events that has a new one.
-        self.say(Kind::SettingsChanged, None, format!("cluster version raised from {from} to {to}"));
+        self.say(EventKind::SettingsChanged, None, format!("cluster version raised from {from} to {to}"));
         Ok(Some(Detail::None))
     }
 }

@@ -1,6 +1,6 @@
 //! Commands that change which copy of a volume is the current one.
 //!
-//! A copy becomes the current one in a single log entry ([`Update::Switch`]), so a crash at any other moment leaves the
+//! A copy becomes the current one in a single log entry ([`VolumeUpdate::Switch`]), so a crash at any other moment leaves the
 //! previous copy authoritative.
 
 mod deletion;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Change, Detail, Refusal};
 use crate::backup::VolumeName;
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::{NodeId, ServiceName};
 use crate::state::volume_move::Destination;
 use crate::time::Timestamp;
@@ -22,7 +22,7 @@ use crate::volume::{Location, RetainedCopy, RetainedReason, VolumeId, VolumeStat
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Update {
+pub enum VolumeUpdate {
     /// Makes these copies on `node` the current ones, for all of the volumes or for none.
     ///
     /// Replicas that use the volumes on another node are given up if that node is dead. On a live node they refuse the switch.
@@ -84,7 +84,7 @@ pub struct NewCopy {
     pub previous: Option<Location>,
 }
 
-/// Why an [`Update`] changed nothing.
+/// Why an [`VolumeUpdate`] changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeRefusal {
@@ -115,15 +115,15 @@ impl From<VolumeRefusal> for Refusal {
 }
 
 impl Change<'_> {
-    pub(super) fn update_volumes(&mut self, update: Update) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn update_volumes(&mut self, update: VolumeUpdate) -> Result<Option<Detail>, Refusal> {
         match update {
-            Update::Switch { node, copies, reason, expires } => self.switch_volumes(node, copies, reason, expires)?,
-            Update::Delete(deletion) => self.delete_volume_copies(deletion)?,
-            Update::BeginMove { id, to, destinations } => self.begin_volume_move(id, to, destinations)?,
-            Update::StopForMove { id } => self.stop_for_volume_move(id)?,
-            Update::FinishMove { id } => self.finish_volume_move(id)?,
-            Update::AbortMove { id, why } => return Ok(self.abort_volume_move(id, &why).then_some(Detail::None)),
-            Update::ForgetMove { id } => {
+            VolumeUpdate::Switch { node, copies, reason, expires } => self.switch_volumes(node, copies, reason, expires)?,
+            VolumeUpdate::Delete(deletion) => self.delete_volume_copies(deletion)?,
+            VolumeUpdate::BeginMove { id, to, destinations } => self.begin_volume_move(id, to, destinations)?,
+            VolumeUpdate::StopForMove { id } => self.stop_for_volume_move(id)?,
+            VolumeUpdate::FinishMove { id } => self.finish_volume_move(id)?,
+            VolumeUpdate::AbortMove { id, why } => return Ok(self.abort_volume_move(id, &why).then_some(Detail::None)),
+            VolumeUpdate::ForgetMove { id } => {
                 let is_active = self.state.active_move().is_some();
                 return Ok(self.state.volume_move.take_if(|ended| ended.id == id && !is_active).map(|_| Detail::None));
             }
@@ -187,7 +187,7 @@ impl Change<'_> {
                 let (from, to) = (self.state.node_name(from), self.state.node_name(node));
                 let text =
                     format!("volume {volume} is now on {to} instead of {from}, as generation {}", generation + 1);
-                self.say(Kind::VolumeMoved, None, text);
+                self.say(EventKind::VolumeMoved, None, text);
             }
         }
         Ok(())

@@ -5,7 +5,8 @@ pub mod ineffective;
 
 use std::collections::BTreeSet;
 
-use super::put::{PutServices, Reach};
+use super::put::PutServices;
+use super::put::CallerScope;
 use crate::backup::VolumeName;
 use crate::id::{Label, ServiceName};
 use crate::spec::{Service, Settings, Volume, VolumeSource};
@@ -15,7 +16,7 @@ use crate::volume::scan::{Content, DataPath};
 use crate::volume::{Location, VolumeKind};
 
 /// `is_complete` says that `put` has all services of the project's files, so that an absent service may have been renamed.
-pub fn of_services(state: &State, put: &PutServices, reach: Reach, is_complete: bool) -> Vec<String> {
+pub fn of_services(state: &State, put: &PutServices, reach: CallerScope, is_complete: bool) -> Vec<String> {
     let mut warnings = Vec::new();
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
@@ -27,7 +28,7 @@ pub fn of_services(state: &State, put: &PutServices, reach: Reach, is_complete: 
         warnings.extend(covered_image_volumes(state, &name, spec));
     }
     // The names of other projects are not disclosed to a caller who is limited to one.
-    if reach == Reach::Cluster {
+    if reach == CallerScope::Cluster {
         warnings.extend(renamed_project(state, put));
     }
     warnings

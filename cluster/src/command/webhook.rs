@@ -1,21 +1,30 @@
 //! Commands about webhooks.
 
 use super::{Change, Detail, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::secret::TokenId;
 use crate::time::Timestamp;
-use crate::webhook::{Ending, Handled, POLLED, Pending, Polled, Progress, Target, Update, WEBHOOKS_MAX, Webhook};
+use crate::webhook::PushOutcome;
+use crate::webhook::Handled;
+use crate::webhook::POLLED;
+use crate::webhook::Pending;
+use crate::webhook::Polled;
+use crate::webhook::Progress;
+use crate::webhook::WebhookTarget;
+use crate::webhook::WebhookUpdate;
+use crate::webhook::WEBHOOKS_MAX;
+use crate::webhook::Webhook;
 
 impl Change<'_> {
-    pub(super) fn update_webhooks(&mut self, update: Update) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn update_webhooks(&mut self, update: WebhookUpdate) -> Result<Option<Detail>, Refusal> {
         match update {
-            Update::Add { id, webhook } => self.add_webhook(id, *webhook),
-            Update::Remove { id } => {
+            WebhookUpdate::Add { id, webhook } => self.add_webhook(id, *webhook),
+            WebhookUpdate::Remove { id } => {
                 let webhook = self.state.webhooks.hooks.remove(&id).ok_or(Refusal::NoWebhook(id.to_string()))?;
-                self.say(Kind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
+                self.say(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
                 Ok(Some(Detail::None))
             }
-            Update::Take { id, delivery, mut push } => {
+            WebhookUpdate::Take { id, delivery, mut push } => {
                 let at = self.at;
                 // Beside a commit from the future, all that follow would be older.
                 push.commit.at = push.commit.at.min(self.wall());
@@ -27,7 +36,7 @@ impl Change<'_> {
                 webhook.progress.take(delivery, push, at);
                 Ok(Some(Detail::None))
             }
-            Update::Ask { id } => {
+            WebhookUpdate::Ask { id } => {
                 let since = self.at;
                 let progress = match &id {
                     Some(id) => &mut self.webhook(id)?.progress,
@@ -36,7 +45,7 @@ impl Change<'_> {
                 progress.pending = Some(Pending { since, commit: None });
                 Ok(Some(Detail::None))
             }
-            Update::Finish { id, since, handled } => self.finish_push(id.as_ref(), since, handled),
+            WebhookUpdate::Finish { id, since, handled } => self.finish_push(id.as_ref(), since, handled),
         }
     }
 
@@ -66,11 +75,11 @@ impl Change<'_> {
             key.uses += 1;
         }
         let what = match &webhook.target {
-            Target::Infra { .. } => "deploys its projects".to_owned(),
-            Target::Redeploy(service) => format!("redeploys {service}"),
+            WebhookTarget::Infra { .. } => "deploys its projects".to_owned(),
+            WebhookTarget::Redeploy(service) => format!("redeploys {service}"),
         };
         let text = format!("webhook {} created: a push to {} of {} {what}", webhook.name, webhook.branch, webhook.repo);
-        self.say(Kind::WebhookCreated, None, text);
+        self.say(EventKind::WebhookCreated, None, text);
         self.state.webhooks.hooks.insert(id, webhook);
         Ok(Some(Detail::None))
     }
@@ -83,7 +92,7 @@ impl Change<'_> {
     ) -> Result<Option<Detail>, Refusal> {
         let handled = Handled { at: self.wall(), ..handled };
         let text = handled.outcome.clone();
-        let kind = if handled.ending == Ending::Failed { Kind::PushFailed } else { Kind::Pushed };
+        let kind = if handled.ending == PushOutcome::Failed { EventKind::PushFailed } else { EventKind::Pushed };
         let (progress, name): (&mut Progress, String) = match id {
             // It may have been removed meanwhile.
             Some(id) => match self.state.webhooks.hooks.get_mut(id) {

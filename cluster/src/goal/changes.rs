@@ -10,7 +10,9 @@ use std::sync::Arc;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
-use super::{Forwarding, Goal, ReplicaGoal};
+use super::LogDestinations;
+use super::DesiredState;
+use super::DesiredReplica;
 use crate::certificate::KeyName;
 use crate::id::Generation;
 use crate::id::DesiredStateVersion;
@@ -20,27 +22,27 @@ use crate::id::ServiceName;
 use crate::route::{Certificates, Exposed, RouteKey, Tables, Upstream};
 use crate::secret::{Sealed, SecretName};
 use crate::spec::ExposedPort;
-use crate::volume::scan::VolumeGoal;
+use crate::volume::scan::DesiredVolumes;
 use crate::xdp::XdpMode;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct GoalChanges {
+pub struct DesiredStateDelta {
     /// The goal that it is to be applied to.
     pub from: DesiredStateVersion,
     pub number: DesiredStateVersion,
     pub generation: Generation,
     /// The numbers of the tables.
     pub tables: (DesiredStateVersion, Generation),
-    #[serde(default, skip_serializing_if = "Difference::is_empty")]
-    pub replicas: Difference<ReplicaId, Arc<ReplicaGoal>>,
-    #[serde(default, skip_serializing_if = "Difference::is_empty")]
-    pub routes: Difference<RouteKey, ServiceName>,
-    #[serde(default, skip_serializing_if = "Difference::is_empty")]
-    pub services: Difference<ServiceName, Arc<Upstream>>,
-    #[serde(default, skip_serializing_if = "Difference::is_empty")]
-    pub secrets: Difference<SecretName, Sealed>,
-    #[serde(default, skip_serializing_if = "Difference::is_empty")]
-    pub keys: Difference<KeyName, Sealed>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub replicas: MapDelta<ReplicaId, Arc<DesiredReplica>>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub routes: MapDelta<RouteKey, ServiceName>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub services: MapDelta<ServiceName, Arc<Upstream>>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub secrets: MapDelta<SecretName, Sealed>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub keys: MapDelta<KeyName, Sealed>,
     /// All of them, if any is another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificates: Option<Certificates>,
@@ -53,14 +55,14 @@ pub struct GoalChanges {
     /// Present if it has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub xdp: Option<XdpMode>,
-    #[serde(default, skip_serializing_if = "Difference::is_empty")]
-    pub exposed: Difference<ExposedPort, Exposed>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub exposed: MapDelta<ExposedPort, Exposed>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub forwarding: Option<Forwarding>,
+    pub forwarding: Option<LogDestinations>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_outbound: Option<BTreeSet<IpNet>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub volumes: Option<VolumeGoal>,
+    pub volumes: Option<DesiredVolumes>,
 }
 
 /// The delta between two versions of a map.
@@ -69,7 +71,7 @@ pub struct GoalChanges {
     serialize = "K: Ord + Serialize, V: Serialize",
     deserialize = "K: Ord + Deserialize<'de>, V: Deserialize<'de>"
 ))]
-pub struct Difference<K, V> {
+pub struct MapDelta<K, V> {
     /// What is new or another than it was.
     #[serde(default = "BTreeMap::new", skip_serializing_if = "BTreeMap::is_empty")]
     pub set: BTreeMap<K, V>,
@@ -77,9 +79,9 @@ pub struct Difference<K, V> {
     pub gone: BTreeSet<K>,
 }
 
-impl GoalChanges {
-    pub fn between(before: &Goal, after: &Goal) -> GoalChanges {
-        let Goal { number, generation, replicas, tables, secrets, keys, forwarding, allow_outbound, volumes } = after;
+impl DesiredStateDelta {
+    pub fn between(before: &DesiredState, after: &DesiredState) -> DesiredStateDelta {
+        let DesiredState { number, generation, replicas, tables, secrets, keys, forwarding, allow_outbound, volumes } = after;
         let Tables {
             number: tables_number,
             generation: tables_generation,
@@ -91,22 +93,22 @@ impl GoalChanges {
             xdp,
             exposed,
         } = tables;
-        GoalChanges {
+        DesiredStateDelta {
             from: before.number,
             number: *number,
             generation: *generation,
             tables: (*tables_number, *tables_generation),
-            replicas: Difference::between(&before.replicas, replicas),
-            routes: Difference::between(&before.tables.routes, routes),
-            services: Difference::between(&before.tables.services, services),
-            secrets: Difference::between(&before.secrets, secrets),
-            keys: Difference::between(&before.keys, keys),
+            replicas: MapDelta::between(&before.replicas, replicas),
+            routes: MapDelta::between(&before.tables.routes, routes),
+            services: MapDelta::between(&before.tables.services, services),
+            secrets: MapDelta::between(&before.secrets, secrets),
+            keys: MapDelta::between(&before.keys, keys),
             certificates: (before.tables.certificates != *certificates).then(|| certificates.clone()),
             neighbours: (before.tables.neighbours != *neighbours).then(|| neighbours.clone()),
             // It never goes: leaders that know of it always say it.
             service_cidr: service_cidr.filter(|_| before.tables.service_cidr != *service_cidr),
             xdp: (before.tables.xdp != *xdp).then_some(*xdp),
-            exposed: Difference::between(&before.tables.exposed, exposed),
+            exposed: MapDelta::between(&before.tables.exposed, exposed),
             forwarding: (before.forwarding != *forwarding).then(|| forwarding.clone()),
             allow_outbound: (before.allow_outbound != *allow_outbound).then(|| allow_outbound.clone()),
             volumes: (before.volumes != *volumes).then(|| volumes.clone()),
@@ -115,8 +117,8 @@ impl GoalChanges {
 
     /// Makes the goal that came before into the one after. False, and nothing is changed, if it is not that one.
     #[must_use]
-    pub fn apply_to(self, goal: &mut Goal) -> bool {
-        let GoalChanges {
+    pub fn apply_to(self, goal: &mut DesiredState) -> bool {
+        let DesiredStateDelta {
             from,
             number,
             generation,
@@ -172,23 +174,23 @@ impl GoalChanges {
     }
 }
 
-impl<K, V> Default for Difference<K, V> {
-    fn default() -> Difference<K, V> {
-        Difference { set: BTreeMap::new(), gone: BTreeSet::new() }
+impl<K, V> Default for MapDelta<K, V> {
+    fn default() -> MapDelta<K, V> {
+        MapDelta { set: BTreeMap::new(), gone: BTreeSet::new() }
     }
 }
 
-impl<K, V> Difference<K, V> {
+impl<K, V> MapDelta<K, V> {
     fn is_empty(&self) -> bool {
         self.set.is_empty() && self.gone.is_empty()
     }
 }
 
-impl<K: Ord + Clone, V: PartialEq + Clone> Difference<K, V> {
-    fn between(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> Difference<K, V> {
+impl<K: Ord + Clone, V: PartialEq + Clone> MapDelta<K, V> {
+    fn between(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> MapDelta<K, V> {
         let other = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
         let gone = before.keys().filter(|key| !after.contains_key(*key));
-        Difference {
+        MapDelta {
             set: other.map(|(key, value)| (key.clone(), value.clone())).collect(),
             gone: gone.cloned().collect(),
         }
@@ -211,15 +213,16 @@ mod tests {
 
     use super::*;
     use crate::goal::tests::record;
-    use crate::goal::{Duty, replica_goal};
+    use crate::goal::DesiredPhase;
+    use crate::goal::replica_goal;
     use crate::id::Revision;
     use crate::route::Absence;
     use crate::secret::Opaque;
     use crate::spec::{Exposure, Transport};
 
-    fn part(revision: u64) -> Arc<ReplicaGoal> {
+    fn part(revision: u64) -> Arc<DesiredReplica> {
         let (service, record) = ("app/web".parse().unwrap(), record(""));
-        let part = replica_goal(&service, Revision(revision), Duty::Run, &record, &record, |_| None, BTreeMap::new());
+        let part = replica_goal(&service, Revision(revision), DesiredPhase::Run, &record, &record, |_| None, BTreeMap::new());
         Arc::new(part)
     }
 
@@ -240,14 +243,14 @@ mod tests {
         }
     }
 
-    fn goal() -> impl Strategy<Value = Goal> {
+    fn goal() -> impl Strategy<Value = DesiredState> {
         let name = |service: u8| -> ServiceName { format!("app/s{service}").parse().unwrap() };
         let small = || btree_map(0..5u8, 0..3u8, 0..5);
         (any::<(u64, u64, u64)>(), small(), small(), small(), small()).prop_map(
-            move |((count, generation, tables), replicas, routes, services, secrets)| Goal {
+            move |((count, generation, tables), replicas, routes, services, secrets)| DesiredState {
                 number: DesiredStateVersion { term: 1, count },
                 generation: Generation(generation),
-                volumes: VolumeGoal { rescan: [(ReplicaId(tables), Revision(1))].into(), copies: Vec::new() },
+                volumes: DesiredVolumes { rescan: [(ReplicaId(tables), Revision(1))].into(), copies: Vec::new() },
                 replicas: replicas.into_iter().map(|(id, at)| (ReplicaId(id.into()), part(at.into()))).collect(),
                 tables: Tables {
                     number: DesiredStateVersion { term: 1, count: tables },
@@ -285,7 +288,7 @@ mod tests {
                 keys: (secrets.iter())
                     .map(|(at, value)| (KeyName::Host(format!("{at}.test")), Sealed(Opaque(vec![*value]))))
                     .collect(),
-                forwarding: Forwarding { node: format!("n{}", generation % 3), ..Forwarding::default() },
+                forwarding: LogDestinations { node: format!("n{}", generation % 3), ..LogDestinations::default() },
                 allow_outbound: (0..generation % 3).map(|at| format!("10.{at}.0.0/16").parse().unwrap()).collect(),
                 secrets: (secrets.into_iter())
                     .map(|(at, value)| (format!("S{at}").parse().unwrap(), Sealed(Opaque(vec![value]))))
@@ -297,8 +300,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_goal_and_what_changed_after_it_are_the_next_goal(before in goal(), after in goal()) {
-            let sent = serde_json::to_string(&GoalChanges::between(&before, &after)).unwrap();
-            let changes: GoalChanges = serde_json::from_str(&sent).unwrap();
+            let sent = serde_json::to_string(&DesiredStateDelta::between(&before, &after)).unwrap();
+            let changes: DesiredStateDelta = serde_json::from_str(&sent).unwrap();
             let mut goal = before;
             prop_assert!(changes.apply_to(&mut goal));
             prop_assert_eq!(goal, after);
@@ -308,7 +311,7 @@ mod tests {
         fn changes_of_another_goal_change_nothing(before in goal(), after in goal(), other in goal()) {
             prop_assume!(other.number != before.number);
             let mut goal = other.clone();
-            prop_assert!(!GoalChanges::between(&before, &after).apply_to(&mut goal));
+            prop_assert!(!DesiredStateDelta::between(&before, &after).apply_to(&mut goal));
             prop_assert_eq!(goal, other);
         }
     }
@@ -316,10 +319,10 @@ mod tests {
     #[test]
     fn one_replica_among_hundreds_is_told_in_a_few_hundred_bytes() {
         let replicas = (1..=500).map(|id| (ReplicaId(id), part(1))).collect();
-        let before = Goal { replicas, ..Goal::default() };
-        let mut after = Goal { number: DesiredStateVersion { term: 1, count: 1 }, ..before.clone() };
+        let before = DesiredState { replicas, ..DesiredState::default() };
+        let mut after = DesiredState { number: DesiredStateVersion { term: 1, count: 1 }, ..before.clone() };
         after.replicas.insert(ReplicaId(501), part(2));
-        let told = serde_json::to_string(&GoalChanges::between(&before, &after)).unwrap();
+        let told = serde_json::to_string(&DesiredStateDelta::between(&before, &after)).unwrap();
         assert!(told.len() < 2_000, "{}", told.len());
     }
 }

@@ -11,7 +11,7 @@ use crate::state::State;
 
 /// The log export destinations. The default has none.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Forwarding {
+pub struct LogDestinations {
     /// What the node is called in each line.
     pub node: String,
     pub to: Observability,
@@ -20,17 +20,17 @@ pub struct Forwarding {
     pub secrets: BTreeMap<String, SecretName>,
 }
 
-impl Forwarding {
+impl LogDestinations {
     pub fn is_nowhere(&self) -> bool {
-        *self == Forwarding::default()
+        *self == LogDestinations::default()
     }
 
-    pub fn of(state: &State, node: NodeId) -> Forwarding {
-        let Some(to) = &state.settings.observability else { return Forwarding::default() };
+    pub fn of(state: &State, node: NodeId) -> LogDestinations {
+        let Some(to) = &state.settings.observability else { return LogDestinations::default() };
         let named = to.headers.values().flat_map(|header| header.secrets());
         // What is the cluster's has the secrets of no project.
         let means = |name: &str| state.settings_secret(name).map(|(full, _)| full.clone());
         let secrets = named.filter_map(|name| Some((name.to_owned(), means(name)?))).collect();
-        Forwarding { node: state.node_name(node), to: (**to).clone(), secrets }
+        LogDestinations { node: state.node_name(node), to: (**to).clone(), secrets }
     }
 }

@@ -6,7 +6,8 @@ use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ServiceName};
 use crate::spec::{Service, VolumeSource};
 use crate::state::State;
-use crate::volume::scan::{CopyGoal, Mount};
+use crate::volume::scan::DesiredCopy;
+use crate::volume::scan::Mount;
 use crate::volume::{VolumeKind, VolumeRecord, VolumeStatus};
 
 impl Container {
@@ -60,7 +61,7 @@ impl Container {
 }
 
 /// The current and retained copies on a node.
-pub(crate) fn copies_on(state: &State, node: NodeId) -> Vec<CopyGoal> {
+pub(crate) fn copies_on(state: &State, node: NodeId) -> Vec<DesiredCopy> {
     let mut copies = Vec::new();
     for record in state.volumes.values() {
         if record.node == node && record.status != VolumeStatus::Absent {

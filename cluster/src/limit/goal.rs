@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use super::json_bytes;
 use crate::certificate::{CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX};
-use crate::goal::{Duty, Workload, replica_goal};
+use crate::goal::DesiredPhase;
+use crate::goal::Workload;
+use crate::goal::replica_goal;
 use crate::id::{ReplicaId, Revision, ServiceName};
 use crate::plan::certificate::wanted;
 use crate::resource::Memory;
@@ -122,7 +124,7 @@ fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, ke
         let wanted = newest.spec.schedules.iter().map(|schedule| &schedule.cron);
         let crons = wanted.chain(deployed.schedules.keys());
         let runs = crons.map(|cron| (cron.clone(), Timestamp(u64::MAX))).collect();
-        let mut goal = replica_goal(name, revision, Duty::StopAndErase, made_from, newest, means, runs);
+        let mut goal = replica_goal(name, revision, DesiredPhase::StopAndErase, made_from, newest, means, runs);
         if let Workload::Container(container) = &mut goal.workload {
             // Found out by the first replica.
             container.digest = Some(format!("sha256:{}", "0".repeat(64)));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::replica::Saw;
+use crate::replica::ProbeFailure;
 use crate::spec::{Check, HttpRequest, Probe};
 use crate::time::Timestamp;
 
@@ -25,7 +25,7 @@ pub struct Health {
     /// Failures in a row, and since when.
     pub tries: u32,
     pub failing_since: Option<Timestamp>,
-    pub last: Option<Saw>,
+    pub last: Option<ProbeFailure>,
     /// None while one is under way.
     pub due: Option<Timestamp>,
     /// What is asked has changed while it was asked: the answer may be of before, so it is asked once more at once.
@@ -61,7 +61,7 @@ impl Health {
         }
     }
 
-    pub fn handle_result(&mut self, result: Result<(), Saw>, now: Timestamp) -> Verdict {
+    pub fn handle_result(&mut self, result: Result<(), ProbeFailure>, now: Timestamp) -> Verdict {
         let verdict = self.judge(result, now);
         if std::mem::take(&mut self.again) {
             self.due = Some(now);
@@ -83,7 +83,7 @@ impl Health {
         }
     }
 
-    fn judge(&mut self, result: Result<(), Saw>, now: Timestamp) -> Verdict {
+    fn judge(&mut self, result: Result<(), ProbeFailure>, now: Timestamp) -> Verdict {
         match result {
             Ok(()) => {
                 self.failing = 0;

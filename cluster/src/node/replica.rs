@@ -7,10 +7,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::health::{Health, Verdict, readiness_of_container};
-use super::{ActionId, Condition, Exited, Finished, Purpose, Secrets, Task, backoff};
-use crate::goal::{Duty, ReplicaGoal, Workload};
+use super::ActionId;
+use super::Condition;
+use super::Exited;
+use super::ActionResult;
+use super::ProbeKind;
+use super::Secrets;
+use super::Task;
+use super::backoff;
+use crate::goal::DesiredPhase;
+use crate::goal::DesiredReplica;
+use crate::goal::Workload;
 use crate::id::{ReplicaId, Revision, ServiceName};
-use crate::replica::{Cause, Ending, Exit, Phase, Pulled, Pulling, ReplicaReport, Saw, Trouble, Usage};
+use crate::replica::Cause;
+use crate::replica::ExitReason;
+use crate::replica::Exit;
+use crate::replica::Phase;
+use crate::replica::Pulled;
+use crate::replica::Pulling;
+use crate::replica::ReplicaReport;
+use crate::replica::ProbeFailure;
+use crate::replica::ReplicaError;
+use crate::replica::ReplicaUsage;
 use crate::spec::{Check, Probe, VolumeSource};
 use crate::time::Timestamp;
 use crate::volume::Location;
@@ -32,7 +50,7 @@ pub struct Replica {
     pub service: ServiceName,
     pub revision: Revision,
     /// Absent for one that was found here and is in no goal: it is stopped.
-    pub goal: Option<Arc<ReplicaGoal>>,
+    pub goal: Option<Arc<DesiredReplica>>,
     pub stage: Stage,
     pub since: Timestamp,
     /// What to create it from, once fetched.
@@ -49,8 +67,8 @@ pub struct Replica {
     /// Failures in a row of fetching, creating or starting.
     setup_failures: u32,
     last_exit: Option<Exit>,
-    pub trouble: Option<Trouble>,
-    pub usage: Usage,
+    pub trouble: Option<ReplicaError>,
+    pub usage: ReplicaUsage,
     ready_after_ms: Option<u64>,
     /// When the current start began.
     begun: Timestamp,
@@ -67,14 +85,14 @@ pub enum Stage {
     /// From the ledger: whether a runtime has it is not known yet.
     Unknown,
     /// A runtime has it and cannot say in what condition: it may be running. Nothing is begun anew before that is known.
-    Unreadable(Trouble),
+    Unreadable(ReplicaError),
     Pending,
-    Busy(ActionId, Doing),
+    Busy(ActionId, PendingOperation),
     Running(Box<Running>),
     /// Waits for its next try.
     BackOff {
         until: Timestamp,
-        again: Again,
+        again: RetryFrom,
     },
     /// It does not run; its remains are to be taken away.
     Stopped,
@@ -84,7 +102,7 @@ pub enum Stage {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doing {
+pub enum PendingOperation {
     Fetching,
     Creating,
     Starting,
@@ -96,7 +114,7 @@ pub enum Doing {
 
 /// The step at which a retry starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Again {
+pub enum RetryFrom {
     Fetch,
     Start,
     /// It may be running still; it is stopped to be started again.
@@ -120,18 +138,18 @@ pub struct Running {
     pub listening: Option<Vec<SocketAddr>>,
     /// Failed probes after which that is looked at again: a program may take its time before it listens.
     pub inspect_after: u32,
-    pub probing: Option<(ActionId, Purpose)>,
+    pub probing: Option<(ActionId, ProbeKind)>,
     pub inspecting: Option<ActionId>,
 }
 
 /// The next operation that a replica needs. The reconciler adds an ID and the details.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Want {
+pub enum NextOperation {
     Fetch,
     Create,
     Start,
     Restart,
-    Probe(Purpose),
+    Probe(ProbeKind),
     Inspect,
     Stop,
     Remove { erase: bool },
@@ -157,7 +175,7 @@ impl Replica {
             setup_failures: 0,
             last_exit: None,
             trouble: None,
-            usage: Usage::default(),
+            usage: ReplicaUsage::default(),
             ready_after_ms: None,
             begun: now,
             early_exit: None,
@@ -166,8 +184,8 @@ impl Replica {
         }
     }
 
-    pub fn duty(&self) -> Duty {
-        self.goal.as_ref().map_or(Duty::Stop, |goal| goal.duty)
+    pub fn duty(&self) -> DesiredPhase {
+        self.goal.as_ref().map_or(DesiredPhase::Stop, |goal| goal.duty)
     }
 
     pub fn is_container(&self) -> bool {
@@ -179,13 +197,13 @@ impl Replica {
     pub fn holds_volumes(&self) -> bool {
         match &self.stage {
             // What is only prepared has never been started: it would have been told to run, and the ledger would know.
-            Stage::Unknown | Stage::Unreadable(_) => self.duty() != Duty::Prepare,
+            Stage::Unknown | Stage::Unreadable(_) => self.duty() != DesiredPhase::Prepare,
             Stage::Running(_) => true,
             Stage::Busy(_, doing) => match doing {
-                Doing::Starting | Doing::Restarting | Doing::Stopping => true,
-                Doing::Fetching | Doing::Creating | Doing::Removing => false,
+                PendingOperation::Starting | PendingOperation::Restarting | PendingOperation::Stopping => true,
+                PendingOperation::Fetching | PendingOperation::Creating | PendingOperation::Removing => false,
             },
-            Stage::BackOff { again, .. } => matches!(again, Again::Stop | Again::Restart),
+            Stage::BackOff { again, .. } => matches!(again, RetryFrom::Stop | RetryFrom::Restart),
             Stage::Pending | Stage::Stopped | Stage::Ended | Stage::Gone => false,
         }
     }
@@ -234,41 +252,41 @@ impl Replica {
     }
 
     /// What it needs done now, if anything.
-    pub fn want(&self, now: Timestamp) -> Option<Want> {
-        let erase = self.duty() == Duty::StopAndErase;
+    pub fn want(&self, now: Timestamp) -> Option<NextOperation> {
+        let erase = self.duty() == DesiredPhase::StopAndErase;
         match (&self.stage, self.duty()) {
             // Nothing of it is there yet, and its image may take hours: what comes of that is nobody's any more. A module
             // comes soon.
-            (Stage::Busy(_, Doing::Fetching), Duty::Stop | Duty::StopAndErase) if self.is_container() => {
-                Some(Want::Remove { erase })
+            (Stage::Busy(_, PendingOperation::Fetching), DesiredPhase::Stop | DesiredPhase::StopAndErase) if self.is_container() => {
+                Some(NextOperation::Remove { erase })
             }
             (Stage::Unknown | Stage::Gone | Stage::Busy(..), _)
-            | (Stage::Unreadable(_) | Stage::Ended, Duty::Run | Duty::Prepare | Duty::Once) => None,
-            (Stage::Pending, Duty::Run | Duty::Prepare | Duty::Once) if self.image.is_none() => Some(Want::Fetch),
-            (Stage::Pending, Duty::Run | Duty::Prepare | Duty::Once) => Some(Want::Create),
-            (Stage::BackOff { again: Again::Start, .. }, Duty::Prepare) => None,
-            (Stage::BackOff { until, again: Again::Fetch }, Duty::Prepare) => (now >= *until).then_some(Want::Fetch),
-            (Stage::BackOff { until, again }, Duty::Run | Duty::Once) => (now >= *until).then_some(match again {
-                Again::Fetch => Want::Fetch,
-                Again::Start => Want::Start,
-                Again::Restart => Want::Restart,
-                Again::Stop => Want::Stop,
-                Again::Remove => Want::Remove { erase },
+            | (Stage::Unreadable(_) | Stage::Ended, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => None,
+            (Stage::Pending, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) if self.image.is_none() => Some(NextOperation::Fetch),
+            (Stage::Pending, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => Some(NextOperation::Create),
+            (Stage::BackOff { again: RetryFrom::Start, .. }, DesiredPhase::Prepare) => None,
+            (Stage::BackOff { until, again: RetryFrom::Fetch }, DesiredPhase::Prepare) => (now >= *until).then_some(NextOperation::Fetch),
+            (Stage::BackOff { until, again }, DesiredPhase::Run | DesiredPhase::Once) => (now >= *until).then_some(match again {
+                RetryFrom::Fetch => NextOperation::Fetch,
+                RetryFrom::Start => NextOperation::Start,
+                RetryFrom::Restart => NextOperation::Restart,
+                RetryFrom::Stop => NextOperation::Stop,
+                RetryFrom::Remove => NextOperation::Remove { erase },
             }),
-            (Stage::BackOff { until, again: Again::Stop | Again::Restart }, _) => (now >= *until).then_some(Want::Stop),
-            (Stage::BackOff { until, again: Again::Remove }, _) => (now >= *until).then_some(Want::Remove { erase }),
-            (Stage::Stopped, Duty::Run | Duty::Once) => Some(Want::Start),
-            (Stage::Stopped, Duty::Prepare) => None,
+            (Stage::BackOff { until, again: RetryFrom::Stop | RetryFrom::Restart }, _) => (now >= *until).then_some(NextOperation::Stop),
+            (Stage::BackOff { until, again: RetryFrom::Remove }, _) => (now >= *until).then_some(NextOperation::Remove { erase }),
+            (Stage::Stopped, DesiredPhase::Run | DesiredPhase::Once) => Some(NextOperation::Start),
+            (Stage::Stopped, DesiredPhase::Prepare) => None,
             // Somebody else has started it.
-            (Stage::Running(_), Duty::Prepare) => Some(Want::Stop),
-            (Stage::Running(running), Duty::Run) => running.want(now),
+            (Stage::Running(_), DesiredPhase::Prepare) => Some(NextOperation::Stop),
+            (Stage::Running(running), DesiredPhase::Run) => running.want(now),
             // Nothing is asked of it but its end.
-            (Stage::Running(_), Duty::Once) => None,
-            (Stage::Running(_) | Stage::Unreadable(_), Duty::Stop | Duty::StopAndErase) => Some(Want::Stop),
+            (Stage::Running(_), DesiredPhase::Once) => None,
+            (Stage::Running(_) | Stage::Unreadable(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => Some(NextOperation::Stop),
             (
                 Stage::Pending | Stage::BackOff { .. } | Stage::Stopped | Stage::Ended,
-                Duty::Stop | Duty::StopAndErase,
-            ) => Some(Want::Remove { erase }),
+                DesiredPhase::Stop | DesiredPhase::StopAndErase,
+            ) => Some(NextOperation::Remove { erase }),
         }
     }
 
@@ -277,7 +295,7 @@ impl Replica {
         match &self.stage {
             Stage::BackOff { until, .. } => Some((*until, "a replica is retried")),
             // It waits for tables without it, and not for a time.
-            Stage::Running(_) if !matches!(self.duty(), Duty::Run | Duty::Once) => None,
+            Stage::Running(_) if !matches!(self.duty(), DesiredPhase::Run | DesiredPhase::Once) => None,
             Stage::Running(running) if running.is_unprobed() => {
                 Some((running.since + backoff::STEADY_AFTER, "a replica's backoff is reset"))
             }
@@ -321,7 +339,7 @@ impl Replica {
             true => readiness_of_container(readiness, self.has_check, port),
             false => readiness.cloned(),
         };
-        let readiness = readiness.filter(|_| self.duty() != Duty::Once);
+        let readiness = readiness.filter(|_| self.duty() != DesiredPhase::Once);
         let liveness = goal.as_ref().and_then(|goal| goal.liveness.clone());
         let steady = !is_container || now.since(since) >= backoff::STEADY_AFTER;
         let ready = readiness.is_none() && steady;
@@ -355,7 +373,7 @@ impl Replica {
             }
             // The result of the start is of another moment than what is seen. What is seen comes in order, so it counts;
             // only an engine that has no address for it yet is not one that has none any more.
-            Stage::Busy(_, Doing::Starting) => {
+            Stage::Busy(_, PendingOperation::Starting) => {
                 if address.is_some() || self.early_address.is_some() {
                     self.early_address = Some(address);
                 }
@@ -396,7 +414,7 @@ impl Replica {
         running.detached = running.address.is_none();
         if running.detached {
             let cause = Cause::Disconnected { network: goal.network(), container: goal.container_name(self.id) };
-            self.trouble = Some(Trouble { at: now, cause, retry_at: None });
+            self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
         }
     }
 
@@ -430,7 +448,7 @@ impl Replica {
     /// The probes were changed without new replicas.
     pub fn set_probes(&mut self, readiness: Option<&Probe>, liveness: Option<&Probe>, now: Timestamp) {
         let (is_container, port) = (self.is_container(), self.goal.as_ref().and_then(|goal| goal.accepts_on()));
-        let (has_check, is_once) = (self.has_check, self.duty() == Duty::Once);
+        let (has_check, is_once) = (self.has_check, self.duty() == DesiredPhase::Once);
         let Stage::Running(running) = &mut self.stage else { return };
         let wanted = match is_container {
             true => readiness_of_container(readiness, has_check, port),
@@ -439,11 +457,11 @@ impl Replica {
         let wanted = wanted.filter(|_| !is_once);
         if running.readiness.as_ref().map(|health| &health.probe) != wanted.as_ref() {
             running.readiness = wanted.map(|probe| Health::changed(probe, running.ready, now));
-            running.forget_probe(Purpose::Readiness);
+            running.forget_probe(ProbeKind::Readiness);
         }
         if running.liveness.as_ref().map(|health| &health.probe) != liveness {
             running.liveness = liveness.map(|probe| Health::changed(probe.clone(), running.ready, now));
-            running.forget_probe(Purpose::Liveness);
+            running.forget_probe(ProbeKind::Liveness);
         }
         // What an earlier probe found wrong with a replica that is ready is nothing any more.
         if running.ready && !running.is_on_trial() {
@@ -451,7 +469,7 @@ impl Replica {
         }
     }
 
-    pub fn probed(&mut self, purpose: Purpose, result: Result<(), Saw>, now: Timestamp) -> bool {
+    pub fn probed(&mut self, purpose: ProbeKind, result: Result<(), ProbeFailure>, now: Timestamp) -> bool {
         let port = self.goal.as_ref().and_then(|goal| goal.port);
         let Stage::Running(running) = &mut self.stage else { return false };
         running.probing = None;
@@ -464,7 +482,7 @@ impl Replica {
             return self.tried(check, verdict, purpose, now);
         }
         match (purpose, verdict) {
-            (Purpose::Readiness, Verdict::Passed) => {
+            (ProbeKind::Readiness, Verdict::Passed) => {
                 running.ready = true;
                 running.listening = None;
                 running.inspect_after = INSPECT_AFTER;
@@ -475,7 +493,7 @@ impl Replica {
                 }
                 true
             }
-            (Purpose::Readiness, Verdict::Failed | Verdict::Open) => {
+            (ProbeKind::Readiness, Verdict::Failed | Verdict::Open) => {
                 if verdict == Verdict::Failed && was_ready {
                     running.ready = false;
                     running.ready_since = None;
@@ -488,16 +506,16 @@ impl Replica {
                     let listening = running.listening.clone();
                     let for_ms = u64::try_from(now.since(*since).as_millis()).unwrap_or(u64::MAX);
                     let cause = Cause::ProbeFailing { purpose, check, saw, tries, for_ms, listening };
-                    self.trouble = Some(Trouble { at: now, cause, retry_at: None });
+                    self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
                 }
                 true
             }
-            (Purpose::Liveness, Verdict::Failed) => {
-                let saw = running.liveness.as_ref().and_then(|health| health.last.clone()).unwrap_or(Saw::TimedOut);
-                self.trouble = Some(Trouble { at: now, cause: Cause::NotAlive { check, saw }, retry_at: None });
+            (ProbeKind::Liveness, Verdict::Failed) => {
+                let saw = running.liveness.as_ref().and_then(|health| health.last.clone()).unwrap_or(ProbeFailure::TimedOut);
+                self.trouble = Some(ReplicaError { at: now, cause: Cause::NotAlive { check, saw }, retry_at: None });
                 true
             }
-            (Purpose::Liveness, Verdict::Passed | Verdict::Open) => false,
+            (ProbeKind::Liveness, Verdict::Passed | Verdict::Open) => false,
         }
     }
 
@@ -511,7 +529,7 @@ impl Replica {
     }
 
     /// A probe that took the place of another was asked: only that it passes, or does not, is news.
-    fn tried(&mut self, check: String, verdict: Verdict, purpose: Purpose, now: Timestamp) -> bool {
+    fn tried(&mut self, check: String, verdict: Verdict, purpose: ProbeKind, now: Timestamp) -> bool {
         let Stage::Running(running) = &self.stage else { return false };
         match (verdict, running.health(purpose)) {
             (Verdict::Passed, _) if !running.is_on_trial() => self.trouble = None,
@@ -519,7 +537,7 @@ impl Replica {
                 let for_ms = u64::try_from(now.since(*since).as_millis()).unwrap_or(u64::MAX);
                 let (saw, tries, listening) = (saw.clone(), *tries, None);
                 let cause = Cause::ProbeFailing { purpose, check, saw, tries, for_ms, listening };
-                self.trouble = Some(Trouble { at: now, cause, retry_at: None });
+                self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
             }
             (Verdict::Passed | Verdict::Failed | Verdict::Open, _) => {}
         }
@@ -543,26 +561,26 @@ impl Replica {
         self.failures = if stable { 1 } else { self.failures.saturating_add(1) };
         let after_ms = u64::try_from(up.as_millis()).unwrap_or(u64::MAX);
         let Exited { code, out_of_memory, last_lines } = exited;
-        self.last_exit = Some(Exit { at: now, code, out_of_memory, after_ms, last_lines, ending: Ending::Own });
-        if self.duty() == Duty::Once {
+        self.last_exit = Some(Exit { at: now, code, out_of_memory, after_ms, last_lines, ending: ExitReason::Own });
+        if self.duty() == DesiredPhase::Once {
             self.trouble = None;
             return self.enter(Stage::Ended, now);
         }
         let until = now + backoff::restart_delay(self.failures);
-        self.trouble = Some(Trouble { at: now, cause: Cause::Exited, retry_at: Some(until) });
-        self.enter(Stage::BackOff { until, again: Again::Start }, now);
+        self.trouble = Some(ReplicaError { at: now, cause: Cause::Exited, retry_at: Some(until) });
+        self.enter(Stage::BackOff { until, again: RetryFrom::Start }, now);
     }
 
     /// Fetching, creating or starting failed.
-    pub fn failed(&mut self, cause: Cause, again: Again, now: Timestamp) {
+    pub fn failed(&mut self, cause: Cause, again: RetryFrom, now: Timestamp) {
         self.setup_failures = self.setup_failures.saturating_add(1);
         let until = now + backoff::setup_delay(self.setup_failures);
         let is_final = cause.is_final();
-        self.trouble = Some(Trouble { at: now, cause, retry_at: Some(until) });
-        if again == Again::Fetch {
+        self.trouble = Some(ReplicaError { at: now, cause, retry_at: Some(until) });
+        if again == RetryFrom::Fetch {
             self.image = None;
         }
-        if self.duty() == Duty::Once && is_final {
+        if self.duty() == DesiredPhase::Once && is_final {
             return self.enter(Stage::Ended, now);
         }
         self.enter(Stage::BackOff { until, again }, now);
@@ -579,7 +597,7 @@ impl Replica {
             (Stage::Busy(..) | Stage::Ended | Stage::Gone, _) => {}
             (Stage::Unknown, Condition::Unreadable { container, reason }) => {
                 let cause = Cause::Unreadable { container, reason };
-                self.enter(Stage::Unreadable(Trouble { at: now, cause, retry_at: None }), now);
+                self.enter(Stage::Unreadable(ReplicaError { at: now, cause, retry_at: None }), now);
             }
             // What was last known of it stands.
             (_, Condition::Unreadable { .. }) => {}
@@ -607,8 +625,8 @@ impl Replica {
                 // Lists are made when an engine answers again, else its end would have been told.
                 let in_a_gap = matches!(self.stage, Stage::Running(_));
                 match self.duty() {
-                    Duty::Run | Duty::Once => self.exited(exited, now),
-                    Duty::Prepare | Duty::Stop | Duty::StopAndErase => self.enter(Stage::Stopped, now),
+                    DesiredPhase::Run | DesiredPhase::Once => self.exited(exited, now),
+                    DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => self.enter(Stage::Stopped, now),
                 }
                 if in_a_gap {
                     self.ended_with_its_engine();
@@ -616,7 +634,7 @@ impl Replica {
             }
             // Its start was not known to have worked.
             (Stage::Pending | Stage::BackOff { .. } | Stage::Stopped, Condition::Exited(exited))
-                if self.duty() == Duty::Once =>
+                if self.duty() == DesiredPhase::Once =>
             {
                 self.exited(exited, now);
             }
@@ -628,23 +646,23 @@ impl Replica {
     /// No runtime has anything of it.
     pub fn vanished(&mut self, now: Timestamp) {
         self.exit_due = false;
-        if matches!(self.stage, Stage::Running(_)) && matches!(self.duty(), Duty::Run | Duty::Once) {
+        if matches!(self.stage, Stage::Running(_)) && matches!(self.duty(), DesiredPhase::Run | DesiredPhase::Once) {
             // Its end was not seen: whoever removed it killed it.
             self.exited(Exited { code: SIGKILLED, ..Exited::default() }, now);
-            if self.duty() == Duty::Once {
+            if self.duty() == DesiredPhase::Once {
                 self.was_removed();
             }
         }
         match (&self.stage, self.duty()) {
-            (Stage::Ended, Duty::Once) | (Stage::Busy(..) | Stage::Gone | Stage::Pending, _) => {}
-            (Stage::BackOff { again: Again::Fetch, .. }, Duty::Run | Duty::Prepare | Duty::Once) => {}
-            (&Stage::BackOff { until, again: Again::Start }, Duty::Run) => {
+            (Stage::Ended, DesiredPhase::Once) | (Stage::Busy(..) | Stage::Gone | Stage::Pending, _) => {}
+            (Stage::BackOff { again: RetryFrom::Fetch, .. }, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => {}
+            (&Stage::BackOff { until, again: RetryFrom::Start }, DesiredPhase::Run) => {
                 self.image = None;
                 self.was_removed();
-                self.enter(Stage::BackOff { until, again: Again::Fetch }, now);
+                self.enter(Stage::BackOff { until, again: RetryFrom::Fetch }, now);
             }
             // Of what runs once the hands know whether it had a container: then it gets no other.
-            (_, Duty::Run | Duty::Prepare | Duty::Once) => {
+            (_, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => {
                 self.image = None;
                 self.enter(Stage::Pending, now);
             }
@@ -664,7 +682,7 @@ impl Replica {
     /// What ended it was its removal.
     fn was_removed(&mut self) {
         if let Some(exit) = &mut self.last_exit {
-            exit.ending = Ending::Removed;
+            exit.ending = ExitReason::Removed;
         }
     }
 
@@ -672,11 +690,11 @@ impl Replica {
     /// failure of its own. What else it ended with than engines end things with, it ended with by itself.
     fn ended_with_its_engine(&mut self) {
         if let Some(exit) = &mut self.last_exit
-            && exit.ending == Ending::Own
+            && exit.ending == ExitReason::Own
             && !exit.out_of_memory
             && matches!(exit.code, 0 | SIGKILLED | SIGTERMED)
         {
-            exit.ending = Ending::WithEngine;
+            exit.ending = ExitReason::WithEngine;
             self.failures = self.failures.saturating_sub(1);
         }
     }
@@ -699,8 +717,8 @@ impl Replica {
     /// It is in no goal any more.
     pub fn retire(&mut self) {
         let Some(goal) = &self.goal else { return };
-        if matches!(goal.duty, Duty::Run | Duty::Prepare | Duty::Once) {
-            self.goal = Some(Arc::new(ReplicaGoal { duty: Duty::Stop, ..(**goal).clone() }));
+        if matches!(goal.duty, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) {
+            self.goal = Some(Arc::new(DesiredReplica { duty: DesiredPhase::Stop, ..(**goal).clone() }));
         }
         if matches!((&self.stage, self.is_container()), (Stage::Pending, false)) {
             self.stage = Stage::Gone;
@@ -719,20 +737,20 @@ impl Replica {
             Stage::Unreadable(_) => false,
             Stage::Running(running) => running.ready || self.trouble.is_some(),
             // A module that is loaded is started at once; a container's end may be news.
-            Stage::Stopped => self.is_container() || self.duty() != Duty::Run,
+            Stage::Stopped => self.is_container() || self.duty() != DesiredPhase::Run,
             Stage::BackOff { .. } | Stage::Ended | Stage::Gone => true,
         }
     }
 
     /// An action about it has begun.
-    pub fn begin(&mut self, action: ActionId, want: Want, doing: Option<Doing>, now: Timestamp) {
+    pub fn begin(&mut self, action: ActionId, want: NextOperation, doing: Option<PendingOperation>, now: Timestamp) {
         match want {
-            Want::Start => {
+            NextOperation::Start => {
                 self.begun = now;
                 self.early_exit = None;
                 self.early_address = None;
             }
-            Want::Probe(purpose) => {
+            NextOperation::Probe(purpose) => {
                 if let Stage::Running(running) = &mut self.stage {
                     running.probing = Some((action, purpose));
                     if let Some(health) = running.health_mut(purpose) {
@@ -740,12 +758,12 @@ impl Replica {
                     }
                 }
             }
-            Want::Inspect => {
+            NextOperation::Inspect => {
                 if let Stage::Running(running) = &mut self.stage {
                     running.inspecting = Some(action);
                 }
             }
-            Want::Restart => {
+            NextOperation::Restart => {
                 if let Stage::Running(running) = &self.stage
                     && running.ready_since.is_some_and(|since| now.since(since) >= backoff::STABLE_AFTER)
                 {
@@ -753,8 +771,8 @@ impl Replica {
                 }
                 self.early_exit = None;
             }
-            Want::Fetch => self.pulling = None,
-            Want::Create | Want::Stop | Want::Remove { .. } => {}
+            NextOperation::Fetch => self.pulling = None,
+            NextOperation::Create | NextOperation::Stop | NextOperation::Remove { .. } => {}
         }
         if let Some(doing) = doing {
             self.enter(Stage::Busy(action, doing), now);
@@ -762,7 +780,7 @@ impl Replica {
     }
 
     /// The probe that is due, with all it takes.
-    pub fn probe(&self, purpose: Purpose, goal: Arc<ReplicaGoal>, secrets: Arc<Secrets>) -> Option<Task> {
+    pub fn probe(&self, purpose: ProbeKind, goal: Arc<DesiredReplica>, secrets: Arc<Secrets>) -> Option<Task> {
         let Stage::Running(running) = &self.stage else { return None };
         let health = running.health(purpose)?;
         Some(Task::Probe {
@@ -775,7 +793,7 @@ impl Replica {
         })
     }
 
-    pub fn take_probe(&mut self, action: ActionId, result: Option<Result<(), Saw>>, now: Timestamp) -> bool {
+    pub fn take_probe(&mut self, action: ActionId, result: Option<Result<(), ProbeFailure>>, now: Timestamp) -> bool {
         let Stage::Running(running) = &mut self.stage else { return false };
         // Else it is of an earlier start of this replica.
         let Some((_, purpose)) = running.probing.filter(|(probing, _)| *probing == action) else { return false };
@@ -800,7 +818,7 @@ impl Replica {
         let tries = running.readiness.as_ref().map_or(0, |health| health.tries);
         running.inspect_after = tries.max(INSPECT_AFTER).saturating_mul(2);
         running.listening.clone_from(&sockets);
-        if let Some(Trouble { cause: Cause::ProbeFailing { listening, .. }, .. }) = &mut self.trouble {
+        if let Some(ReplicaError { cause: Cause::ProbeFailing { listening, .. }, .. }) = &mut self.trouble {
             *listening = sockets;
         }
         true
@@ -810,7 +828,7 @@ impl Replica {
     pub fn must_wait(&mut self, volume: String, by: ReplicaId, now: Timestamp) -> bool {
         let cause = Cause::VolumeBusy { volume, by };
         if self.trouble.as_ref().map(|trouble| &trouble.cause) != Some(&cause) {
-            self.trouble = Some(Trouble { at: now, cause, retry_at: None });
+            self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
         }
         // Its time has come: it waits for the volume now and for no clock.
         if matches!(self.stage, Stage::BackOff { .. }) {
@@ -835,22 +853,22 @@ impl Replica {
     }
 
     /// The end of fetching, creating, starting, stopping or removing.
-    pub fn take_result(&mut self, action: ActionId, finished: Finished, now: Timestamp) {
+    pub fn take_result(&mut self, action: ActionId, finished: ActionResult, now: Timestamp) {
         let Stage::Busy(busy, doing) = self.stage else { return };
         if busy != action {
             return;
         }
         match (doing, finished) {
-            (Doing::Fetching, Finished::Fetched { image, digest, pulled }) => {
+            (PendingOperation::Fetching, ActionResult::Fetched { image, digest, pulled }) => {
                 self.fetched(image, digest, pulled, now);
                 self.unasked = None;
             }
-            (Doing::Fetching, Finished::Kept { image, digest, reason }) => {
+            (PendingOperation::Fetching, ActionResult::Kept { image, digest, reason }) => {
                 self.fetched(image, digest, None, now);
                 self.unasked = Some(reason);
             }
-            (Doing::Creating, Finished::Created) => self.enter(Stage::Stopped, now),
-            (Doing::Starting, Finished::Started { address, has_check }) => {
+            (PendingOperation::Creating, ActionResult::Created) => self.enter(Stage::Stopped, now),
+            (PendingOperation::Starting, ActionResult::Started { address, has_check }) => {
                 if self.last_exit.is_some() {
                     self.restarts = self.restarts.saturating_add(1);
                 }
@@ -862,38 +880,38 @@ impl Replica {
                 }
                 if let Some(exited) = self.early_exit.take() {
                     match self.duty() {
-                        Duty::Run | Duty::Once => self.exited(exited, now),
-                        Duty::Prepare | Duty::Stop | Duty::StopAndErase => self.enter(Stage::Stopped, now),
+                        DesiredPhase::Run | DesiredPhase::Once => self.exited(exited, now),
+                        DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => self.enter(Stage::Stopped, now),
                     }
                 }
             }
             // It had been started before, which was not known, and has ended: it is not started again.
-            (Doing::Starting, Finished::Ended(exited)) => self.exited(exited, now),
-            (Doing::Restarting, Finished::Stopped) => {
+            (PendingOperation::Starting, ActionResult::Ended(exited)) => self.exited(exited, now),
+            (PendingOperation::Restarting, ActionResult::Stopped) => {
                 let why = self.trouble.take();
                 self.exit_due = self.early_exit.is_none();
                 let exited = self.early_exit.take().unwrap_or(Exited { code: SIGTERMED, ..Exited::default() });
                 self.exited(Exited { out_of_memory: false, ..exited }, now);
-                if let (Some(Trouble { cause: Cause::NotAlive { check, saw }, .. }), Some(exit)) =
+                if let (Some(ReplicaError { cause: Cause::NotAlive { check, saw }, .. }), Some(exit)) =
                     (why, &mut self.last_exit)
                 {
-                    exit.ending = Ending::NotAlive { check, saw };
+                    exit.ending = ExitReason::NotAlive { check, saw };
                 }
             }
-            (Doing::Stopping, Finished::Stopped) => self.enter(Stage::Stopped, now),
-            (Doing::Removing, Finished::Removed) => self.enter(Stage::Gone, now),
+            (PendingOperation::Stopping, ActionResult::Stopped) => self.enter(Stage::Stopped, now),
+            (PendingOperation::Removing, ActionResult::Removed) => self.enter(Stage::Gone, now),
             // From the beginning also when only the start failed: what is there already is taken as it is.
-            (Doing::Fetching | Doing::Creating | Doing::Starting, Finished::Failed(cause)) => {
+            (PendingOperation::Fetching | PendingOperation::Creating | PendingOperation::Starting, ActionResult::Failed(cause)) => {
                 match cause {
                     Cause::Vanished => self.was_removed(),
                     Cause::NoEngine { .. } if self.ended_within(ENGINE_STOP_MAX, now) => self.ended_with_its_engine(),
                     _ => {}
                 }
-                self.failed(cause, Again::Fetch, now);
+                self.failed(cause, RetryFrom::Fetch, now);
             }
-            (Doing::Removing, Finished::Failed(cause)) => self.failed(cause, Again::Remove, now),
-            (Doing::Stopping, Finished::Failed(cause)) => self.failed(cause, Again::Stop, now),
-            (Doing::Restarting, Finished::Failed(cause)) => self.failed(cause, Again::Restart, now),
+            (PendingOperation::Removing, ActionResult::Failed(cause)) => self.failed(cause, RetryFrom::Remove, now),
+            (PendingOperation::Stopping, ActionResult::Failed(cause)) => self.failed(cause, RetryFrom::Stop, now),
+            (PendingOperation::Restarting, ActionResult::Failed(cause)) => self.failed(cause, RetryFrom::Restart, now),
             (_, finished) => unreachable!("{doing:?} cannot end in {finished:?}"),
         }
     }
@@ -901,28 +919,28 @@ impl Replica {
     pub fn phase(&self) -> Phase {
         match &self.stage {
             Stage::Unknown | Stage::Unreadable(_) | Stage::Pending => Phase::Pending,
-            Stage::Busy(_, Doing::Fetching) => Phase::Pulling,
-            Stage::Busy(_, Doing::Creating) => Phase::Creating,
-            Stage::Busy(_, Doing::Starting) => Phase::Starting,
-            Stage::Busy(_, Doing::Restarting) => Phase::BackOff,
-            Stage::Busy(_, Doing::Stopping | Doing::Removing) => Phase::Stopping,
+            Stage::Busy(_, PendingOperation::Fetching) => Phase::Pulling,
+            Stage::Busy(_, PendingOperation::Creating) => Phase::Creating,
+            Stage::Busy(_, PendingOperation::Starting) => Phase::Starting,
+            Stage::Busy(_, PendingOperation::Restarting) => Phase::BackOff,
+            Stage::Busy(_, PendingOperation::Stopping | PendingOperation::Removing) => Phase::Stopping,
             Stage::Running(running) if running.detached => Phase::Unready,
             Stage::Running(running) if running.ready => Phase::Ready,
             Stage::Running(running) if running.readiness.as_ref().is_some_and(|health| health.passed_once) => {
                 Phase::Unready
             }
             Stage::Running(_) => Phase::Starting,
-            Stage::BackOff { again: Again::Stop | Again::Remove, .. } => Phase::Stopping,
+            Stage::BackOff { again: RetryFrom::Stop | RetryFrom::Remove, .. } => Phase::Stopping,
             Stage::BackOff { .. } => Phase::BackOff,
             // To be started: it waits for a volume, or for nothing but its turn.
             Stage::Stopped => match self.duty() {
-                Duty::Run | Duty::Once => Phase::Creating,
-                Duty::Prepare => Phase::Prepared,
-                Duty::Stop | Duty::StopAndErase => Phase::Stopping,
+                DesiredPhase::Run | DesiredPhase::Once => Phase::Creating,
+                DesiredPhase::Prepare => Phase::Prepared,
+                DesiredPhase::Stop | DesiredPhase::StopAndErase => Phase::Stopping,
             },
             Stage::Ended => match self.duty() {
-                Duty::Run | Duty::Prepare | Duty::Once => Phase::Ended,
-                Duty::Stop | Duty::StopAndErase => Phase::Stopping,
+                DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once => Phase::Ended,
+                DesiredPhase::Stop | DesiredPhase::StopAndErase => Phase::Stopping,
             },
             Stage::Gone => Phase::Gone,
         }
@@ -960,17 +978,17 @@ impl Replica {
 }
 
 impl Running {
-    fn health(&self, purpose: Purpose) -> Option<&Health> {
+    fn health(&self, purpose: ProbeKind) -> Option<&Health> {
         match purpose {
-            Purpose::Readiness => self.readiness.as_ref(),
-            Purpose::Liveness => self.liveness.as_ref(),
+            ProbeKind::Readiness => self.readiness.as_ref(),
+            ProbeKind::Liveness => self.liveness.as_ref(),
         }
     }
 
-    fn health_mut(&mut self, purpose: Purpose) -> Option<&mut Health> {
+    fn health_mut(&mut self, purpose: ProbeKind) -> Option<&mut Health> {
         match purpose {
-            Purpose::Readiness => self.readiness.as_mut(),
-            Purpose::Liveness => self.liveness.as_mut(),
+            ProbeKind::Readiness => self.readiness.as_mut(),
+            ProbeKind::Liveness => self.liveness.as_mut(),
         }
     }
 
@@ -985,28 +1003,28 @@ impl Running {
     }
 
     /// The answer to a question that is not asked any more does not count.
-    fn forget_probe(&mut self, purpose: Purpose) {
+    fn forget_probe(&mut self, purpose: ProbeKind) {
         self.probing = self.probing.take().filter(|(_, probing)| *probing != purpose);
     }
 
-    fn want(&self, now: Timestamp) -> Option<Want> {
+    fn want(&self, now: Timestamp) -> Option<NextOperation> {
         if self.detached {
             return None;
         }
         let is_due = |health: &Option<Health>| health.as_ref().and_then(|h| h.due).is_some_and(|due| now >= due);
         if self.liveness.as_ref().is_some_and(Health::has_failed) {
-            return Some(Want::Restart);
+            return Some(NextOperation::Restart);
         }
         if self.probing.is_none() {
             if is_due(&self.readiness) {
-                return Some(Want::Probe(Purpose::Readiness));
+                return Some(NextOperation::Probe(ProbeKind::Readiness));
             }
             if self.has_started() && is_due(&self.liveness) {
-                return Some(Want::Probe(Purpose::Liveness));
+                return Some(NextOperation::Probe(ProbeKind::Liveness));
             }
         }
         let puzzling = self.readiness.as_ref().is_some_and(|health| health.tries >= self.inspect_after);
-        (puzzling && self.inspecting.is_none()).then_some(Want::Inspect)
+        (puzzling && self.inspecting.is_none()).then_some(NextOperation::Inspect)
     }
 
     fn deadline(&self) -> Option<(Timestamp, &'static str)> {
@@ -1049,25 +1067,25 @@ mod tests {
         Condition::Exited(Exited { code, out_of_memory: false, last_lines: vec!["bye".to_owned()] })
     }
 
-    fn ending(replica: &Replica) -> (Option<Ending>, u32) {
+    fn ending(replica: &Replica) -> (Option<ExitReason>, u32) {
         (replica.last_exit.as_ref().map(|exit| exit.ending.clone()), replica.failures)
     }
 
     #[test]
     fn a_program_that_listens_late_is_looked_at_again() {
         let mut replica = serving();
-        replica.goal = Some(Arc::new(ReplicaGoal {
+        replica.goal = Some(Arc::new(DesiredReplica {
             readiness: Some(crate::node::health::default_readiness()),
             ..crate::node::run::tests::job(&[])
         }));
         replica.running(None, BEGIN, BEGIN);
         let fails = |replica: &mut Replica, times| {
             for _ in 0..times {
-                replica.probed(Purpose::Readiness, Err(Saw::Refused), BEGIN);
+                replica.probed(ProbeKind::Readiness, Err(ProbeFailure::Refused), BEGIN);
             }
         };
         let looks = |replica: &mut Replica, sockets: &[&str]| {
-            assert_eq!(replica.want(BEGIN), Some(Want::Inspect));
+            assert_eq!(replica.want(BEGIN), Some(NextOperation::Inspect));
             let Stage::Running(running) = &mut replica.stage else { panic!("it runs") };
             running.inspecting = Some(ActionId(9));
             let sockets = sockets.iter().map(|socket| socket.parse().unwrap()).collect();
@@ -1078,7 +1096,7 @@ mod tests {
         looks(&mut replica, &[]);
         fails(&mut replica, 3);
         looks(&mut replica, &["127.0.0.1:8000"]);
-        let Some(Trouble { cause: Cause::ProbeFailing { listening, .. }, .. }) = &replica.trouble else {
+        let Some(ReplicaError { cause: Cause::ProbeFailing { listening, .. }, .. }) = &replica.trouble else {
             panic!("{:?}", replica.trouble)
         };
         assert_eq!(listening.as_deref(), Some(&["127.0.0.1:8000".parse().unwrap()][..]));
@@ -1087,14 +1105,14 @@ mod tests {
     #[test]
     fn a_restart_that_the_engine_refuses_is_tried_again() {
         let mut replica = serving();
-        replica.stage = Stage::Busy(ActionId(9), Doing::Restarting);
+        replica.stage = Stage::Busy(ActionId(9), PendingOperation::Restarting);
         let no_engine = Cause::NoEngine { reason: "connection refused".to_owned() };
-        replica.take_result(ActionId(9), Finished::Failed(no_engine.clone()), BEGIN);
+        replica.take_result(ActionId(9), ActionResult::Failed(no_engine.clone()), BEGIN);
         assert_eq!(replica.phase(), Phase::BackOff);
         assert!(replica.holds_volumes(), "it may be running");
         assert_eq!(replica.want(BEGIN), None);
         let (due, _) = replica.deadline().unwrap();
-        assert_eq!(replica.want(due), Some(Want::Restart));
+        assert_eq!(replica.want(due), Some(NextOperation::Restart));
         assert_eq!(replica.trouble.map(|trouble| trouble.cause), Some(no_engine));
     }
 
@@ -1102,9 +1120,9 @@ mod tests {
     fn what_ends_while_its_engine_is_away_is_no_failure_unless_it_has_failed() {
         let later = BEGIN + Duration::from_secs(60);
         for (code, expected) in [
-            (SIGTERMED, (Some(Ending::WithEngine), 0)),
-            (0, (Some(Ending::WithEngine), 0)),
-            (1, (Some(Ending::Own), 1)),
+            (SIGTERMED, (Some(ExitReason::WithEngine), 0)),
+            (0, (Some(ExitReason::WithEngine), 0)),
+            (1, (Some(ExitReason::Own), 1)),
         ] {
             let mut replica = serving();
             replica.found(None, exited(code), later);
@@ -1114,49 +1132,49 @@ mod tests {
         let mut replica = serving();
         replica.stage = Stage::Unknown;
         replica.found(None, exited(SIGTERMED), later);
-        assert_eq!(ending(&replica), (Some(Ending::Own), 1));
+        assert_eq!(ending(&replica), (Some(ExitReason::Own), 1));
     }
 
     #[test]
     fn what_kept_it_from_starting_is_not_what_is_wrong_with_it_when_it_starts() {
         let mut replica = serving();
         let busy = |replica: &mut Replica, doing| replica.stage = Stage::Busy(ActionId(9), doing);
-        busy(&mut replica, Doing::Fetching);
+        busy(&mut replica, PendingOperation::Fetching);
         let cause = Cause::PullFailed { image: "web:1".to_owned(), reason: "EOF".to_owned(), present: false };
-        replica.take_result(ActionId(9), Finished::Failed(cause), BEGIN);
-        busy(&mut replica, Doing::Fetching);
+        replica.take_result(ActionId(9), ActionResult::Failed(cause), BEGIN);
+        busy(&mut replica, PendingOperation::Fetching);
         assert!(replica.trouble.is_some());
-        let fetched = Finished::Fetched { image: "web:1".to_owned(), digest: None, pulled: None };
+        let fetched = ActionResult::Fetched { image: "web:1".to_owned(), digest: None, pulled: None };
         replica.take_result(ActionId(9), fetched, BEGIN);
         assert_eq!(replica.trouble, None);
 
         replica.must_wait("web/data".to_owned(), ReplicaId(7), BEGIN);
-        busy(&mut replica, Doing::Starting);
+        busy(&mut replica, PendingOperation::Starting);
         assert!(replica.trouble.is_some());
-        replica.take_result(ActionId(9), Finished::Started { address: None, has_check: false }, BEGIN);
+        replica.take_result(ActionId(9), ActionResult::Started { address: None, has_check: false }, BEGIN);
         assert_eq!(replica.trouble, None);
         // How it ended before is told until it is ready.
         replica.exited(Exited { code: 1, ..Exited::default() }, BEGIN);
-        replica.goal = Some(Arc::new(ReplicaGoal {
+        replica.goal = Some(Arc::new(DesiredReplica {
             readiness: Some(crate::node::health::default_readiness()),
             ..crate::node::run::tests::job(&[])
         }));
-        busy(&mut replica, Doing::Starting);
-        replica.take_result(ActionId(9), Finished::Started { address: None, has_check: false }, BEGIN);
+        busy(&mut replica, PendingOperation::Starting);
+        replica.take_result(ActionId(9), ActionResult::Started { address: None, has_check: false }, BEGIN);
         assert_eq!(replica.trouble.map(|trouble| trouble.cause), Some(Cause::Exited));
     }
 
     #[test]
     fn what_ends_just_before_its_engine_does_ends_with_it() {
-        let no_engine = || Finished::Failed(Cause::NoEngine { reason: "connection refused".to_owned() });
+        let no_engine = || ActionResult::Failed(Cause::NoEngine { reason: "connection refused".to_owned() });
         for (pause, expected) in
-            [(Duration::from_secs(2), (Some(Ending::WithEngine), 0)), (ENGINE_STOP_MAX * 2, (Some(Ending::Own), 1))]
+            [(Duration::from_secs(2), (Some(ExitReason::WithEngine), 0)), (ENGINE_STOP_MAX * 2, (Some(ExitReason::Own), 1))]
         {
             let mut replica = serving();
             replica.exited(Exited { code: SIGTERMED, ..Exited::default() }, BEGIN + Duration::from_secs(60));
-            assert_eq!(ending(&replica), (Some(Ending::Own), 1));
+            assert_eq!(ending(&replica), (Some(ExitReason::Own), 1));
             let now = BEGIN + Duration::from_secs(60) + pause;
-            replica.stage = Stage::Busy(ActionId(9), Doing::Starting);
+            replica.stage = Stage::Busy(ActionId(9), PendingOperation::Starting);
             replica.take_result(ActionId(9), no_engine(), now);
             assert_eq!(ending(&replica), expected);
         }

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 
 use super::ActionId;
-use crate::goal::{Goal, RUN_WITHIN};
+use crate::goal::DesiredState;
+use crate::goal::RUN_WITHIN;
 use crate::id::ReplicaId;
 use crate::replica::{RunReport, RunState};
 use crate::time::{Timestamp, WallClock};
@@ -30,7 +31,7 @@ struct Run {
 impl Runs {
     /// The runs of this goal, and no others. How late a run is, the wall clock says once, when it is new: one that is set
     /// meanwhile makes nothing late.
-    pub fn set(&mut self, goal: &Goal, clock: &WallClock, now: Timestamp) {
+    pub fn set(&mut self, goal: &DesiredState, clock: &WallClock, now: Timestamp) {
         let mut before = std::mem::take(&mut self.all);
         for (replica, wanted) in &goal.replicas {
             for (cron, due) in &wanted.runs {
@@ -94,7 +95,10 @@ impl Runs {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::goal::{Duty, ModuleGoal, ReplicaGoal, Workload};
+    use crate::goal::DesiredPhase;
+    use crate::goal::DesiredModule;
+    use crate::goal::DesiredReplica;
+    use crate::goal::Workload;
     use crate::id::{Label, Revision, ServiceName};
     use crate::resource::Resources;
     use crate::spec::{Deploy, ModuleLimits, Strategy};
@@ -105,16 +109,16 @@ pub(super) mod tests {
     const DUE: Timestamp = Timestamp(600_000);
 
     /// A replica that is to run, and these of its schedule.
-    pub fn job(runs: &[(&str, Timestamp)]) -> ReplicaGoal {
+    pub fn job(runs: &[(&str, Timestamp)]) -> DesiredReplica {
         let label = Label::new("job").unwrap();
         let limits = ModuleLimits::default();
-        ReplicaGoal {
+        DesiredReplica {
             datagrams: false,
             service: ServiceName::new(label.clone(), label),
             revision: Revision(1),
-            duty: Duty::Run,
+            duty: DesiredPhase::Run,
             attach_timeout: None,
-            workload: Workload::Module(ModuleGoal { path: String::new(), digest: String::new(), limits }),
+            workload: Workload::Module(DesiredModule { path: String::new(), digest: String::new(), limits }),
             port: None,
             env: BTreeMap::new(),
             secrets: BTreeMap::new(),
@@ -136,8 +140,8 @@ pub(super) mod tests {
         }
     }
 
-    fn goal(runs: &[(&str, Timestamp)]) -> Goal {
-        Goal { replicas: BTreeMap::from([(R1, Arc::new(job(runs)))]), ..Goal::default() }
+    fn goal(runs: &[(&str, Timestamp)]) -> DesiredState {
+        DesiredState { replicas: BTreeMap::from([(R1, Arc::new(job(runs)))]), ..DesiredState::default() }
     }
 
     /// What begins now, with the replica ready or not.

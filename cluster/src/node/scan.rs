@@ -6,7 +6,9 @@ use std::time::Duration;
 use crate::id::ReplicaId;
 use crate::time::Timestamp;
 use crate::volume::Location;
-use crate::volume::scan::{Presence, VolumeGoal, VolumeReport};
+use crate::volume::scan::Presence;
+use crate::volume::scan::DesiredVolumes;
+use crate::volume::scan::VolumeReport;
 
 /// Bounds the time until the first file in an image volume, or the loss of a volume, is noticed. A rollout requests a scan
 /// of its own.
@@ -16,7 +18,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Scans {
-    goal: VolumeGoal,
+    goal: DesiredVolumes,
     report: VolumeReport,
     /// Replicas that have changed since the last scan began.
     changed: BTreeSet<ReplicaId>,
@@ -28,7 +30,7 @@ pub(super) struct Scans {
 }
 
 impl Scans {
-    pub(super) fn set_goal(&mut self, goal: &VolumeGoal) {
+    pub(super) fn set_goal(&mut self, goal: &DesiredVolumes) {
         if self.goal != *goal {
             self.goal = goal.clone();
             self.is_requested = true;
@@ -50,7 +52,7 @@ impl Scans {
         }
     }
 
-    pub(super) fn poll(&mut self, now: Timestamp) -> Option<VolumeGoal> {
+    pub(super) fn poll(&mut self, now: Timestamp) -> Option<DesiredVolumes> {
         let is_due = now >= self.next || self.is_requested && !self.has_failed;
         if self.running.is_some() || !is_due {
             return None;

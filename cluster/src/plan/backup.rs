@@ -5,7 +5,10 @@ pub mod restore;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::backup::{Copied, Failure, Schedulable, VolumeName};
+use crate::backup::CopyConsistency;
+use crate::backup::BackupFailure;
+use crate::backup::Schedulable;
+use crate::backup::VolumeName;
 use crate::cron::next_after;
 use crate::id::{NodeId, ReplicaId, ServiceName};
 use crate::replica::Phase;
@@ -41,7 +44,7 @@ impl State {
         let volumes = volumes.filter(|volume| self.backup_hindrance(volume).is_none());
         let records = volumes.filter_map(|volume| self.backups.volumes.get(&volume));
         let failures = records.filter(|record| !record.lost).filter_map(|record| record.failure.as_ref());
-        let due = |failure: &Failure| failure.at + failure.at.since(begun).clamp(RETRY_MIN, RETRY_MAX);
+        let due = |failure: &BackupFailure| failure.at + failure.at.since(begun).clamp(RETRY_MIN, RETRY_MAX);
         // `begun` is from the leader's wall clock. The state's clock, which dates a failure, can be behind by `SET_MIN`.
         failures.chain(&self.backups.state.failure).filter(|failure| failure.at + SET_MIN >= begun).map(due).min()
     }
@@ -86,14 +89,14 @@ pub struct Batch {
     pub service: ServiceName,
     pub node: NodeId,
     pub volumes: BTreeSet<VolumeName>,
-    pub copied: Copied,
-    pub before: Vec<Before>,
+    pub copied: CopyConsistency,
+    pub before: Vec<PreBackupCommand>,
     pub pause: Duration,
 }
 
 /// A command that runs before the volumes are read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Before {
+pub struct PreBackupCommand {
     pub service: ServiceName,
     /// Absent if no replica is running.
     pub replica: Option<ReplicaId>,
@@ -102,7 +105,7 @@ pub struct Before {
 
 /// Why a service cannot be backed up or restored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
+pub enum BackupObstacle {
     #[error("there is no service {0}")]
     NoService(ServiceName),
     #[error("{0} has no volume with backups enabled")]
@@ -139,14 +142,14 @@ fn placed(state: &State, name: &ServiceName) -> Option<(NodeId, BTreeSet<VolumeN
 }
 
 /// The batches of all services, or the one that has this service's volumes.
-pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>, Obstacle> {
+pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>, BackupObstacle> {
     let state = view.state;
     if let Some(name) = only {
-        state.services.get(name).ok_or_else(|| Obstacle::NoService(name.clone()))?;
+        state.services.get(name).ok_or_else(|| BackupObstacle::NoService(name.clone()))?;
         if state.backed_up_volumes(name).is_empty() {
-            return Err(Obstacle::NoVolume(name.clone()));
+            return Err(BackupObstacle::NoVolume(name.clone()));
         }
-        placed(state, name).ok_or_else(|| Obstacle::NoHome(name.clone()))?;
+        placed(state, name).ok_or_else(|| BackupObstacle::NoHome(name.clone()))?;
     }
     // An agent of a version 1 cluster runs only one command for each batch.
     let merges = state.has_volume_records();
@@ -204,14 +207,14 @@ fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: BTreeSet
     let pause = pause.or(state.settings.backup.as_ref().and_then(|all| all.pause)).unwrap_or(BackupSettings::PAUSE);
     let service = names[0].clone();
     if is_free(state, &volumes) {
-        return Batch { service, node, volumes, copied: Copied::AtRest, before: Vec::new(), pause };
+        return Batch { service, node, volumes, copied: CopyConsistency::AtRest, before: Vec::new(), pause };
     }
     let before = members().filter(|(_, deployed)| !deployed.stopped).filter_map(|(name, deployed)| {
         let command = deployed.spec().before_backup()?.to_vec();
-        Some(Before { service: name.clone(), replica: running(view, name, node), command })
+        Some(PreBackupCommand { service: name.clone(), replica: running(view, name, node), command })
     });
     let before: Vec<_> = before.collect();
-    let copied = if before.is_empty() { Copied::InUse } else { Copied::Prepared };
+    let copied = if before.is_empty() { CopyConsistency::InUse } else { CopyConsistency::Prepared };
     Batch { service, node, volumes, copied, before, pause }
 }
 

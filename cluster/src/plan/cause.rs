@@ -8,14 +8,15 @@ use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::replica::{Cause, ReplicaReport};
 use crate::spec::Service;
 use crate::state::attempt::Attempt;
-use crate::state::{Deployed, Failure};
+use crate::state::Deployed;
+use crate::state::RolloutFailure;
 use crate::traffic::Counters;
 use crate::view::View;
 use crate::volume::VolumeRecord;
-use crate::waiting::NoRoom;
+use crate::waiting::NodeRejection;
 
 /// Describes a failure of a service. It must be pure, because the simulator replays it.
-pub type Explain = fn(View<'_>, &ServiceName, FailureCause<'_>) -> Failure;
+pub type Explain = fn(View<'_>, &ServiceName, FailureCause<'_>) -> RolloutFailure;
 
 #[derive(Debug, Clone, Copy)]
 pub enum FailureCause<'a> {
@@ -35,7 +36,7 @@ pub enum FailureCause<'a> {
     NoReadyReplica,
     /// With the reason of each node, unless there is room by now.
     NoRoom {
-        refused: Option<&'a BTreeMap<NodeId, NoRoom>>,
+        refused: Option<&'a BTreeMap<NodeId, NodeRejection>>,
     },
     VolumeUnavailable {
         volume: &'a VolumeName,
@@ -64,6 +65,6 @@ pub enum FailureCause<'a> {
 
 /// For tests that do not depend on the wording.
 #[cfg(test)]
-pub(crate) fn explain_by_debug(_: View<'_>, _: &ServiceName, cause: FailureCause<'_>) -> Failure {
-    Failure { cause: format!("{cause:?}"), evidence: Vec::new(), fix: None, asked: false }
+pub(crate) fn explain_by_debug(_: View<'_>, _: &ServiceName, cause: FailureCause<'_>) -> RolloutFailure {
+    RolloutFailure { cause: format!("{cause:?}"), evidence: Vec::new(), fix: None, asked: false }
 }

@@ -1,10 +1,14 @@
 //! Which hosts need a certificate from the ACME CA, and which orders to start now. Each host's
-//! [record](crate::certificate::Host::order_at) determines the backoff after a failure.
+//! [record](crate::certificate::HostCertificate::order_at) determines the backoff after a failure.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::certificate::{Account, Host, Issued, Own, Untrusted};
+use crate::certificate::Account;
+use crate::certificate::HostCertificate;
+use crate::certificate::Issued;
+use crate::certificate::InternalCredentials;
+use crate::certificate::Untrusted;
 use crate::spec::edge::Tls;
 use crate::spec::{self, Service, Settings};
 use crate::state::{Deployed, State};
@@ -90,13 +94,13 @@ pub fn account(state: &State) -> Option<&Account> {
 }
 
 /// What the proxies have of their own, if it serves for the settings of now.
-pub fn own(state: &State) -> Option<&Own> {
+pub fn own(state: &State) -> Option<&InternalCredentials> {
     state.certificates.own.as_ref().filter(|own| own.domain == state.settings.domain)
 }
 
 /// The challenge type that proves control over a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Proof {
+pub enum ChallengeKind {
     /// HTTP-01: on port 80.
     Http,
     /// TLS-ALPN-01: on port 443.
@@ -104,9 +108,9 @@ pub enum Proof {
 }
 
 /// Port 80 first; where that cannot be reached, port 443, and so on by turns.
-pub fn proof(state: &State, host: &str) -> Proof {
+pub fn proof(state: &State, host: &str) -> ChallengeKind {
     let record = state.certificates.hosts.get(host);
-    if record.is_some_and(Host::has_another_port) { Proof::Tls } else { Proof::Http }
+    if record.is_some_and(HostCertificate::has_another_port) { ChallengeKind::Tls } else { ChallengeKind::Http }
 }
 
 /// When to renew where the authority suggests nothing: after two thirds of the certificate's life.
@@ -135,7 +139,7 @@ pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &Issued)> {
 /// service that comes back must not cost another order.
 pub fn forgotten(state: &State, wall: Timestamp) -> Vec<&str> {
     let wanted = wanted(state);
-    let is_over = |record: &Host| {
+    let is_over = |record: &HostCertificate| {
         let failed = record.failures.back().is_some_and(|last| wall < last.at + FAILURE_KEPT);
         record.order.is_none() && !failed && record.issued.as_ref().is_none_or(|issued| issued.not_after <= wall)
     };
@@ -165,18 +169,19 @@ pub fn is_shown(view: View<'_>, host: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::certificate::{Failure, Problem};
+    use crate::certificate::CertificateFailure;
+    use crate::certificate::Problem;
     use crate::command::put::tests::put;
     use crate::command::{Command, Entry};
     use crate::event::Actor;
 
-    fn failed(minutes: u64, problem: Problem) -> Failure {
-        Failure { at: Timestamp(minutes * 60_000), problem, detail: String::new(), retry_at: None }
+    fn failed(minutes: u64, problem: Problem) -> CertificateFailure {
+        CertificateFailure { at: Timestamp(minutes * 60_000), problem, detail: String::new(), retry_at: None }
     }
 
-    fn state(failures: Vec<Failure>, asked: bool) -> State {
+    fn state(failures: Vec<CertificateFailure>, asked: bool) -> State {
         let mut state = State::default();
-        let record = Host { failures: failures.into(), asked, ..Host::default() };
+        let record = HostCertificate { failures: failures.into(), asked, ..HostCertificate::default() };
         state.certificates.hosts.insert("a.test".to_owned(), record);
         state
     }
@@ -200,7 +205,7 @@ mod tests {
         // Port 443 has its turn at once.
         assert_eq!(minute(&state(vec![failed(9, Problem::Connection)], false)), 9);
         assert_eq!(minute(&state(vec![failed(8, Problem::Connection), failed(9, Problem::Connection)], false)), 69);
-        let told = |minute| Failure { retry_at: Some(Timestamp(minute * 60_000)), ..failed(1, Problem::RateLimited) };
+        let told = |minute| CertificateFailure { retry_at: Some(Timestamp(minute * 60_000)), ..failed(1, Problem::RateLimited) };
         assert_eq!(minute(&state(vec![told(90)], false)), 90);
         // Neither at once, again and again, nor never.
         assert_eq!(minute(&state(vec![told(0)], false)), 2);
@@ -208,7 +213,7 @@ mod tests {
     }
 
     /// A service of this domain, whose orders have failed so; nothing else.
-    fn ordering(failures: Vec<Failure>, keys: &str) -> State {
+    fn ordering(failures: Vec<CertificateFailure>, keys: &str) -> State {
         let mut state = state(failures, false);
         state.settings.acme_email = Some("ops@example.test".to_owned());
         state.settings.acme_directory = Some("https://ca.example.test/dir".to_owned());
@@ -258,11 +263,11 @@ mod tests {
             let failures = failures.iter().map(|problem| failed(0, *problem)).collect();
             proof(&state(failures, false), "a.test")
         };
-        assert_eq!(proof(&[]), Proof::Http);
-        assert_eq!(proof(&[Connection]), Proof::Tls);
-        assert_eq!(proof(&[Connection, Connection]), Proof::Http);
-        assert_eq!(proof(&[Connection, Interrupted]), Proof::Http);
-        assert_eq!(proof(&[Connection, Dns]), Proof::Http);
+        assert_eq!(proof(&[]), ChallengeKind::Http);
+        assert_eq!(proof(&[Connection]), ChallengeKind::Tls);
+        assert_eq!(proof(&[Connection, Connection]), ChallengeKind::Http);
+        assert_eq!(proof(&[Connection, Interrupted]), ChallengeKind::Http);
+        assert_eq!(proof(&[Connection, Dns]), ChallengeKind::Http);
     }
 
     #[test]

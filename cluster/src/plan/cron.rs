@@ -20,7 +20,11 @@ use crate::cron::{last_before, next_after};
 use crate::goal::RUN_WITHIN;
 use crate::id::{ReplicaId, ServiceName};
 use crate::replica::{Phase, RunState};
-use crate::state::{Deployed, PlacementState, Run, RunEnding, ScheduleRecord};
+use crate::state::Deployed;
+use crate::state::PlacementState;
+use crate::state::Run;
+use crate::state::RunOutcome;
+use crate::state::ScheduleRecord;
 use crate::time::Timestamp;
 use crate::view::View;
 
@@ -102,8 +106,8 @@ impl Pass<'_> {
     }
 
     /// What became of a run; nothing while it may be going on.
-    fn ending(&self, cron: &str, run: Run) -> Option<RunEnding> {
-        let unknown = |reason: String| Some(RunEnding::Unknown { reason });
+    fn ending(&self, cron: &str, run: Run) -> Option<RunOutcome> {
+        let unknown = |reason: String| Some(RunOutcome::Unknown { reason });
         let Some(placement) = self.view.state.placements.get(&run.replica) else {
             return unknown(format!("{} no longer exists", run.replica));
         };
@@ -115,10 +119,10 @@ impl Pass<'_> {
         match &report.state {
             _ if report.due != run.due => None,
             RunState::Waiting | RunState::Going => None,
-            RunState::Done => Some(RunEnding::Done),
-            RunState::Failed { reason } => Some(RunEnding::Failed { reason: reason.clone() }),
-            RunState::TooLate => Some(RunEnding::Skipped { reason: format!("{} was not ready in time", run.replica) }),
-            RunState::NotBegun { reason } => Some(RunEnding::Skipped { reason: format!("{}: {reason}", run.replica) }),
+            RunState::Done => Some(RunOutcome::Done),
+            RunState::Failed { reason } => Some(RunOutcome::Failed { reason: reason.clone() }),
+            RunState::TooLate => Some(RunOutcome::Skipped { reason: format!("{} was not ready in time", run.replica) }),
+            RunState::NotBegun { reason } => Some(RunOutcome::Skipped { reason: format!("{}: {reason}", run.replica) }),
             RunState::Unknown => unknown(format!("the agent of {node_name} restarted in the meantime")),
         }
     }
@@ -194,11 +198,15 @@ mod tests {
     use super::*;
     use crate::command::put::PutServices;
     use crate::command::{Applied, Command, Entry, NewNode};
-    use crate::event::{Actor, Kind};
+    use crate::event::Actor;
+    use crate::event::EventKind;
     use crate::id::{Label, NodeId};
     use crate::inventory::{DEAD_AFTER, Inventory};
     use crate::plan::{plan, route};
-    use crate::replica::{Facts, Observed, ReplicaReport, RunReport};
+    use crate::replica::HostFacts;
+    use crate::replica::Observed;
+    use crate::replica::ReplicaReport;
+    use crate::replica::RunReport;
     use crate::secret::{Opaque, SealingPublicKey};
     use crate::spec::toml::{SourceFile, project};
     use crate::state::{LastRun, State};
@@ -297,7 +305,7 @@ mod tests {
             };
             let here = self.state.placements.iter().filter(|(_, placement)| placement.node == node);
             let replicas = here.map(|(id, placement)| (*id, Arc::new(report(*id, placement)))).collect();
-            let facts = Facts { memory: crate::resource::Memory(1 << 30), ..Facts::default() };
+            let facts = HostFacts { memory: crate::resource::Memory(1 << 30), ..HostFacts::default() };
             self.inventory.record(node, Observed { at: self.now, replicas, facts, ..Observed::default() }, self.now);
         }
 
@@ -432,7 +440,7 @@ mod tests {
         world.at(minute(59)).change_leader();
         world.say(Phase::Ready, &[]);
         assert_eq!(world.decide(), ["from 50 skipped: the cluster had no leader at that time"]);
-        let skipped = world.state.events.iter().filter(|e| e.kind == Kind::ScheduleSkipped).count();
+        let skipped = world.state.events.iter().filter(|e| e.kind == EventKind::ScheduleSkipped).count();
         assert_eq!(skipped, 2);
     }
 
@@ -459,7 +467,7 @@ mod tests {
         world.state.placements.clear();
         assert_eq!(world.decide(), [r#"that of 10 Unknown { reason: "r1 is gone" }"#]);
         let told: Vec<_> = world.state.events.iter().rev().take(2).map(|event| event.kind).collect();
-        assert_eq!(told, [Kind::ServiceRemoved, Kind::ScheduleFailed]);
+        assert_eq!(told, [EventKind::ServiceRemoved, EventKind::ScheduleFailed]);
     }
 
     #[test]
@@ -533,7 +541,7 @@ mod tests {
         let past = "from 320 skipped: the clock was set forward past this time, from 1970-01-01 05:11 UTC to \
                     1970-01-01 06:42 UTC";
         assert_eq!(world.decide(), [past, "r1 runs that of 400"]);
-        let told = world.state.events.iter().filter(|event| event.kind == Kind::ClockSet);
+        let told = world.state.events.iter().filter(|event| event.kind == EventKind::ClockSet);
         assert_eq!(told.count(), 3, "people are told of each");
     }
 

@@ -12,14 +12,20 @@ use std::time::Duration;
 use super::Step;
 use super::cause::{Explain, FailureCause};
 use super::next::{Next, ready_from};
-use super::schedule::Room;
+use super::schedule::Capacity;
 use super::volume::is_unscanned;
 use crate::attempts::next_try;
 use crate::goal::RUN_WITHIN;
 use crate::id::{Label, ReplicaId, ServiceName};
-use crate::replica::{Exit, Phase, ReplicaReport, Trouble};
+use crate::replica::Exit;
+use crate::replica::Phase;
+use crate::replica::ReplicaReport;
+use crate::replica::ReplicaError;
 use crate::spec::{Condition, Job, Release, Service};
-use crate::state::attempt::{Attempt, AttemptResult, Cancelled, Purpose};
+use crate::state::attempt::Attempt;
+use crate::state::attempt::AttemptResult;
+use crate::state::attempt::Cancelled;
+use crate::state::attempt::AttemptPurpose;
 use crate::state::{Deployed, Direction, Placement, PlacementState};
 use crate::time::Timestamp;
 use crate::view::View;
@@ -30,7 +36,7 @@ pub fn next<'a>(
     view: View<'a>,
     name: &'a ServiceName,
     deployed: &'a Deployed,
-    room: &mut Room<'a>,
+    room: &mut Capacity<'a>,
     explain: Explain,
 ) -> Next {
     let mut pass = Pass { view, explain, name, deployed, next: Next::default() };
@@ -56,7 +62,7 @@ struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    fn place(&mut self, attempt: &Attempt, room: &mut Room<'a>) {
+    fn place(&mut self, attempt: &Attempt, room: &mut Capacity<'a>) {
         let (service, number) = (self.name.clone(), attempt.number);
         if let Some(reason) = self.obsolete(attempt) {
             return self.cancel(attempt, Cancelled::Because { reason });
@@ -131,7 +137,7 @@ impl<'a> Pass<'a> {
         Some(self.in_words(attempt, report, trouble))
     }
 
-    fn in_words(&self, attempt: &Attempt, report: &ReplicaReport, trouble: &Trouble) -> String {
+    fn in_words(&self, attempt: &Attempt, report: &ReplicaReport, trouble: &ReplicaError) -> String {
         let spec = self.deployed.revisions.get(&attempt.revision).map_or(self.deployed.spec(), |record| &record.spec);
         (self.explain)(self.view, self.name, FailureCause::Start { spec, report, cause: &trouble.cause }).cause
     }
@@ -152,14 +158,14 @@ impl<'a> Pass<'a> {
             return Some("its service is being removed".to_owned());
         }
         match &attempt.purpose {
-            Purpose::Release => {
+            AttemptPurpose::Release => {
                 let is_wanted = self.deployed.wanted() > 0
                     && self.deployed.template() == attempt.revision
                     && rollout.as_ref().is_some_and(|rollout| rollout.direction == Direction::Forward);
                 (!is_wanted).then(|| format!("{} is no longer being deployed", attempt.revision))
             }
-            Purpose::Job { .. } => stopped.then(|| "the job was stopped by `orca stop`".to_owned()),
-            Purpose::Command { .. } => None,
+            AttemptPurpose::Job { .. } => stopped.then(|| "the job was stopped by `orca stop`".to_owned()),
+            AttemptPurpose::Command { .. } => None,
         }
     }
 
@@ -200,7 +206,7 @@ impl<'a> Pass<'a> {
         let template = self.deployed.template();
         let has_run = self.deployed.attempts.all.iter().any(|attempt| attempt.is_run() && attempt.revision == template);
         if !has_run && !self.deployed.is_completed() && self.is_awaited() {
-            self.next.steps.push(Step::AddAttempt { service, purpose: Purpose::Job { due: None }, tries: 1 });
+            self.next.steps.push(Step::AddAttempt { service, purpose: AttemptPurpose::Job { due: None }, tries: 1 });
         }
     }
 
@@ -228,20 +234,20 @@ impl<'a> Pass<'a> {
 /// Until when a node must have room for it. Only what a service waits for has time.
 fn placed_by(attempt: &Attempt) -> Option<Timestamp> {
     match attempt.purpose {
-        Purpose::Job { due: None } => None,
-        Purpose::Job { due: Some(_) } | Purpose::Release | Purpose::Command { .. } => Some(attempt.asked + RUN_WITHIN),
+        AttemptPurpose::Job { due: None } => None,
+        AttemptPurpose::Job { due: Some(_) } | AttemptPurpose::Release | AttemptPurpose::Command { .. } => Some(attempt.asked + RUN_WITHIN),
     }
 }
 
 fn timeout(deployed: &Deployed, attempt: &Attempt) -> Duration {
     let spec = deployed.revisions.get(&attempt.revision).map(|record| &record.spec);
     match attempt.purpose {
-        Purpose::Release => {
+        AttemptPurpose::Release => {
             spec.and_then(|spec| spec.release.as_ref()).map_or(Release::TIMEOUT, |release| release.timeout)
         }
-        Purpose::Job { .. } => spec.and_then(|spec| spec.job.as_ref()).map_or(Job::TIMEOUT, |job| job.timeout),
+        AttemptPurpose::Job { .. } => spec.and_then(|spec| spec.job.as_ref()).map_or(Job::TIMEOUT, |job| job.timeout),
         // A person waits for it.
-        Purpose::Command { .. } => Job::TIMEOUT_MAX,
+        AttemptPurpose::Command { .. } => Job::TIMEOUT_MAX,
     }
 }
 

@@ -11,13 +11,17 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::job;
-use super::schedule::{Improve, Room};
+use super::schedule::RelocationReason;
+use super::schedule::Capacity;
 use crate::id::{Label, NodeId, ReplicaId, ServiceName};
 use crate::replica::Phase;
 use crate::spec::{Service, VolumeSource};
-use crate::state::{Deployed, NodeDuty, Placement, PlacementState};
+use crate::state::Deployed;
+use crate::state::Availability;
+use crate::state::Placement;
+use crate::state::PlacementState;
 use crate::view::View;
-use crate::waiting::NoRoom;
+use crate::waiting::NodeRejection;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Rebalance {
@@ -41,7 +45,7 @@ pub struct Fixed {
     pub replica: ReplicaId,
     pub service: ServiceName,
     pub node: String,
-    pub reason: Obstacle,
+    pub reason: RebalanceObstacle,
 }
 
 /// The number of serving replicas on a node.
@@ -55,7 +59,7 @@ pub struct NodeReplicas {
 /// Why a replica cannot move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Obstacle {
+pub enum RebalanceObstacle {
     Volume(Label),
     HostPath(String),
     Pinned,
@@ -67,7 +71,7 @@ pub enum Obstacle {
     Dependency(Label),
     NodeDrained,
     /// Every other node refuses it; by node name.
-    NoOtherNode(BTreeMap<String, NoRoom>),
+    NoOtherNode(BTreeMap<String, NodeRejection>),
 }
 
 /// A replica that may move, and its node in the plan so far.
@@ -85,19 +89,19 @@ impl Rebalance {
     }
 }
 
-impl fmt::Display for Obstacle {
+impl fmt::Display for RebalanceObstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Obstacle::Volume(name) => write!(f, "its volume `{name}` is on this node"),
-            Obstacle::HostPath(path) => write!(f, "it mounts the host path {path}"),
-            Obstacle::Pinned => f.write_str("it is pinned to this node"),
-            Obstacle::Recreate => f.write_str("it must stop before its successor starts, which would interrupt it"),
-            Obstacle::Rollout => f.write_str("a rollout is in progress"),
-            Obstacle::Removal => f.write_str("the service is being removed"),
-            Obstacle::NotReady => f.write_str("not all replicas of the service are ready"),
-            Obstacle::Dependency(name) => write!(f, "it depends on `{name}`, which is not ready"),
-            Obstacle::NodeDrained => f.write_str("its node is being drained"),
-            Obstacle::NoOtherNode(refused) => {
+            RebalanceObstacle::Volume(name) => write!(f, "its volume `{name}` is on this node"),
+            RebalanceObstacle::HostPath(path) => write!(f, "it mounts the host path {path}"),
+            RebalanceObstacle::Pinned => f.write_str("it is pinned to this node"),
+            RebalanceObstacle::Recreate => f.write_str("it must stop before its successor starts, which would interrupt it"),
+            RebalanceObstacle::Rollout => f.write_str("a rollout is in progress"),
+            RebalanceObstacle::Removal => f.write_str("the service is being removed"),
+            RebalanceObstacle::NotReady => f.write_str("not all replicas of the service are ready"),
+            RebalanceObstacle::Dependency(name) => write!(f, "it depends on `{name}`, which is not ready"),
+            RebalanceObstacle::NodeDrained => f.write_str("its node is being drained"),
+            RebalanceObstacle::NoOtherNode(refused) => {
                 let reasons: Vec<String> = refused.iter().map(|(node, why)| format!("{node}: {why}")).collect();
                 write!(f, "no other node can run it ({})", reasons.join("; "))
             }
@@ -115,14 +119,14 @@ pub fn plan(view: View<'_>) -> Rebalance {
     for (name, deployed) in &state.services {
         let obstacle = obstacle(view, name, deployed);
         for (replica, placement) in state.placements_of(name).filter(|(_, placement)| is_serving(placement)) {
-            let is_drained = state.nodes.get(&placement.node).is_none_or(|node| node.duty != NodeDuty::Serve);
-            match obstacle.clone().or(is_drained.then_some(Obstacle::NodeDrained)) {
+            let is_drained = state.nodes.get(&placement.node).is_none_or(|node| node.duty != Availability::Serve);
+            match obstacle.clone().or(is_drained.then_some(RebalanceObstacle::NodeDrained)) {
                 Some(reason) => fix(replica, placement, reason),
                 None => movable.push(Movable { replica, placement, spec: deployed.spec(), node: placement.node }),
             }
         }
     }
-    let mut room = Room::without_transient_load(view);
+    let mut room = Capacity::without_transient_load(view);
     improve(&mut room, &mut movable, state.nodes.len());
 
     let mut moves = Vec::new();
@@ -132,7 +136,7 @@ pub fn plan(view: View<'_>) -> Rebalance {
             moves.push(PlannedMove { replica, service: placement.service.clone(), from, to, to_id: node });
         } else if let Some(refused) = room.refused_elsewhere(&placement.service, spec, node) {
             let refused = refused.into_iter().map(|(node, why)| (state.node_name(node), why)).collect();
-            fix(replica, placement, Obstacle::NoOtherNode(refused));
+            fix(replica, placement, RebalanceObstacle::NoOtherNode(refused));
         }
     }
     let counts = |id: &NodeId| {
@@ -150,16 +154,16 @@ fn is_serving(placement: &Placement) -> bool {
 }
 
 /// Why no replica of this service can move.
-fn obstacle(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Obstacle> {
+fn obstacle(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<RebalanceObstacle> {
     let spec = deployed.spec();
     if let Some(volume) = spec.volumes.first() {
         return Some(match &volume.source {
-            VolumeSource::Named(name) => Obstacle::Volume(name.clone()),
-            VolumeSource::Host(path) => Obstacle::HostPath(path.clone()),
+            VolumeSource::Named(name) => RebalanceObstacle::Volume(name.clone()),
+            VolumeSource::Host(path) => RebalanceObstacle::HostPath(path.clone()),
         });
     }
     if let Some((volume, _)) = view.state.detected_volumes(name, spec).next() {
-        return Some(Obstacle::Volume(volume.volume.clone()));
+        return Some(RebalanceObstacle::Volume(volume.volume.clone()));
     }
     let serving: Vec<_> = view.state.placements_of(name).filter(|(_, placement)| is_serving(placement)).collect();
     let is_ready = |(id, placement): &(ReplicaId, &Placement)| {
@@ -168,32 +172,32 @@ fn obstacle(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<O
             && view.inventory.replica(placement.node, *id).is_some_and(|report| report.phase == Phase::Ready)
     };
     let obstacles = [
-        (spec.placement.node.is_some(), Obstacle::Pinned),
-        (spec.is_swapped(), Obstacle::Recreate),
-        (deployed.removal.is_some(), Obstacle::Removal),
-        (deployed.rollout.is_some(), Obstacle::Rollout),
-        (serving.len() != deployed.wanted() as usize || !serving.iter().all(is_ready), Obstacle::NotReady),
+        (spec.placement.node.is_some(), RebalanceObstacle::Pinned),
+        (spec.is_swapped(), RebalanceObstacle::Recreate),
+        (deployed.removal.is_some(), RebalanceObstacle::Removal),
+        (deployed.rollout.is_some(), RebalanceObstacle::Rollout),
+        (serving.len() != deployed.wanted() as usize || !serving.iter().all(is_ready), RebalanceObstacle::NotReady),
     ];
     let first = obstacles.into_iter().find_map(|(applies, obstacle)| applies.then_some(obstacle));
-    first.or_else(|| job::missing_dependency(view, name, deployed).map(Obstacle::Dependency))
+    first.or_else(|| job::missing_dependency(view, name, deployed).map(RebalanceObstacle::Dependency))
 }
 
 /// Relocates replicas until none has a better node. Each move improves the spread of one service, or keeps it and lowers
 /// the higher load of its two nodes, so this ends long before the bound.
-fn improve<'a>(room: &mut Room<'a>, movable: &mut [Movable<'a>], nodes: usize) {
-    let relocate = |room: &mut Room<'a>, one: &mut Movable<'a>, improve| {
+fn improve<'a>(room: &mut Capacity<'a>, movable: &mut [Movable<'a>], nodes: usize) {
+    let relocate = |room: &mut Capacity<'a>, one: &mut Movable<'a>, improve| {
         let placement: &'a Placement = one.placement;
         let better = room.relocate(&placement.service, one.spec, one.node, improve);
         one.node = better.unwrap_or(one.node);
         better.is_some()
     };
     for one in movable.iter_mut().rev() {
-        relocate(room, one, Improve::Spread);
+        relocate(room, one, RelocationReason::Spread);
     }
     for _ in 0..movable.len() * nodes {
         // The youngest first: it has the fewest sessions and the coldest caches.
         movable.sort_by_cached_key(|one| Reverse((room.load(one.node), one.replica)));
-        if !movable.iter_mut().any(|one| relocate(room, one, Improve::SpreadOrLoad)) {
+        if !movable.iter_mut().any(|one| relocate(room, one, RelocationReason::SpreadOrLoad)) {
             break;
         }
     }

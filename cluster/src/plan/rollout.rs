@@ -24,7 +24,7 @@ mod volumes;
 
 use super::cause::{Explain, FailureCause};
 use super::next::{Next, ready_from};
-use super::schedule::Room;
+use super::schedule::Capacity;
 use super::{Step, job, route, volume};
 use crate::attempts;
 use crate::human::succeeded;
@@ -32,12 +32,20 @@ use crate::id::{Label, ReplicaId, Revision, ServiceName};
 use crate::replica::{Phase, ReplicaReport};
 use crate::route::Tables;
 use crate::spec::{AutoPromote, Service, Strategy};
-use crate::state::attempt::Purpose;
+use crate::state::attempt::AttemptPurpose;
 use crate::state::dependencies::AwaitedRevision;
-use crate::state::{
-    Baseline, Deployed, Direction, Failure, NodeDuty, Outcome, Placement, PlacementState, Receipt, Rollout, Trial,
-    Window,
-};
+use crate::state::Baseline;
+use crate::state::Deployed;
+use crate::state::Direction;
+use crate::state::RolloutFailure;
+use crate::state::Availability;
+use crate::state::Outcome;
+use crate::state::Placement;
+use crate::state::PlacementState;
+use crate::state::Receipt;
+use crate::state::Rollout;
+use crate::state::Trial;
+use crate::state::Window;
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 use crate::view::View;
@@ -58,7 +66,7 @@ const TRIAL_FAILURES_MIN: u64 = 20;
 
 /// One replica with what its node says of it.
 #[derive(Debug, Clone, Copy)]
-struct Standing<'a> {
+struct PlacedReplica<'a> {
     id: ReplicaId,
     placement: &'a Placement,
     report: Option<&'a ReplicaReport>,
@@ -70,7 +78,7 @@ struct Standing<'a> {
     drained: bool,
 }
 
-impl Standing<'_> {
+impl PlacedReplica<'_> {
     fn is_ready(&self) -> bool {
         !self.lost && !self.silent && self.report.is_some_and(|report| report.phase == Phase::Ready)
     }
@@ -115,11 +123,11 @@ struct Pass<'a> {
     name: &'a ServiceName,
     deployed: &'a Deployed,
     spec: &'a Service,
-    fresh: Vec<Standing<'a>>,
-    stale: Vec<Standing<'a>>,
-    leaving: Vec<Standing<'a>>,
+    fresh: Vec<PlacedReplica<'a>>,
+    stale: Vec<PlacedReplica<'a>>,
+    leaving: Vec<PlacedReplica<'a>>,
     /// What runs once of it; `plan/job.rs` sees to that.
-    attempts: Vec<Standing<'a>>,
+    attempts: Vec<PlacedReplica<'a>>,
     /// Its data is on one node.
     is_pinned: bool,
     /// Two of its containers may not run at the same time.
@@ -134,7 +142,7 @@ pub fn next<'a>(
     name: &'a ServiceName,
     deployed: &'a Deployed,
     tables: &Tables,
-    room: &mut Room<'a>,
+    room: &mut Capacity<'a>,
     explain: Explain,
 ) -> Next {
     let mut pass = Pass {
@@ -197,11 +205,11 @@ impl<'a> Pass<'a> {
             let report = self.view.inventory.replica(placement.node, id);
             let lost = self.view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
             let silent = self.view.inventory.is_silent(placement.node, self.view.now);
-            let duty = self.view.state.nodes.get(&placement.node).map_or(NodeDuty::Serve, |node| node.duty);
-            let drained = duty != NodeDuty::Serve && !self.is_pinned;
+            let duty = self.view.state.nodes.get(&placement.node).map_or(Availability::Serve, |node| node.duty);
+            let drained = duty != Availability::Serve && !self.is_pinned;
             let lacks_data = self.is_pinned && volume::lacks_data(self.view, id, placement, self.spec);
             let is_current = placement.revision == template && !lacks_data;
-            let standing = Standing { id, placement, report, lost, silent, drained };
+            let standing = PlacedReplica { id, placement, report, lost, silent, drained };
             match placement.state {
                 PlacementState::Serve if lost && (!self.is_pinned || lacks_data) => {
                     self.step(Step::Forget { replica: id });
@@ -332,7 +340,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Why the new revision has to be given up, if it has to.
-    fn failure(&self, rollout: &Rollout) -> Option<Failure> {
+    fn failure(&self, rollout: &Rollout) -> Option<RolloutFailure> {
         let failing = self.fresh.iter().find(|standing| {
             standing.refuses_new_probe() || !self.is_elder(standing, rollout) && self.has_failed(standing)
         })?;
@@ -341,7 +349,7 @@ impl<'a> Pass<'a> {
 
     /// A canary cannot continue beside the old revision once the service has exclusive data. A stop-first replacement would
     /// promote it without the user's decision.
-    fn interrupted_canary(&self, rollout: &Rollout) -> Option<Failure> {
+    fn interrupted_canary(&self, rollout: &Rollout) -> Option<RolloutFailure> {
         let placements = || self.view.state.placements_of(self.name).map(|(_, placement)| placement);
         let serves = |template| placements().any(|it| it.state == PlacementState::Serve && it.revision == template);
         let is_interrupted = self.is_exclusive
@@ -355,19 +363,19 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether this replica was there before and is of the settled revision: how it is, is not the new one's doing.
-    fn is_elder(&self, standing: &Standing<'_>, rollout: &Rollout) -> bool {
+    fn is_elder(&self, standing: &PlacedReplica<'_>, rollout: &Rollout) -> bool {
         self.is_settled_template(rollout) && standing.placement.since < rollout.started
     }
 
     /// Whether what is returned to does not get ready either. What was there before and serves does not count, however
     /// often it has failed in its life.
-    fn prevents_return(&self, standing: &Standing<'_>, rollout: &Rollout) -> bool {
+    fn prevents_return(&self, standing: &PlacedReplica<'_>, rollout: &Rollout) -> bool {
         let has_stayed = standing.placement.since < rollout.started && standing.is_ready();
         !has_stayed && !self.is_elder(standing, rollout) && self.has_failed(standing)
     }
 
     /// Whether this replica, placed by the rollout, does not get ready.
-    fn has_failed(&self, standing: &Standing<'_>) -> bool {
+    fn has_failed(&self, standing: &PlacedReplica<'_>) -> bool {
         // Of one whose node is silent nothing is known; of none that is stopped is anything asked.
         if standing.lost || standing.silent || self.deployed.wanted() == 0 {
             return false;
@@ -382,7 +390,7 @@ impl<'a> Pass<'a> {
 
     /// Whether it should have been ready by now. What ran, or was ready, and starts once more has as long again: how
     /// often it may is counted apart.
-    fn is_late(&self, standing: &Standing<'_>) -> bool {
+    fn is_late(&self, standing: &PlacedReplica<'_>) -> bool {
         let timeout = self.spec.deploy.ready_timeout;
         // What is prepared waits for another to end.
         if standing.is_ready() || standing.is_prepared() && standing.could_start() {
@@ -399,7 +407,7 @@ impl<'a> Pass<'a> {
 
     /// Why the rollout cannot go on, if it has not for too long: no node has room for what is missing, or what it
     /// depends on does not get ready.
-    fn obstacle(&self, rollout: &Rollout) -> Option<Failure> {
+    fn obstacle(&self, rollout: &Rollout) -> Option<RolloutFailure> {
         let deploy = &self.spec.deploy;
         let moves = self.next.steps.iter().any(Step::moves_replicas);
         let now = self.view.now;
@@ -413,7 +421,7 @@ impl<'a> Pass<'a> {
         }
         self.next.waiting.iter().find_map(|waiting| match waiting {
             Waiting::ForRoom { .. } if stood >= deploy.ready_timeout + deploy.drain_timeout => {
-                let refused = Room::new(self.view).place(self.name, self.spec).err();
+                let refused = Capacity::new(self.view).place(self.name, self.spec).err();
                 Some(self.explained(FailureCause::NoRoom { refused: refused.as_ref() }))
             }
             Waiting::ForDependency { service } if !self.is_on_its_way(service) => {
@@ -423,7 +431,7 @@ impl<'a> Pass<'a> {
         })
     }
 
-    fn explained(&self, cause: FailureCause<'_>) -> Failure {
+    fn explained(&self, cause: FailureCause<'_>) -> RolloutFailure {
         (self.explain)(self.view, self.name, cause)
     }
 
@@ -453,7 +461,7 @@ impl<'a> Pass<'a> {
         self.deployed.settled.and_then(template_of) == template_of(rollout.to)
     }
 
-    fn give_up(&mut self, rollout: &Rollout, failure: Failure) {
+    fn give_up(&mut self, rollout: &Rollout, failure: RolloutFailure) {
         let receipt = match self.deployed.settled {
             Some(_) => None,
             None => Some(Box::new(self.receipt(rollout, Outcome::Failed, Some(failure.clone())))),
@@ -487,7 +495,7 @@ impl<'a> Pass<'a> {
             return false;
         }
         // Also one of a revision that was overtaken, until it has stopped.
-        if self.deployed.attempts.going().any(|attempt| attempt.purpose == Purpose::Release) {
+        if self.deployed.attempts.going().any(|attempt| attempt.purpose == AttemptPurpose::Release) {
             return true;
         }
         match self.deployed.attempts.release_of(self.deployed.template()) {
@@ -507,7 +515,7 @@ impl<'a> Pass<'a> {
                     }
                 }
                 None => {
-                    let (service, purpose) = (self.name.clone(), Purpose::Release);
+                    let (service, purpose) = (self.name.clone(), AttemptPurpose::Release);
                     self.step(Step::AddAttempt { service, purpose, tries: 1 });
                 }
             },
@@ -516,7 +524,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Bring the rollout one step further.
-    fn replace(&mut self, rollout: &Rollout, room: &mut Room<'a>) {
+    fn replace(&mut self, rollout: &Rollout, room: &mut Capacity<'a>) {
         if self.awaits_dependency(rollout) || self.releases(rollout) {
             self.keep_settled(None, room);
             return;
@@ -537,7 +545,7 @@ impl<'a> Pass<'a> {
                 // Not before what comes next could start, even if the old ones are not ready at this instant: a probe
                 // that failed once is no reason to serve nothing while an image is pulled. On the way back from what
                 // does not get ready there is nothing to keep.
-                let keeps = rollout.direction == Direction::Forward || self.stale.iter().any(Standing::is_ready);
+                let keeps = rollout.direction == Direction::Forward || self.stale.iter().any(PlacedReplica::is_ready);
                 let may_go = match keeps {
                     true => self.could_replace(wanted),
                     false => self.fresh.len() >= wanted || self.missing_dependency().is_none(),
@@ -604,10 +612,10 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn canary(&mut self, rollout: &Rollout, weight: u8, room: &mut Room<'a>) {
+    fn canary(&mut self, rollout: &Rollout, weight: u8, room: &mut Capacity<'a>) {
         self.keep_canary(weight, room);
         self.wait_for_fresh();
-        if self.fresh.iter().any(Standing::is_ready) {
+        if self.fresh.iter().any(PlacedReplica::is_ready) {
             match self.spec.deploy.auto_promote {
                 Some(auto) => self.judge(rollout, weight, auto),
                 None => self.wait(Waiting::ForPromotion { revision: rollout.to, weight }),
@@ -665,7 +673,7 @@ impl<'a> Pass<'a> {
     }
 
     /// No rollout runs: as many as wanted, of the target, and none on a node that is drained.
-    fn keep(&mut self, room: &mut Room<'a>) {
+    fn keep(&mut self, room: &mut Capacity<'a>) {
         let wanted = self.deployed.wanted() as usize;
         if wanted > 0 && self.deployed.is_unreleased() {
             // A first deploy whose release command failed: nothing of it starts.
@@ -688,14 +696,14 @@ impl<'a> Pass<'a> {
         self.place_up_to(wanted, usize::MAX, room);
         self.retire_excess(wanted);
         self.wait_for_fresh();
-        let all_ready = self.fresh.len() == wanted && self.fresh.iter().all(Standing::is_ready);
+        let all_ready = self.fresh.len() == wanted && self.fresh.iter().all(PlacedReplica::is_ready);
         if self.deployed.settled.is_none() && wanted > 0 && all_ready {
             self.step(Step::Recover { service: self.name.clone() });
         }
     }
 
     /// More new replicas, up to `wanted` of them, while all that serve are fewer than `limit`.
-    fn place_up_to(&mut self, wanted: usize, limit: usize, room: &mut Room<'a>) {
+    fn place_up_to(&mut self, wanted: usize, limit: usize, room: &mut Capacity<'a>) {
         if self.fresh.len() >= wanted {
             return;
         }
@@ -728,7 +736,7 @@ impl<'a> Pass<'a> {
     }
 
     /// The same, of replicas that start when those that are there have ended, and take the room of those.
-    fn prepare_up_to(&mut self, wanted: usize, room: &mut Room<'a>) {
+    fn prepare_up_to(&mut self, wanted: usize, room: &mut Capacity<'a>) {
         let mut without = room.clone();
         for standing in self.stale.iter().chain(&self.leaving) {
             without.give_back(standing.placement);
@@ -749,7 +757,7 @@ impl<'a> Pass<'a> {
 
     /// Whether all that is missing for the new replicas to start is that the old ones end.
     fn could_replace(&self, wanted: usize) -> bool {
-        self.fresh.len() >= wanted && self.fresh.iter().all(Standing::could_start)
+        self.fresh.len() >= wanted && self.fresh.iter().all(PlacedReplica::could_start)
     }
 
     /// What was prepared starts as soon as nothing is in its way.
@@ -811,8 +819,8 @@ impl<'a> Pass<'a> {
     fn retire_excess(&mut self, wanted: usize) {
         let excess = self.fresh.len().saturating_sub(wanted);
         let mut fresh = self.fresh.clone();
-        let older_beside = |one: &Standing<'_>| {
-            let is_beside = |other: &&Standing<'_>| other.placement.node == one.placement.node && other.id < one.id;
+        let older_beside = |one: &PlacedReplica<'_>| {
+            let is_beside = |other: &&PlacedReplica<'_>| other.placement.node == one.placement.node && other.id < one.id;
             self.fresh.iter().filter(is_beside).count()
         };
         fresh.sort_by_key(|s| (s.is_ready(), Reverse((s.drained, older_beside(s), s.id))));
@@ -857,7 +865,7 @@ impl<'a> Pass<'a> {
         self.step(Step::Settle { service: self.name.clone(), receipt });
     }
 
-    fn receipt(&self, rollout: &Rollout, outcome: Outcome, failure: Option<Failure>) -> Receipt {
+    fn receipt(&self, rollout: &Rollout, outcome: Outcome, failure: Option<RolloutFailure>) -> Receipt {
         let counted_at = self.view.counted_at();
         let (before, during): (Window, Window) = match &rollout.baseline {
             Some(baseline) => {

@@ -419,8 +419,8 @@ fn rewrites(deployed: &Deployed, backends: &[Backend]) -> BTreeMap<Revision, Rew
 fn certificates(state: &State) -> Certificates {
     let hosts = || state.certificates.hosts.iter();
     let chain =
-        |(host, record): (&String, &certificate::Host)| Some((host.clone(), record.issued.as_ref()?.chain.clone()));
-    let challenge = |(host, record): (&String, &certificate::Host)| {
+        |(host, record): (&String, &certificate::HostCertificate)| Some((host.clone(), record.issued.as_ref()?.chain.clone()));
+    let challenge = |(host, record): (&String, &certificate::HostCertificate)| {
         let (challenge, _) = record.order.as_ref()?.challenge.as_ref()?;
         Some((host.clone(), challenge.clone()))
     };

@@ -15,10 +15,12 @@ use crate::id::{Label, NodeId, ServiceName};
 use crate::replica::{Engine, Observed};
 use crate::resource::{Cpu, Memory};
 use crate::spec::{Service, Source, VolumeSource};
-use crate::state::{NodeDuty, Placement, PlacementState};
+use crate::state::Availability;
+use crate::state::Placement;
+use crate::state::PlacementState;
 use crate::view::View;
 use crate::volume::Location;
-use crate::waiting::NoRoom;
+use crate::waiting::NodeRejection;
 
 /// The label that each node has without being given it: what its processor is, as images call it.
 const ARCHITECTURE: &str = "arch";
@@ -31,7 +33,7 @@ const LOAD_SCALE: u128 = 1_000_000;
 
 /// The free capacity of every node, tracked while one plan places several replicas.
 #[derive(Debug, Clone)]
-pub struct Room<'a> {
+pub struct Capacity<'a> {
     view: View<'a>,
     nodes: BTreeMap<NodeId, Used<'a>>,
     /// Where this plan has put volumes that were nowhere before, by project and name.
@@ -79,9 +81,9 @@ struct Rank {
     memory: u64,
 }
 
-/// The reasons for which [`Room::relocate`] moves a replica.
+/// The reasons for which [`Capacity::relocate`] moves a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Improve {
+pub enum RelocationReason {
     Spread,
     SpreadOrLoad,
 }
@@ -92,8 +94,8 @@ impl Rank {
     }
 }
 
-impl<'a> Room<'a> {
-    pub fn new(view: View<'a>) -> Room<'a> {
+impl<'a> Capacity<'a> {
+    pub fn new(view: View<'a>) -> Capacity<'a> {
         let empty = |node: &NodeId| {
             let facts = view.inventory.observed(*node).map(|seen| &seen.facts);
             let capacity = facts.map(|facts| (facts.memory, facts.cpu)).unwrap_or_default();
@@ -125,7 +127,7 @@ impl<'a> Room<'a> {
                 count.outgoing_load += load;
             }
         }
-        Room { view, nodes, volumes: BTreeMap::new() }
+        Capacity { view, nodes, volumes: BTreeMap::new() }
     }
 
     /// As if this replica were gone.
@@ -137,21 +139,21 @@ impl<'a> Room<'a> {
     }
 
     /// For decisions that outlast the jobs that run now.
-    pub fn without_transient_load(view: View<'a>) -> Room<'a> {
-        let mut room = Room::new(view);
+    pub fn without_transient_load(view: View<'a>) -> Capacity<'a> {
+        let mut room = Capacity::new(view);
         room.nodes.values_mut().for_each(|used| used.transient_load = 0);
         room
     }
 
     /// A node for one more replica of this service, and what it needs is set aside there.
-    pub fn place(&mut self, name: &'a ServiceName, spec: &Service) -> Result<NodeId, BTreeMap<NodeId, NoRoom>> {
+    pub fn place(&mut self, name: &'a ServiceName, spec: &Service) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
         let (_, node) = self.best(name, spec, None)?;
         self.set_aside(node, name, spec);
         Ok(node)
     }
 
     /// The same for a replica of the old revision during a rollout: it is spread among the replicas of all revisions.
-    pub fn place_old(&mut self, name: &'a ServiceName, spec: &Service) -> Result<NodeId, BTreeMap<NodeId, NoRoom>> {
+    pub fn place_old(&mut self, name: &'a ServiceName, spec: &Service) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
         let mut all = self.clone();
         for count in all.nodes.values_mut().filter_map(|used| used.replicas.get_mut(name)) {
             count.staying = count.all;
@@ -162,8 +164,8 @@ impl<'a> Room<'a> {
     }
 
     /// The same on this node only.
-    pub fn place_on(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) -> Result<(), NoRoom> {
-        let used = self.nodes.get(&node).ok_or(NoRoom::NotHeard)?;
+    pub fn place_on(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) -> Result<(), NodeRejection> {
+        let used = self.nodes.get(&node).ok_or(NodeRejection::NotHeard)?;
         self.refusal(node, used, (name, spec), &self.homes(name, spec))?;
         self.set_aside(node, name, spec);
         Ok(())
@@ -176,7 +178,7 @@ impl<'a> Room<'a> {
         name: &'a ServiceName,
         spec: &Service,
         from: NodeId,
-        improve: Improve,
+        improve: RelocationReason,
     ) -> Option<NodeId> {
         let seen = self.view.inventory.observed(from)?;
         self.nodes.get_mut(&from)?.leave(name, spec, true);
@@ -185,7 +187,7 @@ impl<'a> Room<'a> {
         // Without a margin, nodes of almost the same size would exchange replicas for no gain.
         let margin = used.load_of(spec).div_ceil(2);
         let better = self.best(name, spec, Some(from)).ok().filter(|(rank, _)| {
-            let is_lighter = improve == Improve::SpreadOrLoad && rank.load + margin <= present.load;
+            let is_lighter = improve == RelocationReason::SpreadOrLoad && rank.load + margin <= present.load;
             rank.spread() < present.spread() || rank.spread() == present.spread() && is_lighter
         });
         match better {
@@ -201,7 +203,7 @@ impl<'a> Room<'a> {
         name: &ServiceName,
         spec: &Service,
         node: NodeId,
-    ) -> Option<BTreeMap<NodeId, NoRoom>> {
+    ) -> Option<BTreeMap<NodeId, NodeRejection>> {
         self.best(name, spec, Some(node)).err().filter(|refused| !refused.is_empty())
     }
 
@@ -214,7 +216,7 @@ impl<'a> Room<'a> {
         name: &ServiceName,
         spec: &Service,
         except: Option<NodeId>,
-    ) -> Result<(Rank, NodeId), BTreeMap<NodeId, NoRoom>> {
+    ) -> Result<(Rank, NodeId), BTreeMap<NodeId, NodeRejection>> {
         let mut refused = BTreeMap::new();
         let mut best: Option<(bool, Rank, NodeId)> = None;
         let preferred = self.nodes_of_host_paths(name, spec);
@@ -307,55 +309,55 @@ impl<'a> Room<'a> {
         used: &Used<'_>,
         (name, spec): (&ServiceName, &Service),
         homes: &BTreeSet<NodeId>,
-    ) -> Result<&'a Observed, NoRoom> {
+    ) -> Result<&'a Observed, NodeRejection> {
         let View { state, inventory, now, .. } = self.view;
         let node = state.nodes.get(&id).filter(|node| !node.dead && !inventory.is_silent(id, now));
         let (Some(node), Some(seen)) = (node, inventory.observed(id)) else {
-            return Err(NoRoom::NotHeard);
+            return Err(NodeRejection::NotHeard);
         };
         if let Some(pin) = &spec.placement.node
             && *pin != node.name
         {
-            return Err(NoRoom::Pinned { to: pin.clone() });
+            return Err(NodeRejection::Pinned { to: pin.clone() });
         }
         if let Some(home) = homes.iter().find(|home| **home != id) {
-            return Err(NoRoom::VolumeElsewhere { on: state.node_name(*home) });
+            return Err(NodeRejection::VolumeElsewhere { on: state.node_name(*home) });
         }
         let deployed = state.services.get(name);
         match node.duty {
-            NodeDuty::Serve => {}
+            Availability::Serve => {}
             // A move off this node has failed, and its services return to their data.
-            NodeDuty::Drain | NodeDuty::Leave if homes.contains(&id) && state.is_stopped_for_move(name) => {}
-            NodeDuty::Drain | NodeDuty::Leave => return Err(NoRoom::Drained),
+            Availability::Drain | Availability::Leave if homes.contains(&id) && state.is_stopped_for_move(name) => {}
+            Availability::Drain | Availability::Leave => return Err(NodeRejection::Drained),
         }
         for (key, wanted) in &spec.placement.labels {
             let has = label(seen, key);
             if has != Some(wanted) {
-                return Err(NoRoom::Label { key: key.clone(), wanted: wanted.clone(), has: has.map(str::to_owned) });
+                return Err(NodeRejection::Label { key: key.clone(), wanted: wanted.clone(), has: has.map(str::to_owned) });
             }
         }
         if let (Engine::Unreachable { reason }, false) = (&seen.facts.containers, spec.is_module()) {
-            return Err(NoRoom::NoEngine { reason: reason.clone() });
+            return Err(NodeRejection::NoEngine { reason: reason.clone() });
         }
         if let (Source::Image(image), Some(deployed)) = (&spec.source, deployed) {
             let record = deployed.records_at_stake().find(|record| record.spec.source == spec.source);
             let built_on = &record.unwrap_or_else(|| deployed.target_record()).built_on;
             if !built_on.is_empty() && !built_on.contains(&id) {
                 let on = built_on.iter().map(|node| state.node_name(*node)).collect();
-                return Err(NoRoom::ImageElsewhere { image: image.clone(), on });
+                return Err(NodeRejection::ImageElsewhere { image: image.clone(), on });
             }
         }
         if let Some(wanted) = spec.resources.memory {
             let (free, total) = (Memory(seen.facts.memory.0.saturating_sub(used.memory)), seen.facts.memory);
             if wanted > free {
-                return Err(NoRoom::Memory { wanted, free, total });
+                return Err(NodeRejection::Memory { wanted, free, total });
             }
         }
         if let Some(wanted) = spec.resources.cpu {
             let total = seen.facts.cpu;
             let free = Cpu(u32::try_from(u64::from(total.0).saturating_sub(used.cpu)).unwrap_or(0));
             if wanted > free {
-                return Err(NoRoom::Cpu { wanted, free, total });
+                return Err(NodeRejection::Cpu { wanted, free, total });
             }
         }
         Ok(seen)
@@ -380,7 +382,7 @@ impl<'a> Used<'a> {
         u64::try_from(load).expect("each share is at most LOAD_SCALE")
     }
 
-    /// For one more replica of this service; `beside` is the result of [`Room::spread`].
+    /// For one more replica of this service; `beside` is the result of [`Capacity::spread`].
     fn rank<'s>(
         &self,
         seen: &'s Observed,

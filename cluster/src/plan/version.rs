@@ -20,7 +20,7 @@ pub const RAISE_AFTER: Duration = Duration::from_secs(10);
 
 /// Why a node prevents a raise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum VersionObstacle {
     /// It reports an older version.
     Older,
     /// It is silent or restarting, so its version is unknown.
@@ -49,19 +49,19 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
 }
 
 /// The nodes that prevent a raise to this version.
-pub fn obstacles(view: View<'_>, to: ClusterVersion) -> impl Iterator<Item = (NodeId, Obstacle)> {
+pub fn obstacles(view: View<'_>, to: ClusterVersion) -> impl Iterator<Item = (NodeId, VersionObstacle)> {
     view.state.nodes.keys().filter_map(move |node| Some((*node, obstacle(view, *node, to)?)))
 }
 
-fn obstacle(view: View<'_>, node: NodeId, to: ClusterVersion) -> Option<Obstacle> {
+fn obstacle(view: View<'_>, node: NodeId, to: ClusterVersion) -> Option<VersionObstacle> {
     let View { inventory, now, .. } = view;
     let is_current = inventory.heard(node).is_some_and(|at| now.since(at) < LATE_AFTER);
     match inventory.support(node) {
-        Some(support) if support.version < to => Some(Obstacle::Older),
+        Some(support) if support.version < to => Some(VersionObstacle::Older),
         Some(support) if is_current && !inventory.is_restarting(node) => {
-            (now.since(support.since) < RAISE_AFTER).then_some(Obstacle::Recent)
+            (now.since(support.since) < RAISE_AFTER).then_some(VersionObstacle::Recent)
         }
-        Some(_) | None => Some(Obstacle::Unknown),
+        Some(_) | None => Some(VersionObstacle::Unknown),
     }
 }
 
@@ -79,7 +79,7 @@ pub fn explain(view: View<'_>, to: ClusterVersion) -> Explanation {
         let names: Vec<String> = nodes.map(|(node, _)| view.state.node_name(node)).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
-    let (older, unknown) = (names(Obstacle::Older), names(Obstacle::Unknown));
+    let (older, unknown) = (names(VersionObstacle::Older), names(VersionObstacle::Unknown));
     let causes = [
         older.as_ref().map(|names| format!("an older orca runs on {names}")),
         unknown.as_ref().map(|names| format!("there is no current report from {names}")),

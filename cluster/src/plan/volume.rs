@@ -7,8 +7,12 @@ use super::Step;
 use crate::backup::VolumeName;
 use crate::id::{NodeId, ReplicaId, Revision, ServiceName};
 use crate::spec::Service;
-use crate::state::attempt::Purpose;
-use crate::state::{Deployed, NodeDuty, Placement, PlacementState, State};
+use crate::state::attempt::AttemptPurpose;
+use crate::state::Deployed;
+use crate::state::Availability;
+use crate::state::Placement;
+use crate::state::PlacementState;
+use crate::state::State;
 use crate::view::View;
 use crate::volume::scan::{Content, Leftover, Presence, VolumeReport};
 use crate::volume::step::VolumeStep;
@@ -193,7 +197,7 @@ fn source_of_data<'a>(
         PlacementState::Serve => Some(placement.revision) == oldest,
         PlacementState::Prepare => false,
         PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::Once { .. } => {
-            let is_command = deployed.attempts.of(id).is_some_and(|it| matches!(it.purpose, Purpose::Command { .. }));
+            let is_command = deployed.attempts.of(id).is_some_and(|it| matches!(it.purpose, AttemptPurpose::Command { .. }));
             oldest.is_none() && !is_command
         }
     }
@@ -257,7 +261,7 @@ fn reads(state: &State, placement: &Placement, volume: &VolumeName) -> bool {
 }
 
 /// The replicas on a node that it must scan again before they are replaced; see
-/// [`VolumeGoal::rescan`](crate::volume::scan::VolumeGoal::rescan).
+/// [`VolumeGoal::rescan`](crate::volume::scan::DesiredVolumes::rescan).
 pub(crate) fn rescans(view: View<'_>, node: NodeId) -> BTreeMap<ReplicaId, Revision> {
     let Some(report) = report(view, node) else { return BTreeMap::new() };
     let rescan = report.paths.keys().filter_map(|id| {
@@ -288,7 +292,7 @@ pub(crate) fn awaited_scan(view: View<'_>, name: &ServiceName, deployed: &Deploy
 
 /// Whether this is a serving container of a one-replica service that a rollout, a drain or a rebalance replaces.
 fn is_being_replaced(state: &State, id: ReplicaId, placement: &Placement, deployed: &Deployed) -> bool {
-    let is_drained = || state.nodes.get(&placement.node).is_some_and(|node| node.duty != NodeDuty::Serve);
+    let is_drained = || state.nodes.get(&placement.node).is_some_and(|node| node.duty != Availability::Serve);
     let moves = || state.moves.get(&placement.service).into_iter().flatten();
     state.has_volume_records()
         && placement.state == PlacementState::Serve

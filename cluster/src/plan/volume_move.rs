@@ -4,15 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::schedule::Room;
+use super::schedule::Capacity;
 use crate::backup::VolumeName;
-use crate::goal::{Duty, ReplicaGoal, replica_goal};
+use crate::goal::DesiredPhase;
+use crate::goal::DesiredReplica;
+use crate::goal::replica_goal;
 use crate::id::{NodeId, ServiceName};
 use crate::state::volume_move::VolumeGroup;
-use crate::state::{NodeDuty, State};
+use crate::state::Availability;
+use crate::state::State;
 use crate::view::View;
 use crate::volume::{Location, VolumeStatus};
-use crate::waiting::NoRoom;
+use crate::waiting::NodeRejection;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovePlan {
@@ -26,7 +29,7 @@ pub struct MovePlan {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
+pub enum VolumeMoveObstacle {
     #[error("there is no volume {0}")]
     NoVolume(VolumeName),
     #[error("{volume} is the host directory {path} on {node}, and Orca does not move host directories")]
@@ -53,7 +56,7 @@ pub enum Obstacle {
 pub struct Unsuitable {
     pub node: String,
     pub service: Option<ServiceName>,
-    pub reason: NoRoom,
+    pub reason: NodeRejection,
 }
 
 fn without_data(status: VolumeStatus) -> &'static str {
@@ -66,29 +69,29 @@ fn without_data(status: VolumeStatus) -> &'static str {
 }
 
 /// The move of a volume and its group. Without a target, the least loaded suitable node is chosen.
-pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<MovePlan, Obstacle> {
+pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<MovePlan, VolumeMoveObstacle> {
     let state = view.state;
-    let from = state.volumes.get(volume).ok_or_else(|| Obstacle::NoVolume(volume.clone()))?.node;
+    let from = state.volumes.get(volume).ok_or_else(|| VolumeMoveObstacle::NoVolume(volume.clone()))?.node;
     let group = state.volume_group([volume]);
     for name in std::iter::once(volume).chain(&group.volumes) {
         let record = &state.volumes[name];
         if record.status != VolumeStatus::Ready {
-            return Err(Obstacle::NoData { volume: name.clone(), status: record.status });
+            return Err(VolumeMoveObstacle::NoData { volume: name.clone(), status: record.status });
         }
         if record.node != from {
-            return Err(Obstacle::Scattered { one: volume.clone(), other: name.clone() });
+            return Err(VolumeMoveObstacle::Scattered { one: volume.clone(), other: name.clone() });
         }
         if let (Location::Host(path), true) = (&record.location, to != Some(from)) {
             let (volume, path, node) = (name.clone(), path.clone(), state.node_name(from));
-            return Err(Obstacle::HostDirectory { volume, path, node });
+            return Err(VolumeMoveObstacle::HostDirectory { volume, path, node });
         }
     }
     let to = match to {
         Some(to) if to == from => to,
-        _ if !is_reachable(view, from) => return Err(Obstacle::SourceUnreachable(state.node_name(from))),
+        _ if !is_reachable(view, from) => return Err(VolumeMoveObstacle::SourceUnreachable(state.node_name(from))),
         Some(to) => check_target(view, &group, to).map(|()| to)?,
         None => choose_target(view, &group, from)
-            .map_err(|reasons| Obstacle::NoTarget { volume: volume.clone(), reasons })?,
+            .map_err(|reasons| VolumeMoveObstacle::NoTarget { volume: volume.clone(), reasons })?,
     };
     let VolumeGroup { volumes, services } = group;
     Ok(MovePlan { volumes, services, from: state.node_name(from), to: state.node_name(to), from_id: from, to_id: to })
@@ -99,7 +102,7 @@ fn is_reachable(view: View<'_>, node: NodeId) -> bool {
 }
 
 fn choose_target(view: View<'_>, group: &VolumeGroup, from: NodeId) -> Result<NodeId, Vec<Unsuitable>> {
-    let room = Room::without_transient_load(view);
+    let room = Capacity::without_transient_load(view);
     let mut nodes: Vec<NodeId> = view.state.nodes.keys().copied().filter(|node| *node != from).collect();
     nodes.sort_by_key(|node| room.load(*node));
     let mut reasons = Vec::new();
@@ -120,10 +123,10 @@ pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(
         reason,
     };
     if !is_reachable(view, to) {
-        return Err(unsuitable(None, NoRoom::NotHeard));
+        return Err(unsuitable(None, NodeRejection::NotHeard));
     }
-    if view.state.nodes[&to].duty != NodeDuty::Serve {
-        return Err(unsuitable(None, NoRoom::Drained));
+    if view.state.nodes[&to].duty != Availability::Serve {
+        return Err(unsuitable(None, NodeRejection::Drained));
     }
     let mut moved = view.state.clone();
     for volume in &group.volumes {
@@ -139,7 +142,7 @@ pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(
             deployed.home = deployed.home.map(|_| to);
         }
     }
-    let mut room = Room::new(View { state: &moved, ..view });
+    let mut room = Capacity::new(View { state: &moved, ..view });
     for (name, deployed) in group.services.iter().filter_map(|service| moved.services.get_key_value(service)) {
         let replicas = if deployed.removal.is_some() { 0 } else { deployed.spec().replicas.max(1) };
         for _ in 0..replicas {
@@ -159,12 +162,12 @@ pub fn busy_service<'a>(state: &State, services: &'a BTreeSet<ServiceName>) -> O
 
 /// The replica that the target will run for a service, so that it can pull the image before the service stops. Its
 /// `secrets` are only the registry credentials.
-pub fn future_replica(state: &State, service: &ServiceName) -> Option<ReplicaGoal> {
+pub fn future_replica(state: &State, service: &ServiceName) -> Option<DesiredReplica> {
     let deployed = state.services.get(service).filter(|deployed| deployed.removal.is_none())?;
     let template = deployed.revisions.get(&deployed.template())?;
     let registry = template.spec.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);
     let credentials: BTreeSet<&str> = registry.flat_map(|text| text.secrets()).collect();
     let means = |name: &str| Some(state.secret(&service.project, name).filter(|_| credentials.contains(name))?.0);
     let newest = deployed.target_record();
-    Some(replica_goal(service, deployed.template(), Duty::Prepare, template, newest, means, BTreeMap::new()))
+    Some(replica_goal(service, deployed.template(), DesiredPhase::Prepare, template, newest, means, BTreeMap::new()))
 }

@@ -12,7 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::id::NodeId;
-use crate::state::{Node, NodeDuty, NodeRole, State};
+use crate::state::Node;
+use crate::state::Availability;
+use crate::state::NodeRole;
+use crate::state::State;
 
 /// A server that has not answered for so long counts as lost, and another votes in its place. Longer than a server
 /// takes to start again, so that an update changes no voters.
@@ -34,7 +37,7 @@ pub struct Member {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum MembershipStep {
     /// It receives the log, and has no vote.
     AddLearner { node: NodeId, address: String },
     /// It is found elsewhere now. What else it is stays as it is.
@@ -49,12 +52,12 @@ pub enum Step {
 
 /// What to change next among the members; nothing if all is as it should be, or cannot be made so now. `leader` is the
 /// one that asks.
-pub fn next(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -> Option<Step> {
+pub fn next(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -> Option<MembershipStep> {
     let servers = || state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server);
     // First of all: a voter that cannot be found looks like one that is lost.
     let moved = servers().find(|(id, node)| members.get(id).is_some_and(|member| member.address != node.address));
     if let Some((id, node)) = moved {
-        return Some(Step::Move { node: *id, address: node.address.clone() });
+        return Some(MembershipStep::Move { node: *id, address: node.address.clone() });
     }
     let staying: BTreeSet<NodeId> = servers().filter(|(_, node)| stays(node)).map(|(id, _)| *id).collect();
     if let Some(step) = elect(&staying, members, leader) {
@@ -63,11 +66,11 @@ pub fn next(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -
     let is_server = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.role == NodeRole::Server);
     let gone = members.iter().find(|(id, member)| !member.votes && !is_server(id));
     if let Some((id, _)) = gone {
-        return Some(Step::Remove(*id));
+        return Some(MembershipStep::Remove(*id));
     }
     let missing = |(id, node): (&NodeId, &Node)| {
         let address = node.address.clone();
-        (!members.contains_key(id)).then_some((node.dead, Step::AddLearner { node: *id, address }))
+        (!members.contains_key(id)).then_some((node.dead, MembershipStep::AddLearner { node: *id, address }))
     };
     // One that is not there now would keep the others waiting.
     servers().filter_map(missing).min_by_key(|(dead, _)| *dead).map(|(_, step)| step)
@@ -75,8 +78,8 @@ pub fn next(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -
 
 fn stays(node: &Node) -> bool {
     match node.duty {
-        NodeDuty::Serve | NodeDuty::Drain => true,
-        NodeDuty::Leave => false,
+        Availability::Serve | Availability::Drain => true,
+        Availability::Leave => false,
     }
 }
 
@@ -89,7 +92,7 @@ pub fn voters_wanted(servers: usize) -> usize {
     }
 }
 
-fn elect(staying: &BTreeSet<NodeId>, members: &BTreeMap<NodeId, Member>, leader: NodeId) -> Option<Step> {
+fn elect(staying: &BTreeSet<NodeId>, members: &BTreeMap<NodeId, Member>, leader: NodeId) -> Option<MembershipStep> {
     let is_heard = |id: NodeId| id == leader || members.get(&id).is_some_and(|member| member.silent < LOST_AFTER);
     let voters: BTreeSet<NodeId> = members.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id).collect();
     // Those that vote go on if they can; a lost one only if nobody can take its place.
@@ -116,15 +119,15 @@ fn elect(staying: &BTreeSet<NodeId>, members: &BTreeMap<NodeId, Member>, leader:
         return None;
     }
     if wanted.contains(&leader) || !voters.contains(&leader) {
-        return Some(Step::SetVoters(wanted));
+        return Some(MembershipStep::SetVoters(wanted));
     }
     // Only one that votes already can lead.
     let heirs = wanted.intersection(&voters).filter(|id| is_heard(**id));
     let heir = heirs.min_by_key(|id| members.get(id).map(|member| member.behind));
     match heir {
-        Some(to) => Some(Step::HandOver { to: *to }),
+        Some(to) => Some(MembershipStep::HandOver { to: *to }),
         // It stays until another votes beside it.
-        None => Some(Step::SetVoters(wanted.into_iter().chain([leader]).collect())),
+        None => Some(MembershipStep::SetVoters(wanted.into_iter().chain([leader]).collect())),
     }
 }
 
@@ -145,7 +148,7 @@ mod tests {
         alive: BTreeSet<NodeId>,
     }
 
-    fn node(id: NodeId, role: NodeRole, duty: NodeDuty) -> Node {
+    fn node(id: NodeId, role: NodeRole, duty: Availability) -> Node {
         Node {
             name: id.to_string(),
             address: format!("{id}:6880"),
@@ -174,7 +177,7 @@ mod tests {
         }
 
         fn join(&mut self, id: u64) {
-            self.state.nodes.insert(NodeId(id), node(NodeId(id), NodeRole::Server, NodeDuty::Serve));
+            self.state.nodes.insert(NodeId(id), node(NodeId(id), NodeRole::Server, Availability::Serve));
             self.alive.insert(NodeId(id));
         }
 
@@ -219,14 +222,14 @@ mod tests {
             panic!("it does not come to an end: {self:?}");
         }
 
-        fn carry_out(&mut self, step: Step) {
+        fn carry_out(&mut self, step: MembershipStep) {
             match step {
-                Step::AddLearner { node, address } => {
+                MembershipStep::AddLearner { node, address } => {
                     let member = Member { address, votes: false, behind: 1_000, silent: Duration::ZERO };
                     assert!(self.members.insert(node, member).is_none());
                 }
-                Step::Move { node, address } => self.members.get_mut(&node).unwrap().address = address,
-                Step::SetVoters(voters) => {
+                MembershipStep::Move { node, address } => self.members.get_mut(&node).unwrap().address = address,
+                MembershipStep::SetVoters(voters) => {
                     let before = self.voters();
                     assert!(self.agrees(&before) && self.agrees(&voters), "{before:?} to {voters:?}: {self:?}");
                     assert!(voters.contains(&self.leader), "the leader votes itself out");
@@ -237,11 +240,11 @@ mod tests {
                         member.votes = voters.contains(id);
                     }
                 }
-                Step::HandOver { to } => {
+                MembershipStep::HandOver { to } => {
                     assert!(to != self.leader && self.members[&to].votes && self.alive.contains(&to));
                     self.leader = to;
                 }
-                Step::Remove(id) => {
+                MembershipStep::Remove(id) => {
                     assert!(!self.members.remove(&id).unwrap().votes, "it is a learner first");
                 }
             }
@@ -289,7 +292,7 @@ mod tests {
         for servers in [2, 3, 5] {
             let mut world = World::new(servers);
             world.settle();
-            world.state.nodes.get_mut(&NodeId(1)).unwrap().duty = NodeDuty::Leave;
+            world.state.nodes.get_mut(&NodeId(1)).unwrap().duty = Availability::Leave;
             world.settle();
             assert!(world.leader != NodeId(1) && !world.members[&NodeId(1)].votes);
             world.state.nodes.remove(&NodeId(1));
@@ -347,7 +350,7 @@ mod tests {
                     Event::Agent => {
                         made += 1;
                         let id = NodeId(made);
-                        world.state.nodes.insert(id, node(id, NodeRole::Agent, NodeDuty::Serve));
+                        world.state.nodes.insert(id, node(id, NodeRole::Agent, Availability::Serve));
                     }
                     // Without a majority there is no leader, and nobody who asks.
                     Event::Lose(id) => {
@@ -364,7 +367,7 @@ mod tests {
                     Event::Leave(id) | Event::Remove(id) if world.is_last(id) => {}
                     Event::Leave(id) => {
                         if let Some(node) = world.state.nodes.get_mut(&NodeId(id)) {
-                            node.duty = NodeDuty::Leave;
+                            node.duty = Availability::Leave;
                         }
                     }
                     Event::Remove(id) if !world.voters().contains(&NodeId(id)) => {

@@ -4,7 +4,10 @@ use crate::event::Actor;
 use crate::secret::Role;
 use crate::spec::Project;
 use crate::state::State;
-use crate::webhook::{POLLED, Polled, Target, Webhook};
+use crate::webhook::POLLED;
+use crate::webhook::Polled;
+use crate::webhook::WebhookTarget;
+use crate::webhook::Webhook;
 
 impl State {
     /// The repository that `[gitops]` names, as a webhook that nobody delivers anything to.
@@ -16,7 +19,7 @@ impl State {
         let cluster = self.cluster.as_ref()?;
         Some(Webhook {
             name: POLLED.to_owned(),
-            target: Target::Infra { path },
+            target: WebhookTarget::Infra { path },
             // Any will do: nothing is signed with it.
             secret: cluster.ca_key.clone(),
             credential: gitops.credential.clone(),

@@ -4,9 +4,10 @@
 //! A preview cannot take a name that anything else still refers to. The state does not know everything that a repository or a
 //! node has under a name, so anything older than [`State::history_start`] also counts as another project's.
 
-use super::{Preview, Unable};
+use super::Preview;
+use super::PreviewError;
 use crate::backup::Snapshot;
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::Label;
 use crate::state::State;
 use crate::time::Timestamp;
@@ -28,7 +29,7 @@ impl State {
     /// When the last preview of this name ended. Before cluster version 2, only an event recorded that.
     fn preview_end(&self, project: &Label) -> Option<Timestamp> {
         self.ended_previews.get(project).copied().or_else(|| {
-            let mut removals = self.events.iter().rev().filter(|event| event.kind == Kind::PreviewRemoved);
+            let mut removals = self.events.iter().rev().filter(|event| event.kind == EventKind::PreviewRemoved);
             removals.find(|event| event.text.split(' ').next() == Some(project.as_str())).map(|event| event.at)
         })
     }
@@ -48,7 +49,7 @@ impl State {
 
     /// Refuses a new preview whose name belongs to a project without services. Log entries are not checked by this, since
     /// earlier releases accepted them.
-    pub(super) fn check_name_unused(&self, project: &Label) -> Result<(), Unable> {
+    pub(super) fn check_name_unused(&self, project: &Label) -> Result<(), PreviewError> {
         if self.previews.contains_key(project) {
             return Ok(());
         }
@@ -62,21 +63,21 @@ impl State {
             ("previews", self.previews.values().any(|preview| preview.from == *project)),
         ];
         match uses.into_iter().find(|(_, is_used)| *is_used) {
-            Some((by, _)) => Err(Unable::NameInUse { project: project.clone(), by: by.to_owned() }),
+            Some((by, _)) => Err(PreviewError::NameInUse { project: project.clone(), by: by.to_owned() }),
             None => Ok(()),
         }
     }
 
     /// Refuses a normal deploy into a preview, which would be deleted with it. A caller that is limited to the project also
     /// cannot take over volumes that a preview left behind.
-    pub fn check_not_preview(&self, project: &Label, is_limited: bool) -> Result<(), Unable> {
+    pub fn check_not_preview(&self, project: &Label, is_limited: bool) -> Result<(), PreviewError> {
         if let Some(preview) = self.previews.get(project).filter(|_| !self.is_permanent_preview(project)) {
-            return Err(Unable::IsPreview { project: project.clone(), from: preview.from.clone() });
+            return Err(PreviewError::IsPreview { project: project.clone(), from: preview.from.clone() });
         }
         let is_new = || self.services.keys().all(|name| name.project != *project);
         let is_left = |record: &VolumeRecord| Some(record.created) <= self.preview_end(project);
         match is_limited && is_new() && self.stored_volumes(project).any(is_left) {
-            true => Err(Unable::NameInUse { project: project.clone(), by: "volumes".to_owned() }),
+            true => Err(PreviewError::NameInUse { project: project.clone(), by: "volumes".to_owned() }),
             false => Ok(()),
         }
     }
@@ -94,10 +95,10 @@ impl State {
         let created = format!("{project}, a preview of ");
         let last = self.events.iter().rev().find(|event| {
             let is_own = event.service.as_ref().is_some_and(|service| service.project == *project);
-            (event.kind == Kind::Deployed && is_own)
-                || (event.kind == Kind::PreviewCreated && event.text.starts_with(&created))
+            (event.kind == EventKind::Deployed && is_own)
+                || (event.kind == EventKind::PreviewCreated && event.text.starts_with(&created))
         });
-        last.is_some_and(|event| event.kind == Kind::Deployed)
+        last.is_some_and(|event| event.kind == EventKind::Deployed)
     }
 
     /// The migration to version 2 that stores which previews are [permanent](State::is_permanent_preview).

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Facts, Observed, ReplicaReport};
+use super::HostFacts;
+use super::Observed;
+use super::ReplicaReport;
 use crate::id::Generation;
 use crate::id::DesiredStateVersion;
 use crate::id::ReplicaId;
@@ -18,7 +20,7 @@ use crate::traffic::Traffic;
 use crate::volume::scan::VolumeReport;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Changes {
+pub struct ReportDelta {
     pub at: Timestamp,
     /// Those that are new or that something else is said of.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -32,17 +34,17 @@ pub struct Changes {
     pub services_gone: BTreeSet<ServiceName>,
     /// Absent if they are the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub facts: Option<Facts>,
+    pub facts: Option<HostFacts>,
     /// Absent if they are the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<VolumeReport>,
 }
 
-impl Changes {
-    pub fn between(before: &Observed, after: &Observed) -> Changes {
+impl ReportDelta {
+    pub fn between(before: &Observed, after: &Observed) -> ReportDelta {
         let Observed { at, replicas, acknowledged, traffic, facts, volumes } = after;
         let Traffic { at: counted_at, started, gaps, services, in_flight, faults, refused } = traffic;
-        Changes {
+        ReportDelta {
             at: *at,
             replicas: changed(&before.replicas, replicas),
             replicas_gone: gone(&before.replicas, replicas),
@@ -65,7 +67,7 @@ impl Changes {
 
     /// Makes the report that came before into the one after.
     pub fn apply_to(self, report: &mut Observed) {
-        let Changes { at, replicas, replicas_gone, acknowledged, traffic, services_gone, facts, volumes } = self;
+        let ReportDelta { at, replicas, replicas_gone, acknowledged, traffic, services_gone, facts, volumes } = self;
         report.at = at;
         report.acknowledged = acknowledged;
         report.replicas.extend(replicas);
@@ -148,7 +150,7 @@ mod tests {
                         in_flight: in_flight.into_iter().map(|(id, count)| (ReplicaId(id), flight(count))).collect(),
                         ..Traffic::default()
                     },
-                    facts: Facts { memory: Memory(facts), ..Facts::default() },
+                    facts: HostFacts { memory: Memory(facts), ..HostFacts::default() },
                 }
             },
         )
@@ -157,8 +159,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_report_and_what_changed_after_it_are_the_next_report(before in observed(), after in observed()) {
-            let sent = serde_json::to_string(&Changes::between(&before, &after)).unwrap();
-            let changes: Changes = serde_json::from_str(&sent).unwrap();
+            let sent = serde_json::to_string(&ReportDelta::between(&before, &after)).unwrap();
+            let changes: ReportDelta = serde_json::from_str(&sent).unwrap();
             let mut report = before;
             changes.apply_to(&mut report);
             prop_assert_eq!(report, after);
@@ -170,7 +172,7 @@ mod tests {
         let replicas = (1..=500).map(|id| (ReplicaId(id), Arc::new(report(0)))).collect();
         let before = Observed { at: Timestamp(1_700_000_000_000), replicas, ..Observed::default() };
         let after = Observed { at: Timestamp(1_700_000_001_000), ..before.clone() };
-        let changes = Changes::between(&before, &after);
+        let changes = ReportDelta::between(&before, &after);
         assert_eq!((changes.replicas.len(), changes.facts.is_some()), (0, false));
         assert!(serde_json::to_string(&changes).unwrap().len() < 200);
     }

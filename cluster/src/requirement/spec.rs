@@ -2,7 +2,7 @@
 //! see [`version`](crate::version) for what to do when a new field or variant stops the build.
 
 use super::{ClusterVersion, Requirement};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::resource::Resources;
 use crate::secret::Scope;
 use crate::spec::ai::Ai;
@@ -121,73 +121,73 @@ fn receiver(value: &Receiver) -> Requirement {
     }
 }
 
-pub(super) fn event_kind(value: &Kind) -> Requirement {
+pub(super) fn event_kind(value: &EventKind) -> Requirement {
     match value {
-        Kind::BackupWarning => Requirement::new(ClusterVersion::V2, "the event `backup-warning`"),
-        Kind::Rebalanced => Requirement::new(ClusterVersion::V2, "the event `rebalanced`"),
-        Kind::VolumePinned => Requirement::new(ClusterVersion::V2, "the event `volume_pinned`"),
-        Kind::VolumeAdopted => Requirement::new(ClusterVersion::V2, "the event `volume_adopted`"),
-        Kind::VolumeMissing => Requirement::new(ClusterVersion::V2, "the event `volume_missing`"),
-        Kind::VolumeRetained => Requirement::new(ClusterVersion::V2, "the event `volume_retained`"),
-        Kind::VolumeMoved => Requirement::new(ClusterVersion::V2, "the event `volume_moved`"),
-        Kind::VolumeMoveFailed => Requirement::new(ClusterVersion::V2, "the event `volume_move_failed`"),
-        Kind::VolumeRemoved => Requirement::new(ClusterVersion::V2, "the event `volume_removed`"),
-        Kind::NodeCloned => Requirement::new(ClusterVersion::V2, "the event `node_cloned`"),
-        Kind::ClusterFounded
-        | Kind::NodeAdmitted
-        | Kind::NodeDead
-        | Kind::NodeAlive
-        | Kind::NodeDrained
-        | Kind::NodeRemoved
-        | Kind::SettingsChanged
-        | Kind::Deployed
-        | Kind::Scaled
-        | Kind::Stopped
-        | Kind::Started
-        | Kind::Restarted
-        | Kind::Promoted
-        | Kind::RolledBack
-        | Kind::ServiceRemoved
-        | Kind::RolloutStarted
-        | Kind::RolloutStep
-        | Kind::RolloutDone
-        | Kind::RolloutFailed
-        | Kind::ServiceDown
-        | Kind::ServiceRecovered
-        | Kind::ReplicaExited
-        | Kind::ReplicaRecovered
-        | Kind::ScheduleRan
-        | Kind::ScheduleFailed
-        | Kind::ScheduleSkipped
-        | Kind::RunAsked
-        | Kind::RunStarted
-        | Kind::RunDone
-        | Kind::RunFailed
-        | Kind::Executed
-        | Kind::SecretSet
-        | Kind::SecretRemoved
-        | Kind::SecretsRotated
-        | Kind::DataKeyMade
-        | Kind::TokenCreated
-        | Kind::TokenRevoked
-        | Kind::ClockSet
-        | Kind::CertificateIssued
-        | Kind::CertificateFailed
-        | Kind::WebhookCreated
-        | Kind::WebhookRemoved
-        | Kind::Pushed
-        | Kind::PushFailed
-        | Kind::PreviewCreated
-        | Kind::PreviewEnds
-        | Kind::PreviewRemoved
-        | Kind::BackupMade
-        | Kind::BackupFailed
-        | Kind::BackupDrilled
-        | Kind::BackupRestored
-        | Kind::BackupKeyUsed
-        | Kind::NotifyFailed
-        | Kind::LogsLost
-        | Kind::Refused => Requirement::NONE,
+        EventKind::BackupWarning => Requirement::new(ClusterVersion::V2, "the event `backup-warning`"),
+        EventKind::Rebalanced => Requirement::new(ClusterVersion::V2, "the event `rebalanced`"),
+        EventKind::VolumePinned => Requirement::new(ClusterVersion::V2, "the event `volume_pinned`"),
+        EventKind::VolumeAdopted => Requirement::new(ClusterVersion::V2, "the event `volume_adopted`"),
+        EventKind::VolumeMissing => Requirement::new(ClusterVersion::V2, "the event `volume_missing`"),
+        EventKind::VolumeRetained => Requirement::new(ClusterVersion::V2, "the event `volume_retained`"),
+        EventKind::VolumeMoved => Requirement::new(ClusterVersion::V2, "the event `volume_moved`"),
+        EventKind::VolumeMoveFailed => Requirement::new(ClusterVersion::V2, "the event `volume_move_failed`"),
+        EventKind::VolumeRemoved => Requirement::new(ClusterVersion::V2, "the event `volume_removed`"),
+        EventKind::NodeCloned => Requirement::new(ClusterVersion::V2, "the event `node_cloned`"),
+        EventKind::ClusterFounded
+        | EventKind::NodeAdmitted
+        | EventKind::NodeDead
+        | EventKind::NodeAlive
+        | EventKind::NodeDrained
+        | EventKind::NodeRemoved
+        | EventKind::SettingsChanged
+        | EventKind::Deployed
+        | EventKind::Scaled
+        | EventKind::Stopped
+        | EventKind::Started
+        | EventKind::Restarted
+        | EventKind::Promoted
+        | EventKind::RolledBack
+        | EventKind::ServiceRemoved
+        | EventKind::RolloutStarted
+        | EventKind::RolloutStep
+        | EventKind::RolloutDone
+        | EventKind::RolloutFailed
+        | EventKind::ServiceDown
+        | EventKind::ServiceRecovered
+        | EventKind::ReplicaExited
+        | EventKind::ReplicaRecovered
+        | EventKind::ScheduleRan
+        | EventKind::ScheduleFailed
+        | EventKind::ScheduleSkipped
+        | EventKind::RunAsked
+        | EventKind::RunStarted
+        | EventKind::RunDone
+        | EventKind::RunFailed
+        | EventKind::Executed
+        | EventKind::SecretSet
+        | EventKind::SecretRemoved
+        | EventKind::SecretsRotated
+        | EventKind::DataKeyMade
+        | EventKind::TokenCreated
+        | EventKind::TokenRevoked
+        | EventKind::ClockSet
+        | EventKind::CertificateIssued
+        | EventKind::CertificateFailed
+        | EventKind::WebhookCreated
+        | EventKind::WebhookRemoved
+        | EventKind::Pushed
+        | EventKind::PushFailed
+        | EventKind::PreviewCreated
+        | EventKind::PreviewEnds
+        | EventKind::PreviewRemoved
+        | EventKind::BackupMade
+        | EventKind::BackupFailed
+        | EventKind::BackupDrilled
+        | EventKind::BackupRestored
+        | EventKind::BackupKeyUsed
+        | EventKind::NotifyFailed
+        | EventKind::LogsLost
+        | EventKind::Refused => Requirement::NONE,
     }
 }
 

@@ -6,12 +6,12 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::template::Template;
-use crate::event::Kind;
+use crate::event::EventKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notify {
     pub to: Receiver,
-    pub events: BTreeSet<Kind>,
+    pub events: BTreeSet<EventKind>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,16 +37,16 @@ pub struct Email {
 impl Notify {
     /// What someone gets who does not say which events: those after which a person has to do something, and
     /// the one that says that it is done.
-    pub const EVENTS: [Kind; 9] = [
-        Kind::NodeDead,
-        Kind::RolloutFailed,
-        Kind::ServiceDown,
-        Kind::ServiceRecovered,
-        Kind::ScheduleFailed,
-        Kind::RunFailed,
-        Kind::CertificateFailed,
-        Kind::BackupFailed,
-        Kind::PushFailed,
+    pub const EVENTS: [EventKind; 9] = [
+        EventKind::NodeDead,
+        EventKind::RolloutFailed,
+        EventKind::ServiceDown,
+        EventKind::ServiceRecovered,
+        EventKind::ScheduleFailed,
+        EventKind::RunFailed,
+        EventKind::CertificateFailed,
+        EventKind::BackupFailed,
+        EventKind::PushFailed,
     ];
 
     /// The secrets that it refers to.

@@ -30,7 +30,7 @@ pub struct Attempts {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Attempt {
     pub number: u64,
-    pub purpose: Purpose,
+    pub purpose: AttemptPurpose,
     /// The template whose image and settings it has.
     pub revision: Revision,
     /// 1, and one more each time that the same run is tried again.
@@ -49,12 +49,12 @@ pub struct Attempt {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancelled: Option<Cancelled>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ended: Option<Ended>,
+    pub ended: Option<AttemptEnd>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Purpose {
+pub enum AttemptPurpose {
     /// The release command of a deploy.
     Release,
     /// A run of a job; `due` if its schedule asked for it.
@@ -74,7 +74,7 @@ pub enum Cancelled {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ended {
+pub struct AttemptEnd {
     pub at: Timestamp,
     pub result: AttemptResult,
 }
@@ -132,11 +132,11 @@ impl Attempts {
 
     /// The newest attempt at the release command of this template.
     pub fn release_of(&self, template: Revision) -> Option<&Attempt> {
-        self.all.iter().rev().find(|attempt| attempt.purpose == Purpose::Release && attempt.revision == template)
+        self.all.iter().rev().find(|attempt| attempt.purpose == AttemptPurpose::Release && attempt.revision == template)
     }
 
     /// Adds one that is yet to be placed.
-    pub(crate) fn add(&mut self, purpose: Purpose, revision: Revision, tries: u32, asked: Timestamp) -> &mut Attempt {
+    pub(crate) fn add(&mut self, purpose: AttemptPurpose, revision: Revision, tries: u32, asked: Timestamp) -> &mut Attempt {
         self.made += 1;
         self.all.push_back(Attempt {
             number: self.made,
@@ -164,11 +164,11 @@ impl Attempts {
 
 impl Attempt {
     pub fn is_run(&self) -> bool {
-        matches!(self.purpose, Purpose::Job { .. })
+        matches!(self.purpose, AttemptPurpose::Job { .. })
     }
 
     pub fn has_succeeded(&self) -> bool {
-        matches!(&self.ended, Some(Ended { result: AttemptResult::Exited { code: 0, .. }, .. }))
+        matches!(&self.ended, Some(AttemptEnd { result: AttemptResult::Exited { code: 0, .. }, .. }))
     }
 
     pub fn has_failed(&self) -> bool {

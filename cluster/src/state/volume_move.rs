@@ -19,7 +19,7 @@ pub struct VolumeMove {
     pub id: u64,
     pub to: NodeId,
     pub destinations: BTreeMap<VolumeName, Destination>,
-    pub phase: MovePhase,
+    pub phase: VolumeMovePhase,
     /// The services that the move stopped, and that it starts again when it ends.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped: BTreeSet<ServiceName>,
@@ -37,7 +37,7 @@ pub struct Destination {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum MovePhase {
+pub enum VolumeMovePhase {
     /// The services run while their volumes are copied.
     Copying,
     /// The services are stopped, and the remaining differences are copied.
@@ -114,7 +114,7 @@ impl State {
 
     /// The move that has not ended yet, if there is one.
     pub fn active_move(&self) -> Option<&VolumeMove> {
-        self.volume_move.as_ref().filter(|current| current.phase != MovePhase::Ended)
+        self.volume_move.as_ref().filter(|current| current.phase != VolumeMovePhase::Ended)
     }
 
     /// The services that an ended move has started again, and that have no new replica yet. They may return to their data
@@ -124,7 +124,7 @@ impl State {
             self.services.get(service).is_some_and(|deployed| deployed.wanted() > 0)
                 && self.placements_of(service).all(|(_, placement)| placement.state != PlacementState::Serve)
         };
-        let ended = self.volume_move.iter().filter(|current| current.phase == MovePhase::Ended);
+        let ended = self.volume_move.iter().filter(|current| current.phase == VolumeMovePhase::Ended);
         ended.flat_map(|current| &current.stopped).filter(|service| is_restarting(service)).cloned().collect()
     }
 

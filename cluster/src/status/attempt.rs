@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::attempts::next_try;
 use crate::id::{Label, ReplicaId, Revision, ServiceName};
 use crate::state::Deployed;
-use crate::state::attempt::{AttemptResult, Purpose};
+use crate::state::attempt::AttemptResult;
+use crate::state::attempt::AttemptPurpose;
 use crate::time::Timestamp;
 use crate::view::View;
 
@@ -30,7 +31,7 @@ pub struct ServiceAttempts {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AttemptStatus {
     pub number: u64,
-    pub purpose: Purpose,
+    pub purpose: AttemptPurpose,
     pub revision: Revision,
     pub tries: u32,
     pub asked: Timestamp,

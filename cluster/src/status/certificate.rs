@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::certificate::{Failure, Untrusted};
+use crate::certificate::CertificateFailure;
+use crate::certificate::Untrusted;
 use crate::id::ServiceName;
 use crate::plan::certificate;
 use crate::spec::edge::Tls;
@@ -29,7 +30,7 @@ pub struct CertificateStatus {
     /// An order is under way.
     pub ordering: bool,
     /// Of the last order, if it failed.
-    pub failure: Option<Failure>,
+    pub failure: Option<CertificateFailure>,
 }
 
 /// The source of a certificate.

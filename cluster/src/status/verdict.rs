@@ -204,7 +204,7 @@ pub(super) mod tests {
     use crate::spec::Strategy;
     use crate::state::{Receipt, Window};
     use crate::time::Timestamp;
-    use crate::traffic::Tally;
+    use crate::traffic::TrafficBaseline;
 
     pub fn service(name: &str, revision: u64, state: ServiceState) -> ServiceStatus {
         ServiceStatus {
@@ -258,7 +258,7 @@ pub(super) mod tests {
             after: None,
             failure: None,
             gap_ms: None,
-            tally: Tally::default(),
+            tally: TrafficBaseline::default(),
         }
     }
 

@@ -24,8 +24,8 @@ pub struct Mount {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct VolumeGoal {
-    pub copies: Vec<CopyGoal>,
+pub struct DesiredVolumes {
+    pub copies: Vec<DesiredCopy>,
     /// Replicas that are about to be replaced, with the target revision. The report repeats the entries, which proves that
     /// its scan began after the replacement was requested.
     pub rescan: BTreeMap<ReplicaId, Revision>,
@@ -34,7 +34,7 @@ pub struct VolumeGoal {
 /// A current or retained copy on the node. The report repeats it, so that a result never applies to a later copy at the
 /// same location.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyGoal {
+pub struct DesiredCopy {
     pub id: VolumeId,
     pub generation: u32,
     pub location: Location,
@@ -44,7 +44,7 @@ pub struct CopyGoal {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeReport {
-    pub copies: Vec<(CopyGoal, Presence)>,
+    pub copies: Vec<(DesiredCopy, Presence)>,
     /// By the path in the container. Replicas without such paths are omitted.
     pub paths: BTreeMap<ReplicaId, BTreeMap<String, DataPath>>,
     pub rescan: BTreeMap<ReplicaId, Revision>,
@@ -92,9 +92,9 @@ pub struct Leftover {
     pub location: Location,
 }
 
-impl VolumeGoal {
+impl DesiredVolumes {
     pub fn is_empty(&self) -> bool {
-        *self == VolumeGoal::default()
+        *self == DesiredVolumes::default()
     }
 }
 
@@ -103,7 +103,7 @@ impl VolumeReport {
         *self == VolumeReport::default()
     }
 
-    pub fn presence(&self, copy: &CopyGoal) -> Option<&Presence> {
+    pub fn presence(&self, copy: &DesiredCopy) -> Option<&Presence> {
         self.copies.iter().find(|(scanned, _)| scanned == copy).map(|(_, presence)| presence)
     }
 

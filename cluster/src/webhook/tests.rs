@@ -1,6 +1,6 @@
 use super::*;
 use crate::command::{Applied, Command, Entry};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::plan::webhook::may_prune;
 use crate::secret::{Ciphertext, DataKeyId, Opaque, Scope};
 use crate::spec::Project;
@@ -24,11 +24,11 @@ fn push(before: u32, after: u32) -> Push {
     Push { branch: Branch::default(), repo: None, before: Some(hex(before)), commit: commit(after), with }
 }
 
-fn redeploys() -> Target {
-    Target::Redeploy("shop/api".parse().unwrap())
+fn redeploys() -> WebhookTarget {
+    WebhookTarget::Redeploy("shop/api".parse().unwrap())
 }
 
-fn webhook(target: Target) -> Webhook {
+fn webhook(target: WebhookTarget) -> Webhook {
     let nothing = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
     let key = DataKeyId { scope: Scope::Cluster, version: 1 };
     Webhook {
@@ -54,24 +54,24 @@ struct World {
 
 impl World {
     fn new() -> World {
-        World::of(Target::Infra { path: None })
+        World::of(WebhookTarget::Infra { path: None })
     }
 
-    fn of(target: Target) -> World {
+    fn of(target: WebhookTarget) -> World {
         let mut world = World { state: State::default(), id: "abcd2345".parse().unwrap(), index: 0 };
-        let add = Update::Add { id: world.id.clone(), webhook: Box::new(webhook(target)) };
+        let add = WebhookUpdate::Add { id: world.id.clone(), webhook: Box::new(webhook(target)) };
         assert!(matches!(world.apply(0, add), Applied::Done { .. }));
         world
     }
 
-    fn apply(&mut self, at: u64, update: Update) -> Applied {
+    fn apply(&mut self, at: u64, update: WebhookUpdate) -> Applied {
         self.index += 1;
         let command = Command::Webhook(Box::new(update));
         self.state.apply(self.index, Entry { at: Timestamp(at), actor: Actor::Orca, source: None, command })
     }
 
     fn take(&mut self, at: u64, delivery: &str, push: Push) -> bool {
-        let update = Update::Take { id: self.id.clone(), delivery: Some(delivery.to_owned()), push };
+        let update = WebhookUpdate::Take { id: self.id.clone(), delivery: Some(delivery.to_owned()), push };
         matches!(self.apply(at, update), Applied::Done { .. })
     }
 
@@ -115,7 +115,7 @@ fn a_push_to_another_branch_or_repository_does_nothing() {
 #[test]
 fn a_burst_is_taken_to_its_end_and_begun_ten_times_a_minute() {
     let mut world = World::new();
-    let (mut begun, mut count) = (Begun::default(), 0);
+    let (mut begun, mut count) = (PushThrottle::default(), 0);
     for number in 0..100 {
         let now = MINUTE + u64::from(number) * 600;
         assert!(world.take(now, &number.to_string(), push(number, number + 1)));
@@ -131,7 +131,7 @@ fn a_burst_is_taken_to_its_end_and_begun_ten_times_a_minute() {
 
 #[test]
 fn a_clock_that_is_ahead_and_a_delivery_that_never_came_block_no_later_push() {
-    for target in [Target::Infra { path: None }, redeploys()] {
+    for target in [WebhookTarget::Infra { path: None }, redeploys()] {
         let mut world = World::of(target);
         let made = |number, at| Commit { at: Timestamp(at), ..commit(number) };
         assert!(world.take(MINUTE, "a", Push { commit: made(2, 60 * MINUTE), ..push(1, 2) }));
@@ -144,14 +144,14 @@ fn a_push_whose_repository_cannot_be_read_stays_pending_and_that_is_told_once() 
     let mut world = World::new();
     assert!(world.take(MINUTE, "a", push(1, 2)));
     let outcome = "the host is away".to_owned();
-    let handled = Handled { at: Timestamp(0), commit: None, ending: Ending::Failed, outcome };
+    let handled = Handled { at: Timestamp(0), commit: None, ending: PushOutcome::Failed, outcome };
     for later in 1..4 {
         let id = Some(world.id.clone());
-        world.apply(MINUTE + later, Update::Finish { id, since: None, handled: handled.clone() });
+        world.apply(MINUTE + later, WebhookUpdate::Finish { id, since: None, handled: handled.clone() });
     }
     assert_eq!(world.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(2)));
-    let kinds: Vec<Kind> = world.state.events.iter().map(|event| event.kind).collect();
-    assert_eq!(kinds, [Kind::WebhookCreated, Kind::PushFailed]);
+    let kinds: Vec<EventKind> = world.state.events.iter().map(|event| event.kind).collect();
+    assert_eq!(kinds, [EventKind::WebhookCreated, EventKind::PushFailed]);
 }
 
 #[test]
@@ -170,33 +170,33 @@ fn a_push_that_comes_while_another_is_carried_out_stays_pending() {
     let mut world = World::new();
     assert!(world.take(MINUTE, "a", push(1, 2)));
     assert!(world.take(MINUTE + 1, "b", push(2, 3)));
-    let finish = |since, number, ending| Update::Finish {
+    let finish = |since, number, ending| WebhookUpdate::Finish {
         id: Some("abcd2345".parse().unwrap()),
         since: Some(Timestamp(since)),
         handled: Handled { at: Timestamp(0), commit: Some(commit(number)), ending, outcome: "deployed".to_owned() },
     };
-    world.apply(MINUTE + 2, finish(MINUTE, 2, Ending::Done));
+    world.apply(MINUTE + 2, finish(MINUTE, 2, PushOutcome::Done));
     assert!(world.webhook().progress.pending.is_some());
-    world.apply(MINUTE + 3, finish(MINUTE + 1, 3, Ending::Done));
+    world.apply(MINUTE + 3, finish(MINUTE + 1, 3, PushOutcome::Done));
     assert!(world.webhook().progress.pending.is_none());
     assert_eq!(world.webhook().progress.head, Some(hex(3)));
     // A branch that was moved back changes nothing, also not what the next push has to follow.
-    world.apply(MINUTE + 4, finish(0, 1, Ending::Ignored));
+    world.apply(MINUTE + 4, finish(0, 1, PushOutcome::Ignored));
     assert_eq!(world.webhook().progress.head, Some(hex(3)));
-    let kinds: Vec<Kind> = world.state.events.iter().map(|event| event.kind).collect();
-    assert_eq!(kinds, [Kind::WebhookCreated, Kind::Pushed, Kind::Pushed, Kind::Pushed]);
+    let kinds: Vec<EventKind> = world.state.events.iter().map(|event| event.kind).collect();
+    assert_eq!(kinds, [EventKind::WebhookCreated, EventKind::Pushed, EventKind::Pushed, EventKind::Pushed]);
 }
 
 #[test]
 fn only_what_follows_is_deployed_unless_a_person_asks() {
     use Relation::{First, Follows, Precedes, Rewritten, Same};
     for relation in [First, Same, Follows, Precedes, Rewritten] {
-        assert!(is_due(Cause::Person, relation, false).is_ok());
+        assert!(is_due(SyncTrigger::Person, relation, false).is_ok());
         let is_new = matches!(relation, First | Follows);
-        assert_eq!(is_due(Cause::Push, relation, true).is_ok(), is_new);
-        assert_eq!(is_due(Cause::Poll, relation, false).is_ok(), is_new);
+        assert_eq!(is_due(SyncTrigger::Push, relation, true).is_ok(), is_new);
+        assert_eq!(is_due(SyncTrigger::Poll, relation, false).is_ok(), is_new);
     }
-    assert!(is_due(Cause::Poll, Same, true).is_ok(), "what was missing may be there by now");
+    assert!(is_due(SyncTrigger::Poll, Same, true).is_ok(), "what was missing may be there by now");
 }
 
 #[test]
@@ -237,8 +237,8 @@ fn another_repository_to_poll_or_another_directory_of_it_begins_anew() {
     };
     let finish = |number| {
         let outcome = "deployed".to_owned();
-        let handled = Handled { at: Timestamp(0), commit: Some(commit(number)), ending: Ending::Done, outcome };
-        Command::Webhook(Box::new(Update::Finish { id: None, since: None, handled }))
+        let handled = Handled { at: Timestamp(0), commit: Some(commit(number)), ending: PushOutcome::Done, outcome };
+        Command::Webhook(Box::new(WebhookUpdate::Finish { id: None, since: None, handled }))
     };
     assert!(matches!(apply(&mut state, finish(1)), Applied::Unchanged { .. }), "nothing is polled");
     apply(&mut state, follow("a/b", None));
@@ -247,7 +247,7 @@ fn another_repository_to_poll_or_another_directory_of_it_begins_anew() {
     for (repo, path) in [("a/c", None), ("a/c", Some("prod"))] {
         assert_eq!(head(&state), Some(hex(1)));
         apply(&mut state, follow(repo, path));
-        apply(&mut state, Command::Webhook(Box::new(Update::Ask { id: None })));
+        apply(&mut state, Command::Webhook(Box::new(WebhookUpdate::Ask { id: None })));
         assert_eq!(head(&state), None);
         apply(&mut state, finish(1));
     }

@@ -3,12 +3,16 @@
 use super::{Code, Diagnosis};
 use crate::attempts::next_try;
 use crate::id::ServiceName;
-use crate::state::attempt::{Attempt, AttemptResult, Purpose};
-use crate::state::{Deployed, Evidence, Failure};
+use crate::state::attempt::Attempt;
+use crate::state::attempt::AttemptResult;
+use crate::state::attempt::AttemptPurpose;
+use crate::state::Deployed;
+use crate::state::Evidence;
+use crate::state::RolloutFailure;
 use crate::view::View;
 
-fn failed(code: Code, failure: Failure) -> Diagnosis {
-    let Failure { cause, evidence, fix, asked: _ } = failure;
+fn failed(code: Code, failure: RolloutFailure) -> Diagnosis {
+    let RolloutFailure { cause, evidence, fix, asked: _ } = failure;
     Diagnosis { code, cause, evidence, fix, replica: None }
 }
 
@@ -19,7 +23,7 @@ pub fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, number: u6
         let failure = release_failure(name, deployed, attempt)?;
         let cause = format!("nothing of {} was started: {}", attempt.revision, failure.cause);
         let fix = Some(format!("correct it and deploy it, or try it again: orca restart {name}"));
-        return Some(failed(Code::ReleaseFailed, Failure { cause, fix, ..failure }));
+        return Some(failed(Code::ReleaseFailed, RolloutFailure { cause, fix, ..failure }));
     }
     let replica = attempt.replica?;
     let placement = view.state.placements.get(&replica)?;
@@ -30,7 +34,7 @@ pub fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, number: u6
         let fix = format!("bring the node back; only if it is gone for good: orca node rm {node} --force");
         return Some(Diagnosis { replica: Some(replica), ..Diagnosis::new(Code::NodeSilent, cause, fix) });
     }
-    (attempt.purpose == Purpose::Release).then(|| {
+    (attempt.purpose == AttemptPurpose::Release).then(|| {
         let seconds = view.now.since(placement.since).as_secs();
         let mut diagnosis = Diagnosis::new(
             Code::Starting,
@@ -50,12 +54,12 @@ pub fn last_run(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
 }
 
 /// Why a release command makes its deploy fail.
-pub(super) fn release_failure(name: &ServiceName, deployed: &Deployed, attempt: &Attempt) -> Option<Failure> {
+pub(super) fn release_failure(name: &ServiceName, deployed: &Deployed, attempt: &Attempt) -> Option<RolloutFailure> {
     let result = &attempt.ended.as_ref()?.result;
     let spec = &deployed.revisions.get(&attempt.revision)?.spec;
     let command = spec.release.as_ref().map(|release| release.command.join(" ")).unwrap_or_default();
     let logs = attempt.replica.map(|replica| format!("read its log: orca logs {name}/{replica}"));
-    Some(Failure {
+    Some(RolloutFailure {
         cause: format!("the release command `{command}` {result}"),
         evidence: evidence(result),
         fix: logs,
@@ -71,9 +75,9 @@ fn evidence(result: &AttemptResult) -> Vec<Evidence> {
 }
 
 /// Why a job on which something depends has not ended well.
-pub(super) fn run_failure(name: &ServiceName, deployed: &Deployed) -> Option<Failure> {
+pub(super) fn run_failure(name: &ServiceName, deployed: &Deployed) -> Option<RolloutFailure> {
     let last = deployed.attempts.last_run().filter(|last| last.revision == deployed.template() && last.has_failed())?;
     let result = &last.ended.as_ref()?.result;
     let fix = Some(format!("correct it and deploy it, or run it again: orca job run {name}"));
-    Some(Failure { cause: format!("the job `{name}` {result}"), evidence: evidence(result), fix, asked: false })
+    Some(RolloutFailure { cause: format!("the job `{name}` {result}"), evidence: evidence(result), fix, asked: false })
 }

@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use super::{Code, Diagnosis};
-use crate::certificate::{Failure, Host, Issued, Problem};
+use crate::certificate::CertificateFailure;
+use crate::certificate::HostCertificate;
+use crate::certificate::Issued;
+use crate::certificate::Problem;
 use crate::spec::edge::Tls;
 use crate::spec::{self, Settings};
 use crate::state::Deployed;
@@ -46,7 +49,7 @@ pub(super) fn failing(view: View<'_>, deployed: &Deployed) -> Option<Diagnosis> 
         theirs.is_none_or(|issued| issued.renew_at + RENEWAL_LATE <= wall).then_some((host, record, failure))
     });
     // What has none is worse off than what has one for some more days.
-    let ends = |record: &Host| record.issued.as_ref().map(|issued| issued.not_after);
+    let ends = |record: &HostCertificate| record.issued.as_ref().map(|issued| issued.not_after);
     let (host, record, failure) = failing.min_by_key(|(_, record, _)| ends(record))?;
     let problem = failure.problem;
     let (code, cause) = match &record.issued {
@@ -66,7 +69,7 @@ pub(super) fn failing(view: View<'_>, deployed: &Deployed) -> Option<Diagnosis> 
 }
 
 /// What is known of its hosts whose certificates are ordered.
-fn records<'a>(view: View<'a>, deployed: &'a Deployed) -> impl Iterator<Item = (&'a str, &'a Host)> {
+fn records<'a>(view: View<'a>, deployed: &'a Deployed) -> impl Iterator<Item = (&'a str, &'a HostCertificate)> {
     let spec = deployed.spec();
     let routes = spec.routes.iter().filter(|_| spec.edge.tls == Tls::Auto);
     let mut hosts: Vec<&str> = routes
@@ -80,11 +83,11 @@ fn records<'a>(view: View<'a>, deployed: &'a Deployed) -> impl Iterator<Item = (
 }
 
 /// That an order was interrupted says nothing about the next one.
-fn last_failure(record: &Host) -> Option<&Failure> {
+fn last_failure(record: &HostCertificate) -> Option<&CertificateFailure> {
     record.failures.iter().rev().find(|failure| failure.problem != Problem::Interrupted)
 }
 
-fn evidence(view: View<'_>, record: &Host) -> Vec<String> {
+fn evidence(view: View<'_>, record: &HostCertificate) -> Vec<String> {
     let failure = last_failure(record);
     let seen = failure.filter(|failure| !failure.detail.is_empty());
     let seen = seen.map(|failure| format!("{}: {}", failure.at.to_minute(), failure.detail));
@@ -165,7 +168,7 @@ mod tests {
     const NOW: Timestamp = Timestamp(1_797_627_600_000);
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-    fn world(record: Host) -> World {
+    fn world(record: HostCertificate) -> World {
         let mut world = World::new("domain = \"shop.example.com\"\n");
         world.wall = NOW;
         world.state.settings.acme_email = Some("ops@example.com".to_owned());
@@ -173,8 +176,8 @@ mod tests {
         world
     }
 
-    fn failed(problem: Problem, detail: &str) -> Failure {
-        Failure { at: NOW - DAY / 24, problem, detail: detail.to_owned(), retry_at: Some(NOW + DAY) }
+    fn failed(problem: Problem, detail: &str) -> CertificateFailure {
+        CertificateFailure { at: NOW - DAY / 24, problem, detail: detail.to_owned(), retry_at: Some(NOW + DAY) }
     }
 
     fn issued(not_after: Timestamp, renew_at: Timestamp) -> Issued {
@@ -193,7 +196,7 @@ mod tests {
 
     #[track_caller]
     fn missing(problem: Problem, detail: &str, expect: &Expect) {
-        world(Host { failures: [failed(problem, detail)].into(), ..Host::default() }).says(expect);
+        world(HostCertificate { failures: [failed(problem, detail)].into(), ..HostCertificate::default() }).says(expect);
     }
 
     #[test]
@@ -283,7 +286,7 @@ mod tests {
 
     #[test]
     fn a_proxy_on_another_port_is_named_where_nobody_can_connect() {
-        let mut world = world(Host { failures: [failed(Problem::Connection, "")].into(), ..Host::default() });
+        let mut world = world(HostCertificate { failures: [failed(Problem::Connection, "")].into(), ..HostCertificate::default() });
         world.observed.facts.proxy = vec!["0.0.0.0:8080".parse().unwrap()];
         world.says(&expect![[r#"
             certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority cannot connect to this name
@@ -297,7 +300,7 @@ mod tests {
     fn an_expired_certificate_comes_before_one_that_is_missing() {
         let failures = [failed(Problem::Caa, "CAA record for example.com prevents issuance")];
         let over =
-            Host { issued: Some(issued(NOW - DAY, NOW - 30 * DAY)), failures: failures.into(), ..Host::default() };
+            HostCertificate { issued: Some(issued(NOW - DAY, NOW - 30 * DAY)), failures: failures.into(), ..HostCertificate::default() };
         let mut world = world(over.clone());
         world.says(&expect![[r#"
             certificate-expired: browsers refuse to open shop.example.com: its certificate expired 2026-12-17 21:00 UTC
@@ -312,7 +315,7 @@ mod tests {
               fix: set `acme_email` under [cluster] in cluster.toml and deploy it: without it no certificate is renewed
         "#]]);
         world.state.settings.acme_email = Some("ops@example.com".to_owned());
-        world.state.certificates.hosts.insert(HOST.to_owned(), Host { failures: [].into(), ..over });
+        world.state.certificates.hosts.insert(HOST.to_owned(), HostCertificate { failures: [].into(), ..over });
         world.says(&expect![[r#"
             certificate-expired: browsers refuse to open shop.example.com: its certificate expired 2026-12-17 21:00 UTC
               the next try begins now
@@ -324,7 +327,7 @@ mod tests {
     fn a_renewal_that_fails_is_reported_when_it_is_late() {
         let renewing = |renew_at| {
             let failures = [failed(Problem::Unreachable, "connection refused")].into();
-            world(Host { issued: Some(issued(NOW + 20 * DAY, renew_at)), failures, ..Host::default() })
+            world(HostCertificate { issued: Some(issued(NOW + 20 * DAY, renew_at)), failures, ..HostCertificate::default() })
         };
         renewing(NOW - DAY / 2).says(&expect!["nothing"]);
         renewing(NOW - 2 * DAY).says(&expect![[r#"
@@ -337,7 +340,7 @@ mod tests {
 
     #[test]
     fn who_brings_a_certificate_has_none_ordered() {
-        let mut world = world(Host { failures: [failed(Problem::Dns, "NXDOMAIN")].into(), ..Host::default() });
+        let mut world = world(HostCertificate { failures: [failed(Problem::Dns, "NXDOMAIN")].into(), ..HostCertificate::default() });
         let deployed = world.api();
         let record = deployed.revisions.get_mut(&deployed.target).unwrap();
         record.spec.edge.tls = Tls::Off;

@@ -5,12 +5,12 @@ use super::{no_room, replica, replica_failure, unready, volume};
 use crate::human::{per_cent, succeeded};
 use crate::id::{Label, ServiceName};
 use crate::plan::cause::FailureCause;
-use crate::state::Failure;
+use crate::state::RolloutFailure;
 use crate::traffic::Counters;
 use crate::view::View;
 
 /// The [`Explain`](crate::plan::cause::Explain) function of a leader.
-pub fn explain_failure(view: View<'_>, name: &ServiceName, cause: FailureCause<'_>) -> Failure {
+pub fn explain_failure(view: View<'_>, name: &ServiceName, cause: FailureCause<'_>) -> RolloutFailure {
     match cause {
         FailureCause::Replica { spec, id, report } => replica_failure(view, name, spec, id, report),
         FailureCause::Start { spec, report, cause } => {
@@ -39,7 +39,7 @@ pub fn explain_failure(view: View<'_>, name: &ServiceName, cause: FailureCause<'
     }
 }
 
-fn unready_dependency(view: View<'_>, dependant: &ServiceName, service: &Label) -> Failure {
+fn unready_dependency(view: View<'_>, dependant: &ServiceName, service: &Label) -> RolloutFailure {
     let name = ServiceName::new(dependant.project.clone(), service.clone());
     view.state.services.get(&name).and_then(|other| run_failure(&name, other)).unwrap_or_else(|| {
         failure(format!("it depends on `{service}`, which is not ready"), Some(format!("orca why {name}")))
@@ -51,10 +51,10 @@ fn canary_errors(
     name: &ServiceName,
     (canary, stable): (&Counters, &Counters),
     success: u64,
-) -> Failure {
+) -> RolloutFailure {
     let settled = view.state.services.get(name).and_then(|deployed| deployed.settled);
     let old = settled.map_or_else(|| "the old replicas".to_owned(), |settled| settled.to_string());
-    Failure {
+    RolloutFailure {
         cause: format!(
             "the canary failed {} of {} requests (5xx or no answer); `auto_promote` requires {} to succeed",
             canary.failures(),
@@ -67,6 +67,6 @@ fn canary_errors(
     }
 }
 
-fn failure(cause: String, fix: Option<String>) -> Failure {
-    Failure { cause, evidence: Vec::new(), fix, asked: false }
+fn failure(cause: String, fix: Option<String>) -> RolloutFailure {
+    RolloutFailure { cause, evidence: Vec::new(), fix, asked: false }
 }

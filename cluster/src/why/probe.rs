@@ -5,15 +5,16 @@ use std::net::SocketAddr;
 
 use super::{Code, Diagnosis, Evidence, saw_words};
 use crate::node::health::CHECK_OF_IMAGE;
-use crate::replica::{Purpose, Saw};
+use crate::replica::ProbeKind;
+use crate::replica::ProbeFailure;
 use crate::spec::{Check, Probe, Service};
 
 /// What the node saw of a probe.
 #[derive(Debug, Clone, Copy)]
 pub struct Seen<'a> {
-    pub purpose: Purpose,
+    pub purpose: ProbeKind,
     pub check: &'a str,
-    pub saw: &'a Saw,
+    pub saw: &'a ProbeFailure,
     pub tries: u32,
     pub for_ms: u64,
     pub listening: Option<&'a [SocketAddr]>,
@@ -27,23 +28,23 @@ impl Seen<'_> {
     /// What people call the probe, and where they wrote it.
     fn probe(&self) -> &'static str {
         match self.purpose {
-            Purpose::Readiness => "readiness probe",
-            Purpose::Liveness => "liveness probe",
+            ProbeKind::Readiness => "readiness probe",
+            ProbeKind::Liveness => "liveness probe",
         }
     }
 
     fn table(&self) -> &'static str {
         match self.purpose {
-            Purpose::Readiness => "[service.readiness]",
-            Purpose::Liveness => "[service.liveness]",
+            ProbeKind::Readiness => "[service.readiness]",
+            ProbeKind::Liveness => "[service.liveness]",
         }
     }
 
     /// What it is that a passing probe says of the process.
     fn good(&self) -> &'static str {
         match self.purpose {
-            Purpose::Readiness => "ready",
-            Purpose::Liveness => "alive",
+            ProbeKind::Readiness => "ready",
+            ProbeKind::Liveness => "alive",
         }
     }
 }
@@ -52,8 +53,8 @@ pub fn failing(spec: &Service, seen: Seen<'_>) -> Diagnosis {
     let Seen { check, saw, tries, for_ms, .. } = seen;
     let span = format!("{:.1} s", for_ms as f64 / 1000.0);
     let probe = match seen.purpose {
-        Purpose::Readiness => spec.readiness.as_ref(),
-        Purpose::Liveness => spec.liveness.as_ref(),
+        ProbeKind::Readiness => spec.readiness.as_ref(),
+        ProbeKind::Liveness => spec.liveness.as_ref(),
     };
     let mut diagnosis = match probe {
         None if check == CHECK_OF_IMAGE => of_image(seen),
@@ -73,7 +74,7 @@ pub fn failing(spec: &Service, seen: Seen<'_>) -> Diagnosis {
     let times = if tries == 1 { "1 try".to_owned() } else { format!("{tries} tries") };
     let asked = format!("{check} -> {}, {times} in {span}", saw_words(saw));
     diagnosis.evidence.insert(0, Evidence::Seen(asked));
-    if let Saw::Exit { output, .. } = saw
+    if let ProbeFailure::Exit { output, .. } = saw
         && !output.is_empty()
     {
         diagnosis.evidence.push(Evidence::Seen(format!("it printed: {output}")));
@@ -83,7 +84,7 @@ pub fn failing(spec: &Service, seen: Seen<'_>) -> Diagnosis {
 
 /// No connection, because the process does not listen where it is looked for.
 fn socket(spec: &Service, seen: Seen<'_>) -> Option<Diagnosis> {
-    if !matches!(seen.saw, Saw::Refused | Saw::TimedOut) {
+    if !matches!(seen.saw, ProbeFailure::Refused | ProbeFailure::TimedOut) {
         return None;
     }
     let (port, sockets) = (spec.port?, seen.listening?);
@@ -118,13 +119,13 @@ fn http(seen: Seen<'_>, path: &str, timeout: u64, host: Option<&str>) -> Diagnos
     let Seen { check, saw, .. } = seen;
     let (probe, table, good) = (seen.probe(), seen.table(), seen.good());
     match saw {
-        Saw::Status(404) => Diagnosis::new(
+        ProbeFailure::Status(404) => Diagnosis::new(
             Code::ProbeStatus,
             format!("its {probe} requests {path}, and the service answers 404: the path does not exist"),
             format!("correct the path in {table} or `health`, or make the service answer 200 there when it is {good}"),
         ),
         // 400 of Django, 403 of Rails, 421 of what serves several hosts: each for a `Host` that it does not know.
-        Saw::Status(status @ (400 | 403 | 421)) => {
+        ProbeFailure::Status(status @ (400 | 403 | 421)) => {
             let address = seen.address.map(|address| address.to_string());
             let sent = match host.or(address.as_deref()) {
                 Some(host) => format!("`Host: {host}`"),
@@ -137,22 +138,22 @@ fn http(seen: Seen<'_>, path: &str, timeout: u64, host: Option<&str>) -> Diagnos
                 format!("make it accept that host, or set `host` in {table} to one that it accepts{login}"),
             )
         }
-        Saw::Status(401) => Diagnosis::new(
+        ProbeFailure::Status(401) => Diagnosis::new(
             Code::ProbeStatus,
             format!("its {probe} is refused with status 401: {check} requires a login"),
             format!("use a path that requires no login, or send credentials with `headers` in {table}"),
         ),
-        Saw::Status(status) => Diagnosis::new(
+        ProbeFailure::Status(status) => Diagnosis::new(
             Code::ProbeStatus,
             format!("its {probe} gets status {status}: {check}"),
             format!("read its logs to find out why it is not {good}; it must answer 200 to 399 when it is"),
         ),
-        Saw::TimedOut => Diagnosis::new(
+        ProbeFailure::TimedOut => Diagnosis::new(
             Code::ProbeTimeout,
             format!("it accepts connections, but does not answer {check} within {timeout} s"),
             format!("read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` in {table}"),
         ),
-        Saw::Refused | Saw::Exit { .. } | Saw::Error(_) => tcp(seen),
+        ProbeFailure::Refused | ProbeFailure::Exit { .. } | ProbeFailure::Error(_) => tcp(seen),
     }
 }
 
@@ -160,17 +161,17 @@ fn http(seen: Seen<'_>, path: &str, timeout: u64, host: Option<&str>) -> Diagnos
 fn of_image(seen: Seen<'_>) -> Diagnosis {
     const OWN: &str = "or give the service a `readiness` probe, which replaces this check";
     match seen.saw {
-        Saw::TimedOut => Diagnosis::new(
+        ProbeFailure::TimedOut => Diagnosis::new(
             Code::ProbeTimeout,
             "the HEALTHCHECK of its image does not finish within the timeout that the image sets",
             format!("read its logs to find out what blocks it, {OWN}"),
         ),
-        Saw::Exit { code, .. } => Diagnosis::new(
+        ProbeFailure::Exit { code, .. } => Diagnosis::new(
             Code::ProbeExit,
             format!("the HEALTHCHECK of its image fails with exit code {code}"),
             format!("read its logs to find out why it is not healthy, {OWN}"),
         ),
-        Saw::Refused | Saw::Status(_) | Saw::Error(_) => Diagnosis::new(
+        ProbeFailure::Refused | ProbeFailure::Status(_) | ProbeFailure::Error(_) => Diagnosis::new(
             Code::ProbeCommand,
             format!("the HEALTHCHECK of its image cannot be run: {}", saw_words(seen.saw)),
             format!("correct it in the image, {OWN}"),
@@ -196,17 +197,17 @@ fn command(seen: Seen<'_>, timeout: u64) -> Diagnosis {
     let Seen { check, saw, .. } = seen;
     let (probe, table, good) = (seen.probe(), seen.table(), seen.good());
     match saw {
-        Saw::TimedOut => Diagnosis::new(
+        ProbeFailure::TimedOut => Diagnosis::new(
             Code::ProbeTimeout,
             format!("the command of its {probe} does not finish within {timeout} s: {check}"),
             format!("raise `timeout_secs` in {table}, or make the command finish sooner"),
         ),
-        Saw::Exit { code, .. } => Diagnosis::new(
+        ProbeFailure::Exit { code, .. } => Diagnosis::new(
             Code::ProbeExit,
             format!("the command of its {probe} exits with code {code}: {check}"),
             format!("run it with `orca exec` to see its output; it must exit with 0 when the service is {good}"),
         ),
-        Saw::Refused | Saw::Status(_) | Saw::Error(_) => Diagnosis::new(
+        ProbeFailure::Refused | ProbeFailure::Status(_) | ProbeFailure::Error(_) => Diagnosis::new(
             Code::ProbeCommand,
             format!("the command of its {probe} cannot be run in the container: {}", saw_words(saw)),
             format!("correct `exec` in {table}: name a program in the image, then its arguments"),

@@ -4,7 +4,15 @@ use super::output::telling;
 use super::{Code, Diagnosis, Evidence, phase_word, probe, saw_words};
 use crate::id::{ReplicaId, ServiceName};
 use crate::replica::CRASH_LOOP_AFTER;
-use crate::replica::{Cause, Ending, Engine, Exit, Phase, Pulling, ReplicaReport, Saw, Trouble};
+use crate::replica::Cause;
+use crate::replica::ExitReason;
+use crate::replica::Engine;
+use crate::replica::Exit;
+use crate::replica::Phase;
+use crate::replica::Pulling;
+use crate::replica::ReplicaReport;
+use crate::replica::ProbeFailure;
+use crate::replica::ReplicaError;
 use crate::spec::Service;
 use crate::spec::image::short_digest;
 use crate::spec::size::TooLong;
@@ -39,7 +47,7 @@ pub fn replica(
     };
     let mut diagnosis = match (&trouble.cause, &report.last_exit) {
         // Of a container that answers, and of one that is asked by way of its engine, it says nothing.
-        (Cause::ProbeFailing { saw: saw @ (Saw::Refused | Saw::TimedOut), .. }, _)
+        (Cause::ProbeFailing { saw: saw @ (ProbeFailure::Refused | ProbeFailure::TimedOut), .. }, _)
             if report.address.is_some()
                 && let Some(away) = engine_away(view, id) =>
         {
@@ -85,7 +93,7 @@ fn ends_again(report: &ReplicaReport, exit: &Exit, probed_ms: u64) -> bool {
     report.failures > 0 && report.phase == Phase::Starting && probed_ms < exit.after_ms + OUTLIVED_MS
 }
 
-pub fn next_try(trouble: &Trouble) -> Option<Evidence> {
+pub fn next_try(trouble: &ReplicaError) -> Option<Evidence> {
     let delay = trouble.retry_at?.since(trouble.at).as_secs();
     (delay > 0).then(|| Evidence::Seen(format!("next try after {delay} s")))
 }
@@ -332,12 +340,12 @@ pub fn exited(name: &ServiceName, spec: &Service, id: ReplicaId, report: &Replic
         _ => String::new(),
     };
     let mut diagnosis = match &exit.ending {
-        Ending::Removed => removed(name),
-        Ending::NotAlive { check, saw } => not_alive(check, &saw_words(saw), &times),
-        Ending::WithEngine => ended_with_engine(),
-        Ending::Own => ended(name, spec, exit, &times),
+        ExitReason::Removed => removed(name),
+        ExitReason::NotAlive { check, saw } => not_alive(check, &saw_words(saw), &times),
+        ExitReason::WithEngine => ended_with_engine(),
+        ExitReason::Own => ended(name, spec, exit, &times),
     };
-    if !matches!(exit.ending, Ending::Removed | Ending::WithEngine) {
+    if !matches!(exit.ending, ExitReason::Removed | ExitReason::WithEngine) {
         quote(&mut diagnosis.evidence, exit);
     }
     diagnosis.replica = Some(id);

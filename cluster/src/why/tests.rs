@@ -18,19 +18,45 @@ use crate::id::Revision;
 use crate::id::ServiceName;
 use crate::inventory::{Inventory, SUSPECT_AFTER};
 use crate::port_traffic::{DropReason, PortTraffic};
-use crate::replica::{Cause, Ending, Engine, Exit, Observed, Phase, Pulling, Purpose, ReplicaReport, Saw, Trouble};
+use crate::replica::Cause;
+use crate::replica::ExitReason;
+use crate::replica::Engine;
+use crate::replica::Exit;
+use crate::replica::Observed;
+use crate::replica::Phase;
+use crate::replica::Pulling;
+use crate::replica::ProbeKind;
+use crate::replica::ReplicaReport;
+use crate::replica::ProbeFailure;
+use crate::replica::ReplicaError;
 use crate::resource::{Cpu, Memory};
 use crate::route::RouteKey;
 use crate::secret::{Opaque, SealingPublicKey};
 use crate::spec::toml::{SourceFile, project};
-use crate::state::{
-    Deployed, Direction, Evidence, Failure, LastRun, Node, Outcome, Placement, PlacementState, Receipt, Removal,
-    RevisionRecord, Rollout, RunEnding, ScheduleRecord, State, Window,
-};
+use crate::state::Deployed;
+use crate::state::Direction;
+use crate::state::Evidence;
+use crate::state::RolloutFailure;
+use crate::state::LastRun;
+use crate::state::Node;
+use crate::state::Outcome;
+use crate::state::Placement;
+use crate::state::PlacementState;
+use crate::state::Receipt;
+use crate::state::Removal;
+use crate::state::RevisionRecord;
+use crate::state::Rollout;
+use crate::state::RunOutcome;
+use crate::state::ScheduleRecord;
+use crate::state::State;
+use crate::state::Window;
 use crate::time::Timestamp;
-use crate::traffic::{Fault, Faults, Tally};
+use crate::traffic::ResponseDefect;
+use crate::traffic::ResponseDefects;
+use crate::traffic::TrafficBaseline;
 use crate::view::View;
-use crate::waiting::{NoRoom, Waiting};
+use crate::waiting::NodeRejection;
+use crate::waiting::Waiting;
 
 const N1: NodeId = NodeId(1);
 const R7: ReplicaId = ReplicaId(7);
@@ -169,7 +195,7 @@ fn text(found: Option<Diagnosis>) -> String {
 #[track_caller]
 fn troubled(more: &str, phase: Phase, cause: Cause, expect: &Expect) {
     let mut world = World::new(more);
-    world.report("api", R7, phase).trouble = Some(Trouble { at: NOW, cause, retry_at: None });
+    world.report("api", R7, phase).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
     world.says(expect);
 }
 
@@ -180,7 +206,7 @@ fn exit(code: i64, lines: &[&str]) -> Exit {
         out_of_memory: false,
         after_ms: 340,
         last_lines: lines.iter().map(|line| (*line).to_owned()).collect(),
-        ending: Ending::Own,
+        ending: ExitReason::Own,
     }
 }
 
@@ -190,14 +216,14 @@ fn exits(more: &str, failures: u32, exit: Exit, expect: &Expect) {
     let mut world = World::new(more);
     let report = world.report("api", R7, Phase::BackOff);
     (report.failures, report.last_exit) = (failures, Some(exit));
-    report.trouble = Some(Trouble { at: NOW, cause: Cause::Exited, retry_at: Some(NOW + Duration::from_secs(4)) });
+    report.trouble = Some(ReplicaError { at: NOW, cause: Cause::Exited, retry_at: Some(NOW + Duration::from_secs(4)) });
     world.says(expect);
 }
 
-fn probe(saw: Saw, listening: Option<&[&str]>) -> Cause {
+fn probe(saw: ProbeFailure, listening: Option<&[&str]>) -> Cause {
     let listening = listening.map(|sockets| sockets.iter().map(|socket| socket.parse().unwrap()).collect());
     Cause::ProbeFailing {
-        purpose: Purpose::Readiness,
+        purpose: ProbeKind::Readiness,
         check: "GET /healthz".to_owned(),
         saw,
         tries: 14,
@@ -220,12 +246,12 @@ fn rolled_back(ended: Timestamp) -> Receipt {
         after: None,
         failure: Some(given_up()),
         gap_ms: None,
-        tally: Tally::default(),
+        tally: TrafficBaseline::default(),
     }
 }
 
-fn given_up() -> Failure {
-    Failure {
+fn given_up() -> RolloutFailure {
+    RolloutFailure {
         cause: "it exits with code 1 after 0.3 s".to_owned(),
         evidence: vec![Evidence::Printed("no DATABASE_URL".to_owned())],
         fix: Some("the reason is in its last lines".to_owned()),
@@ -237,7 +263,7 @@ fn given_up() -> Failure {
 fn the_host_that_was_sent_is_named_where_it_may_be_why_a_probe_is_refused() {
     let refused = |more: &str, status, expect: &Expect| {
         let more = format!("readiness.path = \"/healthz\"\n{more}");
-        troubled(&more, Phase::Starting, probe(Saw::Status(status), None), expect);
+        troubled(&more, Phase::Starting, probe(ProbeFailure::Status(status), None), expect);
     };
     refused(
         "domain = \"shop.test\"\n",
@@ -269,7 +295,7 @@ fn the_host_that_was_sent_is_named_where_it_may_be_why_a_probe_is_refused() {
     let mut world = World::new("readiness.path = \"/healthz\"\n");
     let report = world.report("api", R7, Phase::Starting);
     report.address = Some("172.18.0.2:8080".parse().unwrap());
-    report.trouble = Some(Trouble { at: NOW, cause: probe(Saw::Status(400), None), retry_at: None });
+    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(400), None), retry_at: None });
     world.says(&expect![[r#"
         probe-status: its readiness probe is refused with status 400: GET /healthz was sent with `Host: 172.18.0.2:8080`
           GET /healthz -> status 400, 14 tries in 10.0 s
@@ -325,14 +351,14 @@ fn an_init_that_is_not_process_1_is_told_how_to_be() {
 #[test]
 fn the_check_of_the_image_is_told_with_what_it_printed() {
     let check = |saw| Cause::ProbeFailing {
-        purpose: Purpose::Readiness,
+        purpose: ProbeKind::Readiness,
         check: crate::node::health::CHECK_OF_IMAGE.to_owned(),
         saw,
         tries: 3,
         for_ms: 9_000,
         listening: None,
     };
-    let failed = Saw::Exit { code: 1, output: "no database".to_owned() };
+    let failed = ProbeFailure::Exit { code: 1, output: "no database".to_owned() };
     troubled(
         "",
         Phase::Unready,
@@ -347,7 +373,7 @@ fn the_check_of_the_image_is_told_with_what_it_printed() {
     troubled(
         "",
         Phase::Starting,
-        check(Saw::TimedOut),
+        check(ProbeFailure::TimedOut),
         &expect![[r#"
             probe-timeout: the HEALTHCHECK of its image does not finish within the timeout that the image sets
               HEALTHCHECK of its image -> no answer in time, 3 tries in 9.0 s
@@ -357,7 +383,7 @@ fn the_check_of_the_image_is_told_with_what_it_printed() {
     troubled(
         "",
         Phase::Starting,
-        check(Saw::Error("\"curl\": executable file not found in $PATH".to_owned())),
+        check(ProbeFailure::Error("\"curl\": executable file not found in $PATH".to_owned())),
         &expect![[r#"
             probe-command: the HEALTHCHECK of its image cannot be run: "curl": executable file not found in $PATH
               HEALTHCHECK of its image -> "curl": executable file not found in $PATH, 3 tries in 9.0 s
@@ -722,7 +748,7 @@ fn exits_are_told_by_how_they_were() {
           fix: make it listen on another port, or stop the process that uses this one
     "#]],
     );
-    let ending = Ending::NotAlive { check: "GET /healthz".to_owned(), saw: Saw::TimedOut };
+    let ending = ExitReason::NotAlive { check: "GET /healthz".to_owned(), saw: ProbeFailure::TimedOut };
     exits(
         "",
         3,
@@ -737,7 +763,7 @@ fn exits_are_told_by_how_they_were() {
     exits(
         "",
         2,
-        Exit { ending: Ending::Removed, ..exit(137, &["bye"]) },
+        Exit { ending: ExitReason::Removed, ..exit(137, &["bye"]) },
         &expect![[r#"
         removed-outside: its container was removed by something other than Orca
           next try after 4 s
@@ -762,14 +788,14 @@ fn an_engine_that_is_away_or_was_is_told_of() {
     "#]]);
 
     let report = world.report("api", R7, Phase::Unready);
-    report.trouble = Some(Trouble { at: NOW, cause: probe(Saw::Status(503), None), retry_at: None });
+    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(503), None), retry_at: None });
     report.address = Some("172.18.0.2:8080".parse().unwrap());
     assert!(!text(world.why()).starts_with("engine-away"), "it answers");
     let report = world.report("api", R7, Phase::Unready);
-    report.trouble = Some(Trouble { at: NOW, cause: probe(Saw::TimedOut, None), retry_at: None });
+    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
     assert!(!text(world.why()).starts_with("engine-away"), "a module needs no engine");
     world.report("api", R7, Phase::Unready).address = Some("172.18.0.2:8080".parse().unwrap());
-    world.reported(R7).trouble = Some(Trouble { at: NOW, cause: probe(Saw::TimedOut, None), retry_at: None });
+    world.reported(R7).trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
     world.says(&expect![[r#"
         engine-away: Docker on n1 does not answer, and neither does its container, which probably stopped with Docker
           connection refused
@@ -778,7 +804,7 @@ fn an_engine_that_is_away_or_was_is_told_of() {
     "#]]);
 
     world.observed.facts.containers = Engine::Ready { version: "28".to_owned() };
-    let exit = Exit { ending: Ending::WithEngine, ..exit(143, &["got signal 15"]) };
+    let exit = Exit { ending: ExitReason::WithEngine, ..exit(143, &["got signal 15"]) };
     let report = world.report("api", R7, Phase::Ready);
     (report.restarts, report.last_exit) = (1, Some(exit));
     world.says(&expect![[r#"
@@ -793,10 +819,10 @@ fn a_start_that_will_exit_again_is_not_blamed_on_its_probe() {
     let report = world.report("api", R7, Phase::Starting);
     (report.failures, report.last_exit) = (2, Some(exit(1, &["no DATABASE_URL"])));
     let trouble = |for_ms| {
-        let (check, saw) = ("connect to port 8080".to_owned(), Saw::Refused);
-        let purpose = Purpose::Readiness;
+        let (check, saw) = ("connect to port 8080".to_owned(), ProbeFailure::Refused);
+        let purpose = ProbeKind::Readiness;
         let cause = Cause::ProbeFailing { purpose, check, saw, tries: 2, for_ms, listening: None };
-        Some(Trouble { at: NOW, cause, retry_at: None })
+        Some(ReplicaError { at: NOW, cause, retry_at: None })
     };
     report.trouble = trouble(100);
     world.says(&expect![[r#"
@@ -830,7 +856,7 @@ fn it_serves_again_and_that_it_did_not_is_told_for_a_while() {
 #[test]
 fn where_it_listens_is_the_cause_of_a_refused_probe() {
     let http = "[service.readiness]\npath = \"/healthz\"";
-    let refused = |sockets: &[&str]| probe(Saw::Refused, Some(sockets));
+    let refused = |sockets: &[&str]| probe(ProbeFailure::Refused, Some(sockets));
     troubled(
         http,
         Phase::Starting,
@@ -874,7 +900,7 @@ fn where_it_listens_is_the_cause_of_a_refused_probe() {
     troubled(
         http,
         Phase::Starting,
-        probe(Saw::Refused, None),
+        probe(ProbeFailure::Refused, None),
         &expect![[r#"
         probe-failing: its readiness probe fails: GET /healthz -> connection refused
           GET /healthz -> connection refused, 14 tries in 10.0 s
@@ -890,7 +916,7 @@ fn what_a_probe_got_is_the_cause_otherwise() {
     troubled(
         http,
         Phase::Starting,
-        probe(Saw::Status(404), None),
+        probe(ProbeFailure::Status(404), None),
         &expect![[r#"
         probe-status: its readiness probe requests /healthz, and the service answers 404: the path does not exist
           GET /healthz -> status 404, 14 tries in 10.0 s
@@ -900,7 +926,7 @@ fn what_a_probe_got_is_the_cause_otherwise() {
     troubled(
         http,
         Phase::Starting,
-        probe(Saw::Status(401), None),
+        probe(ProbeFailure::Status(401), None),
         &expect![[r#"
             probe-status: its readiness probe is refused with status 401: GET /healthz requires a login
               GET /healthz -> status 401, 14 tries in 10.0 s
@@ -910,7 +936,7 @@ fn what_a_probe_got_is_the_cause_otherwise() {
     troubled(
         http,
         Phase::Starting,
-        probe(Saw::Status(503), None),
+        probe(ProbeFailure::Status(503), None),
         &expect![[r#"
         probe-status: its readiness probe gets status 503: GET /healthz
           GET /healthz -> status 503, 14 tries in 10.0 s
@@ -920,7 +946,7 @@ fn what_a_probe_got_is_the_cause_otherwise() {
     troubled(
         http,
         Phase::Unready,
-        probe(Saw::Status(503), None),
+        probe(ProbeFailure::Status(503), None),
         &expect![[r#"
         probe-status: it is no longer ready: its readiness probe gets status 503: GET /healthz
           GET /healthz -> status 503, 14 tries in 10.0 s
@@ -930,7 +956,7 @@ fn what_a_probe_got_is_the_cause_otherwise() {
     troubled(
         http,
         Phase::Starting,
-        probe(Saw::TimedOut, Some(up)),
+        probe(ProbeFailure::TimedOut, Some(up)),
         &expect![[r#"
         probe-timeout: it accepts connections, but does not answer GET /healthz within 2 s
           GET /healthz -> no answer in time, 14 tries in 10.0 s
@@ -942,7 +968,7 @@ fn what_a_probe_got_is_the_cause_otherwise() {
     troubled(
         exec,
         Phase::Starting,
-        probe(Saw::Exit { code: 2, output }, None),
+        probe(ProbeFailure::Exit { code: 2, output }, None),
         &expect![[r#"
         probe-exit: the command of its readiness probe exits with code 2: GET /healthz
           GET /healthz -> exit code 2, 14 tries in 10.0 s
@@ -953,14 +979,14 @@ fn what_a_probe_got_is_the_cause_otherwise() {
     troubled(
         exec,
         Phase::Starting,
-        probe(Saw::TimedOut, Some(up)),
+        probe(ProbeFailure::TimedOut, Some(up)),
         &expect![[r#"
         probe-timeout: the command of its readiness probe does not finish within 2 s: GET /healthz
           GET /healthz -> no answer in time, 14 tries in 10.0 s
           fix: raise `timeout_secs` in [service.readiness], or make the command finish sooner
     "#]],
     );
-    let gone = Saw::Error("\"pg_isready\": executable file not found in $PATH".to_owned());
+    let gone = ProbeFailure::Error("\"pg_isready\": executable file not found in $PATH".to_owned());
     troubled(
         exec,
         Phase::Starting,
@@ -971,7 +997,7 @@ fn what_a_probe_got_is_the_cause_otherwise() {
           fix: correct `exec` in [service.readiness]: name a program in the image, then its arguments
     "#]],
     );
-    let foreign = Saw::Error("it does not speak HTTP/2, which gRPC needs".to_owned());
+    let foreign = ProbeFailure::Error("it does not speak HTTP/2, which gRPC needs".to_owned());
     troubled(
         "[service.readiness]\ngrpc = true",
         Phase::Starting,
@@ -990,7 +1016,7 @@ fn a_probe_that_was_changed_under_a_ready_replica_is_told() {
     let report = world.report("api", R7, Phase::Ready);
     report.on_trial = true;
     world.says(&expect!["nothing"]);
-    let trouble = Trouble { at: NOW, cause: probe(Saw::Status(404), None), retry_at: None };
+    let trouble = ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(404), None), retry_at: None };
     world.reported(R7).trouble = Some(trouble);
     world.says(&expect![[r#"
         probe-status: it serves, but fails its changed probe: its readiness probe requests /healthz, and the service answers 404: the path does not exist
@@ -1004,9 +1030,9 @@ fn a_liveness_probe_that_was_changed_is_called_one() {
     let mut world = World::new("[service.liveness]\npath = \"/alive\"");
     let report = world.report("api", R7, Phase::Ready);
     report.on_trial = true;
-    let (purpose, check, saw) = (Purpose::Liveness, "GET /alive".to_owned(), Saw::Status(404));
+    let (purpose, check, saw) = (ProbeKind::Liveness, "GET /alive".to_owned(), ProbeFailure::Status(404));
     let cause = Cause::ProbeFailing { purpose, check, saw, tries: 3, for_ms: 3_000, listening: None };
-    report.trouble = Some(Trouble { at: NOW, cause, retry_at: None });
+    report.trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
     world.says(&expect![[r#"
         probe-status: it serves, but fails its changed probe: its liveness probe requests /alive, and the service answers 404: the path does not exist
           GET /alive -> status 404, 3 tries in 3.0 s
@@ -1081,43 +1107,43 @@ fn errors_are_told_where_most_requests_end_in_one() {
 
 #[test]
 fn responses_that_cannot_be_passed_on_are_told_with_what_is_wrong_with_them() {
-    let seen = |more: &str, ago: u64, counts: &[(Fault, u64)]| {
+    let seen = |more: &str, ago: u64, counts: &[(ResponseDefect, u64)]| {
         let mut world = World::new(more);
-        let faults = Faults { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago) };
+        let faults = ResponseDefects { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago) };
         world.observed.traffic.faults.insert(R7, faults);
         text(world.why())
     };
-    assert_eq!(seen("", 0, &[(Fault::NoResponse, 4)]), "nothing");
-    assert_eq!(seen("", 11 * 60_000, &[(Fault::Length, 6)]), "nothing");
+    assert_eq!(seen("", 0, &[(ResponseDefect::NoResponse, 4)]), "nothing");
+    assert_eq!(seen("", 11 * 60_000, &[(ResponseDefect::Length, 6)]), "nothing");
     expect![[r#"
         bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: its Content-Length is not a single number
           last seen 1970-01-01 00:16 UTC
           also 60 times: it ended in the middle of its body
           fix: make it state the body length exactly once: one Content-Length, or `Transfer-Encoding: chunked`
-    "#]].assert_eq(&seen("", 0, &[(Fault::Length, 6), (Fault::BodyCut, 60)]));
+    "#]].assert_eq(&seen("", 0, &[(ResponseDefect::Length, 6), (ResponseDefect::BodyCut, 60)]));
     expect![[r#"
         bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: the connection closed before the response began
           last seen 1970-01-01 00:16 UTC
           fix: find out why it closes connections: orca logs shop/api --tail 50
-    "#]].assert_eq(&seen("", 0, &[(Fault::NoResponse, 6)]));
+    "#]].assert_eq(&seen("", 0, &[(ResponseDefect::NoResponse, 6)]));
     expect![[r#"
         bad-response: it is ready, but a response of shop/api/r7 could not be passed on: its header is larger than `response_head_max`
           last seen 1970-01-01 00:16 UTC
           fix: send fewer or smaller header fields (usually cookies), or raise `response_head_max` (now 128Ki)
-    "#]].assert_eq(&seen("response_head_max = \"128Ki\"\n", 0, &[(Fault::HeadTooLarge, 1)]));
-    let no_http = |more| seen(more, 0, &[(Fault::Syntax, 1)]);
+    "#]].assert_eq(&seen("response_head_max = \"128Ki\"\n", 0, &[(ResponseDefect::HeadTooLarge, 1)]));
+    let no_http = |more| seen(more, 0, &[(ResponseDefect::Syntax, 1)]);
     assert!(no_http("").contains("set `protocol = \"h2c\"`"));
     assert!(no_http("protocol = \"h2c\"\n").contains("remove `protocol = \"h2c\"`"));
     expect![[r#"
         bad-response: it is ready, but 135 responses of shop/api/r7 reached clients incomplete: it ended in the middle of its body
           last seen 1970-01-01 00:16 UTC
           fix: find out why it closes connections: orca logs shop/api --tail 50
-    "#]].assert_eq(&seen("", 0, &[(Fault::BodyCut, 135)]));
+    "#]].assert_eq(&seen("", 0, &[(ResponseDefect::BodyCut, 135)]));
 }
 
 #[test]
 fn no_node_will_do() {
-    let check = |reasons: &[NoRoom], expect: Expect| {
+    let check = |reasons: &[NodeRejection], expect: Expect| {
         let mut world = World::new("");
         world.state.placements.clear();
         let refused = reasons.iter().enumerate().map(|(at, reason)| (NodeId(at as u64 + 1), reason.clone())).collect();
@@ -1125,7 +1151,7 @@ fn no_node_will_do() {
         world.says(&expect);
     };
     let gib = |n: u64| Memory(n << 30);
-    let memory = |free| NoRoom::Memory { wanted: gib(8), free: gib(free), total: gib(16) };
+    let memory = |free| NodeRejection::Memory { wanted: gib(8), free: gib(free), total: gib(16) };
     check(
         &[memory(2), memory(3)],
         expect![[r#"
@@ -1136,7 +1162,7 @@ fn no_node_will_do() {
     "#]],
     );
     check(
-        &[NoRoom::Cpu { wanted: Cpu(4000), free: Cpu(500), total: Cpu(2000) }],
+        &[NodeRejection::Cpu { wanted: Cpu(4000), free: Cpu(500), total: Cpu(2000) }],
         expect![[r#"
         no-room: no node has 4 unreserved CPUs
           n1: cpu: 4 needed, 0.5 of 2 unreserved
@@ -1144,7 +1170,7 @@ fn no_node_will_do() {
     "#]],
     );
     check(
-        &[NoRoom::Pinned { to: "gpu-box".to_owned() }],
+        &[NodeRejection::Pinned { to: "gpu-box".to_owned() }],
         expect![[r#"
         no-such-node: it is pinned to node `gpu-box`, which does not exist
           n1: the service is pinned to node `gpu-box`
@@ -1152,7 +1178,7 @@ fn no_node_will_do() {
     "#]],
     );
     check(
-        &[NoRoom::NotHeard, NoRoom::Pinned { to: "n1".to_owned() }],
+        &[NodeRejection::NotHeard, NodeRejection::Pinned { to: "n1".to_owned() }],
         expect![[r#"
         node-silent: it is pinned to node `n1`, which is silent
           n1: it is silent
@@ -1160,9 +1186,9 @@ fn no_node_will_do() {
           fix: bring that node back, or correct `node` in [service.placement]
     "#]],
     );
-    let elsewhere = NoRoom::VolumeElsewhere { on: "n1".to_owned() };
+    let elsewhere = NodeRejection::VolumeElsewhere { on: "n1".to_owned() };
     check(
-        &[NoRoom::NotHeard, elsewhere.clone()],
+        &[NodeRejection::NotHeard, elsewhere.clone()],
         expect![[r#"
         node-silent: its volumes are on node `n1`, which is silent
           n1: it is silent
@@ -1180,7 +1206,7 @@ fn no_node_will_do() {
     "#]],
     );
     check(
-        &[NoRoom::Pinned { to: "n2".to_owned() }, elsewhere],
+        &[NodeRejection::Pinned { to: "n2".to_owned() }, elsewhere],
         expect![[r#"
         volume-elsewhere: its volumes are on node `n1`, which cannot take it: the service is pinned to node `n2`
           n1: the service is pinned to node `n2`
@@ -1188,7 +1214,7 @@ fn no_node_will_do() {
           fix: allow `n1` in [service.placement]: no other node has their data
     "#]],
     );
-    let label = NoRoom::Label { key: "zone".to_owned(), wanted: "eu".to_owned(), has: Some("us".to_owned()) };
+    let label = NodeRejection::Label { key: "zone".to_owned(), wanted: "eu".to_owned(), has: Some("us".to_owned()) };
     check(
         std::slice::from_ref(&label),
         expect![[r#"
@@ -1206,9 +1232,9 @@ fn no_node_will_do() {
           fix: lower [service.resources], stop something, or add a node
     "#]],
     );
-    let no_engine = NoRoom::NoEngine { reason: "no such file".to_owned() };
+    let no_engine = NodeRejection::NoEngine { reason: "no such file".to_owned() };
     check(
-        &[NoRoom::Drained, NoRoom::NotHeard],
+        &[NodeRejection::Drained, NodeRejection::NotHeard],
         expect![[r#"
         node-drained: every node it could run on is drained
           n1: it is drained
@@ -1226,7 +1252,7 @@ fn no_node_will_do() {
     "#]],
     );
     check(
-        &[NoRoom::Drained, no_engine],
+        &[NodeRejection::Drained, no_engine],
         expect![[r#"
         no-room: none of the 2 nodes can take it, each for a different reason
           n1: it is drained (orca undrain n1)
@@ -1235,7 +1261,7 @@ fn no_node_will_do() {
     "#]],
     );
     check(
-        &[NoRoom::Drained, NoRoom::Pinned { to: "n1".to_owned() }],
+        &[NodeRejection::Drained, NodeRejection::Pinned { to: "n1".to_owned() }],
         expect![[r#"
         node-drained: it is pinned to node `n1`, which cannot take it: it is drained
           n1: it is drained
@@ -1244,7 +1270,7 @@ fn no_node_will_do() {
     "#]],
     );
     check(
-        &[NoRoom::Drained, NoRoom::VolumeElsewhere { on: "n1".to_owned() }],
+        &[NodeRejection::Drained, NodeRejection::VolumeElsewhere { on: "n1".to_owned() }],
         expect![[r#"
         node-drained: its volumes are on node `n1`, which cannot take it: it is drained
           n1: it is drained
@@ -1253,14 +1279,14 @@ fn no_node_will_do() {
     "#]],
     );
     check(
-        &[NoRoom::VolumeElsewhere { on: "n7".to_owned() }],
+        &[NodeRejection::VolumeElsewhere { on: "n7".to_owned() }],
         expect![[r#"
         volume-elsewhere: its volumes were on a node that has been removed
           n1: the service's volumes are on node `n7`
           fix: to start with empty volumes, remove the service (`orca rm`) and deploy it again
     "#]],
     );
-    let image = NoRoom::ImageElsewhere { image: "app:dev".to_owned(), on: vec!["n3".to_owned()] };
+    let image = NodeRejection::ImageElsewhere { image: "app:dev".to_owned(), on: vec!["n3".to_owned()] };
     check(
         &[image.clone(), image],
         expect![[r#"
@@ -1271,7 +1297,7 @@ fn no_node_will_do() {
     "#]],
     );
     check(
-        &[NoRoom::NotHeard],
+        &[NodeRejection::NotHeard],
         expect![[r#"
         no-node: every node it could run on is silent
           n1: it is silent
@@ -1298,7 +1324,7 @@ fn a_dependency_is_named_with_its_own_cause() {
           fix: orca why shop/db
     "#]]);
     let report = world.report("db", ReplicaId(8), Phase::BackOff);
-    report.trouble = Some(Trouble { at: NOW, cause: Cause::SecretMissing { name: "PW".to_owned() }, retry_at: None });
+    report.trouble = Some(ReplicaError { at: NOW, cause: Cause::SecretMissing { name: "PW".to_owned() }, retry_at: None });
     world.says(&expect![[r#"
         dependency: it depends on `db`, which is not ready: secret PW, which it needs, is not set
           fix: orca secrets set PW --project shop
@@ -1353,7 +1379,7 @@ fn what_exits_before_it_is_ready_is_given_up_for_its_exit() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
     (report.failures, report.last_exit) = (2, Some(exit(9, &["no licence"])));
-    report.trouble = Some(Trouble { at: NOW, cause: probe(Saw::Refused, None), retry_at: None });
+    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Refused, None), retry_at: None });
     let failure = world.with(|view| {
         let spec = view.state.services[&name("api")].spec();
         replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
@@ -1374,7 +1400,7 @@ fn that_it_is_under_way_is_no_reason_to_give_it_up() {
     assert_eq!(late.fix.unwrap(), "read its logs, or raise `ready_timeout_secs`");
 }
 
-fn lines(failure: &Failure) -> String {
+fn lines(failure: &RolloutFailure) -> String {
     failure.evidence.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
 
@@ -1382,7 +1408,7 @@ fn lines(failure: &Failure) -> String {
 fn a_revision_is_given_up_for_the_cause_and_how_long_it_took() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
-    report.trouble = Some(Trouble { at: NOW, cause: probe(Saw::Status(500), None), retry_at: None });
+    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(500), None), retry_at: None });
     let failure = world.with(|view| {
         let (id, spec) = (name("api"), view.state.services[&name("api")].spec());
         replica_failure(view, &id, spec, R7, view.inventory.replica(N1, R7))
@@ -1425,11 +1451,11 @@ fn what_cannot_be_stopped_is_named_though_nothing_serves() {
     let report = world.report("api", R7, Phase::Stopping);
     // It was wrong with it before it was told to stop.
     let before = Timestamp(report.since.0 - 1);
-    report.trouble = Some(Trouble { at: before, cause: Cause::Exited, retry_at: None });
+    report.trouble = Some(ReplicaError { at: before, cause: Cause::Exited, retry_at: None });
     world.says(&expect!["nothing"]);
     let report = world.report("api", R7, Phase::Stopping);
     let retry_at = Some(NOW + Duration::from_secs(4));
-    report.trouble = Some(Trouble { at: NOW, cause: Cause::NoEngine { reason }, retry_at });
+    report.trouble = Some(ReplicaError { at: NOW, cause: Cause::NoEngine { reason }, retry_at });
     world.says(&expect![[r#"
         no-engine: r7 should stop, but cannot be stopped: it is a container, but no Docker engine answers on its node
           nothing listens on /run/docker.sock
@@ -1437,7 +1463,7 @@ fn what_cannot_be_stopped_is_named_though_nothing_serves() {
           fix: install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with `orca doctor`
     "#]]);
     let cause = Cause::Refused { reason: "device or resource busy".to_owned() };
-    world.report("api", R7, Phase::Stopping).trouble = Some(Trouble { at: NOW, cause, retry_at: None });
+    world.report("api", R7, Phase::Stopping).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
     world.says(&expect![[r#"
         refused: r7 should stop, but cannot be stopped: device or resource busy
           fix: read the log of its node's Docker engine; Orca keeps trying
@@ -1463,7 +1489,7 @@ fn a_removal_that_goes_nowhere_says_why() {
           fix: wait until its replicas have stopped
     "#]]);
     let cause = Cause::VolumeBusy { volume: "shop/data".to_owned(), by: ReplicaId(8) };
-    world.report("api", R7, Phase::Stopping).trouble = Some(Trouble { at: NOW, cause, retry_at: None });
+    world.report("api", R7, Phase::Stopping).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
     world.says(&expect![[r#"
         volume-busy: r7 and its volumes cannot be removed: volume shop/data is in use by shop/other/r8
           fix: if the volume's data may be deleted: orca stop shop/other
@@ -1525,13 +1551,13 @@ fn a_schedule_whose_last_run_failed_is_named() {
         world.api().schedules.insert("*/10 * * * *".to_owned(), record);
         text(world.why())
     };
-    assert_eq!(ended(RunEnding::Done), "nothing");
+    assert_eq!(ended(RunOutcome::Done), "nothing");
     expect![[r#"
         schedule-failed: it serves, but the last run of its schedule `*/10 * * * *` failed: it exited with code 3
           it was due 1970-01-01 00:10 UTC on r7
           fix: read its output: orca logs shop/api/r7
     "#]]
-    .assert_eq(&ended(RunEnding::Failed { reason: "it exited with code 3".to_owned() }));
+    .assert_eq(&ended(RunOutcome::Failed { reason: "it exited with code 3".to_owned() }));
     // It depends on nothing that a schedule does.
     world.waiting = vec![Waiting::ForDependency { service: Label::new("api").unwrap() }];
     assert!(!text(world.why()).contains("schedule"), "only that it is not ready keeps others");
@@ -1566,7 +1592,9 @@ fn clients_over_a_limit_of_the_service_are_told_of_while_they_are() {
 
 #[test]
 fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
-    use crate::backup::{Copied, Snapshot, VolumeName};
+    use crate::backup::CopyConsistency;
+    use crate::backup::Snapshot;
+    use crate::backup::VolumeName;
     use crate::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
 
     let mut world = World::new("volume = [{ name = \"data\", path = \"/data\" }]");
@@ -1589,7 +1617,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         bytes: 1,
         added: 1,
         resized: Vec::new(),
-        copied: Copied::Frozen,
+        copied: CopyConsistency::Frozen,
         why: None,
         origin: None,
     };

@@ -5,15 +5,17 @@ use crate::backup::{Snapshot, VolumeName};
 use crate::human::age;
 use crate::id::ServiceName;
 use crate::spec::Service;
-use crate::state::{Deployed, Failure, NodeDuty};
+use crate::state::Deployed;
+use crate::state::RolloutFailure;
+use crate::state::Availability;
 use crate::view::View;
 use crate::volume::scan::Presence;
 use crate::volume::{Location, VolumeRecord, VolumeStatus};
 
 /// The failure of a rollout that cannot start a replica without this volume.
-pub fn volume_failure(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &VolumeRecord) -> Failure {
+pub fn volume_failure(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &VolumeRecord) -> RolloutFailure {
     let Diagnosis { cause, evidence, fix, .. } = diagnose(view, name, volume, record);
-    Failure { cause, evidence, fix, asked: false }
+    RolloutFailure { cause, evidence, fix, asked: false }
 }
 
 pub(super) fn unavailable(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
@@ -92,7 +94,7 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
 /// The name of a node that can take the restored volumes, or a placeholder.
 fn restore_target<'a>(view: View<'a>, name: &ServiceName) -> &'a str {
     let state = view.state;
-    let usable = state.nodes.values().filter(|node| !node.dead && node.duty == NodeDuty::Serve);
+    let usable = state.nodes.values().filter(|node| !node.dead && node.duty == Availability::Serve);
     let pinned = state.services.get(name).and_then(|deployed| deployed.spec().placement.node.as_ref());
     usable.min_by_key(|node| Some(&node.name) != pinned).map_or("NODE", |node| node.name.as_str())
 }

@@ -3,15 +3,22 @@
 
 use std::collections::BTreeMap;
 
-use orca_cluster::certificate::{Failure, Host, Issued, Problem};
+use orca_cluster::certificate::CertificateFailure;
+use orca_cluster::certificate::HostCertificate;
+use orca_cluster::certificate::Issued;
+use orca_cluster::certificate::Problem;
 use orca_cluster::command::Command;
 use orca_cluster::id::NodeId;
 use orca_cluster::port_traffic::{DropReason, PortTraffic};
-use orca_cluster::replica::{Cause, Ending, Engine, Purpose, Saw};
+use orca_cluster::replica::Cause;
+use orca_cluster::replica::ExitReason;
+use orca_cluster::replica::Engine;
+use orca_cluster::replica::ProbeKind;
+use orca_cluster::replica::ProbeFailure;
 use orca_cluster::resource::Memory;
 use orca_cluster::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedValue};
 use orca_cluster::spec::Settings;
-use orca_cluster::state::NodeDuty;
+use orca_cluster::state::Availability;
 use orca_cluster::time::Timestamp;
 
 use super::world::{Way, World, exit, out_of_memory, service};
@@ -93,10 +100,10 @@ pub fn alone(text: &str, name: &str, way: Way) -> World {
     world
 }
 
-fn probe(check: &str, saw: Saw, listening: Option<&[&str]>) -> Cause {
+fn probe(check: &str, saw: ProbeFailure, listening: Option<&[&str]>) -> Cause {
     let listening = listening.map(|sockets| sockets.iter().map(|socket| socket.parse().unwrap()).collect());
     Cause::ProbeFailing {
-        purpose: Purpose::Readiness,
+        purpose: ProbeKind::Readiness,
         check: check.to_owned(),
         saw,
         tries: 40,
@@ -120,13 +127,13 @@ fn certified(world: &mut World, host: &str, not_after: Option<u64>, failure: Opt
         not_after: Timestamp(not_after),
         renew_at: Timestamp(not_after - 30 * DAY),
     });
-    let failures = failure.map(|(problem, detail)| Failure {
+    let failures = failure.map(|(problem, detail)| CertificateFailure {
         at: now,
         problem,
         detail: detail.to_owned(),
         retry_at: Some(Timestamp(now.0 + DAY)),
     });
-    let host_record = Host { issued, order: None, failures: failures.into_iter().collect(), asked: false };
+    let host_record = HostCertificate { issued, order: None, failures: failures.into_iter().collect(), asked: false };
     world.change_state(|state| _ = state.certificates.hosts.insert(host.to_owned(), host_record));
     world.pass(3);
 }
@@ -285,7 +292,7 @@ pub const FAULTS: &[Fault] = &[
         question: "cannot reach dashboard",
         make: || {
             let text = "[[service]]\nname = \"dashboard\"\nimage = \"acme/dash:1\"\nport = 8501\nroutes = [\"/*\"]\n";
-            let cause = probe("connect to port 8501", Saw::Refused, Some(&["127.0.0.1:8501"]));
+            let cause = probe("connect to port 8501", ProbeFailure::Refused, Some(&["127.0.0.1:8501"]));
             alone(text, "data/dashboard", Way::Unready(cause))
         },
         words: &["127.0.0.1", "0.0.0.0"],
@@ -295,7 +302,7 @@ pub const FAULTS: &[Fault] = &[
         question: "503 on blog.example.org",
         make: || {
             let text = "[[service]]\nname = \"ghost\"\nimage = \"ghost:5\"\nport = 80\ndomain = \"blog.example.org\"\n";
-            let cause = probe("connect to port 80", Saw::Refused, Some(&["0.0.0.0:2368"]));
+            let cause = probe("connect to port 80", ProbeFailure::Refused, Some(&["0.0.0.0:2368"]));
             alone(text, "blog/ghost", Way::Unready(cause))
         },
         words: &["2368", "80"],
@@ -305,7 +312,7 @@ pub const FAULTS: &[Fault] = &[
         question: "new version of web never gets healthy",
         make: || {
             let mut world = shop();
-            world.will("shop/web", Way::Unready(probe("GET /status", Saw::Status(404), None)));
+            world.will("shop/web", Way::Unready(probe("GET /status", ProbeFailure::Status(404), None)));
             let text = changed("web:2.3", "web:2.4").replace("health = \"/\"", "health = \"/status\"");
             world.deploy("shop", &text);
             world.minutes(6);
@@ -319,7 +326,7 @@ pub const FAULTS: &[Fault] = &[
         make: || {
             let text = "[[service]]\nname = \"search\"\nimage = \"acme/search:1\"\nport = 7700\nhealth = \"/health\"\n";
             let mut world = alone(text, "shop/search", Way::Well);
-            let ending = Ending::NotAlive { check: "GET /health".to_owned(), saw: Saw::TimedOut };
+            let ending = ExitReason::NotAlive { check: "GET /health".to_owned(), saw: ProbeFailure::TimedOut };
             world.turns(
                 "shop/search",
                 Way::Restarted(orca_cluster::replica::Exit { ending, ..exit(143, &["indexing"]) }),
@@ -355,7 +362,7 @@ pub const FAULTS: &[Fault] = &[
             world.says(node).facts.disk_available = Memory(3 << 20);
             let lines = ["PANIC:  could not write to file \"pg_wal/xlogtemp.31\": No space left on device"];
             world.turns("shop/db", Way::Exits(exit(134, &lines)));
-            let refused = probe("GET /healthz", Saw::Status(503), None);
+            let refused = probe("GET /healthz", ProbeFailure::Status(503), None);
             world.turns("shop/api", Way::Unready(refused));
             world.minutes(3);
             world
@@ -384,7 +391,7 @@ pub const FAULTS: &[Fault] = &[
         make: || {
             let mut world = shop();
             let node = world.node_of("shop/db");
-            world.turns("shop/api", Way::Unready(probe("GET /healthz", Saw::Status(500), None)));
+            world.turns("shop/api", Way::Unready(probe("GET /healthz", ProbeFailure::Status(500), None)));
             world.falls_silent(node);
             world.minutes(4);
             world
@@ -410,7 +417,7 @@ pub const FAULTS: &[Fault] = &[
         make: || {
             let mut world = World::new(&["n1", "n2", "n3"]);
             let node = world.node("n2");
-            world.apply(Command::SetNodeDuty { node, duty: NodeDuty::Drain });
+            world.apply(Command::SetNodeDuty { node, duty: Availability::Drain });
             let text = "[[service]]\nname = \"grafana\"\nimage = \"grafana/grafana:12\"\nport = 3000\n\
                         [service.placement]\nnode = \"n2\"\n";
             world.deploy("ops", text);
@@ -438,7 +445,7 @@ pub const FAULTS: &[Fault] = &[
         question: "cache was gone for a moment",
         make: || {
             let mut world = shop();
-            let removed = orca_cluster::replica::Exit { ending: Ending::Removed, ..exit(137, &[]) };
+            let removed = orca_cluster::replica::Exit { ending: ExitReason::Removed, ..exit(137, &[]) };
             world.turns("shop/cache", Way::Restarted(removed));
             world.pass(10);
             world

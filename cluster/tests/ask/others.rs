@@ -2,7 +2,9 @@
 //! the 12, and 39 of the forty; what they missed has been mended since.
 
 use orca_cluster::command::Command;
-use orca_cluster::replica::{Cause, Purpose, Saw};
+use orca_cluster::replica::Cause;
+use orca_cluster::replica::ProbeKind;
+use orca_cluster::replica::ProbeFailure;
 
 use super::faults::{Fault, alone, shop};
 use super::world::{Way, exit, out_of_memory, service};
@@ -69,7 +71,7 @@ pub const OTHERS: &[Fault] = &[
         question: "nextcloud stays in starting",
         make: || {
             let text = "[[service]]\nname = \"nextcloud\"\nimage = \"nextcloud:31\"\nport = 80\nhealth = \"/status\"\n";
-            let (purpose, check, saw) = (Purpose::Readiness, "GET /status".to_owned(), Saw::Status(401));
+            let (purpose, check, saw) = (ProbeKind::Readiness, "GET /status".to_owned(), ProbeFailure::Status(401));
             let cause = Cause::ProbeFailing { purpose, check, saw, tries: 50, for_ms: 60_000, listening: None };
             alone(text, "home/nextcloud", Way::Unready(cause))
         },

@@ -1,6 +1,7 @@
 //! What people asked of a real cluster and were told wrongly. All of it has to be right now.
 
-use orca_cluster::backup::{Failure, Record};
+use orca_cluster::backup::BackupFailure;
+use orca_cluster::backup::Record;
 use orca_cluster::command::Command;
 
 use super::faults::{Fault, alone, shop};
@@ -105,7 +106,7 @@ pub const REPORTED: &[Fault] = &[
             world.turns("shop/worker", Way::Exits(out_of_memory()));
             world.settings("[backup]\nrepository = \"/var/backups/orca\"\n");
             let (at, why) = (world.now, "the command before the backup ended with exit code 3".to_owned());
-            let record = Record { failure: Some(Failure { at, why }), ..Record::default() };
+            let record = Record { failure: Some(BackupFailure { at, why }), ..Record::default() };
             world.change_state(|state| _ = state.backups.volumes.insert("shop/data".parse().unwrap(), record));
             world.minutes(5);
             world

@@ -11,8 +11,17 @@ use orca_cluster::command::{Applied, Command, Entry, NewNode};
 use orca_cluster::doctor;
 use orca_cluster::event::Actor;
 use orca_cluster::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
-use orca_cluster::leader::{Leader, Order};
-use orca_cluster::replica::{Cause, Ending, Engine, Exit, Observed, Phase, ReplicaReport, Trouble, Usage};
+use orca_cluster::leader::Leader;
+use orca_cluster::leader::LeaderAction;
+use orca_cluster::replica::Cause;
+use orca_cluster::replica::ExitReason;
+use orca_cluster::replica::Engine;
+use orca_cluster::replica::Exit;
+use orca_cluster::replica::Observed;
+use orca_cluster::replica::Phase;
+use orca_cluster::replica::ReplicaReport;
+use orca_cluster::replica::ReplicaError;
+use orca_cluster::replica::ReplicaUsage;
 use orca_cluster::resource::{Cpu, Memory};
 use orca_cluster::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealedValue, SealingPublicKey, SecretName};
 use orca_cluster::spec::toml::{self, SourceFile, render};
@@ -67,7 +76,7 @@ fn empty() -> Ciphertext {
 
 pub fn exit(code: i64, lines: &[&str]) -> Exit {
     let last_lines = lines.iter().map(|line| (*line).to_owned()).collect();
-    Exit { at: START, code, out_of_memory: false, after_ms: 1_300, last_lines, ending: Ending::Own }
+    Exit { at: START, code, out_of_memory: false, after_ms: 1_300, last_lines, ending: ExitReason::Own }
 }
 
 pub fn out_of_memory() -> Exit {
@@ -234,7 +243,7 @@ impl World {
         }
         self.leader.handle_timeout(self.now);
         while let Some(order) = self.leader.poll_order() {
-            let Order::Propose(command) = order else { continue };
+            let LeaderAction::Propose(command) = order else { continue };
             self.apply_by(Actor::Orca, command);
             self.leader.handle_proposed(self.now);
         }
@@ -286,7 +295,7 @@ impl World {
             failures: 0,
             last_exit: None,
             trouble: None,
-            usage: Usage { memory: Memory(100 << 20), cpu: Cpu(50) },
+            usage: ReplicaUsage { memory: Memory(100 << 20), cpu: Cpu(50) },
             pulled: None,
             pulling: None,
             unasked: None,
@@ -300,7 +309,7 @@ impl World {
             PlacementState::Drain { .. } | PlacementState::Serve => false,
             PlacementState::Once { .. } => true,
         };
-        let trouble = |cause| Some(Trouble { at: self.now, cause, retry_at: None });
+        let trouble = |cause| Some(ReplicaError { at: self.now, cause, retry_at: None });
         match way {
             Way::Well if is_once => {
                 report.phase = Phase::Ended;

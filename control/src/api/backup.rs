@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use orca_cluster::backup::VolumeName;
 use orca_cluster::command::{Announcement, Command};
-use orca_cluster::event::Kind;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::ServiceName;
 use orca_cluster::secret::Opaque;
 use orca_cluster::status;
@@ -154,7 +154,7 @@ pub async fn key(core: &Core, caller: &Caller, set: Option<Opaque>) -> ApiResult
         return Ok(Response::BackupKey { repository: None, key: None });
     };
     let text = format!("key of the backup repository {did}");
-    let announcement = Announcement { kind: Kind::BackupKeyUsed, service: None, replica: None, text };
+    let announcement = Announcement { kind: EventKind::BackupKeyUsed, service: None, replica: None, text };
     core.propose(caller, Command::Announce(vec![announcement])).await?;
     let repository = state.settings.backup.as_ref().map(|backup| backup.repository.to_string());
     Ok(Response::BackupKey { repository, key: Some(key.to_string()) })

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use orca_cluster::certificate::{Untrusted, Update};
+use orca_cluster::certificate::Untrusted;
+use orca_cluster::certificate::CertificateUpdate;
 use orca_cluster::command::Command;
 use orca_cluster::id::{Label, ServiceName};
 use orca_cluster::secret::SecretName;
@@ -76,7 +77,7 @@ pub async fn retry(core: &Core, caller: &Caller, host: Option<String>) -> ApiRes
         if host.failure.is_none() && host.issuer.is_some() {
             core.authorise(caller, Verb::ChangeSettings, Object::Cluster)?;
         }
-        let update = Update::Retry { host: host.host.clone() };
+        let update = CertificateUpdate::Retry { host: host.host.clone() };
         last = core.propose(caller, Command::Certificate(Box::new(update))).await?.response();
     }
     Ok(last)

@@ -6,9 +6,14 @@ pub mod replication;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use orca_cluster::command::put::{
-    PutOutcome, PutServices, Reach, ServiceOutcome, forbidden, misfits, preview, preview_within,
-};
+use orca_cluster::command::put::PutOutcome;
+use orca_cluster::command::put::PutServices;
+use orca_cluster::command::put::CallerScope;
+use orca_cluster::command::put::ServiceOutcome;
+use orca_cluster::command::put::forbidden;
+use orca_cluster::command::put::misfits;
+use orca_cluster::command::put::preview;
+use orca_cluster::command::put::preview_within;
 use orca_cluster::command::unplaced::unplaced;
 use orca_cluster::command::{Command, Detail, Refusal, secret_warning, warning};
 use orca_cluster::id::{Label, NodeId, ServiceName};
@@ -112,7 +117,7 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
         }
         let mut bound = put.clone();
         let named = put.services.values().any(|service| !service.routes.is_empty());
-        let is_limited = reach(caller) == Reach::Project && named;
+        let is_limited = reach(caller) == CallerScope::Project && named;
         if reaches_host || is_limited {
             // Allowed for what this state would make of it, and for nothing else.
             bound.if_generation = Some(state.generation);
@@ -140,8 +145,8 @@ fn told(outcome: PutOutcome, is_picked: bool) -> PutOutcome {
     if is_picked { outcome.of_picked() } else { outcome }
 }
 
-pub(super) fn reach(caller: &Caller) -> Reach {
-    if caller.project.is_some() { Reach::Project } else { Reach::Cluster }
+pub(super) fn reach(caller: &Caller) -> CallerScope {
+    if caller.project.is_some() { CallerScope::Project } else { CallerScope::Cluster }
 }
 
 fn unchanged(mut outcome: PutOutcome) -> PutOutcome {

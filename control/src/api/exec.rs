@@ -6,7 +6,7 @@ pub mod attach;
 use std::sync::Arc;
 
 use orca_cluster::command::{Announcement, Command};
-use orca_cluster::event::Kind;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::replica::Phase;
 use orca_cluster::state::PlacementState;
@@ -54,7 +54,7 @@ async fn open(core: &Arc<Core>, caller: &Caller, exec: Exec) -> Result<Stream, R
     // The program only: arguments may hold secrets, and every viewer reads events.
     let program: String = command[0].chars().take(QUOTED_MAX).collect();
     let text = format!("in {id}: {program}");
-    let announcement = Announcement { kind: Kind::Executed, service: Some(service), replica: Some(id), text };
+    let announcement = Announcement { kind: EventKind::Executed, service: Some(service), replica: Some(id), text };
     core.propose(caller, Command::Announce(vec![announcement])).await?;
     let errand = AgentRpc::Exec(ExecRpc { replica: id, command, terminal, stdin });
     core.call_agent(node, &errand).await.map_err(|error| failed(chain(&error)))

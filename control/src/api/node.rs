@@ -8,7 +8,11 @@ use std::time::Duration;
 use orca_cluster::command::{Command, Detail, NewNode};
 use orca_cluster::id::NodeId;
 use orca_cluster::secret::TokenId;
-use orca_cluster::state::{JoinToken, NodeDuty, NodeRole, Role, State};
+use orca_cluster::state::JoinToken;
+use orca_cluster::state::Availability;
+use orca_cluster::state::NodeRole;
+use orca_cluster::state::Role;
+use orca_cluster::state::State;
 use orca_cluster::time::Timestamp;
 use orca_wire::cause::chain;
 use orca_wire::identity::Token;
@@ -154,7 +158,7 @@ pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRo
     Ok(Response::Token { id: token.id.clone(), text: token.reveal().to_string() })
 }
 
-pub async fn set_duty(core: &Core, caller: &Caller, node: &str, duty: NodeDuty) -> ApiResult {
+pub async fn set_duty(core: &Core, caller: &Caller, node: &str, duty: Availability) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     let node = named(&*core.read().await?, node)?;
     Ok(core.propose(caller, Command::SetNodeDuty { node, duty }).await?.response())

@@ -10,7 +10,11 @@ use orca_cluster::command::{Command, Detail, Refusal};
 use orca_cluster::id::Label;
 use orca_cluster::limit::Limits;
 use orca_cluster::preview::address::Addresses;
-use orca_cluster::preview::{self, Copied, PREVIEWS_MAX, Preview, Wish};
+use orca_cluster::preview;
+use orca_cluster::preview::PreviewServices;
+use orca_cluster::preview::PREVIEWS_MAX;
+use orca_cluster::preview::Preview;
+use orca_cluster::preview::PreviewParams;
 use orca_cluster::spec::Host;
 use orca_cluster::state::{SecretRecord, State};
 use orca_cluster::time::Timestamp;
@@ -42,7 +46,7 @@ pub async fn put(core: &Core, caller: &Caller, request: PreviewRequest) -> ApiRe
     let (planned, notes, inherited_secrets, changed) = loop {
         looks += 1;
         let state = core.read().await?;
-        let Copied { project, mut notes } =
+        let PreviewServices { project, mut notes } =
             preview::copy(&state, &wish).map_err(|unable| refused(Refusal::Preview(unable)))?;
         // The first value creates a data key. A put that is bound to the generation is then repeated.
         let secrets = secrets::seal(core, caller, &project.name, &own).await?;
@@ -100,7 +104,7 @@ pub async fn put(core: &Core, caller: &Caller, request: PreviewRequest) -> ApiRe
     let state = core.raft.state();
     let there = state.previews.iter().find(|(_, preview)| preview.from == wish.from && preview.name == wish.name);
     let Some((project, record)) = there else {
-        return Err(refused(Refusal::Preview(preview::Unable::Absent(wish.name))));
+        return Err(refused(Refusal::Preview(preview::PreviewError::Absent(wish.name))));
     };
     let preview = info(&state, project, record);
     Ok(Response::Previewed { generation: changed.generation, preview, outcome, notes, inherited_secrets })
@@ -112,8 +116,8 @@ pub async fn remove(core: &Core, caller: &Caller, project: Label) -> ApiResult {
 }
 
 /// The state as if the preview were there already.
-fn linked(state: &State, project: &Label, wish: &Wish) -> State {
-    let Wish { name, from, lifetime, .. } = wish.clone();
+fn linked(state: &State, project: &Label, wish: &PreviewParams) -> State {
+    let PreviewParams { name, from, lifetime, .. } = wish.clone();
     let mut linked = state.clone();
     linked.previews.insert(project.clone(), Preview { name, from, since: steady(), lifetime, announced: false });
     linked

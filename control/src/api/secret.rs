@@ -3,7 +3,7 @@
 use orca_cluster::command::{Command, Refusal};
 use orca_cluster::id::Label;
 use orca_cluster::requirement::BINARY_SECRET;
-use orca_cluster::rotation::Next;
+use orca_cluster::rotation::RotationStep;
 use orca_cluster::secret::{Scope, SealedDataKey, SecretName};
 use orca_cluster::spec::template::UrlPart;
 use orca_cluster::state::{SecretRecord, State};
@@ -193,10 +193,10 @@ async fn rotate_scope(core: &Core, caller: &Caller, scope: Scope) -> ApiResult {
 fn next_of_rotation(state: &State, vault: &Vault, scope: &Scope) -> Result<Command, VaultError> {
     let now = now();
     Ok(match state.next_of_rotation(scope, now, RESEALED_BYTES_MAX) {
-        Next::NewKey { version } => {
+        RotationStep::NewKey { version } => {
             Command::NewDataKey { key: vault.new_data_key(scope.clone(), version, now), rotates: true }
         }
-        Next::Reseal { key, secrets } => {
+        RotationStep::Reseal { key, secrets } => {
             let anew = |(name, record): (&SecretName, &SecretRecord)| {
                 let old = &record.value.key;
                 let unknown = || VaultError::NoKey { key: old.clone(), name: name.clone() };
@@ -207,7 +207,7 @@ fn next_of_rotation(state: &State, vault: &Vault, scope: &Scope) -> Result<Comma
             let values = secrets.into_iter().map(anew).collect::<Result<_, VaultError>>()?;
             Command::ResealSecrets { key: key.id.clone(), values }
         }
-        Next::Finish { key } => Command::FinishRotation { key: key.clone() },
+        RotationStep::Finish { key } => Command::FinishRotation { key: key.clone() },
     })
 }
 

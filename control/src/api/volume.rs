@@ -8,13 +8,17 @@ use std::sync::Arc;
 
 use orca_cluster::backup::VolumeName;
 use orca_cluster::command::Command;
-use orca_cluster::command::volume::{Deletion, Update};
+use orca_cluster::command::volume::Deletion;
+use orca_cluster::command::volume::VolumeUpdate;
 use orca_cluster::id::{NodeId, ServiceName};
-use orca_cluster::plan::volume_move::{self, MovePlan, Obstacle, Unsuitable};
+use orca_cluster::plan::volume_move;
+use orca_cluster::plan::volume_move::MovePlan;
+use orca_cluster::plan::volume_move::VolumeMoveObstacle;
+use orca_cluster::plan::volume_move::Unsuitable;
 use orca_cluster::requirement::VOLUME_COMMANDS;
 use orca_cluster::status::volume_list;
 use orca_cluster::volume::VolumeStatus;
-use orca_cluster::waiting::NoRoom;
+use orca_cluster::waiting::NodeRejection;
 use orca_wire::message::client::{Refused, Response};
 use orca_wire::message::volume::{MoveStep, RestoreTarget};
 use tokio::sync::mpsc;
@@ -43,7 +47,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 
 pub async fn remove(core: &Core, caller: &Caller, deletion: Deletion) -> ApiResult {
     core.authorise(caller, Verb::Remove, Object::Project(&deletion.volume.project))?;
-    Ok(core.propose(caller, Command::Volume(Update::Delete(deletion))).await?.response())
+    Ok(core.propose(caller, Command::Volume(VolumeUpdate::Delete(deletion))).await?.response())
 }
 
 pub async fn plan_move(core: &Core, caller: &Caller, volume: &VolumeName, to: Option<&str>) -> ApiResult {
@@ -105,25 +109,25 @@ async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<Move
     volume_move::plan(overview.view(steady()), volume, to).map_err(obstacle)
 }
 
-fn obstacle(obstacle: Obstacle) -> Refused {
+fn obstacle(obstacle: VolumeMoveObstacle) -> Refused {
     let hint = match &obstacle {
-        Obstacle::NoVolume(_) => return not_found(obstacle.to_string(), Some("`orca volume ls` lists all volumes")),
-        Obstacle::Target(reason) => return unsuitable(reason),
-        Obstacle::HostDirectory { .. } => "see \"Moving a host directory\" in docs/moving-volumes.md",
-        Obstacle::NoData { status: VolumeStatus::Missing | VolumeStatus::Lost, .. }
-        | Obstacle::SourceUnreachable(_) => {
+        VolumeMoveObstacle::NoVolume(_) => return not_found(obstacle.to_string(), Some("`orca volume ls` lists all volumes")),
+        VolumeMoveObstacle::Target(reason) => return unsuitable(reason),
+        VolumeMoveObstacle::HostDirectory { .. } => "see \"Moving a host directory\" in docs/moving-volumes.md",
+        VolumeMoveObstacle::NoData { status: VolumeStatus::Missing | VolumeStatus::Lost, .. }
+        | VolumeMoveObstacle::SourceUnreachable(_) => {
             "if the data is lost, restore it on another node: orca backup restore SERVICE --node NODE"
         }
-        Obstacle::NoData { .. } | Obstacle::Scattered { .. } => "`orca volume ls` shows the status of each volume",
-        Obstacle::NoTarget { .. } => "add a node, or change an existing node so that it can run the service",
+        VolumeMoveObstacle::NoData { .. } | VolumeMoveObstacle::Scattered { .. } => "`orca volume ls` shows the status of each volume",
+        VolumeMoveObstacle::NoTarget { .. } => "add a node, or change an existing node so that it can run the service",
     };
     conflict(obstacle.to_string(), hint)
 }
 
 pub fn unsuitable(unsuitable: &Unsuitable) -> Refused {
     let hint = match &unsuitable.reason {
-        NoRoom::Pinned { .. } => "first deploy the service without `node` in `[service.placement]`".to_owned(),
-        NoRoom::ImageElsewhere { .. } => {
+        NodeRejection::Pinned { .. } => "first deploy the service without `node` in `[service.placement]`".to_owned(),
+        NodeRejection::ImageElsewhere { .. } => {
             format!("push the image to a registry or load it on {}, then deploy again", unsuitable.node)
         }
         other => other.next_step(&unsuitable.node).unwrap_or_else(|| "choose another node".to_owned()),

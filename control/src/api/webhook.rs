@@ -14,7 +14,12 @@ use orca_cluster::secret::{Scope, TokenId};
 use orca_cluster::spec::gitops::{directory, trimmed};
 use orca_cluster::state::{Role, State};
 use orca_cluster::webhook::delivery::{Commit, Push, Signature};
-use orca_cluster::webhook::{Ignored, POLLED, Progress, Target, Update, Webhook};
+use orca_cluster::webhook::Ignored;
+use orca_cluster::webhook::POLLED;
+use orca_cluster::webhook::Progress;
+use orca_cluster::webhook::WebhookTarget;
+use orca_cluster::webhook::WebhookUpdate;
+use orca_cluster::webhook::Webhook;
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
 use super::secret::{authorise_change, data_key, vault};
@@ -46,7 +51,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
             if let Some(Err(problem)) = path.as_deref().map(directory) {
                 return Err(invalid(format!("path: {problem}"), None));
             }
-            (name.to_string(), Target::Infra { path }, caller.project.clone())
+            (name.to_string(), WebhookTarget::Infra { path }, caller.project.clone())
         }
         false => {
             let service = service(&state, caller, &service_name)?;
@@ -59,7 +64,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
             }
             (
                 service.to_string(),
-                Target::Redeploy(service.clone()),
+                WebhookTarget::Redeploy(service.clone()),
                 Some(core.raft.state().owner(&service.project).clone()),
             )
         }
@@ -110,7 +115,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
         progress: Progress::default(),
     };
     let url = url(&state, &id);
-    put(core, caller, Update::Add { id: id.clone(), webhook: Box::new(webhook) }).await?;
+    put(core, caller, WebhookUpdate::Add { id: id.clone(), webhook: Box::new(webhook) }).await?;
     Ok(Response::Webhook { id, name, url, secret: made })
 }
 
@@ -200,7 +205,7 @@ pub async fn remove(core: &Core, caller: &Caller, named: &str) -> ApiResult {
             Some(hint),
         ));
     }
-    Ok(put(core, caller, Update::Remove { id }).await?.response())
+    Ok(put(core, caller, WebhookUpdate::Remove { id }).await?.response())
 }
 
 /// What a push would do now; or does it, whether or not the branch has anything new.
@@ -211,17 +216,17 @@ pub async fn test(core: &Core, caller: &Caller, named: &str, deploy: bool) -> Ap
     let (id, webhook) = find(&state, caller, named)?;
     if deploy {
         let id = Some(id).filter(|id| *id != sync::polled_id());
-        put(core, caller, Update::Ask { id }).await?;
+        put(core, caller, WebhookUpdate::Ask { id }).await?;
         let would = vec!["started; `orca webhooks list` shows the result".to_owned()];
         return Ok(Response::WebhookTested { commit: None, would });
     }
     match &webhook.target {
-        Target::Redeploy(service) if state.services.contains_key(service) => {
+        WebhookTarget::Redeploy(service) if state.services.contains_key(service) => {
             let would = vec![format!("{service}: pulls the image again and replaces all replicas")];
             Ok(Response::WebhookTested { commit: None, would })
         }
-        Target::Redeploy(service) => Err(refused(Refusal::NoService(service.clone()))),
-        Target::Infra { .. } => {
+        WebhookTarget::Redeploy(service) => Err(refused(Refusal::NoService(service.clone()))),
+        WebhookTarget::Infra { .. } => {
             let (commit, would) =
                 Box::pin(sync::rehearse(core, &id, &webhook)).await.map_err(|why| invalid(why, None))?;
             Ok(Response::WebhookTested { commit: Some(commit), would })
@@ -229,7 +234,7 @@ pub async fn test(core: &Core, caller: &Caller, named: &str, deploy: bool) -> Ap
     }
 }
 
-async fn put(core: &Core, caller: &Caller, update: Update) -> Result<super::Changed, Refused> {
+async fn put(core: &Core, caller: &Caller, update: WebhookUpdate) -> Result<super::Changed, Refused> {
     core.propose(caller, Command::Webhook(Box::new(update))).await
 }
 
@@ -268,7 +273,7 @@ pub async fn deliver(
     }
     let commit = push.commit.clone();
     let caller = Caller { source, ..caller(id, webhook, Some(&commit)) };
-    let taken = put(core, &caller, Update::Take { id: id.clone(), delivery, push }).await?;
+    let taken = put(core, &caller, WebhookUpdate::Take { id: id.clone(), delivery, push }).await?;
     Ok(if taken.detail.is_some() { Ok(commit) } else { Err(Ignored::Known) })
 }
 

@@ -15,7 +15,8 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt};
 use orca_cluster::event::Event;
 use orca_cluster::id::{Generation, Label, ReplicaId, Revision, ServiceName};
-use orca_cluster::preview::{LIFETIME, Wish};
+use orca_cluster::preview::LIFETIME;
+use orca_cluster::preview::PreviewParams;
 use orca_cluster::secret::{SecretName, TokenId};
 use orca_cluster::spec::toml::{self, SourceFile};
 use orca_cluster::spec::{Project, Settings};
@@ -316,7 +317,7 @@ pub async fn put_preview(
     JsonBody(NewPreview { name, lifetime_secs, images, schedules, secrets, inherit }): JsonBody<NewPreview>,
 ) -> JsonResult {
     let lifetime = lifetime_secs.map_or(LIFETIME, Duration::from_secs);
-    let wish = Wish { from, name, lifetime, images, schedules };
+    let wish = PreviewParams { from, name, lifetime, images, schedules };
     let secrets = secrets.into_iter().map(|(name, value)| Ok(SetSecret { name: secret_name(None, &name)?, value }));
     let secrets = secrets.collect::<Result<_, Problem>>()?;
     content(preview::put(&core, &caller, PreviewRequest { wish, secrets, inherit }).await)

@@ -7,11 +7,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use orca_cluster::backup::VolumeName;
-use orca_cluster::outbox::Forwarded;
+use orca_cluster::outbox::ExportStatus;
 use orca_cluster::replica::Phase;
 use orca_cluster::state::PlacementState;
 use orca_cluster::status::certificate;
-use orca_cluster::traffic::{Counters, Fault, bucket_of};
+use orca_cluster::traffic::Counters;
+use orca_cluster::traffic::ResponseDefect;
+use orca_cluster::traffic::bucket_of;
 
 use crate::api::Core;
 use crate::leader::Overview;
@@ -123,7 +125,7 @@ fn traffic(page: &mut MetricsWriter, overview: &Overview) {
 }
 
 /// A fault as it is written everywhere else for programs.
-fn word(fault: &Fault) -> String {
+fn word(fault: &ResponseDefect) -> String {
     serde_json::to_value(fault).ok().and_then(|word| word.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
@@ -315,7 +317,7 @@ fn forwarded(page: &mut MetricsWriter, overview: &Overview) {
             seen.facts.forwarded.iter().map(move |collector| (labels(&collector.to), collector))
         })
         .collect();
-    type Value = fn(&Forwarded) -> u64;
+    type Value = fn(&ExportStatus) -> u64;
     let metrics: [(&str, &str, &str, Value); 4] = [
         ("orca_log_lines_sent_total", "counter", "Log lines accepted by a collector.", |one| one.acknowledged),
         ("orca_log_lines_lost_total", "counter", "Log lines that were never delivered to a collector.", |one| one.lost),

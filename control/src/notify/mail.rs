@@ -9,7 +9,7 @@ use lettre::transport::smtp::Error as SmtpError;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Tls, TlsParameters};
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
-use orca_cluster::outbox::Answer;
+use orca_cluster::outbox::ExportResult;
 use orca_cluster::spec::notify::Email;
 use orca_wire::cause::chain;
 use tokio::time::sleep;
@@ -36,9 +36,9 @@ pub async fn send(
     email: &Email,
     credentials: Option<(String, String)>,
     letter: MailMessage,
-) -> Result<(), (Answer, String)> {
-    const LATER: Answer = Answer::Later { after: None };
-    let message = message(email, letter).map_err(|error| (Answer::Refused, chain(&*error)))?;
+) -> Result<(), (ExportResult, String)> {
+    const LATER: ExportResult = ExportResult::Later { after: None };
+    let message = message(email, letter).map_err(|error| (ExportResult::Refused, chain(&*error)))?;
     // The text of these errors has that of their causes in it.
     let transport = transport(email, credentials).map_err(|error| (LATER, error.to_string()))?;
     let (text, from, recipients) = (message.formatted(), message.envelope().from(), message.envelope().to());
@@ -72,12 +72,12 @@ pub async fn send(
     if accepted > 0 {
         // Those who have it would get it again.
         return Err((
-            Answer::Accepted { rejected: failures.len() as u64 },
+            ExportResult::Accepted { rejected: failures.len() as u64 },
             format!("{why}; the other recipients received the message"),
         ));
     }
     let is_final = failures.iter().all(|(_, error)| error.is_permanent());
-    Err((if is_final { Answer::Refused } else { LATER }, why))
+    Err((if is_final { ExportResult::Refused } else { LATER }, why))
 }
 
 fn transport(

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_cluster::command::{Announcement, Command, Entry};
-use orca_cluster::event::{Actor, Kind};
+use orca_cluster::event::Actor;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::NodeId;
 use orca_cluster::version::ClusterVersion;
 use orca_wire::Connection;
@@ -56,7 +57,7 @@ impl AgentPlane {
             "the machine at {address} is a clone of node {name} and was refused; stop Orca there, delete its data \
              directory, and join it under another name"
         );
-        let kind = if state.version >= ClusterVersion::V2 { Kind::NodeCloned } else { Kind::Refused };
+        let kind = if state.version >= ClusterVersion::V2 { EventKind::NodeCloned } else { EventKind::Refused };
         let command = Command::Announce(vec![Announcement { kind, service: None, replica: None, text }]);
         let (raft, sessions) = (self.raft.clone(), self.sessions.clone());
         // The closed connection ends the calling task.

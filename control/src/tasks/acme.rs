@@ -17,10 +17,18 @@ use instant_acme::{
     Account, AccountCredentials, AuthorizationStatus, CertificateIdentifier, ChallengeType, Error, Identifier,
     NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
-use orca_cluster::certificate::{self as agreed, Challenge, Failure, Issued, KeyName, Own, Problem, Update};
+use orca_cluster::certificate as agreed;
+use orca_cluster::certificate::Challenge;
+use orca_cluster::certificate::CertificateFailure;
+use orca_cluster::certificate::Issued;
+use orca_cluster::certificate::KeyName;
+use orca_cluster::certificate::InternalCredentials;
+use orca_cluster::certificate::Problem;
+use orca_cluster::certificate::CertificateUpdate;
 use orca_cluster::command::{Applied, Command, Entry};
 use orca_cluster::event::Actor;
-use orca_cluster::plan::certificate::{self, Proof};
+use orca_cluster::plan::certificate;
+use orca_cluster::plan::certificate::ChallengeKind;
 use orca_cluster::secret::{Scope, SealedDataKey, SealedValue};
 use orca_cluster::state::State;
 use orca_cluster::time::Timestamp;
@@ -110,7 +118,7 @@ impl AcmeIssuer {
             let wall = now();
             self.put_in_order(&state, &ordered, wall).await;
             for host in certificate::due(&state, wall) {
-                self.put(Update::Begin { host: host.to_owned() }).await;
+                self.put(CertificateUpdate::Begin { host: host.to_owned() }).await;
                 let order = Box::pin(self.clone().order(host.to_owned()));
                 ordered.insert(orders.spawn(order).id(), host.to_owned());
             }
@@ -153,11 +161,11 @@ impl AcmeIssuer {
         }
         for host in certificate::under_way(state).filter(|host| !ordered.values().any(|ordered| ordered == host)) {
             let detail = "the leader changed or the server restarted".to_owned();
-            let failure = Failure { at: wall, problem: Problem::Interrupted, detail, retry_at: None };
-            self.put(Update::Fail { host: host.to_owned(), failure }).await;
+            let failure = CertificateFailure { at: wall, problem: Problem::Interrupted, detail, retry_at: None };
+            self.put(CertificateUpdate::Fail { host: host.to_owned(), failure }).await;
         }
         for host in certificate::forgotten(state, wall) {
-            self.put(Update::Forget { host: host.to_owned() }).await;
+            self.put(CertificateUpdate::Forget { host: host.to_owned() }).await;
         }
     }
 
@@ -176,7 +184,7 @@ impl AcmeIssuer {
         let (authority, secret) = edge_ca::create(cluster.name.as_str(), domain.as_deref(), now());
         let version = before.map_or(0, |own| own.authority_key.version) + 1;
         let authority_key = self.seal(&KeyName::Authority, version, &secret.into()).await?;
-        self.put(Update::Own(Own { key, authority, authority_key, domain })).await;
+        self.put(CertificateUpdate::Own(InternalCredentials { key, authority, authority_key, domain })).await;
         Ok(())
     }
 
@@ -198,11 +206,11 @@ impl AcmeIssuer {
         let update = match ended {
             Ok(issued) => {
                 info!(host, issuer = issued.issuer, not_after = ?issued.not_after, "certificate issued");
-                Update::Issue { host, issued }
+                CertificateUpdate::Issue { host, issued }
             }
             Err(OrderFailure { problem, detail, retry_at, .. }) => {
                 warn!(host, %problem, detail, "certificate issuance failed");
-                Update::Fail { host, failure: Failure { at: now(), problem, detail, retry_at } }
+                CertificateUpdate::Fail { host, failure: CertificateFailure { at: now(), problem, detail, retry_at } }
             }
         };
         self.put(update).await;
@@ -243,7 +251,7 @@ impl AcmeIssuer {
     }
 
     /// Has the proxies show what the authority asks for, and the authority look.
-    async fn prove(&self, order: &mut Order, host: &str, proof: Proof) -> Result<(), OrderFailure> {
+    async fn prove(&self, order: &mut Order, host: &str, proof: ChallengeKind) -> Result<(), OrderFailure> {
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
@@ -259,8 +267,8 @@ impl AcmeIssuer {
                 }
             }
             let ways = match proof {
-                Proof::Http => [ChallengeType::Http01, ChallengeType::TlsAlpn01],
-                Proof::Tls => [ChallengeType::TlsAlpn01, ChallengeType::Http01],
+                ChallengeKind::Http => [ChallengeType::Http01, ChallengeType::TlsAlpn01],
+                ChallengeKind::Tls => [ChallengeType::TlsAlpn01, ChallengeType::Http01],
             };
             let is_offered = |way: &ChallengeType| authorization.challenges.iter().any(|one| one.r#type == *way);
             let way = ways.into_iter().find(is_offered);
@@ -268,7 +276,7 @@ impl AcmeIssuer {
             let mut challenge = way.and_then(|way| authorization.challenge(way)).ok_or_else(none)?;
             let authorization = challenge.key_authorization().as_str().to_owned();
             let shown = Challenge { token: challenge.token.clone(), authorization };
-            self.put(Update::Show { host: host.to_owned(), challenge: shown }).await;
+            self.put(CertificateUpdate::Show { host: host.to_owned(), challenge: shown }).await;
             self.until_shown(host).await?;
             challenge.set_ready().await?;
         }
@@ -317,7 +325,7 @@ impl AcmeIssuer {
         let text = Secret::new(serde_json::to_vec(&credentials).expect("credentials can be written"));
         let version = state.certificates.account.as_ref().map_or(0, |before| before.credentials.version) + 1;
         let credentials = self.seal(&KeyName::Account, version, &text).await?;
-        self.put(Update::Account(agreed::Account { directory, email, credentials })).await;
+        self.put(CertificateUpdate::Account(agreed::Account { directory, email, credentials })).await;
         Ok(account)
     }
 
@@ -340,13 +348,13 @@ impl AcmeIssuer {
         };
         if at != issued.renew_at {
             info!(host, renew_at = ?at, "the CA suggested a different renewal time");
-            self.put(Update::RenewAt { host: host.clone(), at }).await;
+            self.put(CertificateUpdate::RenewAt { host: host.clone(), at }).await;
         }
         (host, again)
     }
 
     /// Returns when it is written. It may take as long as there is no majority.
-    async fn put(&self, update: Update) {
+    async fn put(&self, update: CertificateUpdate) {
         self.propose(Command::Certificate(Box::new(update))).await;
     }
 

@@ -4,7 +4,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::backup::{Schedulable, Update};
+use orca_cluster::backup::Schedulable;
+use orca_cluster::backup::BackupUpdate;
 use orca_cluster::plan::backup::RETRY_MIN;
 use orca_cluster::time::Timestamp;
 use tokio::sync::mpsc;
@@ -42,7 +43,7 @@ async fn lead(core: &Core) {
         if let Some(due) = state.due_backup(wall) {
             run(core, due, false).await;
             // Not before: if this leader is lost on the way, the next one does it again, which is harmless.
-            while !note(core, Update::Begin { what: due, at: wall }).await {
+            while !note(core, BackupUpdate::Begin { what: due, at: wall }).await {
                 sleep(PAUSE).await;
             }
             continue;
@@ -80,9 +81,9 @@ async fn run(core: &Core, due: Schedulable, is_retry: bool) {
     warn!(error = refused.message, ?due, "scheduled backups failed");
     for batch in batches(core, None).await.unwrap_or_default() {
         for volume in batch.volumes {
-            note(core, Update::Failed { volume, why: refused.message.clone() }).await;
+            note(core, BackupUpdate::Failed { volume, why: refused.message.clone() }).await;
         }
     }
-    note(core, Update::StateFailed { why: refused.message }).await;
+    note(core, BackupUpdate::StateFailed { why: refused.message }).await;
     sleep(PAUSE).await;
 }

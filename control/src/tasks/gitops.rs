@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::secret::TokenId;
-use orca_cluster::webhook::Begun;
+use orca_cluster::webhook::PushThrottle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, error};
@@ -32,7 +32,7 @@ async fn lead(core: &Arc<Core>) {
     let mut states = core.raft.watch();
     let mut tasks = JoinSet::new();
     let mut busy: BTreeMap<tokio::task::Id, Option<TokenId>> = BTreeMap::new();
-    let mut begun: BTreeMap<TokenId, Begun> = BTreeMap::new();
+    let mut begun: BTreeMap<TokenId, PushThrottle> = BTreeMap::new();
     let mut poll_at = Instant::now();
     loop {
         let state = states.borrow_and_update().clone();

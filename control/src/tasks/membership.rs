@@ -5,7 +5,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use orca_cluster::id::NodeId;
-use orca_cluster::plan::voters::{self, Step};
+use orca_cluster::plan::voters;
+use orca_cluster::plan::voters::MembershipStep;
 use orca_wire::cause::chain;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
@@ -78,31 +79,31 @@ fn members(raft: &Raft, led: Duration) -> BTreeMap<NodeId, voters::Member> {
     raft.members().into_iter().map(member).collect()
 }
 
-fn describe(step: &Step, name: impl Fn(NodeId) -> String) -> String {
+fn describe(step: &MembershipStep, name: impl Fn(NodeId) -> String) -> String {
     match step {
-        Step::AddLearner { node, address } => format!("add {} at {address} as a learner", name(*node)),
-        Step::Move { node, address } => format!("change the address of {} to {address}", name(*node)),
-        Step::SetVoters(voters) => {
+        MembershipStep::AddLearner { node, address } => format!("add {} at {address} as a learner", name(*node)),
+        MembershipStep::Move { node, address } => format!("change the address of {} to {address}", name(*node)),
+        MembershipStep::SetVoters(voters) => {
             let names: Vec<String> = voters.iter().copied().map(name).collect();
             format!("set the voters to {}", names.join(", "))
         }
-        Step::HandOver { to } => format!("transfer leadership to {}", name(*to)),
-        Step::Remove(node) => format!("remove {}", name(*node)),
+        MembershipStep::HandOver { to } => format!("transfer leadership to {}", name(*to)),
+        MembershipStep::Remove(node) => format!("remove {}", name(*node)),
     }
 }
 
-async fn carry_out(raft: &Raft, step: Step, name: impl Fn(NodeId) -> String) -> Result<(), MembershipError> {
+async fn carry_out(raft: &Raft, step: MembershipStep, name: impl Fn(NodeId) -> String) -> Result<(), MembershipError> {
     let member = |node: NodeId, address| Member { id: RaftId(node.0), name: name(node), address };
     match step {
-        Step::AddLearner { node, address } => raft.add_learner(member(node, address)).await,
-        Step::Move { node, address } => raft.readdress(member(node, address)).await,
-        Step::SetVoters(voters) => {
+        MembershipStep::AddLearner { node, address } => raft.add_learner(member(node, address)).await,
+        MembershipStep::Move { node, address } => raft.readdress(member(node, address)).await,
+        MembershipStep::SetVoters(voters) => {
             raft.set_voters(voters.into_iter().map(|node| RaftId(node.0)).collect::<BTreeSet<_>>()).await
         }
-        Step::HandOver { to } => {
+        MembershipStep::HandOver { to } => {
             raft.hand_over(RaftId(to.0)).await?;
             Ok(())
         }
-        Step::Remove(node) => raft.remove(RaftId(node.0)).await,
+        MembershipStep::Remove(node) => raft.remove(RaftId(node.0)).await,
     }
 }

@@ -8,9 +8,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use orca_cluster::command::{Announcement, Command, Entry};
-use orca_cluster::event::{Actor, Kind};
+use orca_cluster::event::Actor;
+use orca_cluster::event::EventKind;
 use orca_cluster::notice::{Delivery, Losses, targets};
-use orca_cluster::outbox::Answer;
+use orca_cluster::outbox::ExportResult;
 use orca_cluster::state::State;
 use orca_cluster::time::Timestamp;
 use orca_outbound::Client;
@@ -60,7 +61,7 @@ impl Notifier {
                     let target = targets(&state.settings).find(|target| target.key() == key);
                     let sent = match target {
                         Some(target) => notifier.send(&state, target, &events, &client).await,
-                        None => (Answer::Refused, None),
+                        None => (ExportResult::Refused, None),
                     };
                     (key, sent)
                 }));
@@ -83,7 +84,7 @@ impl Notifier {
                 Ok(()) = overviews.changed() => {
                     let overview = overviews.borrow_and_update().clone();
                     let news = losses.news(&state, &overview.inventory, steady());
-                    let announce = |text| Announcement { kind: Kind::LogsLost, service: None, replica: None, text };
+                    let announce = |text| Announcement { kind: EventKind::LogsLost, service: None, replica: None, text };
                     if !news.is_empty() {
                         self.put(Command::Announce(news.into_iter().map(announce).collect())).await;
                     }
@@ -112,7 +113,7 @@ impl Notifier {
         warn!(to = name, why, "events cannot be sent");
         if is_news {
             let text = format!("events cannot be sent to {name}: {why}");
-            let announcement = Announcement { kind: Kind::NotifyFailed, service: None, replica: None, text };
+            let announcement = Announcement { kind: EventKind::NotifyFailed, service: None, replica: None, text };
             self.put(Command::Announce(vec![announcement])).await;
         }
     }

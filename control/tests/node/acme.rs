@@ -4,9 +4,11 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use orca_cluster::certificate::{Host, KeyName, Problem};
-use orca_cluster::event::Kind;
-use orca_cluster::goal::Goal;
+use orca_cluster::certificate::HostCertificate;
+use orca_cluster::certificate::KeyName;
+use orca_cluster::certificate::Problem;
+use orca_cluster::event::EventKind;
+use orca_cluster::goal::DesiredState;
 use orca_cluster::spec::Settings;
 use orca_cluster::spec::edge::Tls;
 use orca_cluster::state::State;
@@ -36,11 +38,11 @@ struct Edge {
 }
 
 impl Edge {
-    async fn start(goals: watch::Receiver<Goal>) -> Edge {
+    async fn start(goals: watch::Receiver<DesiredState>) -> Edge {
         Edge::on(listener().await, listener().await, goals)
     }
 
-    fn on(http: TcpListener, tls: TcpListener, goals: watch::Receiver<Goal>) -> Edge {
+    fn on(http: TcpListener, tls: TcpListener, goals: watch::Receiver<DesiredState>) -> Edge {
         let (http_port, tls_port) = (port(&http), port(&tls));
         let mut serving = JoinSet::new();
         serving.spawn(answer_http(http, goals.clone()));
@@ -61,7 +63,7 @@ fn port(listener: &TcpListener) -> u16 {
     listener.local_addr().unwrap().port()
 }
 
-async fn answer_http(listener: TcpListener, goals: watch::Receiver<Goal>) {
+async fn answer_http(listener: TcpListener, goals: watch::Receiver<DesiredState>) {
     loop {
         let (mut socket, _) = listener.accept().await.unwrap();
         let mut head = Vec::new();
@@ -76,7 +78,7 @@ async fn answer_http(listener: TcpListener, goals: watch::Receiver<Goal>) {
     }
 }
 
-async fn answer_tls(listener: TcpListener, goals: watch::Receiver<Goal>) {
+async fn answer_tls(listener: TcpListener, goals: watch::Receiver<DesiredState>) {
     let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -93,7 +95,7 @@ async fn answer_tls(listener: TcpListener, goals: watch::Receiver<Goal>) {
 
 /// The certificate of RFC 8737.
 #[derive(Debug)]
-struct Shown(watch::Receiver<Goal>);
+struct Shown(watch::Receiver<DesiredState>);
 
 impl ResolvesServerCert for Shown {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
@@ -125,7 +127,7 @@ async fn deploy(node: &Node, directory: String) {
     assert!(matches!(deployed, Response::Deployed { .. }), "{deployed:?}");
 }
 
-fn host(state: &State) -> Host {
+fn host(state: &State) -> HostCertificate {
     state.certificates.hosts.get(HOST).cloned().unwrap_or_default()
 }
 
@@ -133,7 +135,7 @@ async fn issued(node: &Node) -> Arc<State> {
     node.until("a certificate", |state| host(state).issued.is_some()).await
 }
 
-async fn failed(node: &Node, count: usize) -> Host {
+async fn failed(node: &Node, count: usize) -> HostCertificate {
     let state = node.until("an order that failed", |state| host(state).failures.len() >= count).await;
     host(&state)
 }
@@ -175,7 +177,7 @@ async fn where_port_80_is_closed_port_443_proves_the_same() {
     deploy(&node, pebble.directory()).await;
     let state = issued(&node).await;
     assert_eq!(host(&state).failures.len(), 0, "they are forgotten");
-    let failed = state.events.iter().find(|event| event.kind == Kind::CertificateFailed).unwrap();
+    let failed = state.events.iter().find(|event| event.kind == EventKind::CertificateFailed).unwrap();
     let expected = format!("no certificate for {HOST}: the certificate authority cannot connect to this name: ");
     assert!(failed.text.starts_with(&expected), "{}", failed.text);
     node.stop().await;
@@ -184,7 +186,7 @@ async fn where_port_80_is_closed_port_443_proves_the_same() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_leads_elsewhere_is_told_in_words_and_not_tried_again_soon() {
     let (node, _agent, edge) = start().await;
-    let elsewhere = Edge::start(watch::channel(Goal::default()).1).await;
+    let elsewhere = Edge::start(watch::channel(DesiredState::default()).1).await;
     let pebble = Pebble::start(Setup { http: elsewhere.http, ..edge.setup() });
     node.trust(&pebble.root());
     deploy(&node, pebble.directory()).await;

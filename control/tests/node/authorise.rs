@@ -3,7 +3,7 @@
 
 use orca_cluster::backup::VolumeName;
 use orca_cluster::command::volume::Deletion;
-use orca_cluster::event::Kind;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::ServiceName;
 use orca_cluster::spec::Settings;
 use orca_cluster::state::Role;
@@ -100,7 +100,7 @@ async fn every_request_asks_whether_it_may() {
         }
     }
     let state = node.handle.state().borrow().clone();
-    let refused: Vec<_> = state.events.iter().filter(|event| event.kind == Kind::Refused).collect();
+    let refused: Vec<_> = state.events.iter().filter(|event| event.kind == EventKind::Refused).collect();
     assert!(!refused.is_empty() && refused.len() <= 10, "announced, and not too often: {refused:?}");
     assert!(refused.iter().all(|event| event.source.is_some()));
     node.stop().await;
@@ -290,8 +290,8 @@ async fn a_wrong_token_learns_nothing_and_is_soon_not_listened_to() {
     );
     // A certificate cannot be guessed, so that its holder is not shut out with those at the same address.
     assert!(matches!(node.admin().await.ask(Request::Whoami).await, Response::Whoami { .. }));
-    let state = node.until("it was announced", |state| state.events.iter().any(|event| event.kind == Kind::Refused));
+    let state = node.until("it was announced", |state| state.events.iter().any(|event| event.kind == EventKind::Refused));
     let state = state.await;
-    assert_eq!(state.events.iter().filter(|event| event.kind == Kind::Refused).count(), 1);
+    assert_eq!(state.events.iter().filter(|event| event.kind == EventKind::Refused).count(), 1);
     node.stop().await;
 }

@@ -10,9 +10,15 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
-use orca_cluster::goal::{Duty, Goal, Workload};
+use orca_cluster::goal::DesiredPhase;
+use orca_cluster::goal::DesiredState;
+use orca_cluster::goal::Workload;
 use orca_cluster::id::{Label, ServiceName};
-use orca_cluster::replica::{Facts, Observed, Phase, ReplicaReport, Usage};
+use orca_cluster::replica::HostFacts;
+use orca_cluster::replica::Observed;
+use orca_cluster::replica::Phase;
+use orca_cluster::replica::ReplicaReport;
+use orca_cluster::replica::ReplicaUsage;
 use orca_cluster::spec::toml::{SourceFile, project};
 use orca_cluster::state::{Role, State};
 use orca_cluster::time::Timestamp;
@@ -205,7 +211,7 @@ pub fn web(image: &str) -> String {
 
 /// Speaks for a node whose replicas are all ready at once.
 pub struct Agent {
-    pub goals: watch::Receiver<Goal>,
+    pub goals: watch::Receiver<DesiredState>,
     work: JoinHandle<()>,
 }
 
@@ -223,7 +229,7 @@ impl Agent {
         let attach =
             AgentRequest::Attach(Attach { version: "test".to_owned(), address: None, instance: None, is_clone: false });
         let stream = connection.open(&attach).await.unwrap();
-        let (told, goals) = watch::channel(Goal::default());
+        let (told, goals) = watch::channel(DesiredState::default());
         let work = tokio::spawn(async move {
             let errands = connection.clone();
             tokio::select! {
@@ -236,24 +242,24 @@ impl Agent {
     }
 
     /// A goal with so many replicas, all of images whose digest is known: nothing about them changes any more.
-    pub async fn pinned(&mut self, count: usize) -> Goal {
+    pub async fn pinned(&mut self, count: usize) -> DesiredState {
         let is_pinned = |workload: &Workload| match workload {
             Workload::Container(container) => container.digest.is_some(),
             Workload::Module(_) => true,
         };
-        let all = |goal: &Goal| goal.replicas.values().all(|replica| is_pinned(&replica.workload));
+        let all = |goal: &DesiredState| goal.replicas.values().all(|replica| is_pinned(&replica.workload));
         self.until("pinned replicas", |goal| goal.replicas.len() == count && all(goal)).await
     }
 
-    pub async fn until(&mut self, what: &str, holds: impl Fn(&Goal) -> bool) -> Goal {
+    pub async fn until(&mut self, what: &str, holds: impl Fn(&DesiredState) -> bool) -> DesiredState {
         let found = timeout(PATIENCE, self.goals.wait_for(|goal| holds(goal))).await;
         found.unwrap_or_else(|_| panic!("no goal with {what}")).unwrap().clone()
     }
 }
 
-async fn work(mut stream: Stream, told: watch::Sender<Goal>) {
+async fn work(mut stream: Stream, told: watch::Sender<DesiredState>) {
     let mut interval = tokio::time::interval(Duration::from_millis(100));
-    let (mut last, mut known) = (Observed::default(), Goal::default());
+    let (mut last, mut known) = (Observed::default(), DesiredState::default());
     loop {
         tokio::select! {
             message = stream.receiver.next::<ToAgent>() => {
@@ -276,13 +282,13 @@ async fn work(mut stream: Stream, told: watch::Sender<Goal>) {
     }
 }
 
-fn observed(goal: &Goal, last: &Observed) -> Observed {
+fn observed(goal: &DesiredState, last: &Observed) -> Observed {
     let replicas = goal.replicas.iter().map(|(id, replica)| {
         let phase = match replica.duty {
-            Duty::Run => Phase::Ready,
-            Duty::Prepare => Phase::Prepared,
-            Duty::Once => Phase::Ended,
-            Duty::Stop | Duty::StopAndErase => Phase::Gone,
+            DesiredPhase::Run => Phase::Ready,
+            DesiredPhase::Prepare => Phase::Prepared,
+            DesiredPhase::Once => Phase::Ended,
+            DesiredPhase::Stop | DesiredPhase::StopAndErase => Phase::Gone,
         };
         let before = last.replicas.get(id).filter(|before| before.phase == phase);
         let report = ReplicaReport {
@@ -299,7 +305,7 @@ fn observed(goal: &Goal, last: &Observed) -> Observed {
             failures: 0,
             last_exit: None,
             trouble: None,
-            usage: Usage::default(),
+            usage: ReplicaUsage::default(),
             pulled: None,
             pulling: None,
             unasked: None,
@@ -315,7 +321,7 @@ fn observed(goal: &Goal, last: &Observed) -> Observed {
         acknowledged: (goal.tables.number, goal.tables.generation),
         traffic: Default::default(),
         volumes: Default::default(),
-        facts: Facts { host_name: "one".to_owned(), version: "test".to_owned(), ..Facts::default() },
+        facts: HostFacts { host_name: "one".to_owned(), version: "test".to_owned(), ..HostFacts::default() },
     }
 }
 

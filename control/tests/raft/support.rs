@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use orca_cluster::command::{Announcement, Command, Entry};
-use orca_cluster::event::{Actor, Kind};
+use orca_cluster::event::Actor;
+use orca_cluster::event::EventKind;
 use orca_cluster::state::State;
 use orca_cluster::time::Timestamp;
 use orca_control::raft::{CallError, Lane, Member, PeerTransport, Raft, RaftConfig, RaftId};
@@ -16,7 +17,7 @@ use orca_control::raft::{CallError, Lane, Member, PeerTransport, Raft, RaftConfi
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
 pub fn entry(text: impl Into<String>) -> Entry {
-    let announcement = Announcement { kind: Kind::ScheduleRan, service: None, replica: None, text: text.into() };
+    let announcement = Announcement { kind: EventKind::ScheduleRan, service: None, replica: None, text: text.into() };
     Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::Announce(vec![announcement]) }
 }
 

@@ -11,7 +11,7 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use orca_cluster::id::{ReplicaId, Revision};
 use orca_cluster::route::{Tables, Upstream};
 use orca_cluster::spec::Protocol;
-use orca_cluster::traffic::Fault;
+use orca_cluster::traffic::ResponseDefect;
 use orca_dataplane::{DataPlane, Limits};
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -377,7 +377,7 @@ async fn a_replica_that_speaks_no_http2_is_sent_no_request() {
     .await;
     plane.apply(Arc::new(tables_with(h2c(&[(2, answers)])))).await;
     assert_eq!(Client::connect(&plane).await.get("/").await.status, 502);
-    assert_eq!(traffic(&plane).faults[&ReplicaId(2)].counts[&Fault::Syntax], 1);
+    assert_eq!(traffic(&plane).faults[&ReplicaId(2)].counts[&ResponseDefect::Syntax], 1);
 }
 
 #[tokio::test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use orca_cluster::id::ReplicaId;
 use orca_cluster::resource::Memory;
-use orca_cluster::traffic::{Counters, Fault};
+use orca_cluster::traffic::Counters;
+use orca_cluster::traffic::ResponseDefect;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::world::*;
@@ -53,19 +54,19 @@ async fn a_response_that_cannot_be_passed_on_is_a_502_that_says_why_and_is_count
     let many = format!("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n{}\r\n", "A: b\r\n".repeat(9000));
     let large = format!("HTTP/1.1 200 OK\r\nContent-Length: 0\r\nA: {}\r\n\r\n", "x".repeat(70_000));
     for (response, fault, words) in [
-        ("HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n", Fault::Length, "Content-Length"),
+        ("HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n", ResponseDefect::Length, "Content-Length"),
         (
             "HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n",
-            Fault::LengthAndEncoding,
+            ResponseDefect::LengthAndEncoding,
             "both Content-Length and Transfer-Encoding",
         ),
-        ("HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\n", Fault::Encoding, "Transfer-Encoding is not chunked"),
-        ("HTTP/1.1 200 OK\r\nA : b\r\n\r\n", Fault::SpaceBeforeColon, "before the colon"),
-        ("HTTP/1.1 101 Switching Protocols\r\nUpgrade: x\r\n\r\n", Fault::Switch, "101"),
-        ("HTTP/1.1 200 OK\r\nConte", Fault::HeadCut, "ended in the middle of its header"),
-        ("SSH-2.0-OpenSSH\r\n", Fault::Syntax, "not valid HTTP"),
-        (many.as_str(), Fault::HeadTooLarge, "`response_head_max`"),
-        (large.as_str(), Fault::HeadTooLarge, "`response_head_max`"),
+        ("HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\n", ResponseDefect::Encoding, "Transfer-Encoding is not chunked"),
+        ("HTTP/1.1 200 OK\r\nA : b\r\n\r\n", ResponseDefect::SpaceBeforeColon, "before the colon"),
+        ("HTTP/1.1 101 Switching Protocols\r\nUpgrade: x\r\n\r\n", ResponseDefect::Switch, "101"),
+        ("HTTP/1.1 200 OK\r\nConte", ResponseDefect::HeadCut, "ended in the middle of its header"),
+        ("SSH-2.0-OpenSSH\r\n", ResponseDefect::Syntax, "not valid HTTP"),
+        (many.as_str(), ResponseDefect::HeadTooLarge, "`response_head_max`"),
+        (large.as_str(), ResponseDefect::HeadTooLarge, "`response_head_max`"),
     ] {
         let plane = proxy(&[(1, says(response.to_owned()).await)]).await;
         let mut client = Client::connect(&plane).await;
@@ -87,7 +88,7 @@ async fn a_response_that_cannot_be_passed_on_is_a_502_that_says_why_and_is_count
         "{}",
         reply.text()
     );
-    assert_eq!(traffic(&plane).services[&service()].total().faults, [(Fault::NoResponse, 1)].into());
+    assert_eq!(traffic(&plane).services[&service()].total().faults, [(ResponseDefect::NoResponse, 1)].into());
 }
 
 #[tokio::test]
@@ -281,7 +282,7 @@ async fn a_response_never_begins_inside_of_what_precedes_it() {
     plane.apply(Arc::new(tables_with(upstream))).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET /hints HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    let is_late = |counters: &Counters| counters.faults.contains_key(&Fault::Late);
+    let is_late = |counters: &Counters| counters.faults.contains_key(&ResponseDefect::Late);
     until("the replica is late", || traffic(&plane).services[&service()].revisions.values().any(is_late)).await;
     let mut hints = 0;
     let reply = loop {

@@ -16,7 +16,8 @@ use hyper_util::rt::TokioIo;
 use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_cluster::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
 use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::{Legacy, Traffic};
+use orca_cluster::traffic::HandoverCounters;
+use orca_cluster::traffic::Traffic;
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -86,7 +87,7 @@ pub fn traffic(plane: &DataPlane) -> Traffic {
     plane.traffic(Timestamp(0))
 }
 
-pub fn legacy(plane: &DataPlane) -> Legacy {
+pub fn legacy(plane: &DataPlane) -> HandoverCounters {
     plane.legacy(Timestamp(0))
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use orca_cluster::human::count;
 use orca_cluster::id::{Generation, ServiceName};
-use orca_cluster::state::NodeDuty;
+use orca_cluster::state::Availability;
 use orca_cluster::status::volume_list::ListedVolume;
 use orca_cluster::status::{NodeCondition, NodeStatus, ServiceStatus, Status};
 use orca_cluster::version::ClusterVersion;
@@ -129,7 +129,7 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
     };
     // An unused host directory cannot be moved, and keeps no service on the node.
     volumes.retain(|one| !matches!(one.kind, VolumeKind::Host { .. }) || !one.services.is_empty());
-    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Drain }).await?;
+    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: Availability::Drain }).await?;
     let users = if args.move_volumes { BTreeSet::new() } else { named_volume_users(&volumes) };
     let mut limit = WaitLimit::start(global.timeout);
     if args.move_volumes {
@@ -146,7 +146,7 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
     if args.wait.detach {
         return changed(output, response, &format!("{node} is being drained"));
     }
-    let leaving = NodeDrain { node: &node, duty: NodeDuty::Drain, since: stored_at(&response)?, users };
+    let leaving = NodeDrain { node: &node, duty: Availability::Drain, since: stored_at(&response)?, users };
     wait(&session, output, &mut limit, &leaving).await
 }
 
@@ -226,7 +226,7 @@ async fn move_volumes(
 pub async fn undrain(args: &NodeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     let node = named(&session.status(None).await?, &args.node)?.name.clone();
-    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Serve }).await?;
+    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: Availability::Serve }).await?;
     changed(output, response, &format!("{node} accepts replicas again; replicas that were moved are not moved back"))
 }
 
@@ -255,12 +255,12 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
         return changed(output, response, &format!("Removed {node}"));
     }
     output.confirm(&format!("Remove {node}? Its {replicas} move to other nodes first"))?;
-    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: NodeDuty::Leave }).await?;
+    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: Availability::Leave }).await?;
     if detach {
         return changed(output, response, &format!("{node} will be removed after its replicas have moved"));
     }
     let (since, users) = (stored_at(&response)?, named_volume_users(&volumes));
-    let leaving = NodeDrain { node: &node, duty: NodeDuty::Leave, since, users };
+    let leaving = NodeDrain { node: &node, duty: Availability::Leave, since, users };
     wait(&session, output, &mut WaitLimit::start(global.timeout), &leaving).await
 }
 
@@ -306,7 +306,7 @@ impl Progress {
 /// A drain or a removal that the cluster has accepted.
 struct NodeDrain<'a> {
     node: &'a str,
-    duty: NodeDuty,
+    duty: Availability,
     /// An older status does not show it yet.
     since: Generation,
     /// The services that mount one of the node's named volumes.
@@ -316,7 +316,7 @@ struct NodeDrain<'a> {
 impl NodeDrain<'_> {
     /// Whether another command has cancelled it. A removal includes a drain.
     fn is_cancelled(&self, status: &Status) -> bool {
-        let differs = |node: &NodeStatus| node.duty != self.duty && node.duty != NodeDuty::Leave;
+        let differs = |node: &NodeStatus| node.duty != self.duty && node.duty != Availability::Leave;
         status.generation >= self.since && status.nodes.iter().any(|node| node.name == self.node && differs(node))
     }
 }
@@ -336,14 +336,14 @@ async fn follow(session: &Session, output: &Output, leaving: &NodeDrain<'_>) -> 
         match session.status(None).await {
             Ok(status) => {
                 if leaving.is_cancelled(&status) {
-                    let what = if duty == NodeDuty::Leave { "removal" } else { "drain" };
+                    let what = if duty == Availability::Leave { "removal" } else { "drain" };
                     let message = format!("another command cancelled the {what} of {node}");
                     return Err(Failure::new(Exit::Conflict, message).more("orca events"));
                 }
                 let progress = Progress::of(&status, node, output);
                 let is_over = match duty {
-                    NodeDuty::Leave => progress.left.is_none(),
-                    NodeDuty::Drain | NodeDuty::Serve => progress.left.unwrap_or(0) == 0,
+                    Availability::Leave => progress.left.is_none(),
+                    Availability::Drain | Availability::Serve => progress.left.unwrap_or(0) == 0,
                 };
                 if is_over {
                     return Ok(());
@@ -384,7 +384,7 @@ async fn wait(
     #[derive(Serialize)]
     struct DrainResult<'a> {
         node: &'a str,
-        duty: NodeDuty,
+        duty: Availability,
         replicas: u32,
     }
     let NodeDrain { node, duty, .. } = *leaving;
@@ -398,15 +398,15 @@ async fn wait(
             return Err(failure.fix("follow it with `orca nodes`").fix(format!("or cancel: orca undrain {node}")));
         }
     }
-    if duty == NodeDuty::Leave {
+    if duty == Availability::Leave {
         leftovers(output, node);
     }
     if output.json {
         output.object("node", &DrainResult { node, duty, replicas: 0 });
     } else {
         output.print(&match duty {
-            NodeDuty::Leave => format!("Removed {node}.\n"),
-            NodeDuty::Drain | NodeDuty::Serve => {
+            Availability::Leave => format!("Removed {node}.\n"),
+            Availability::Drain | Availability::Serve => {
                 format!("{node} is drained and runs no replicas. To allow replicas again, run `orca undrain {node}`.\n")
             }
         });
@@ -437,11 +437,11 @@ mod tests {
             let node = status.nodes[0].name.clone();
             NodeDrain { node: &node, duty, since: Generation(since), users: BTreeSet::new() }.is_cancelled(&status)
         };
-        assert!(cancelled(NodeDuty::Drain, NodeDuty::Serve, 10));
-        assert!(!cancelled(NodeDuty::Drain, NodeDuty::Serve, 11), "the status is from before the drain");
-        assert!(!cancelled(NodeDuty::Drain, NodeDuty::Drain, 10));
-        assert!(!cancelled(NodeDuty::Drain, NodeDuty::Leave, 10));
-        assert!(cancelled(NodeDuty::Leave, NodeDuty::Drain, 10));
+        assert!(cancelled(Availability::Drain, Availability::Serve, 10));
+        assert!(!cancelled(Availability::Drain, Availability::Serve, 11), "the status is from before the drain");
+        assert!(!cancelled(Availability::Drain, Availability::Drain, 10));
+        assert!(!cancelled(Availability::Drain, Availability::Leave, 10));
+        assert!(cancelled(Availability::Leave, Availability::Drain, 10));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::goal::Goal;
+use orca_cluster::goal::DesiredState;
 use orca_cluster::id::Label;
 use orca_cluster::time::Timestamp;
 use orca_control::bootstrap::untold;
@@ -42,12 +42,12 @@ impl ControlPlaneHandle {
     /// Opens the control plane: in the background if there are services to serve meanwhile, otherwise before returning.
     pub async fn here(
         config: orca_control::Config,
-        goal: Option<&Goal>,
+        goal: Option<&DesiredState>,
         standing: watch::Sender<ControlPlaneState>,
         ending: &CancellationToken,
     ) -> Result<ControlPlaneHandle, Failure> {
         // A node without replicas of its own still routes requests to those of other nodes.
-        let routes = |goal: &Goal| goal.tables.services.values().any(|service| !service.backends.is_empty());
+        let routes = |goal: &DesiredState| goal.tables.services.values().any(|service| !service.backends.is_empty());
         let (front, opened, founded) = match goal.is_some_and(|goal| !goal.replicas.is_empty() || routes(goal)) {
             true => {
                 let founded = untold(&orca_control::Layout::new(&config.data_dir));

@@ -37,7 +37,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use orca_cluster::traffic::Legacy;
+use orca_cluster::traffic::HandoverCounters;
 use orca_dataplane::Listeners;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
@@ -183,7 +183,7 @@ impl Successor {
 impl SuccessorConnection {
     /// Tells what is left so far until the heir serves. There is no going back while it lives, so it may take its time; if
     /// it does not live, this is an error.
-    pub async fn serves(&mut self, left: impl Fn() -> Legacy) -> io::Result<()> {
+    pub async fn serves(&mut self, left: impl Fn() -> HandoverCounters) -> io::Result<()> {
         let mut ticks = interval(REPORT_INTERVAL);
         let mut said = [0];
         loop {
@@ -195,7 +195,7 @@ impl SuccessorConnection {
     }
 
     /// Tells what is left until nothing is added to it any more.
-    pub async fn follow(mut self, left: impl Fn() -> Legacy) -> io::Result<()> {
+    pub async fn follow(mut self, left: impl Fn() -> HandoverCounters) -> io::Result<()> {
         let mut ticks = interval(REPORT_INTERVAL);
         loop {
             ticks.tick().await;
@@ -207,7 +207,7 @@ impl SuccessorConnection {
         }
     }
 
-    async fn report(&mut self, left: &Legacy) -> io::Result<()> {
+    async fn report(&mut self, left: &HandoverCounters) -> io::Result<()> {
         let text = serde_json::to_vec(left)?;
         self.0.write_u32(u32::try_from(text.len()).map_err(io::Error::other)?).await?;
         self.0.write_all(&text).await
@@ -288,7 +288,7 @@ impl HandedOverSockets {
 impl Predecessor {
     /// From when on there is no way back: an error if the predecessor has ended, or has given up waiting and is to be
     /// left in peace. What it leaves is kept up with until it has drained, or has ended.
-    pub async fn commit(self) -> io::Result<(PredecessorConnection, watch::Receiver<Legacy>)> {
+    pub async fn commit(self) -> io::Result<(PredecessorConnection, watch::Receiver<HandoverCounters>)> {
         let stream = blocking(move || {
             let Predecessor(stream) = self;
             (&stream).write_all(COMMIT)?;
@@ -321,7 +321,7 @@ impl PredecessorConnection {
 }
 
 /// Until the predecessor has ended.
-async fn follow_reports(mut words: OwnedReadHalf, left: watch::Sender<Legacy>) {
+async fn follow_reports(mut words: OwnedReadHalf, left: watch::Sender<HandoverCounters>) {
     let error = loop {
         match read_report(&mut words).await {
             Ok(said) => drop(left.send_replace(said)),
@@ -331,10 +331,10 @@ async fn follow_reports(mut words: OwnedReadHalf, left: watch::Sender<Legacy>) {
     if !left.borrow().is_final {
         warn!(%error, "the predecessor stopped before it had drained: receipts for this period will show minimum counts");
     }
-    left.send_modify(Legacy::end);
+    left.send_modify(HandoverCounters::end);
 }
 
-async fn read_report(words: &mut OwnedReadHalf) -> io::Result<Legacy> {
+async fn read_report(words: &mut OwnedReadHalf) -> io::Result<HandoverCounters> {
     let length = usize::try_from(words.read_u32().await?).map_err(io::Error::other)?;
     if length > LEGACY_BYTES_MAX {
         return Err(io::Error::other(format!("a message of {length} bytes is too large")));
@@ -380,11 +380,11 @@ mod tests {
     const LONGEST: Duration = Duration::from_secs(20);
 
     /// What is left when so many requests are in flight.
-    fn left(requests: u32) -> Legacy {
+    fn left(requests: u32) -> HandoverCounters {
         let busy = InFlight { requests, ..InFlight::default() };
         let in_flight = [(ReplicaId(7), busy)].into_iter().filter(|(_, busy)| busy.requests > 0).collect();
         let traffic = Traffic { started: Timestamp(3), in_flight, ..Traffic::default() };
-        Legacy { is_choosing: requests > 0, is_final: requests == 0, traffic }
+        HandoverCounters { is_choosing: requests > 0, is_final: requests == 0, traffic }
     }
 
     /// For HTTP, and another one for HTTPS.
@@ -469,10 +469,10 @@ mod tests {
         old.abort();
         hears(&mut legacy, |said| said.is_final).await;
         let traffic = Traffic { started: Timestamp(3), gaps: 1, ..Traffic::default() };
-        assert_eq!(*legacy.borrow(), Legacy { is_choosing: false, is_final: true, traffic });
+        assert_eq!(*legacy.borrow(), HandoverCounters { is_choosing: false, is_final: true, traffic });
     }
 
-    async fn hears(legacy: &mut watch::Receiver<Legacy>, what: impl FnMut(&Legacy) -> bool) {
+    async fn hears(legacy: &mut watch::Receiver<HandoverCounters>, what: impl FnMut(&HandoverCounters) -> bool) {
         timeout(LONGEST, legacy.wait_for(what)).await.unwrap().unwrap();
     }
 

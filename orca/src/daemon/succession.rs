@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use orca_agent::ForwardedConnections;
 use orca_agent::Mesh;
-use orca_cluster::traffic::Legacy;
+use orca_cluster::traffic::HandoverCounters;
 use orca_dataplane::DataPlane;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -138,13 +138,13 @@ struct HandoverState {
     dataplane: DataPlane,
     forwarded: ForwardedConnections,
     /// The counts received from the predecessor.
-    before: Option<watch::Receiver<Legacy>>,
+    before: Option<watch::Receiver<HandoverCounters>>,
     /// Successors that went on and died: what they counted, and may have reported, is lost.
     lost: u64,
 }
 
 impl HandoverState {
-    fn left(&self) -> Legacy {
+    fn left(&self) -> HandoverCounters {
         let mut legacy = self.dataplane.legacy(orca_wire::clock::steady());
         self.forwarded.add_to(&mut legacy);
         legacy.traffic.gaps += self.lost;

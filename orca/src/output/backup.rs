@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use orca_cluster::backup::{Copied, Drill, Record, Snapshot};
+use orca_cluster::backup::CopyConsistency;
+use orca_cluster::backup::Drill;
+use orca_cluster::backup::Record;
+use orca_cluster::backup::Snapshot;
 use orca_cluster::human::count;
 use orca_cluster::status::ServiceStatus;
 use orca_cluster::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
@@ -156,8 +159,8 @@ pub fn of_service(screen: &Screen, backup: &VolumeBackup) -> Text {
         return text.and(TextStyle::Yellow, format!("not backed up: {why}"));
     }
     text = match last {
-        Some(last) if *prepared && last.copied == Copied::Frozen => {
-            text.then(made(screen, last, format!("{}, {}", Copied::Prepared, last.copied)))
+        Some(last) if *prepared && last.copied == CopyConsistency::Frozen => {
+            text.then(made(screen, last, format!("{}, {}", CopyConsistency::Prepared, last.copied)))
         }
         Some(last) => text.then(made(screen, last, last.copied.to_string())),
         None => text.and(TextStyle::Yellow, "never backed up"),

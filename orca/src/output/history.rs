@@ -2,7 +2,11 @@
 
 use orca_cluster::human::{count, grouped, latency, short_source};
 use orca_cluster::id::ServiceName;
-use orca_cluster::state::{Evidence, Failure, Outcome, Receipt, Window};
+use orca_cluster::state::Evidence;
+use orca_cluster::state::RolloutFailure;
+use orca_cluster::state::Outcome;
+use orca_cluster::state::Receipt;
+use orca_cluster::state::Window;
 use orca_wire::message::client::RevisionInfo;
 
 use super::Screen;
@@ -132,7 +136,7 @@ fn has_counted(window: &Window) -> bool {
 }
 
 /// Why a revision was abandoned, and the last output of its replica, which is kept nowhere else.
-fn failed(failure: &Failure) -> Vec<Text> {
+fn failed(failure: &RolloutFailure) -> Vec<Text> {
     let mut lines = vec![Text::of(TextStyle::Red, "      why  ").and(TextStyle::Plain, &failure.cause)];
     let evidence = failure.evidence.iter().map(|evidence| match evidence {
         Evidence::Printed(line) => Text::of(TextStyle::Dim, "      logs ").and(TextStyle::Plain, line),

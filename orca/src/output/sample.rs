@@ -5,16 +5,30 @@ use std::collections::BTreeMap;
 
 use orca_cluster::backup;
 use orca_cluster::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
-use orca_cluster::replica::{Cause, Engine, Exit, Facts, Phase, Pulled, Trouble, Usage};
+use orca_cluster::replica::Cause;
+use orca_cluster::replica::Engine;
+use orca_cluster::replica::Exit;
+use orca_cluster::replica::HostFacts;
+use orca_cluster::replica::Phase;
+use orca_cluster::replica::Pulled;
+use orca_cluster::replica::ReplicaError;
+use orca_cluster::replica::ReplicaUsage;
 use orca_cluster::resource::{Cpu, Memory};
 use orca_cluster::spec::Strategy;
-use orca_cluster::state::{Evidence, Failure, NodeDuty, NodeRole, Outcome, Receipt, Window};
+use orca_cluster::state::Evidence;
+use orca_cluster::state::RolloutFailure;
+use orca_cluster::state::Availability;
+use orca_cluster::state::NodeRole;
+use orca_cluster::state::Outcome;
+use orca_cluster::state::Receipt;
+use orca_cluster::state::Window;
 use orca_cluster::status::backup::VolumeBackup;
 use orca_cluster::status::{
     NodeCondition, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
 use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::{InFlight, Tally};
+use orca_cluster::traffic::InFlight;
+use orca_cluster::traffic::TrafficBaseline;
 use orca_cluster::why::{Code, Diagnosis};
 use orca_wire::message::client::Progress;
 
@@ -55,7 +69,7 @@ pub fn replica(id: u64, revision: u64, phase: Phase) -> ReplicaStatus {
         failures: 0,
         last_exit: None,
         trouble: None,
-        usage: Usage { memory: Memory(48 << 20), cpu: Cpu(120) },
+        usage: ReplicaUsage { memory: Memory(48 << 20), cpu: Cpu(120) },
         in_flight: InFlight::default(),
         pulled: None,
         pulling: None,
@@ -95,7 +109,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
 
 /// Of a volume whose last backup failed.
 pub fn unbacked(volume: &str) -> VolumeBackup {
-    let failure = Some(backup::Failure { at: at(60), why: "no space is left on the device".to_owned() });
+    let failure = Some(backup::BackupFailure { at: at(60), why: "no space is left on the device".to_owned() });
     let record = backup::Record { failure, ..backup::Record::default() };
     VolumeBackup { volume: volume.parse().unwrap(), prepared: false, skipped: None, record }
 }
@@ -104,7 +118,7 @@ pub fn window(requests: u64, errors: u64, p99_us: u64) -> Window {
     Window { from: at(60), to: NOW, requests, errors, p99_us: Some(p99_us), ..Window::default() }
 }
 
-pub fn receipt(revision: u64, outcome: Outcome, failure: Option<Failure>) -> Receipt {
+pub fn receipt(revision: u64, outcome: Outcome, failure: Option<RolloutFailure>) -> Receipt {
     Receipt {
         revision: Revision(revision),
         from: Some(Revision(revision - 1)),
@@ -117,12 +131,12 @@ pub fn receipt(revision: u64, outcome: Outcome, failure: Option<Failure>) -> Rec
         after: None,
         failure,
         gap_ms: None,
-        tally: Tally::default(),
+        tally: TrafficBaseline::default(),
     }
 }
 
-pub fn loopback() -> Failure {
-    Failure {
+pub fn loopback() -> RolloutFailure {
+    RolloutFailure {
         cause: "the process listens on 127.0.0.1:8080, but the proxy connects to the container's address".to_owned(),
         evidence: vec![
             Evidence::Seen("GET /healthz -> connection refused, 14 tries in 10.0 s".to_owned()),
@@ -150,7 +164,7 @@ pub fn node() -> NodeStatus {
         name: "n1".to_owned(),
         address: "127.0.0.1:6880".to_owned(),
         role: NodeRole::Server,
-        duty: NodeDuty::Serve,
+        duty: Availability::Serve,
         votes: true,
         leads: true,
         condition: NodeCondition::Alive,
@@ -159,14 +173,14 @@ pub fn node() -> NodeStatus {
         replicas: 4,
         keeps: Vec::new(),
         cluster_version: Default::default(),
-        facts: Some(Facts {
+        facts: Some(HostFacts {
             cpu: Cpu(8000),
             memory: Memory(16 << 30),
             memory_available: Memory(9 << 30),
             disk_available: Memory(120 << 30),
             containers: Engine::Ready { version: "29.1".to_owned() },
             proxy: vec!["0.0.0.0:8080".parse().unwrap()],
-            ..Facts::default()
+            ..HostFacts::default()
         }),
     }
 }
@@ -176,7 +190,7 @@ pub fn worker() -> ServiceStatus {
     let mut crashing = replica(9, 2, Phase::BackOff);
     crashing.restarts = 4;
     crashing.failures = 4;
-    crashing.usage = Usage::default();
+    crashing.usage = ReplicaUsage::default();
     crashing.address = None;
     crashing.since = at(12);
     crashing.placed = at(41);
@@ -186,9 +200,9 @@ pub fn worker() -> ServiceStatus {
         out_of_memory: false,
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
-        ending: orca_cluster::replica::Ending::Own,
+        ending: orca_cluster::replica::ExitReason::Own,
     });
-    crashing.trouble = Some(Trouble { at: at(12), cause: Cause::Exited, retry_at: None });
+    crashing.trouble = Some(ReplicaError { at: at(12), cause: Cause::Exited, retry_at: None });
     let mut worker = service("shop/worker", "myorg/worker:2", 2);
     worker.state = ServiceState::CrashLooping;
     worker.ready = 0;

@@ -7,10 +7,20 @@ use std::time::Duration;
 use orca_cluster::human::{age, count, grouped, latency, rate, short_source};
 use orca_cluster::id::{Label, NodeId};
 use orca_cluster::port_traffic::PortTraffic;
-use orca_cluster::replica::{Cause, Engine, Facts, Phase};
+use orca_cluster::replica::Cause;
+use orca_cluster::replica::Engine;
+use orca_cluster::replica::HostFacts;
+use orca_cluster::replica::Phase;
 use orca_cluster::secret::SecretName;
 use orca_cluster::spec::Strategy;
-use orca_cluster::state::{Evidence, LastRun, NodeDuty, NodeRole, Run, RunEnding, ScheduleRecord, Window};
+use orca_cluster::state::Evidence;
+use orca_cluster::state::LastRun;
+use orca_cluster::state::Availability;
+use orca_cluster::state::NodeRole;
+use orca_cluster::state::Run;
+use orca_cluster::state::RunOutcome;
+use orca_cluster::state::ScheduleRecord;
+use orca_cluster::state::Window;
 use orca_cluster::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
 use orca_cluster::waiting::Waiting;
 use orca_cluster::why::{Code, Diagnosis, phase_word, saw_words};
@@ -300,10 +310,10 @@ fn condition(screen: &Screen, node: &NodeStatus) -> Text {
         NodeCondition::Unheard => (TextStyle::Yellow, "no report yet".to_owned()),
     };
     let duty = match (node.duty, node.replicas) {
-        (NodeDuty::Serve, _) => return Text::of(ink, word),
-        (NodeDuty::Drain, 0) => "drained",
-        (NodeDuty::Drain, _) => "draining",
-        (NodeDuty::Leave, _) => "leaving",
+        (Availability::Serve, _) => return Text::of(ink, word),
+        (Availability::Drain, 0) => "drained",
+        (Availability::Drain, _) => "draining",
+        (Availability::Leave, _) => "leaving",
     };
     Text::of(ink, word).and(TextStyle::Yellow, format!(", {duty}"))
 }
@@ -317,7 +327,7 @@ fn role(node: &NodeStatus) -> Text {
     }
 }
 
-fn engine(facts: &Facts) -> Text {
+fn engine(facts: &HostFacts) -> Text {
     match &facts.containers {
         Engine::Ready { version } => Text::of(TextStyle::Dim, format!("Docker {version}")),
         Engine::Unreachable { .. } => Text::of(TextStyle::Yellow, "no Docker"),
@@ -325,7 +335,7 @@ fn engine(facts: &Facts) -> Text {
     }
 }
 
-fn labels(facts: &Facts) -> Text {
+fn labels(facts: &HostFacts) -> Text {
     let labels: Vec<String> = facts.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     Text::of(TextStyle::Dim, labels.join(" "))
 }
@@ -465,10 +475,10 @@ fn schedule(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Text {
     }
     let Some(LastRun { due, replica: _, ending }) = &record.last else { return text };
     let (ink, how) = match ending {
-        RunEnding::Done => (TextStyle::Dim, "succeeded".to_owned()),
-        RunEnding::Failed { reason } => (TextStyle::Red, format!("failed: {reason}")),
-        RunEnding::Skipped { reason } => (TextStyle::Yellow, format!("skipped: {reason}")),
-        RunEnding::Unknown { reason } => (TextStyle::Yellow, format!("unknown: {reason}")),
+        RunOutcome::Done => (TextStyle::Dim, "succeeded".to_owned()),
+        RunOutcome::Failed { reason } => (TextStyle::Red, format!("failed: {reason}")),
+        RunOutcome::Skipped { reason } => (TextStyle::Yellow, format!("skipped: {reason}")),
+        RunOutcome::Unknown { reason } => (TextStyle::Yellow, format!("unknown: {reason}")),
     };
     text.and(TextStyle::Plain, format!(", the run due {} ", date(*due))).and(ink, how)
 }
@@ -736,7 +746,7 @@ mod tests {
     use orca_cluster::replica::Pulling;
     use orca_cluster::resource::Memory;
     use orca_cluster::route::RouteKey;
-    use orca_cluster::waiting::NoRoom;
+    use orca_cluster::waiting::NodeRejection;
 
     #[test]
     fn the_whole_cluster_fits_on_one_screen_with_causes_and_fixes() {
@@ -819,7 +829,7 @@ mod tests {
             name: "n2".to_owned(),
             address: "10.0.0.6".to_owned(),
             role: NodeRole::Agent,
-            duty: NodeDuty::Drain,
+            duty: Availability::Drain,
             votes: false,
             leads: false,
             ..first.clone()
@@ -870,14 +880,14 @@ mod tests {
     #[test]
     fn a_schedule_says_how_it_went_and_when_it_is_next() {
         let due = at(60);
-        let failed = RunEnding::Failed { reason: "exit code 1".to_owned() };
+        let failed = RunOutcome::Failed { reason: "exit code 1".to_owned() };
         let last = |ending| Some(LastRun { due, replica: Some(ReplicaId(1)), ending });
         let record = ScheduleRecord { next: Some(sample::NOW), ..ScheduleRecord::default() };
         let run = Some(Run { due, replica: ReplicaId(1) });
         let records = [
             record.clone(),
             ScheduleRecord { run, ..record.clone() },
-            ScheduleRecord { last: last(RunEnding::Done), ..record.clone() },
+            ScheduleRecord { last: last(RunOutcome::Done), ..record.clone() },
             ScheduleRecord { last: last(failed), ..record },
         ];
         let lines: Vec<Text> = records.iter().map(|record| schedule(&screen(), "* * * * *", record)).collect();
@@ -931,7 +941,7 @@ mod tests {
 
     #[test]
     fn every_reason_to_wait_is_a_sentence() {
-        let room = NoRoom::Memory { wanted: Memory(1 << 30), free: Memory(256 << 20), total: Memory(2 << 30) };
+        let room = NodeRejection::Memory { wanted: Memory(1 << 30), free: Memory(256 << 20), total: Memory(2 << 30) };
         let measured = |until, requests| {
             let (revision, weight, requests_min) = (Revision(5), 20, 20);
             Waiting::ForMeasurement { revision, weight, until, requests, requests_min }

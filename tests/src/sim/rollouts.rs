@@ -9,7 +9,11 @@ use std::time::Duration;
 use orca_cluster::command::Command;
 use orca_cluster::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_cluster::replica::Phase as ReplicaPhase;
-use orca_cluster::state::{Deployed, Direction, NodeDuty, Placement, PlacementState};
+use orca_cluster::state::Deployed;
+use orca_cluster::state::Direction;
+use orca_cluster::state::Availability;
+use orca_cluster::state::Placement;
+use orca_cluster::state::PlacementState;
 use orca_cluster::waiting::Waiting;
 use rand::Rng;
 
@@ -166,7 +170,7 @@ impl Run {
             Disturbance::Drain => {
                 let node = self.drained.unwrap_or_else(|| self.victim());
                 self.drained = Some(node);
-                Command::SetNodeDuty { node, duty: NodeDuty::Drain }
+                Command::SetNodeDuty { node, duty: Availability::Drain }
             }
             Disturbance::SecretChange => workload::set_secret(&self.world),
             Disturbance::Deploy => {

@@ -7,10 +7,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::goal::{Duty, ReplicaGoal, Workload};
+use orca_cluster::goal::DesiredPhase;
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::goal::Workload;
 use orca_cluster::id::{ReplicaId, Revision, ServiceName};
-use orca_cluster::node::{Condition, Exited, Finished, Found, Seen, Task};
-use orca_cluster::replica::{Cause, Pulled, RunState, Saw};
+use orca_cluster::node::Condition;
+use orca_cluster::node::Exited;
+use orca_cluster::node::ActionResult;
+use orca_cluster::node::DiscoveredReplica;
+use orca_cluster::node::RuntimeEvent;
+use orca_cluster::node::Task;
+use orca_cluster::replica::Cause;
+use orca_cluster::replica::Pulled;
+use orca_cluster::replica::RunState;
+use orca_cluster::replica::ProbeFailure;
 use orca_cluster::spec::{Check, VolumeSource};
 use orca_cluster::time::Timestamp;
 use orca_cluster::traffic::{InFlight, ServiceTraffic};
@@ -82,7 +92,7 @@ pub enum Event {
 #[derive(Debug)]
 pub struct Done {
     pub millis: u64,
-    pub finished: Finished,
+    pub finished: ActionResult,
     pub events: Vec<(u64, Event)>,
 }
 
@@ -94,7 +104,7 @@ impl Runtime {
             let module = goal.is_some_and(|goal| matches!(goal.workload, Workload::Module(_)));
             if self.engine_down && !module {
                 let cause = Cause::NoEngine { reason: "connection refused".to_owned() };
-                return Done { millis: 1, finished: Finished::Failed(cause), events };
+                return Done { millis: 1, finished: ActionResult::Failed(cause), events };
             }
         }
         let (millis, finished) = match task {
@@ -112,34 +122,34 @@ impl Runtime {
                 };
                 let finished = match millis {
                     _ if image.starts_with("missing") => {
-                        Finished::Failed(Cause::ImageMissing { image, present: false })
+                        ActionResult::Failed(Cause::ImageMissing { image, present: false })
                     }
                     STALL_MILLIS => {
                         let reason = "nothing came from the registry".to_owned();
-                        Finished::Failed(Cause::PullFailed { image, reason, present: false })
+                        ActionResult::Failed(Cause::PullFailed { image, reason, present: false })
                     }
                     _ => {
                         let pulled = (millis == LARGE_MILLIS).then_some(Pulled { bytes: 1 << 30, millis });
-                        Finished::Fetched { digest: Some(format!("sha256:{image}")), image, pulled }
+                        ActionResult::Fetched { digest: Some(format!("sha256:{image}")), image, pulled }
                     }
                 };
                 (millis, finished)
             }
             // What was made and is gone is not made again.
-            Task::Create { replica, goal, .. } if goal.duty == Duty::Once && !self.made.insert(*replica) => {
+            Task::Create { replica, goal, .. } if goal.duty == DesiredPhase::Once && !self.made.insert(*replica) => {
                 let finished = match self.containers.contains_key(replica) {
-                    true => Finished::Created,
-                    false => Finished::Failed(Cause::Lost),
+                    true => ActionResult::Created,
+                    false => ActionResult::Failed(Cause::Lost),
                 };
                 (rng.random_range(5..100), finished)
             }
-            Task::Start { replica, goal, .. } if goal.duty == Duty::Once && self.has_ended(*replica) => {
-                (5, Finished::Ended(Exited { code: self.containers[replica].exit, ..Exited::default() }))
+            Task::Start { replica, goal, .. } if goal.duty == DesiredPhase::Once && self.has_ended(*replica) => {
+                (5, ActionResult::Ended(Exited { code: self.containers[replica].exit, ..Exited::default() }))
             }
             Task::Create { replica, goal, image, .. } => {
                 if let Err(cause) = self.storage.attach(*replica, goal) {
                     self.made.remove(replica);
-                    return Done { millis: 5, finished: Finished::Failed(cause), events };
+                    return Done { millis: 5, finished: ActionResult::Failed(cause), events };
                 }
                 let volumes = named_volumes(goal);
                 let container = Container {
@@ -151,17 +161,17 @@ impl Runtime {
                     port: goal.port,
                     host: None,
                     running: None,
-                    once: (goal.duty == Duty::Once).then(|| exit_code(&goal.workload)),
+                    once: (goal.duty == DesiredPhase::Once).then(|| exit_code(&goal.workload)),
                     start: 0,
                     exit: 0,
                 };
                 self.containers.insert(*replica, container);
-                (rng.random_range(5..100), Finished::Created)
+                (rng.random_range(5..100), ActionResult::Created)
             }
             Task::Start { replica, goal, .. } if self.is_outdated(*replica, goal) => {
                 self.containers.remove(replica);
                 self.storage.discard(*replica);
-                (5, Finished::Failed(Cause::Vanished))
+                (5, ActionResult::Failed(Cause::Vanished))
             }
             Task::Start { replica, .. } => match self.containers.get(replica).map(|_| self.free_host()) {
                 Some(host) => {
@@ -176,47 +186,47 @@ impl Runtime {
                         events.push((150, Event::Exits { replica: *replica, start, code: 1 }));
                     }
                     let address = container.address();
-                    (rng.random_range(5..200), Finished::Started { address, has_check: false })
+                    (rng.random_range(5..200), ActionResult::Started { address, has_check: false })
                 }
-                None => (5, Finished::Failed(Cause::Refused { reason: "no such container".to_owned() })),
+                None => (5, ActionResult::Failed(Cause::Refused { reason: "no such container".to_owned() })),
             },
             Task::Probe { replica, probe, .. } => {
                 // What `/broken` asks is answered by nobody.
                 let asked = !matches!(&probe.check, Check::Http(path) if path == "/broken");
                 let passes = asked && self.containers.get(replica).is_some_and(|container| container.is_ready(now));
-                (rng.random_range(1..5), Finished::Probed(if passes { Ok(()) } else { Err(Saw::Refused) }))
+                (rng.random_range(1..5), ActionResult::Probed(if passes { Ok(()) } else { Err(ProbeFailure::Refused) }))
             }
-            Task::Inspect { .. } => (5, Finished::Listening(Some(Vec::new()))),
+            Task::Inspect { .. } => (5, ActionResult::Listening(Some(Vec::new()))),
             Task::Stop { replica, .. } => {
                 if let Some(container) = self.containers.get_mut(replica) {
                     container.end(143);
                 }
                 self.requests.retain(|_, request| request.replica != *replica);
-                (rng.random_range(5..500), Finished::Stopped)
+                (rng.random_range(5..500), ActionResult::Stopped)
             }
             Task::Remove { replica, service, goal, erase } => {
                 self.containers.remove(replica);
                 self.made.remove(replica);
                 self.storage.detach(*replica, service, goal.as_deref(), *erase);
-                (rng.random_range(5..100), Finished::Removed)
+                (rng.random_range(5..100), ActionResult::Removed)
             }
             Task::Apply { tables, generation, .. } => {
-                let finished = Finished::Applied { number: tables.number, generation: *generation };
+                let finished = ActionResult::Applied { number: tables.number, generation: *generation };
                 (rng.random_range(0..10), finished)
             }
             Task::Run { replica, .. } => {
                 let fails = self.containers.get(replica).is_none_or(|module| module.image.starts_with("fails"));
                 let state = if fails { RunState::Failed { reason: "exit code 1".to_owned() } } else { RunState::Done };
-                (rng.random_range(5..5_000), Finished::Ran(state))
+                (rng.random_range(5..5_000), ActionResult::Ran(state))
             }
         };
         Done { millis, finished, events }
     }
 
     /// Whether a container that has never run lacks a volume of its goal.
-    fn is_outdated(&self, replica: ReplicaId, goal: &ReplicaGoal) -> bool {
+    fn is_outdated(&self, replica: ReplicaId, goal: &DesiredReplica) -> bool {
         let is_new = self.containers.get(&replica).is_some_and(|container| container.start == 0);
-        is_new && goal.duty != Duty::Once && !self.storage.has_mounts(replica, goal)
+        is_new && goal.duty != DesiredPhase::Once && !self.storage.has_mounts(replica, goal)
     }
 
     fn has_ended(&self, replica: ReplicaId) -> bool {
@@ -224,7 +234,7 @@ impl Runtime {
     }
 
     /// What comes of an event, as the runtime would report it.
-    pub fn happens(&mut self, event: Event, _now: Timestamp) -> Option<Seen> {
+    pub fn happens(&mut self, event: Event, _now: Timestamp) -> Option<RuntimeEvent> {
         match event {
             Event::Exits { replica, start, code } => {
                 let container = self.containers.get_mut(&replica)?;
@@ -234,7 +244,7 @@ impl Runtime {
                 container.end(code);
                 self.requests.retain(|_, request| request.replica != replica);
                 let exited = Exited { code, out_of_memory: false, last_lines: vec!["bye".to_owned()] };
-                Some(Seen::Exited { replica, exited })
+                Some(RuntimeEvent::Exited { replica, exited })
             }
             Event::RequestEnds { request } => {
                 let request = self.requests.remove(&request)?;
@@ -285,11 +295,11 @@ impl Runtime {
         self.counted.clone()
     }
 
-    pub fn list(&self, _now: Timestamp) -> Vec<Found> {
+    pub fn list(&self, _now: Timestamp) -> Vec<DiscoveredReplica> {
         self.containers
             .iter()
             .filter(|(_, container)| !container.module)
-            .map(|(replica, container)| Found {
+            .map(|(replica, container)| DiscoveredReplica {
                 replica: *replica,
                 service: container.service.clone(),
                 revision: container.revision,
@@ -341,7 +351,7 @@ fn exit_code(workload: &Workload) -> i64 {
 }
 
 /// The replica that a task changes, if it changes one.
-fn touches(task: &Task) -> Option<(ReplicaId, Option<&ReplicaGoal>)> {
+fn touches(task: &Task) -> Option<(ReplicaId, Option<&DesiredReplica>)> {
     match task {
         Task::Fetch { replica, goal, .. } | Task::Create { replica, goal, .. } | Task::Start { replica, goal, .. } => {
             Some((*replica, Some(goal)))
@@ -352,7 +362,7 @@ fn touches(task: &Task) -> Option<(ReplicaId, Option<&ReplicaGoal>)> {
     }
 }
 
-fn named_volumes(goal: &ReplicaGoal) -> Vec<String> {
+fn named_volumes(goal: &DesiredReplica) -> Vec<String> {
     let Workload::Container(container) = &goal.workload else { return Vec::new() };
     let named = container.volumes.iter().filter_map(|volume| match &volume.source {
         VolumeSource::Named(name) => Some(format!("{}/{name}", goal.service.project)),

@@ -5,12 +5,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_cluster::backup::VolumeName;
-use orca_cluster::goal::{ReplicaGoal, Workload};
+use orca_cluster::goal::DesiredReplica;
+use orca_cluster::goal::Workload;
 use orca_cluster::id::{ReplicaId, ServiceName};
 use orca_cluster::replica::Cause;
 use orca_cluster::spec::VolumeSource;
 use orca_cluster::volume::Location;
-use orca_cluster::volume::scan::{Content, DataPath, Leftover, Presence, VolumeGoal, VolumeReport};
+use orca_cluster::volume::scan::Content;
+use orca_cluster::volume::scan::DataPath;
+use orca_cluster::volume::scan::Leftover;
+use orca_cluster::volume::scan::Presence;
+use orca_cluster::volume::scan::DesiredVolumes;
+use orca_cluster::volume::scan::VolumeReport;
 
 /// The one path at which simulated containers have data.
 pub const DATA: &str = "/data";
@@ -32,7 +38,7 @@ pub struct Storage {
 
 impl Storage {
     /// A container is created.
-    pub fn attach(&mut self, replica: ReplicaId, goal: &ReplicaGoal) -> Result<(), Cause> {
+    pub fn attach(&mut self, replica: ReplicaId, goal: &DesiredReplica) -> Result<(), Cause> {
         let Workload::Container(container) = &goal.workload else { return Ok(()) };
         let declared = container.volumes.first().map(|volume| &volume.source);
         let location = match (container.mounts.get(DATA), declared) {
@@ -54,7 +60,7 @@ impl Storage {
         Ok(())
     }
 
-    pub fn has_mounts(&self, replica: ReplicaId, goal: &ReplicaGoal) -> bool {
+    pub fn has_mounts(&self, replica: ReplicaId, goal: &DesiredReplica) -> bool {
         let Workload::Container(container) = &goal.workload else { return true };
         container.mounts.get(DATA).is_none_or(|mount| self.mounts.get(&replica) == Some(&mount.location))
     }
@@ -67,7 +73,7 @@ impl Storage {
     }
 
     /// A container is removed.
-    pub fn detach(&mut self, replica: ReplicaId, service: &ServiceName, goal: Option<&ReplicaGoal>, erase: bool) {
+    pub fn detach(&mut self, replica: ReplicaId, service: &ServiceName, goal: Option<&DesiredReplica>, erase: bool) {
         let container = goal.and_then(|goal| match &goal.workload {
             Workload::Container(container) => Some(container),
             Workload::Module(_) => None,
@@ -92,7 +98,7 @@ impl Storage {
         }
     }
 
-    pub fn scan(&mut self, goal: &VolumeGoal) -> VolumeReport {
+    pub fn scan(&mut self, goal: &DesiredVolumes) -> VolumeReport {
         let mut report = VolumeReport { rescan: goal.rescan.clone(), ..VolumeReport::default() };
         for copy in &goal.copies {
             let is_deleted = copy.delete && matches!(copy.location, Location::Docker(_));

@@ -9,7 +9,8 @@ use orca_cluster::id::{Label, NodeId, ServiceName};
 use orca_cluster::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName};
 use orca_cluster::spec::toml::{self, SourceFile};
 use orca_cluster::spec::{Project, Service, Source};
-use orca_cluster::state::{Deployed, NodeDuty};
+use orca_cluster::state::Deployed;
+use orca_cluster::state::Availability;
 use orca_cluster::version::ClusterVersion;
 use rand::Rng;
 
@@ -41,7 +42,7 @@ pub fn act(world: &mut World) -> Option<u64> {
         (12, _) if world.nodes.len() > 1 => {
             let nodes: Vec<NodeId> = world.nodes.keys().copied().collect();
             let node = nodes[world.rng.random_range(0..nodes.len())];
-            let duty = if world.rng.random_bool(0.5) { NodeDuty::Drain } else { NodeDuty::Serve };
+            let duty = if world.rng.random_bool(0.5) { Availability::Drain } else { Availability::Serve };
             Command::SetNodeDuty { node, duty }
         }
         (0..=4, _) | (_, None) => deploy(world),

@@ -4,7 +4,8 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use orca_cluster::event::{Actor, Kind};
+use orca_cluster::event::Actor;
+use orca_cluster::event::EventKind;
 use orca_cluster::human::{grouped, latency, rate, short_source};
 use orca_cluster::replica::{Engine, Phase};
 use orca_cluster::state::Outcome;
@@ -282,30 +283,30 @@ fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     cells
 }
 
-fn kind(kind: Kind) -> Style {
+fn kind(kind: EventKind) -> Style {
     match kind {
-        Kind::NodeDead
-        | Kind::RolloutFailed
-        | Kind::ServiceDown
-        | Kind::ReplicaExited
-        | Kind::ScheduleFailed
-        | Kind::RunFailed
-        | Kind::BackupFailed
-        | Kind::PushFailed
-        | Kind::VolumeMoveFailed
-        | Kind::VolumeMissing
-        | Kind::NodeCloned
-        | Kind::Refused => RED,
-        Kind::RolledBack
-        | Kind::ServiceRemoved
-        | Kind::ScheduleSkipped
-        | Kind::ClockSet
-        | Kind::CertificateFailed
-        | Kind::PreviewEnds
-        | Kind::NotifyFailed
-        | Kind::BackupWarning
-        | Kind::LogsLost => YELLOW,
-        Kind::NodeAlive | Kind::RolloutDone | Kind::ServiceRecovered | Kind::ReplicaRecovered | Kind::RunDone => GREEN,
+        EventKind::NodeDead
+        | EventKind::RolloutFailed
+        | EventKind::ServiceDown
+        | EventKind::ReplicaExited
+        | EventKind::ScheduleFailed
+        | EventKind::RunFailed
+        | EventKind::BackupFailed
+        | EventKind::PushFailed
+        | EventKind::VolumeMoveFailed
+        | EventKind::VolumeMissing
+        | EventKind::NodeCloned
+        | EventKind::Refused => RED,
+        EventKind::RolledBack
+        | EventKind::ServiceRemoved
+        | EventKind::ScheduleSkipped
+        | EventKind::ClockSet
+        | EventKind::CertificateFailed
+        | EventKind::PreviewEnds
+        | EventKind::NotifyFailed
+        | EventKind::BackupWarning
+        | EventKind::LogsLost => YELLOW,
+        EventKind::NodeAlive | EventKind::RolloutDone | EventKind::ServiceRecovered | EventKind::ReplicaRecovered | EventKind::RunDone => GREEN,
         _ => PLAIN,
     }
 }

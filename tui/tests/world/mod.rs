@@ -4,17 +4,30 @@
 
 use std::collections::BTreeMap;
 
-use orca_cluster::event::{Actor, Event, Kind};
+use orca_cluster::event::Actor;
+use orca_cluster::event::Event;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::{Generation, NodeId, ReplicaId, Revision};
-use orca_cluster::replica::{Ending, Engine, Exit, Facts, Phase, Usage};
+use orca_cluster::replica::ExitReason;
+use orca_cluster::replica::Engine;
+use orca_cluster::replica::Exit;
+use orca_cluster::replica::HostFacts;
+use orca_cluster::replica::Phase;
+use orca_cluster::replica::ReplicaUsage;
 use orca_cluster::resource::{Cpu, Memory};
 use orca_cluster::spec::Strategy;
-use orca_cluster::state::{Evidence, NodeDuty, NodeRole, Outcome, Receipt, Window};
+use orca_cluster::state::Evidence;
+use orca_cluster::state::Availability;
+use orca_cluster::state::NodeRole;
+use orca_cluster::state::Outcome;
+use orca_cluster::state::Receipt;
+use orca_cluster::state::Window;
 use orca_cluster::status::{
     NodeCondition, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
 use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::{InFlight, Tally};
+use orca_cluster::traffic::InFlight;
+use orca_cluster::traffic::TrafficBaseline;
 use orca_cluster::why::{Code, Diagnosis};
 
 /// 2026-01-31T14:02:11Z.
@@ -46,7 +59,7 @@ pub fn replica(id: u64, node: u64, revision: u64, phase: Phase) -> ReplicaStatus
         failures: 0,
         last_exit: None,
         trouble: None,
-        usage: Usage { memory: Memory(48 << 20), cpu: Cpu(120) },
+        usage: ReplicaUsage { memory: Memory(48 << 20), cpu: Cpu(120) },
         in_flight: InFlight::default(),
         pulled: None,
         pulling: None,
@@ -95,7 +108,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         name: format!("n{id}"),
         address: format!("10.0.0.{id}:6880"),
         role: NodeRole::Server,
-        duty: NodeDuty::Serve,
+        duty: Availability::Serve,
         votes: true,
         leads: id == 1,
         condition,
@@ -104,7 +117,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         replicas: 4,
         keeps: Vec::new(),
         cluster_version: Default::default(),
-        facts: Some(Facts {
+        facts: Some(HostFacts {
             cpu: Cpu(8_000),
             memory: Memory(16 << 30),
             memory_available: Memory(9 << 30),
@@ -112,7 +125,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
             containers: Engine::Ready { version: "29.1".to_owned() },
             version: "0.1.0".to_owned(),
             labels: BTreeMap::from([("zone".to_owned(), format!("eu-{id}"))]),
-            ..Facts::default()
+            ..HostFacts::default()
         }),
     }
 }
@@ -149,12 +162,12 @@ pub fn shop() -> Box<Status> {
         after: None,
         failure: None,
         gap_ms: None,
-        tally: Tally::default(),
+        tally: TrafficBaseline::default(),
     });
     let mut crashing = replica(9, 1, 2, Phase::BackOff);
     crashing.restarts = 4;
     crashing.failures = 4;
-    crashing.usage = Usage::default();
+    crashing.usage = ReplicaUsage::default();
     crashing.address = None;
     crashing.since = at(12);
     crashing.last_exit = Some(Exit {
@@ -163,7 +176,7 @@ pub fn shop() -> Box<Status> {
         out_of_memory: false,
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
-        ending: Ending::Own,
+        ending: ExitReason::Own,
     });
     let mut worker = service("shop/worker", "myorg/worker:2", 2, vec![crashing]);
     worker.state = ServiceState::CrashLooping;
@@ -206,12 +219,12 @@ pub fn large(services: u64, replicas: u64) -> Box<Status> {
     status((1..=20).map(|id| node(id, NodeCondition::Alive)).collect(), all)
 }
 
-pub fn event(index: u64, kind: Kind, service: Option<&str>, text: &str) -> Event {
+pub fn event(index: u64, kind: EventKind, service: Option<&str>, text: &str) -> Event {
     let alice = Actor::Token { id: "abcd2345".to_owned(), name: "alice".to_owned() };
     Event {
         index: (index, 0),
         at: at(100 - index),
-        actor: if kind == Kind::Deployed { alice } else { Actor::Orca },
+        actor: if kind == EventKind::Deployed { alice } else { Actor::Orca },
         source: None,
         kind,
         service: service.map(|name| name.parse().unwrap()),

@@ -7,9 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::goal::{Goal, GoalChanges};
+use orca_cluster::goal::DesiredState;
+use orca_cluster::goal::DesiredStateDelta;
 use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
-use orca_cluster::replica::{Changes, Observed};
+use orca_cluster::replica::ReportDelta;
+use orca_cluster::replica::Observed;
 use orca_cluster::secret::Opaque;
 use orca_cluster::spec::image::LocalImage;
 use orca_cluster::time::Timestamp;
@@ -45,9 +47,9 @@ pub struct Attach {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ToAgent {
-    Goal(Box<Goal>),
+    Goal(Box<DesiredState>),
     /// To be applied to the goal before it on this stream.
-    GoalChanges(Box<GoalChanges>),
+    GoalChanges(Box<DesiredStateDelta>),
     /// This server leads from now on, and needs reports: the first whole.
     Leads,
     /// This server no longer leads, and needs only signs of life.
@@ -61,7 +63,7 @@ pub enum ToAgent {
 pub enum FromAgent {
     Report(Box<Observed>),
     /// To be applied to the report before it on this stream.
-    Changes(Box<Changes>),
+    Changes(Box<ReportDelta>),
     /// A sign of life. Should this server come to lead, it knows that the node was there.
     Here,
 }

@@ -4,7 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use orca_cluster::backup::state::StateBackup;
-use orca_cluster::backup::{Copied, Drill, Lineage, Snapshot, VolumeName};
+use orca_cluster::backup::CopyConsistency;
+use orca_cluster::backup::Drill;
+use orca_cluster::backup::Lineage;
+use orca_cluster::backup::Snapshot;
+use orca_cluster::backup::VolumeName;
 use orca_cluster::id::ReplicaId;
 use orca_cluster::plan::backup::restore::Check;
 use orca_cluster::secret::Opaque;
@@ -43,7 +47,7 @@ pub enum BackupTask {
         volumes: BTreeSet<VolumeName>,
         /// The cluster's name.
         host: String,
-        copied: Copied,
+        copied: CopyConsistency,
         /// What runs in a replica before.
         before: Option<(ReplicaId, Vec<String>)>,
         exclude: Vec<String>,

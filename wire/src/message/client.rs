@@ -14,10 +14,13 @@ use orca_cluster::event::Event;
 use orca_cluster::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_cluster::plan::rebalance::Rebalance;
 use orca_cluster::plan::volume_move::MovePlan;
-use orca_cluster::preview::Wish;
+use orca_cluster::preview::PreviewParams;
 use orca_cluster::secret::{Opaque, SealingPublicKey, SecretName, TokenId};
 use orca_cluster::spec::{Project, Service, Settings, Update};
-use orca_cluster::state::{NodeDuty, NodeRole, Receipt, Role};
+use orca_cluster::state::Availability;
+use orca_cluster::state::NodeRole;
+use orca_cluster::state::Receipt;
+use orca_cluster::state::Role;
 use orca_cluster::status::attempt::ServiceAttempts;
 use orca_cluster::status::certificate::CertificateStatus;
 use orca_cluster::status::moves::MoveStatus;
@@ -26,7 +29,9 @@ use orca_cluster::status::{NodeStatus, ServiceStatus, Status};
 use orca_cluster::time::Timestamp;
 use orca_cluster::webhook::delivery::Commit;
 use orca_cluster::webhook::repo::{Branch, Repo};
-use orca_cluster::webhook::{Ending, Handled, Target};
+use orca_cluster::webhook::PushOutcome;
+use orca_cluster::webhook::Handled;
+use orca_cluster::webhook::WebhookTarget;
 use orca_cluster::why::Diagnosis;
 use serde::{Deserialize, Serialize};
 
@@ -162,7 +167,7 @@ pub enum Request {
     /// By its name or number: take replicas, give them up, or give them up and leave.
     SetNodeDuty {
         node: String,
-        duty: NodeDuty,
+        duty: Availability,
     },
     /// The moves that would even out the nodes' load.
     PlanRebalance,
@@ -372,7 +377,7 @@ pub struct Deploy {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PreviewRequest {
     #[serde(flatten)]
-    pub wish: Wish,
+    pub wish: PreviewParams,
     /// Values for the preview alone. Their names have no scope.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SetSecret>,
@@ -827,7 +832,7 @@ pub struct WebhookInfo {
     pub name: String,
     pub repo: Repo,
     pub branch: Branch,
-    pub target: Target,
+    pub target: WebhookTarget,
     /// Absent where the repository is polled.
     pub url: Option<String>,
     pub role: Role,
@@ -842,17 +847,17 @@ pub struct WebhookInfo {
 impl WebhookInfo {
     /// Whether a push is being carried out, and nothing that came of it is known.
     pub fn is_underway(&self) -> bool {
-        let is_unread = |last: &Handled| last.ending == Ending::Failed && last.commit.is_none();
-        let waits = matches!(self.target, Target::Infra { .. }) && self.last.as_ref().is_some_and(is_unread);
+        let is_unread = |last: &Handled| last.ending == PushOutcome::Failed && last.commit.is_none();
+        let waits = matches!(self.target, WebhookTarget::Infra { .. }) && self.last.as_ref().is_some_and(is_unread);
         self.busy && !waits
     }
 
     /// What a push to its repository does, in words.
     pub fn does(&self) -> String {
         match &self.target {
-            Target::Infra { path: None } => "deploys its projects".to_owned(),
-            Target::Infra { path: Some(path) } => format!("deploys the projects in {path}"),
-            Target::Redeploy(service) => format!("redeploys {service}"),
+            WebhookTarget::Infra { path: None } => "deploys its projects".to_owned(),
+            WebhookTarget::Infra { path: Some(path) } => format!("deploys the projects in {path}"),
+            WebhookTarget::Redeploy(service) => format!("redeploys {service}"),
         }
     }
 }

@@ -2,8 +2,10 @@
 //! variant. The server therefore replaces each newer variant with the closest one that the client knows. Texts are not
 //! changed, so the client still shows the cause and the next step.
 
-use orca_cluster::event::{Event, Kind};
-use orca_cluster::replica::{Cause, Trouble};
+use orca_cluster::event::Event;
+use orca_cluster::event::EventKind;
+use orca_cluster::replica::Cause;
+use orca_cluster::replica::ReplicaError;
 use orca_cluster::status::ServiceStatus;
 use orca_cluster::version::ClusterVersion;
 use orca_cluster::waiting::Waiting;
@@ -47,14 +49,14 @@ impl Downgrade for Progress {
 impl Downgrade for Event {
     fn downgrade_to_v1(&mut self) {
         self.kind = match self.kind {
-            Kind::BackupWarning => Kind::BackupMade,
-            Kind::Rebalanced
-            | Kind::VolumePinned
-            | Kind::VolumeAdopted
-            | Kind::VolumeRetained
-            | Kind::VolumeMoved
-            | Kind::VolumeRemoved => Kind::SettingsChanged,
-            Kind::VolumeMissing | Kind::VolumeMoveFailed | Kind::NodeCloned => Kind::Refused,
+            EventKind::BackupWarning => EventKind::BackupMade,
+            EventKind::Rebalanced
+            | EventKind::VolumePinned
+            | EventKind::VolumeAdopted
+            | EventKind::VolumeRetained
+            | EventKind::VolumeMoved
+            | EventKind::VolumeRemoved => EventKind::SettingsChanged,
+            EventKind::VolumeMissing | EventKind::VolumeMoveFailed | EventKind::NodeCloned => EventKind::Refused,
             known => known,
         };
     }
@@ -74,7 +76,7 @@ impl Downgrade for ServiceStatus {
     }
 }
 
-impl Downgrade for Trouble {
+impl Downgrade for ReplicaError {
     fn downgrade_to_v1(&mut self) {
         if let Cause::VolumeMissing { location } = &self.cause {
             self.cause = Cause::Refused { reason: format!("{location} is missing") };
@@ -104,7 +106,7 @@ mod tests {
     fn only_a_client_of_version_1_gets_no_newer_variant_and_it_keeps_the_texts() {
         let at = Timestamp(1);
         let cause = Cause::VolumeMissing { location: Location::Docker("data".to_owned()) };
-        let trouble = Some(Trouble { at, cause, retry_at: None });
+        let trouble = Some(ReplicaError { at, cause, retry_at: None });
         let mut db = service("shop/db", 0);
         db.waiting = vec![
             Waiting::ForVolume { volume: "shop/data".parse().unwrap() },
@@ -122,14 +124,14 @@ mod tests {
             replica: None,
             text: "text".to_owned(),
         };
-        let events = [Kind::VolumeMissing, Kind::BackupWarning, Kind::Rebalanced, Kind::Deployed].map(event).to_vec();
+        let events = [EventKind::VolumeMissing, EventKind::BackupWarning, EventKind::Rebalanced, EventKind::Deployed].map(event).to_vec();
         let why = Response::Why { diagnosis: db.why.clone(), service: Box::new(db.clone()) };
         let progress = Progress { generation: Generation(1), at, services: vec![db], events, gone: None };
         assert_eq!(progress.clone().for_client(ClusterVersion::V2), progress);
 
         let old = progress.for_client(ClusterVersion::V1);
-        let kinds: Vec<Kind> = old.events.iter().map(|event| event.kind).collect();
-        assert_eq!(kinds, [Kind::Refused, Kind::BackupMade, Kind::SettingsChanged, Kind::Deployed]);
+        let kinds: Vec<EventKind> = old.events.iter().map(|event| event.kind).collect();
+        assert_eq!(kinds, [EventKind::Refused, EventKind::BackupMade, EventKind::SettingsChanged, EventKind::Deployed]);
         for json in [serde_json::to_string(&old), serde_json::to_string(&why.for_client(ClusterVersion::V1))] {
             let json = json.unwrap();
             assert!(["for_volume", "volume_missing", "volume-missing"].iter().all(|it| !json.contains(it)), "{json}");

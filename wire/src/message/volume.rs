@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use orca_cluster::backup::VolumeName;
 use orca_cluster::command::volume::Deletion;
-use orca_cluster::goal::ReplicaGoal;
+use orca_cluster::goal::DesiredReplica;
 use orca_cluster::id::{Generation, ServiceName};
 use orca_cluster::secret::{Opaque, SecretName};
 use orca_cluster::volume::Location;
@@ -75,7 +75,7 @@ pub enum TransferRpc {
     /// not in its set. Creates no volume. Answered by [`TransferReply::Prepared`].
     Prepare {
         volumes: BTreeMap<VolumeName, BTreeSet<Location>>,
-        replicas: Vec<ReplicaGoal>,
+        replicas: Vec<DesiredReplica>,
         /// Registry credentials.
         secrets: BTreeMap<SecretName, Opaque>,
     },

@@ -11,12 +11,19 @@ use std::{fs, io};
 use bollard::models::{MountPoint, Volume};
 use bollard::query_parameters::ListVolumesOptions;
 use orca_cluster::backup::VolumeName;
-use orca_cluster::goal::{Container, ReplicaGoal};
+use orca_cluster::goal::Container;
+use orca_cluster::goal::DesiredReplica;
 use orca_cluster::id::{ReplicaId, ServiceName};
-use orca_cluster::node::Finished;
+use orca_cluster::node::ActionResult;
 use orca_cluster::replica::Cause;
 use orca_cluster::volume::Location;
-use orca_cluster::volume::scan::{Content, CopyGoal, DataPath, Leftover, Presence, VolumeGoal, VolumeReport};
+use orca_cluster::volume::scan::Content;
+use orca_cluster::volume::scan::DesiredCopy;
+use orca_cluster::volume::scan::DataPath;
+use orca_cluster::volume::scan::Leftover;
+use orca_cluster::volume::scan::Presence;
+use orca_cluster::volume::scan::DesiredVolumes;
+use orca_cluster::volume::scan::VolumeReport;
 use orca_wire::cause::chain;
 use orca_wire::identity::file;
 use tracing::warn;
@@ -71,7 +78,7 @@ impl AnonymousVolumes {
 
 impl Docker {
     /// Deletes the copies that the goal marks for deletion, then reports the node's volumes.
-    pub async fn scan_volumes(&self, goal: VolumeGoal, leftovers: &AnonymousVolumes) -> Result<VolumeReport, Cause> {
+    pub async fn scan_volumes(&self, goal: DesiredVolumes, leftovers: &AnonymousVolumes) -> Result<VolumeReport, Cause> {
         let mut undeletable = BTreeMap::new();
         for copy in goal.copies.iter().filter(|copy| copy.delete) {
             if let Location::Docker(name) = &copy.location
@@ -104,22 +111,22 @@ impl Docker {
     pub async fn retire(
         &self,
         (replica, service): (ReplicaId, &ServiceName),
-        goal: Option<&ReplicaGoal>,
+        goal: Option<&DesiredReplica>,
         erase: bool,
         leftovers: &AnonymousVolumes,
-    ) -> Finished {
+    ) -> ActionResult {
         let mut disposable = Vec::new();
         if !erase {
             match self.set_volumes_aside((replica, service), goal.and_then(|it| container(it).ok()), leftovers).await {
                 Ok(volumes) => disposable = volumes,
-                Err(cause) => return Finished::Failed(cause),
+                Err(cause) => return ActionResult::Failed(cause),
             }
         }
         let removed = match goal {
             Some(goal) => self.remove(replica, goal, erase).await,
             None => self.remove_found(replica, service).await,
         };
-        for volume in disposable.iter().filter(|_| removed == Finished::Removed) {
+        for volume in disposable.iter().filter(|_| removed == ActionResult::Removed) {
             if let Err(cause) = self.erase_volume(volume).await {
                 warn!(%replica, volume, error = words(&cause), "cannot delete an empty anonymous volume");
             }
@@ -157,7 +164,7 @@ impl Docker {
 
 /// The engine's part of a scan.
 struct Scan {
-    goal: VolumeGoal,
+    goal: DesiredVolumes,
     undeletable: BTreeMap<String, String>,
     notes: BTreeMap<String, Leftover>,
     mounts: BTreeMap<ReplicaId, (ServiceName, Vec<MountPoint>)>,
@@ -190,7 +197,7 @@ impl Scan {
         report
     }
 
-    fn presence(&self, copy: &CopyGoal) -> Presence {
+    fn presence(&self, copy: &DesiredCopy) -> Presence {
         match &copy.location {
             Location::Docker(name) if !self.volumes.contains_key(name) => Presence::Absent,
             Location::Docker(name) => {
@@ -271,7 +278,7 @@ mod tests {
             });
         }
         let scan = Scan {
-            goal: VolumeGoal::default(),
+            goal: DesiredVolumes::default(),
             undeletable: BTreeMap::new(),
             notes: BTreeMap::new(),
             mounts: BTreeMap::from([(ReplicaId(1), (service, mounts))]),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use bollard::models::VolumeCreateRequest;
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use orca_cluster::backup::VolumeName;
-use orca_cluster::goal::ReplicaGoal;
+use orca_cluster::goal::DesiredReplica;
 use orca_cluster::volume::Location;
 
 use crate::docker::create::container;
@@ -72,7 +72,7 @@ impl Docker {
     }
 
     /// Fails if a host path that the replica mounts is missing or forbidden on this node.
-    pub fn check_host_paths(&self, replica: &ReplicaGoal) -> Result<(), Error> {
+    pub fn check_host_paths(&self, replica: &DesiredReplica) -> Result<(), Error> {
         Ok(self.check_mounts(container(replica)?)?)
     }
 

@@ -6,7 +6,8 @@ use super::{Suspect, told};
 use crate::ask::facts::{Facts, Known};
 use crate::ask::question::Topic;
 use crate::ask::{Evidence, Kind as Sort};
-use crate::event::{Event, Kind};
+use crate::event::Event;
+use crate::event::EventKind;
 use crate::state::{Outcome, Window};
 use crate::time::Timestamp;
 
@@ -39,18 +40,18 @@ pub fn last(facts: &Facts, known: &Known) -> Option<Suspect> {
 fn changes<'a>(facts: &'a Facts, known: &'a Known) -> impl Iterator<Item = &'a Event> {
     let name = &known.status.name;
     let matters = move |event: &&Event| match event.kind {
-        Kind::Deployed
-        | Kind::Scaled
-        | Kind::Stopped
-        | Kind::Started
-        | Kind::Restarted
-        | Kind::Promoted
-        | Kind::RolledBack
-        | Kind::Executed => event.service.as_ref().is_some_and(|of| of == name || known.needs.contains(of)),
-        Kind::SecretSet | Kind::SecretRemoved => {
+        EventKind::Deployed
+        | EventKind::Scaled
+        | EventKind::Stopped
+        | EventKind::Started
+        | EventKind::Restarted
+        | EventKind::Promoted
+        | EventKind::RolledBack
+        | EventKind::Executed => event.service.as_ref().is_some_and(|of| of == name || known.needs.contains(of)),
+        EventKind::SecretSet | EventKind::SecretRemoved => {
             known.secrets.keys().any(|secret| event.text.split(' ').any(|word| word == secret.to_string()))
         }
-        Kind::SettingsChanged | Kind::NodeDrained | Kind::NodeRemoved | Kind::Rebalanced => true,
+        EventKind::SettingsChanged | EventKind::NodeDrained | EventKind::NodeRemoved | EventKind::Rebalanced => true,
         _ => false,
     };
     facts.events.iter().rev().map(|event| &**event).filter(|event| event.is_change()).filter(matters)
@@ -62,8 +63,8 @@ fn began(facts: &Facts, known: &Known) -> Option<Timestamp> {
     let of_service = facts.events.iter().rev().filter(|event| event.service.as_ref() == Some(name));
     // The exits since it last was well.
     let exits = of_service
-        .take_while(|event| !matches!(event.kind, Kind::ReplicaRecovered | Kind::RolloutDone))
-        .filter(|event| matches!(event.kind, Kind::ReplicaExited | Kind::RolloutFailed));
+        .take_while(|event| !matches!(event.kind, EventKind::ReplicaRecovered | EventKind::RolloutDone))
+        .filter(|event| matches!(event.kind, EventKind::ReplicaExited | EventKind::RolloutFailed));
     let troubled = known.status.replicas.iter().filter(|replica| replica.trouble.is_some());
     exits.map(|event| event.at).chain(troubled.map(|replica| replica.since)).min()
 }

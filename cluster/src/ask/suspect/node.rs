@@ -8,7 +8,7 @@ use crate::event;
 use crate::id::ServiceName;
 use crate::replica::Engine;
 use crate::resource::Memory;
-use crate::state::NodeDuty;
+use crate::state::Availability;
 use crate::status::{NodeCondition, NodeStatus};
 
 /// With less, something soon cannot be written.
@@ -49,7 +49,7 @@ fn silence(facts: &Facts, node: &NodeStatus) -> Suspect {
 fn last_event(facts: &Facts, node: &str) -> Option<Evidence> {
     let is_about = |event: &&std::sync::Arc<event::Event>| {
         let kinds =
-            [event::Kind::NodeDead, event::Kind::NodeAlive, event::Kind::NodeDrained, event::Kind::NodeAdmitted];
+            [event::EventKind::NodeDead, event::EventKind::NodeAlive, event::EventKind::NodeDrained, event::EventKind::NodeAdmitted];
         kinds.contains(&event.kind) && event.text.split([' ', ';']).any(|word| word == node)
     };
     facts.events.iter().rev().find(is_about).map(|event| super::told(event))
@@ -101,7 +101,7 @@ fn wrong(facts: &Facts, node: &NodeStatus, is_asked: bool) -> Vec<Suspect> {
             found.push(general(70 + more, text, fix, seen(format!("{name}: {} free", has.disk_available))));
         }
     }
-    if node.duty != NodeDuty::Serve {
+    if node.duty != Availability::Serve {
         let text = format!("{name} is drained: its replicas go elsewhere, and none comes");
         let evidence = last_event(facts, name).into_iter().collect();
         found.push(general(

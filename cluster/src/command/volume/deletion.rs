@@ -2,7 +2,7 @@
 
 use super::{Deletion, VolumeRefusal};
 use crate::command::{Change, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::volume::VolumeStatus;
 
 impl Change<'_> {
@@ -39,7 +39,7 @@ impl Change<'_> {
             copy.deleting |= copies.iter().any(|(node, location)| copy.node == *node && copy.location == *location);
         }
         let what = if current.is_some() { "volume" } else { "retained copies of volume" };
-        self.say(Kind::VolumeRemoved, None, format!("{what} {volume} removed: {}", deleted.join(", ")));
+        self.say(EventKind::VolumeRemoved, None, format!("{what} {volume} removed: {}", deleted.join(", ")));
         Ok(())
     }
 }

@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 use super::{NewCopy, VolumeRefusal};
 use crate::backup::{VolumeName, WHY_LENGTH_MAX};
 use crate::command::{Change, Detail, Refusal};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::id::{NodeId, ServiceName};
-use crate::state::volume_move::{Destination, MovePhase, VolumeGroup, VolumeMove};
+use crate::state::volume_move::Destination;
+use crate::state::volume_move::VolumeMovePhase;
+use crate::state::volume_move::VolumeGroup;
+use crate::state::volume_move::VolumeMove;
 use crate::volume::{RetainedCopy, RetainedReason, VolumeStatus};
 
 impl Change<'_> {
@@ -31,25 +34,25 @@ impl Change<'_> {
                 return Err(VolumeRefusal::Changed(volume.clone()).into());
             }
         }
-        let (phase, stopped, interrupted_by) = (MovePhase::Copying, self.state.restarting_after_move(), None);
+        let (phase, stopped, interrupted_by) = (VolumeMovePhase::Copying, self.state.restarting_after_move(), None);
         self.state.volume_move = Some(VolumeMove { id, to, destinations, phase, stopped, interrupted_by });
         Ok(())
     }
 
     pub(super) fn stop_for_volume_move(&mut self, id: u64) -> Result<(), Refusal> {
-        let (mut current, group) = self.checked_move(id, MovePhase::Copying)?;
+        let (mut current, group) = self.checked_move(id, VolumeMovePhase::Copying)?;
         for service in group.services {
             // A service that is stopped already stays stopped, and one that is being removed stops anyway.
             if let Ok(Some(_)) = self.set_stopped(&service, true) {
                 current.stopped.insert(service);
             }
         }
-        self.state.volume_move = Some(VolumeMove { phase: MovePhase::FinalCopy, ..current });
+        self.state.volume_move = Some(VolumeMove { phase: VolumeMovePhase::FinalCopy, ..current });
         Ok(())
     }
 
     pub(super) fn finish_volume_move(&mut self, id: u64) -> Result<(), Refusal> {
-        let (current, _) = self.checked_move(id, MovePhase::FinalCopy)?;
+        let (current, _) = self.checked_move(id, VolumeMovePhase::FinalCopy)?;
         if let Some(service) = current.interrupted_by {
             return Err(VolumeRefusal::Interrupted(service).into());
         }
@@ -81,7 +84,7 @@ impl Change<'_> {
         let volumes: Vec<String> = current.destinations.keys().map(ToString::to_string).collect();
         let why: String = why.chars().take(WHY_LENGTH_MAX).collect();
         let text = format!("cannot move {} to {}: {why}", volumes.join(", "), self.state.node_name(current.to));
-        self.say(Kind::VolumeMoveFailed, None, text);
+        self.say(EventKind::VolumeMoveFailed, None, text);
         self.end_volume_move();
         true
     }
@@ -92,11 +95,11 @@ impl Change<'_> {
             // It is refused only for a service that was removed meanwhile.
             let _ = self.set_stopped(service, false);
         }
-        self.state.volume_move = Some(VolumeMove { phase: MovePhase::Ended, ..current });
+        self.state.volume_move = Some(VolumeMove { phase: VolumeMovePhase::Ended, ..current });
     }
 
     /// The move, if it is in this phase and still covers exactly the current data of its services.
-    fn checked_move(&self, id: u64, phase: MovePhase) -> Result<(VolumeMove, VolumeGroup), VolumeRefusal> {
+    fn checked_move(&self, id: u64, phase: VolumeMovePhase) -> Result<(VolumeMove, VolumeGroup), VolumeRefusal> {
         let current = self.state.volume_move.as_ref().filter(|current| current.id == id && current.phase == phase);
         let current = current.ok_or(VolumeRefusal::MoveEnded)?;
         for (volume, Destination { generation, .. }) in &current.destinations {
@@ -138,7 +141,7 @@ impl Change<'_> {
     }
 
     fn is_in_final_copy(&self, service: &ServiceName) -> bool {
-        let current = self.state.volume_move.as_ref().filter(|current| current.phase == MovePhase::FinalCopy);
+        let current = self.state.volume_move.as_ref().filter(|current| current.phase == VolumeMovePhase::FinalCopy);
         let is_used = |volume: &VolumeName| self.state.services_using(volume).contains(service);
         current.is_some_and(|current| current.destinations.keys().any(is_used))
     }

@@ -63,13 +63,13 @@ impl Moving {
         state.volumes.insert(data(), record);
         let mut moving = Moving { state, from, to };
         let destinations = [(data(), Destination { generation: 1, location })].into();
-        moving.update(Update::BeginMove { id: 7, to, destinations }).unwrap();
-        moving.update(Update::StopForMove { id: 7 }).unwrap();
+        moving.update(VolumeUpdate::BeginMove { id: 7, to, destinations }).unwrap();
+        moving.update(VolumeUpdate::StopForMove { id: 7 }).unwrap();
         assert_eq!(moving.stopped(), [true, true]);
         moving
     }
 
-    fn update(&mut self, update: Update) -> Result<(), String> {
+    fn update(&mut self, update: VolumeUpdate) -> Result<(), String> {
         apply(&mut self.state, Command::Volume(update))
     }
 
@@ -95,10 +95,10 @@ fn a_start_during_the_final_copy_is_refused_and_a_stop_outlasts_the_move() {
     let mut moving = Moving::new();
     assert!(apply(&mut moving.state, Command::Start { service: db() }).unwrap_err().contains("starts automatically"));
     apply(&mut moving.state, Command::Stop { service: "shop/report".parse().unwrap() }).unwrap();
-    moving.update(Update::FinishMove { id: 7 }).unwrap();
+    moving.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
     assert_eq!(moving.stopped(), [false, true]);
     // The leader may not have learned that the switch was committed.
-    moving.update(Update::AbortMove { id: 7, why: "timeout".to_owned() }).unwrap();
+    moving.update(VolumeUpdate::AbortMove { id: 7, why: "timeout".to_owned() }).unwrap();
     assert_eq!(moving.copies(), (moving.to, 2, (moving.from, RetainedReason::Superseded, false)));
 }
 
@@ -107,14 +107,14 @@ fn a_container_that_came_and_went_during_the_final_copy_prevents_the_switch() {
     let mut moving = Moving::new();
     moving.step(Step::Place { service: db(), node: moving.from });
     moving.step(Step::Forget { replica: crate::id::ReplicaId(moving.state.replicas_made) });
-    assert!(moving.update(Update::FinishMove { id: 7 }).unwrap_err().contains("during the final copy"));
+    assert!(moving.update(VolumeUpdate::FinishMove { id: 7 }).unwrap_err().contains("during the final copy"));
 }
 
 #[test]
 fn an_aborted_move_starts_the_services_on_the_old_copy_and_cannot_be_finished_later() {
     let mut moving = Moving::new();
-    moving.update(Update::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
-    assert_eq!(moving.update(Update::FinishMove { id: 7 }), Err("the move was cancelled".to_owned()));
+    moving.update(VolumeUpdate::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
+    assert_eq!(moving.update(VolumeUpdate::FinishMove { id: 7 }), Err("the move was cancelled".to_owned()));
     assert_eq!(moving.stopped(), [false, false]);
     assert_eq!(moving.copies(), (moving.from, 1, (moving.to, RetainedReason::Incomplete, true)));
 }
@@ -123,7 +123,7 @@ fn an_aborted_move_starts_the_services_on_the_old_copy_and_cannot_be_finished_la
 fn a_volume_in_use_is_removed_only_if_it_has_no_data_and_is_as_the_user_saw_it() {
     let mut moving = Moving::new();
     let delete = |generation, status| {
-        Update::Delete(Deletion {
+        VolumeUpdate::Delete(Deletion {
             volume: data(),
             id: VolumeId(1),
             generation,
@@ -131,7 +131,7 @@ fn a_volume_in_use_is_removed_only_if_it_has_no_data_and_is_as_the_user_saw_it()
             copies: Vec::new(),
         })
     };
-    moving.update(Update::FinishMove { id: 7 }).unwrap();
+    moving.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
     assert!(moving.update(delete(2, VolumeStatus::Ready)).unwrap_err().contains("in use by shop/db"));
     assert!(moving.update(delete(2, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
     moving.state.volumes.get_mut(&data()).unwrap().status = VolumeStatus::Missing;
@@ -146,13 +146,13 @@ fn a_service_counts_as_restarting_until_it_has_a_new_replica_even_if_another_mov
     let mut moving = Moving::new();
     moving.step(Step::Place { service: db(), node: moving.from });
     moving.step(Step::Drain { replica: crate::id::ReplicaId(moving.state.replicas_made) });
-    moving.update(Update::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
+    moving.update(VolumeUpdate::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
     let report: ServiceName = "shop/report".parse().unwrap();
     moving.step(Step::Place { service: report.clone(), node: moving.from });
     assert_eq!(moving.state.restarting_after_move(), BTreeSet::from([db()]), "its old replica is still stopping");
 
     let destinations = [(data(), Destination { generation: 1, location: Location::Docker("other".to_owned()) })].into();
-    moving.update(Update::BeginMove { id: 8, to: moving.to, destinations }).unwrap();
+    moving.update(VolumeUpdate::BeginMove { id: 8, to: moving.to, destinations }).unwrap();
     assert!(moving.state.is_stopped_for_move(&db()) && !moving.state.is_stopped_for_move(&report));
 }
 
@@ -189,6 +189,6 @@ volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path 
         assert_eq!(moves_along, is_used || host.is_none(), "{volume}");
         let current = Some(VolumeStatus::Ready);
         let deletion = Deletion { volume: volume.clone(), id: template.id, generation: 1, current, copies: Vec::new() };
-        assert_eq!(moving.update(Update::Delete(deletion)).is_err(), is_used, "{volume}");
+        assert_eq!(moving.update(VolumeUpdate::Delete(deletion)).is_err(), is_used, "{volume}");
     }
 }

@@ -25,7 +25,7 @@ fn running(volume: &str) -> State {
 }
 
 fn warned(state: &State, project: &str, text: &str) -> String {
-    of_services(state, &put(project, text), Reach::Cluster, true).join("\n")
+    of_services(state, &put(project, text), CallerScope::Cluster, true).join("\n")
 }
 
 #[test]
@@ -85,8 +85,8 @@ fn changes_that_keep_the_data_cause_no_warning() {
     }
     assert_eq!(warned(&state, "blog", &service("db", &named("posts"))), "");
     let picked = put("shop", &service("cache", &named("cache")));
-    assert!(of_services(&state, &picked, Reach::Cluster, false).is_empty(), "the files may still have `db`");
-    assert!(of_services(&state, &put("blog", &db), Reach::Project, true).is_empty(), "other projects stay hidden");
+    assert!(of_services(&state, &picked, CallerScope::Cluster, false).is_empty(), "the files may still have `db`");
+    assert!(of_services(&state, &put("blog", &db), CallerScope::Project, true).is_empty(), "other projects stay hidden");
 }
 
 #[test]

@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Obstacle, declared_name, users};
-use crate::backup::set::{self, Unavailable, Wanted};
+use super::BackupObstacle;
+use super::declared_name;
+use super::users;
+use crate::backup::set;
+use crate::backup::set::Unavailable;
+use crate::backup::set::SnapshotQuery;
 use crate::backup::{Snapshot, VolumeName};
 use crate::goal::{Container, Workload, workload};
 use crate::id::{NodeId, ServiceName};
@@ -40,23 +44,23 @@ pub struct Check {
 }
 
 /// Plans the restore of a service on `node`. The default is the node of its volumes, or the only possible one if that is gone.
-pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<Restore, Obstacle> {
-    let deployed = state.services.get(name).ok_or_else(|| Obstacle::NoService(name.clone()))?;
+pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<Restore, BackupObstacle> {
+    let deployed = state.services.get(name).ok_or_else(|| BackupObstacle::NoService(name.clone()))?;
     let mut volumes = state.backed_up_volumes(name);
     if volumes.is_empty() {
-        return Err(Obstacle::NoVolume(name.clone()));
+        return Err(BackupObstacle::NoVolume(name.clone()));
     }
     let home = |volume: &VolumeName| state.volume_home(&volume.project, &volume.volume);
     volumes.retain(|volume| home(volume).is_some());
     if volumes.is_empty() {
-        return Err(Obstacle::NoHome(name.clone()));
+        return Err(BackupObstacle::NoHome(name.clone()));
     }
     let pinned = deployed.spec().placement.node.as_ref().map(ToString::to_string);
     let is_possible = |id: &NodeId| pinned.as_ref().is_none_or(|pinned| *pinned == state.node_name(*id));
     let possible: Vec<NodeId> = state.nodes.keys().copied().filter(is_possible).collect();
     let only = if let [only] = possible[..] { Some(only) } else { None };
     let node = node.or_else(|| volumes.iter().filter_map(home).find(|home| state.nodes.contains_key(home))).or(only);
-    let node = node.ok_or_else(|| Obstacle::NoNode(name.clone()))?;
+    let node = node.ok_or_else(|| BackupObstacle::NoNode(name.clone()))?;
 
     let is_elsewhere = |volume: &VolumeName| home(volume).is_some_and(|home| home != node);
     let is_movable = |volume: &VolumeName| volumes.contains(volume) && state.volumes.contains_key(volume);
@@ -64,12 +68,12 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
     let stays =
         |volume: &VolumeName| is_elsewhere(volume) && !is_movable(volume) && state.backup_hindrance(volume).is_none();
     if let Some(volume) = state.volumes_of(name).into_iter().find(stays) {
-        return Err(Obstacle::Immovable(volume));
+        return Err(BackupObstacle::Immovable(volume));
     }
     // A service whose volumes are on two nodes can run on neither.
     let shared = state.volume_group(&volumes).volumes.into_iter().find(stays);
     if let Some(volume) = shared.filter(|_| volumes.iter().any(is_elsewhere)) {
-        return Err(Obstacle::Shared(volume));
+        return Err(BackupObstacle::Shared(volume));
     }
     let is_gone = |volume: &VolumeName| {
         let status = state.volumes.get(volume).map(|record| record.status);
@@ -81,13 +85,13 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
 
 impl Restore {
     /// The services to stop and start again.
-    pub fn stops(&self, state: &State) -> Result<Vec<ServiceName>, Obstacle> {
+    pub fn stops(&self, state: &State) -> Result<Vec<ServiceName>, BackupObstacle> {
         let mut stops = Vec::new();
         for name in users(state, &self.volumes) {
             let Some(deployed) = state.services.get(&name) else { continue };
             // A rollout that waits for a volume cannot finish before the restore.
             if deployed.rollout.is_some() && self.required.is_empty() {
-                return Err(Obstacle::Busy(name));
+                return Err(BackupObstacle::Busy(name));
             }
             if !deployed.stopped && deployed.removal.is_none() {
                 stops.push(name);
@@ -134,7 +138,7 @@ pub fn drill_snapshots(
     all.retain(|one| state.is_own_backup(one));
     let required: BTreeSet<_> =
         all.iter().map(|one| &one.volume).filter(|one| volumes.contains(*one)).cloned().collect();
-    let selection = set::select(&all, Wanted { volumes, required: &required, id: None, cluster })?;
+    let selection = set::select(&all, SnapshotQuery { volumes, required: &required, id: None, cluster })?;
     Ok(selection.snapshots.into_iter().map(|one| (one.volume, one.id)).collect())
 }
 
@@ -161,7 +165,7 @@ pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::Copied;
+    use crate::backup::CopyConsistency;
     use crate::command::service::tests::deploy;
     use crate::command::{Command, Entry, NewNode};
     use crate::event::Actor;
@@ -221,7 +225,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
             bytes: 1,
             added: 1,
             resized: Vec::new(),
-            copied: Copied::Frozen,
+            copied: CopyConsistency::Frozen,
             why: None,
             origin: None,
         }
@@ -241,7 +245,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
     fn a_forced_restore_does_not_separate_the_volumes_of_another_service() {
         let mut state = two_nodes();
         assert_eq!(plan(&state, &db(), None).unwrap().required, BTreeSet::new());
-        assert_eq!(plan(&state, &db(), Some(NodeId(2))), Err(Obstacle::Shared(volume("out"))));
+        assert_eq!(plan(&state, &db(), Some(NodeId(2))), Err(BackupObstacle::Shared(volume("out"))));
         state.volumes.get_mut(&volume("out")).unwrap().status = VolumeStatus::Lost;
         let restore = plan(&state, &db(), Some(NodeId(2))).unwrap();
         assert_eq!((restore.node, restore.required), (NodeId(2), BTreeSet::from([volume("data")])));

@@ -2,10 +2,13 @@
 //! revision still gets the requests then, possibly for days. Its lost replicas are replaced, it follows `orca scale`, and it
 //! leaves drained nodes. A canary is maintained in the same way, with a count that matches its share of the requests.
 
-use super::{Pass, Room, Standing, Step};
+use super::Pass;
+use super::Capacity;
+use super::PlacedReplica;
+use super::Step;
 use crate::plan::job::unready_dependency;
 use crate::state::RevisionRecord;
-use crate::state::attempt::Purpose;
+use crate::state::attempt::AttemptPurpose;
 use crate::version::ClusterVersion;
 use crate::waiting::Waiting;
 
@@ -27,7 +30,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Maintains the replicas of a canary that gets `weight` per cent of the requests.
-    pub(super) fn keep_canary(&mut self, weight: u8, room: &mut Room<'a>) {
+    pub(super) fn keep_canary(&mut self, weight: u8, room: &mut Capacity<'a>) {
         if self.replaceable_settled().is_none() {
             // The new replicas make up for missing old ones.
             let wanted = self.deployed.wanted() as usize;
@@ -39,7 +42,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Maintains the replicas of the settled revision. It keeps its own count, so that a rollback needs no new replicas.
-    pub(super) fn keep_settled(&mut self, canary_weight: Option<u8>, room: &mut Room<'a>) {
+    pub(super) fn keep_settled(&mut self, canary_weight: Option<u8>, room: &mut Capacity<'a>) {
         let is_given_up = self.next.steps.iter().any(|step| matches!(step, Step::GiveUp { .. }));
         let is_idle = canary_weight.is_none() && self.deployed.rollout.as_ref().is_some_and(|it| it.from_zero);
         let Some(settled) = self.replaceable_settled().filter(|_| !is_given_up && !is_idle) else { return };
@@ -66,7 +69,7 @@ impl<'a> Pass<'a> {
 
     /// The old replicas that count as capacity, and those that are to be replaced. Replicas of a rollout that was
     /// superseded count while they are ready, except those of a canary: they would get the old revision's share.
-    fn sort_stale(&self, settled: &RevisionRecord) -> (Vec<Standing<'a>>, Vec<Standing<'a>>) {
+    fn sort_stale(&self, settled: &RevisionRecord) -> (Vec<PlacedReplica<'a>>, Vec<PlacedReplica<'a>>) {
         let (mut staying, mut unwanted) = (Vec::new(), Vec::new());
         for standing in &self.stale {
             let Some(record) = self.deployed.record_for(standing.placement.revision) else { continue };
@@ -83,7 +86,7 @@ impl<'a> Pass<'a> {
 
     /// Drains the `unwanted` replicas of a group, and those beyond `desired`, as far as `desired` ready ones remain.
     /// Returns the number of replicas that the group lacks.
-    fn retire_surplus(&mut self, mut staying: Vec<Standing<'a>>, unwanted: Vec<Standing<'a>>, desired: usize) -> usize {
+    fn retire_surplus(&mut self, mut staying: Vec<PlacedReplica<'a>>, unwanted: Vec<PlacedReplica<'a>>, desired: usize) -> usize {
         let mut ready = staying.iter().chain(&unwanted).filter(|standing| standing.is_ready()).count();
         let settled = self.settled_template();
         staying.sort_by_key(|standing| (!standing.is_ready(), standing.placement.revision != settled, standing.id));
@@ -103,12 +106,12 @@ impl<'a> Pass<'a> {
         desired - staying.len()
     }
 
-    fn place_settled(&mut self, settled: &RevisionRecord, count: usize, room: &mut Room<'a>) {
+    fn place_settled(&mut self, settled: &RevisionRecord, count: usize, room: &mut Capacity<'a>) {
         for _ in 0..count {
             match room.place_old(self.name, &settled.spec) {
                 Ok(node) => self.step(Step::PlaceSettled { service: self.name.clone(), node }),
                 // `orca why` explains the first reason, which is the release command while there is one.
-                Err(_) if self.deployed.attempts.going().any(|attempt| attempt.purpose == Purpose::Release) => return,
+                Err(_) if self.deployed.attempts.going().any(|attempt| attempt.purpose == AttemptPurpose::Release) => return,
                 Err(refused) => return self.wait(Waiting::ForRoom { refused }),
             }
         }

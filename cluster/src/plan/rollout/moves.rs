@@ -2,7 +2,10 @@
 //! an extra replica, and the old one drains only when the successor is ready. If the successor fails, it is removed and the
 //! old replica keeps serving. A rollout, a removal or a drain of either node takes precedence and cancels the move.
 
-use super::{Pass, Room, Standing, Step};
+use super::Pass;
+use super::Capacity;
+use super::PlacedReplica;
+use super::Step;
 use crate::id::{NodeId, ReplicaId};
 use crate::plan::cause::FailureCause;
 use crate::state::moves::{Move, MovePhase};
@@ -10,7 +13,7 @@ use crate::waiting::Waiting;
 
 impl<'a> Pass<'a> {
     /// Leaves in `fresh` only the replicas that count towards the desired number.
-    pub(super) fn advance_moves(&mut self, room: &mut Room<'a>) {
+    pub(super) fn advance_moves(&mut self, room: &mut Capacity<'a>) {
         let state = self.view.state;
         let Some(moves) = state.moves.get(self.name) else { return };
         let mut is_busy = !self.leaving.is_empty() || !self.next.steps.is_empty();
@@ -44,7 +47,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn start_move(&mut self, one: &Move, room: &mut Room<'a>) {
+    fn start_move(&mut self, one: &Move, room: &mut Capacity<'a>) {
         let refusal = match self.missing_dependency() {
             Some(needs) => Some(format!("it depends on `{needs}`, which is not ready")),
             None => room.place_on(one.to, self.name, self.spec).err().map(|why| self.refused(one.to, &why)),
@@ -78,7 +81,7 @@ impl<'a> Pass<'a> {
         self.end_move(one, failure);
     }
 
-    fn take_fresh(&mut self, id: ReplicaId) -> Option<Standing<'a>> {
+    fn take_fresh(&mut self, id: ReplicaId) -> Option<PlacedReplica<'a>> {
         let index = self.fresh.iter().position(|standing| standing.id == id)?;
         Some(self.fresh.remove(index))
     }

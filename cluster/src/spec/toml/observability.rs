@@ -9,7 +9,7 @@ use serde::forward_to_deserialize_any;
 
 use super::suggestion;
 use super::table::{Item, Table};
-use crate::event::Kind;
+use crate::event::EventKind;
 use crate::spec::notify::Email;
 use crate::spec::template::Template;
 use crate::spec::{Notify, Observability, Receiver};
@@ -85,11 +85,11 @@ fn template(item: &Item<'_>) -> Option<Template> {
     item.parse(str::parse::<Template>, None)
 }
 
-fn events(item: &Item<'_>) -> BTreeSet<Kind> {
+fn events(item: &Item<'_>) -> BTreeSet<EventKind> {
     let kind = |(item, word): (Item<'_>, &str)| {
         // As `orca events` shows it, too.
         let word = word.replace('-', "_");
-        let kind = Kind::deserialize(word.as_str().into_deserializer()).map_err(|_: Unused| ());
+        let kind = EventKind::deserialize(word.as_str().into_deserializer()).map_err(|_: Unused| ());
         if kind.is_err() {
             let all = words();
             let hint = suggestion(&word, all.iter().copied()).unwrap_or_else(|| format!("one of: {}", all.join(", ")));
@@ -130,6 +130,6 @@ fn words() -> &'static [&'static str] {
 
     let mut words: &'static [&'static str] = &[];
     // An error is all there can be.
-    let _ = Kind::deserialize(Variants(&mut words));
+    let _ = EventKind::deserialize(Variants(&mut words));
     words
 }

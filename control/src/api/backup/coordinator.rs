@@ -11,11 +11,16 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use orca_cluster::backup::state::StateBackup;
-use orca_cluster::backup::{Snapshot, Update, WHY_LENGTH_MAX};
+use orca_cluster::backup::Snapshot;
+use orca_cluster::backup::BackupUpdate;
+use orca_cluster::backup::WHY_LENGTH_MAX;
 use orca_cluster::command::{Announcement, Command, Entry};
-use orca_cluster::event::{Actor, Kind};
+use orca_cluster::event::Actor;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::{NodeId, ServiceName};
-use orca_cluster::plan::backup::{self, Batch, Obstacle};
+use orca_cluster::plan::backup;
+use orca_cluster::plan::backup::Batch;
+use orca_cluster::plan::backup::BackupObstacle;
 use orca_cluster::secret::{Opaque, Scope, SealedDataKey};
 use orca_cluster::spec::BackupSettings;
 use orca_cluster::spec::template::Template;
@@ -88,16 +93,16 @@ async fn check(core: &Core, only: Option<&ServiceName>) -> Result<(), Refused> {
 /// If it is missing the next time, nobody makes another in its place.
 async fn remember(core: &Core, node: NodeId, access: &Access) {
     if !core.raft.state().backups.expects(node, &access.repository) {
-        note(core, Update::Written { node, repository: access.repository.clone() }).await;
+        note(core, BackupUpdate::Written { node, repository: access.repository.clone() }).await;
     }
 }
 
 /// Tells the state; whether it knows now.
-pub async fn note(core: &Core, update: Update) -> bool {
+pub async fn note(core: &Core, update: BackupUpdate) -> bool {
     propose(core, Command::Backup(Box::new(update))).await
 }
 
-async fn announce(core: &Core, kind: Kind, service: Option<&ServiceName>, text: &str) {
+async fn announce(core: &Core, kind: EventKind, service: Option<&ServiceName>, text: &str) {
     let text = text.chars().take(WHY_LENGTH_MAX).collect();
     propose(core, Command::Announce(vec![Announcement { kind, service: service.cloned(), replica: None, text }])).await;
 }
@@ -136,17 +141,17 @@ fn settings(state: &State) -> Result<&BackupSettings, Refused> {
     state.settings.backup.as_ref().ok_or_else(|| conflict("this cluster has no backup repository".to_owned(), hint))
 }
 
-fn obstacle(obstacle: Obstacle) -> Refused {
+fn obstacle(obstacle: BackupObstacle) -> Refused {
     match obstacle {
-        Obstacle::NoService(_) => not_found(obstacle.to_string(), Some("`orca status` lists all services")),
-        Obstacle::NoVolume(_) => invalid(obstacle.to_string(), None),
-        Obstacle::NoNode(_) => conflict(obstacle.to_string(), "name the node to restore on with `--node`"),
-        Obstacle::Immovable(_) | Obstacle::Shared(_) => conflict(
+        BackupObstacle::NoService(_) => not_found(obstacle.to_string(), Some("`orca status` lists all services")),
+        BackupObstacle::NoVolume(_) => invalid(obstacle.to_string(), None),
+        BackupObstacle::NoNode(_) => conflict(obstacle.to_string(), "name the node to restore on with `--node`"),
+        BackupObstacle::Immovable(_) | BackupObstacle::Shared(_) => conflict(
             obstacle.to_string(),
             "`orca volume move` moves a volume with its data; if its node is lost, remove it first: orca node rm NODE \
              --force",
         ),
-        Obstacle::NoHome(_) | Obstacle::Busy(_) => {
+        BackupObstacle::NoHome(_) | BackupObstacle::Busy(_) => {
             conflict(obstacle.to_string(), "`orca status` shows its current state")
         }
     }
@@ -177,7 +182,7 @@ pub async fn set_password(core: &Core, password: Option<Zeroizing<String>>) -> R
     let version = core.raft.state().backups.key.as_ref().map_or(0, |key| key.version) + 1;
     let secret = Secret::new(password.as_bytes().to_vec());
     let sealed = core.vault.seal(&data_key, &SealContext::key(KEY_NAME, version), &secret);
-    match note(core, Update::Key(sealed.map_err(|error| failed(chain(&error)))?)).await {
+    match note(core, BackupUpdate::Key(sealed.map_err(|error| failed(chain(&error)))?)).await {
         true => Ok(()),
         false => Err(failed("the key of the backup repository could not be saved".to_owned())),
     }

@@ -9,15 +9,16 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use orca_cluster::backup::VolumeName;
-use orca_cluster::command::volume::Update;
+use orca_cluster::command::volume::VolumeUpdate;
 use orca_cluster::command::{Command, Entry};
 use orca_cluster::event::Actor;
-use orca_cluster::goal::ReplicaGoal;
+use orca_cluster::goal::DesiredReplica;
 use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::volume_move::{self, MovePlan};
 use orca_cluster::secret::{Opaque, SecretName};
 use orca_cluster::state::State;
-use orca_cluster::state::volume_move::{Destination, MovePhase};
+use orca_cluster::state::volume_move::Destination;
+use orca_cluster::state::volume_move::VolumeMovePhase;
 use orca_cluster::volume::Location;
 use orca_wire::cause::chain;
 use orca_wire::message::client::Refused;
@@ -81,7 +82,7 @@ pub async fn run(core: &Core, caller: &Caller, volume: &VolumeName, to: &str, st
     };
     let Err(refused) = moved else { return moved };
     // If this fails too, `recover` repeats it on whichever server leads.
-    let has_ended = mover.propose(Update::AbortMove { id: mover.id, why: refused.message.clone() }).await.is_ok();
+    let has_ended = mover.propose(VolumeUpdate::AbortMove { id: mover.id, why: refused.message.clone() }).await.is_ok();
     let node = core.raft.state().volumes.get(volume).map(|record| record.node);
     Err(explain(refused, volume, &mover.plan, node.filter(|_| has_ended)))
 }
@@ -148,7 +149,7 @@ impl Mover<'_> {
             () = self.steps.closed() => return Err(cancelled()),
         };
         let stopping = Instant::now();
-        self.propose(Update::StopForMove { id: self.id }).await?;
+        self.propose(VolumeUpdate::StopForMove { id: self.id }).await?;
         let state = self.core.raft.state();
         let services = state.volume_group(&self.plan.volumes).services;
         for service in services.iter().filter(|service| state.is_stopped_for_move(service)) {
@@ -169,7 +170,7 @@ impl Mover<'_> {
         }
         self.pass(&mut copying, true).await?;
         self.check_target().await?;
-        let finish = Command::Volume(Update::FinishMove { id: self.id });
+        let finish = Command::Volume(VolumeUpdate::FinishMove { id: self.id });
         let index = self.core.propose(self.caller, finish).await?.generation;
         let state = self.core.raft.state();
         let MovePlan { volumes, from, to, .. } = self.plan.clone();
@@ -192,7 +193,7 @@ impl Mover<'_> {
             destinations.insert(volume.clone(), Destination { generation: record.generation, location });
         }
         let targets = destinations.iter().map(|(volume, to)| (volume.clone(), to.location.clone())).collect();
-        self.propose(Update::BeginMove { id: self.id, to: *to_id, destinations }).await?;
+        self.propose(VolumeUpdate::BeginMove { id: self.id, to: *to_id, destinations }).await?;
         let target = Transfer::open(core, *to_id, TransferRpc::Receive(targets)).await.map_err(failed)?;
         let source = Transfer::open(core, *from_id, TransferRpc::Send(sources)).await.map_err(failed)?;
         let mut copying = Copying { source, target, passes: 0, total, sent: 0 };
@@ -230,7 +231,7 @@ impl Mover<'_> {
             let retained = state.volumes.get(volume).into_iter().flat_map(|record| &record.retained);
             (volume.clone(), retained.filter(|copy| copy.node == *to_id).map(|copy| copy.location.clone()).collect())
         };
-        let replicas: Vec<ReplicaGoal> =
+        let replicas: Vec<DesiredReplica> =
             services.iter().filter_map(|service| volume_move::future_replica(state, service)).collect();
         let secrets = self.credentials(state, &replicas)?;
         let errand = TransferRpc::Prepare { volumes: volumes.iter().map(taken).collect(), replicas, secrets };
@@ -251,7 +252,7 @@ impl Mover<'_> {
         Ok((bytes, locations))
     }
 
-    fn credentials(&self, state: &State, replicas: &[ReplicaGoal]) -> Result<BTreeMap<SecretName, Opaque>, Refused> {
+    fn credentials(&self, state: &State, replicas: &[DesiredReplica]) -> Result<BTreeMap<SecretName, Opaque>, Refused> {
         let mut opened = BTreeMap::new();
         for name in replicas.iter().flat_map(|replica| replica.secrets.values()) {
             // The target names a missing secret if it needs it.
@@ -295,7 +296,7 @@ impl Mover<'_> {
         }
     }
 
-    async fn propose(&self, update: Update) -> Result<(), Refused> {
+    async fn propose(&self, update: VolumeUpdate) -> Result<(), Refused> {
         self.core.propose(self.caller, Command::Volume(update)).await.map(drop)
     }
 
@@ -316,7 +317,7 @@ async fn recover_in_term(core: &Core) {
         abort_abandoned(core).await;
         let state = core.raft.state();
         drop(running);
-        let Some(ended) = state.volume_move.as_ref().filter(|current| current.phase == MovePhase::Ended) else {
+        let Some(ended) = state.volume_move.as_ref().filter(|current| current.phase == VolumeMovePhase::Ended) else {
             sleep(RETRY_PAUSE).await;
             continue;
         };
@@ -328,7 +329,7 @@ async fn recover_in_term(core: &Core) {
         if timeout(hold.max(RETRY_PAUSE), replaced).await.is_err()
             && core.raft.state().restarting_after_move().is_empty()
         {
-            propose(core, Update::ForgetMove { id: ended.id }).await;
+            propose(core, VolumeUpdate::ForgetMove { id: ended.id }).await;
         }
     }
 }
@@ -336,12 +337,12 @@ async fn recover_in_term(core: &Core) {
 /// The caller holds `Core::volume_move`, so no task of this server runs the recorded move.
 async fn abort_abandoned(core: &Core) {
     if let Some(id) = core.raft.state().active_move().map(|current| current.id) {
-        propose(core, Update::AbortMove { id, why: "the server that ran the move became unavailable".to_owned() })
+        propose(core, VolumeUpdate::AbortMove { id, why: "the server that ran the move became unavailable".to_owned() })
             .await;
     }
 }
 
-async fn propose(core: &Core, update: Update) {
+async fn propose(core: &Core, update: VolumeUpdate) {
     let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command: Command::Volume(update) };
     if let Err(error) = core.raft.propose(entry).await {
         warn!(error = chain(&error), "cannot record the end of a volume move; retrying");

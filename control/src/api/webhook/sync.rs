@@ -19,7 +19,16 @@ use orca_cluster::spec::gitops::GitOps;
 use orca_cluster::state::{Role, State};
 use orca_cluster::time::Timestamp;
 use orca_cluster::webhook::delivery::Commit;
-use orca_cluster::webhook::{Cause, Ending, Handled, POLLED, Pending, Relation, Target, Update, Webhook, is_due};
+use orca_cluster::webhook::SyncTrigger;
+use orca_cluster::webhook::PushOutcome;
+use orca_cluster::webhook::Handled;
+use orca_cluster::webhook::POLLED;
+use orca_cluster::webhook::Pending;
+use orca_cluster::webhook::Relation;
+use orca_cluster::webhook::WebhookTarget;
+use orca_cluster::webhook::WebhookUpdate;
+use orca_cluster::webhook::Webhook;
+use orca_cluster::webhook::is_due;
 use orca_files::ConfigLoadError;
 use orca_files::ReadOptions;
 use orca_files::LoadedConfig;
@@ -62,7 +71,7 @@ struct Source {
     id: TokenId,
     path: Option<String>,
     mirror: Mirror,
-    cause: Cause,
+    cause: SyncTrigger,
 }
 
 /// A directory that goes with whoever needed it.
@@ -82,10 +91,10 @@ pub fn directory(core: &Core) -> PathBuf {
 
 /// One push that a hook has taken.
 pub async fn push(core: Arc<Core>, id: TokenId, hook: Webhook, pending: Pending) {
-    let cause = if pending.commit.is_some() { Cause::Push } else { Cause::Person };
+    let cause = if pending.commit.is_some() { SyncTrigger::Push } else { SyncTrigger::Person };
     let handled = match &hook.target {
-        Target::Redeploy(service) => redeploy(&core, &id, &hook, service, pending.commit.as_ref()).await,
-        Target::Infra { path } => {
+        WebhookTarget::Redeploy(service) => redeploy(&core, &id, &hook, service, pending.commit.as_ref()).await,
+        WebhookTarget::Infra { path } => {
             let mirror = Mirror::at(directory(&core).join(id.as_str()));
             let source = Source { path: path.clone(), id: id.clone(), mirror, cause, hook };
             let Some(handled) = source.follow_patiently(&core, pending.commit.as_ref()).await else { return };
@@ -100,12 +109,12 @@ pub async fn push(core: Arc<Core>, id: TokenId, hook: Webhook, pending: Pending)
 pub async fn poll(core: Arc<Core>) {
     let Some(hook) = core.raft.state().polled() else { return };
     let (last, pending) = (hook.progress.last.clone(), hook.progress.pending.clone());
-    let cause = if pending.is_some() { Cause::Person } else { Cause::Poll };
-    let Target::Infra { path } = hook.target.clone() else { return };
+    let cause = if pending.is_some() { SyncTrigger::Person } else { SyncTrigger::Poll };
+    let WebhookTarget::Infra { path } = hook.target.clone() else { return };
     let mirror = Mirror::at(directory(&core).join(POLLED));
     let source = Source { hook, id: polled_id(), path, mirror, cause };
     // One that cannot be read is looked at again anyway.
-    let unread = |error: GitError| handled(None, Ending::Failed, chain(&error));
+    let unread = |error: GitError| handled(None, PushOutcome::Failed, chain(&error));
     let handled = Box::pin(source.follow(&core, None)).await.unwrap_or_else(unread);
     // The settings may name something else by now, which this says nothing about.
     let named = |hook: &Webhook| (hook.repo.clone(), hook.branch.clone(), hook.target.clone());
@@ -144,14 +153,14 @@ async fn finish(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, hand
             }
         })),
     };
-    let command = Command::Webhook(Box::new(Update::Finish { id, since, handled }));
+    let command = Command::Webhook(Box::new(WebhookUpdate::Finish { id, since, handled }));
     while let Err(refused) = core.propose(&by, command.clone()).await {
         warn!(%refused, "cannot record the result of a push");
         sleep(PROPOSAL_PAUSE).await;
     }
 }
 
-fn handled(commit: Option<&Commit>, ending: Ending, outcome: String) -> Handled {
+fn handled(commit: Option<&Commit>, ending: PushOutcome, outcome: String) -> Handled {
     // The state fills in when that was.
     Handled { at: Timestamp::default(), commit: commit.cloned(), ending, outcome }
 }
@@ -162,14 +171,14 @@ async fn redeploy(core: &Core, id: &TokenId, hook: &Webhook, name: &ServiceName,
     let until = Instant::now() + ROLLOUT_MAX;
     loop {
         match patiently(|| service::redeploy(core, &caller, name.clone())).await {
-            Ok(_) => return handled(commit, Ending::Done, format!("redeployed {name}")),
+            Ok(_) => return handled(commit, PushOutcome::Done, format!("redeployed {name}")),
             Err(Refused { reason: Reason::Conflict, .. }) if Instant::now() < until && is_rolling(core, name) => {
                 let mut states = core.raft.watch();
                 let over = states.wait_for(|state| state.services.get(name).is_none_or(|one| one.rollout.is_none()));
                 // Whether it is over shows at the next try.
                 let _ = timeout(ROLLOUT_MAX, over).await;
             }
-            Err(refused) => return handled(commit, Ending::Failed, format!("{name} was not redeployed: {refused}")),
+            Err(refused) => return handled(commit, PushOutcome::Failed, format!("{name} was not redeployed: {refused}")),
         }
     }
 }
@@ -194,11 +203,11 @@ fn is_rolling(core: &Core, name: &ServiceName) -> bool {
 
 /// What a push to the repository of a hook would do now.
 pub async fn rehearse(core: &Core, id: &TokenId, hook: &Webhook) -> Result<(Commit, Vec<String>), String> {
-    let Target::Infra { path } = &hook.target else { return Err("the webhook does not read a repository".to_owned()) };
+    let WebhookTarget::Infra { path } = &hook.target else { return Err("the webhook does not read a repository".to_owned()) };
     let directory = directory(core).join(format!("test-{id}-{:x}", rand::random::<u64>()));
     let scratch = Scratch(directory);
     let mirror = Mirror::at(scratch.0.clone());
-    let source = Source { hook: hook.clone(), id: id.clone(), path: path.clone(), mirror, cause: Cause::Person };
+    let source = Source { hook: hook.clone(), id: id.clone(), path: path.clone(), mirror, cause: SyncTrigger::Person };
     let (commit, _) = source.fetch(core).await.map_err(|error| chain(&error))?;
     let tree = source.mirror.check_out(&commit, &hook.repo).await.map_err(|error| chain(&error))?;
     let written = source.read(tree).await?;
@@ -246,7 +255,7 @@ impl Source {
             let outcome = format!("the push is pending and will be retried: {}", chain(&error));
             if told.as_ref() != Some(&outcome) {
                 told = Some(outcome.clone());
-                finish(core, Some(self.id.clone()), None, handled(None, Ending::Failed, outcome)).await;
+                finish(core, Some(self.id.clone()), None, handled(None, PushOutcome::Failed, outcome)).await;
             }
             let pause = pauses.next().unwrap_or(AWAY_PAUSE_MAX);
             if timeout(pause, states.wait_for(|state| self.grounds(state) != before)).await.is_ok() {
@@ -277,7 +286,7 @@ impl Source {
                 let (pushed, name) = (pushed.short(), &self.hook.name);
                 let why =
                     format!("the Git host does not have this commit on the branch; orca webhooks test {name} --deploy");
-                return Ok(handled(None, Ending::Failed, format!("{pushed}: {why}")));
+                return Ok(handled(None, PushOutcome::Failed, format!("{pushed}: {why}")));
             }
             let last = self.hook.progress.last.as_ref();
             // What came of the commit says more than that it was dealt with.
@@ -291,7 +300,7 @@ impl Source {
                 }
                 Relation::First | Relation::Same | Relation::Follows => String::new(),
             };
-            return Ok(handled(Some(&commit), Ending::Ignored, format!("{}: {why}{next}", commit.short())));
+            return Ok(handled(Some(&commit), PushOutcome::Ignored, format!("{}: {why}{next}", commit.short())));
         }
         let caller = caller(&self.id, &self.hook, Some(&commit));
         let deployed = match self.mirror.check_out(&commit, &self.hook.repo).await {
@@ -300,8 +309,8 @@ impl Source {
             Err(error) => return Err(error),
         };
         let (ending, outcome) = match deployed {
-            Ok(outcome) => (Ending::Done, outcome),
-            Err(why) => (Ending::Failed, why),
+            Ok(outcome) => (PushOutcome::Done, outcome),
+            Err(why) => (PushOutcome::Failed, why),
         };
         Ok(handled(Some(&commit), ending, format!("{}: {outcome}", commit.short())))
     }
@@ -313,7 +322,7 @@ impl Source {
             let is_late = match (&fetched, pushed) {
                 // Of a burst, the host may have only the first ones yet.
                 (Ok((head, _)), Some(pushed)) => !self.mirror.has(pushed, head).await?,
-                (Err(GitError::Fetch { .. } | GitError::Unresolved { .. }), _) => self.cause != Cause::Person,
+                (Err(GitError::Fetch { .. } | GitError::Unresolved { .. }), _) => self.cause != SyncTrigger::Person,
                 (Ok(_) | Err(_), _) => false,
             };
             if !is_late {

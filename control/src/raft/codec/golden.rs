@@ -6,13 +6,14 @@ use std::path::PathBuf;
 
 use orca_cluster::command::put::PutServices;
 use orca_cluster::command::{self, Announcement, Applied, Command};
-use orca_cluster::event::{Actor, Kind as EventKind};
+use orca_cluster::event::Actor;
+use orca_cluster::event::EventKind;
 use orca_cluster::limit::Limits;
 use orca_cluster::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName};
 use orca_cluster::spec::toml::{self, SourceFile};
 use orca_cluster::spec::{Project, Settings, Source, check};
 use orca_cluster::time::Timestamp;
-use orca_cluster::webhook::Update;
+use orca_cluster::webhook::WebhookUpdate;
 use orca_cluster::webhook::delivery::{Commit, Push};
 use proptest::prelude::*;
 
@@ -62,7 +63,7 @@ fn later_changes() -> Vec<(&'static str, command::Entry)> {
 }
 
 /// A push that a hook has taken.
-fn webhook() -> Update {
+fn webhook() -> WebhookUpdate {
     let commit = Commit::new(&"a1".repeat(20), "Anna", "Fix the header", Timestamp(7)).unwrap();
     let push = Push {
         branch: "main".parse().unwrap(),
@@ -71,7 +72,7 @@ fn webhook() -> Update {
         with: vec![commit.id.clone()],
         commit,
     };
-    Update::Take { id: "abcd2345".parse().unwrap(), delivery: Some("d1".to_owned()), push }
+    WebhookUpdate::Take { id: "abcd2345".parse().unwrap(), delivery: Some("d1".to_owned()), push }
 }
 
 /// One that says nothing but what it must, as the first version wrote it, and one that says what has come since.

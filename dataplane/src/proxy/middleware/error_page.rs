@@ -9,7 +9,7 @@ use orca_cluster::id::ServiceName;
 use orca_cluster::path::PathProblem;
 use orca_cluster::resource::Memory;
 use orca_cluster::route::Absence;
-use orca_cluster::traffic::Fault;
+use orca_cluster::traffic::ResponseDefect;
 
 use crate::proxy::protocol::framing::Violation;
 use crate::proxy::protocol::grpc::Call;
@@ -61,7 +61,7 @@ pub enum Refusal {
     /// The connection broke before a response came.
     Broken,
     /// A response came that cannot be passed on.
-    Fault(Fault),
+    Fault(ResponseDefect),
     /// No response began within this time.
     Late(Duration),
     /// The time that its client gave it is over.

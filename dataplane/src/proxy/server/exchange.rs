@@ -14,7 +14,7 @@ use bytes::{Buf, Bytes};
 use http::{HeaderMap, Request, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
 use orca_cluster::id::ReplicaId;
-use orca_cluster::traffic::Fault;
+use orca_cluster::traffic::ResponseDefect;
 use tokio::time::Sleep;
 
 use crate::proxy::telemetry::access_log::LogEntry;
@@ -184,7 +184,7 @@ impl Exchange {
     }
 
     /// The response of the replica it went to last was not passed on, or is not passed on whole.
-    pub fn fault(&mut self, fault: Fault) {
+    pub fn fault(&mut self, fault: ResponseDefect) {
         if let Some(cell) = &self.cell {
             cell.fault(fault);
         }
@@ -233,8 +233,8 @@ impl Exchange {
     fn broken_off(&mut self, error: &BodyError) {
         self.end = End::Cut;
         let fault = match error {
-            BodyError::Replica(error) if error.kind() == io::ErrorKind::InvalidData => Fault::Chunk,
-            BodyError::Replica(_) | BodyError::Broken(_) | BodyError::Module(_) | BodyError::TooLarge => Fault::BodyCut,
+            BodyError::Replica(error) if error.kind() == io::ErrorKind::InvalidData => ResponseDefect::Chunk,
+            BodyError::Replica(_) | BodyError::Broken(_) | BodyError::Module(_) | BodyError::TooLarge => ResponseDefect::BodyCut,
         };
         self.fault(fault);
         if let Some(line) = &mut self.line {

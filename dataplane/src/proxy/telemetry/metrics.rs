@@ -12,7 +12,14 @@ use std::time::Duration;
 
 use orca_cluster::id::{ReplicaId, Revision, ServiceName};
 use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::{Counters, Fault, Faults, HISTOGRAM_BUCKETS, Histogram, InFlight, Traffic, bucket_of};
+use orca_cluster::traffic::Counters;
+use orca_cluster::traffic::ResponseDefect;
+use orca_cluster::traffic::ResponseDefects;
+use orca_cluster::traffic::HISTOGRAM_BUCKETS;
+use orca_cluster::traffic::Histogram;
+use orca_cluster::traffic::InFlight;
+use orca_cluster::traffic::Traffic;
+use orca_cluster::traffic::bucket_of;
 
 use crate::drain::Activity;
 
@@ -34,7 +41,7 @@ struct Tally {
     moved: u64,
     latency: [u64; HISTOGRAM_BUCKETS],
     latency_total_us: u64,
-    faults: BTreeMap<Fault, u64>,
+    faults: BTreeMap<ResponseDefect, u64>,
 }
 
 impl Default for Tally {
@@ -77,7 +84,7 @@ impl Cell {
         }
     }
 
-    pub fn fault(&self, fault: Fault) {
+    pub fn fault(&self, fault: ResponseDefect) {
         let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *tally.faults.entry(fault).or_default() += 1;
     }
@@ -110,7 +117,7 @@ pub struct ReplicaTraffic {
     flows: AtomicU32,
     /// Requests and upgraded connections from all workers of this node.
     load: Arc<AtomicU32>,
-    faults: Mutex<Faults>,
+    faults: Mutex<ResponseDefects>,
 }
 
 /// The kinds of traffic that a [`ReplicaTraffic`] counts.
@@ -173,7 +180,7 @@ impl ReplicaTraffic {
 
 impl InFlightGuard {
     /// The replica's response is not passed on, or not whole.
-    pub fn fault(&self, fault: Fault, now: Timestamp) {
+    pub fn fault(&self, fault: ResponseDefect, now: Timestamp) {
         self.flight.faults.lock().unwrap_or_else(PoisonError::into_inner).note(fault, now);
     }
 

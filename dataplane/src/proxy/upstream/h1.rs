@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, StatusCode, header};
 use http_body::{Frame, SizeHint};
-use orca_cluster::traffic::Fault;
+use orca_cluster::traffic::ResponseDefect;
 use tokio_util::io::poll_read_buf;
 
 use super::stream::Destination;
@@ -91,7 +91,7 @@ pub enum H1Error {
     Unsent(io::Error),
     /// It was sent, and the connection broke without a byte of a response.
     Broken(io::Error),
-    Fault(Fault),
+    Fault(ResponseDefect),
     /// The client broke off inside the request's body.
     Client(BodyError),
 }
@@ -186,7 +186,7 @@ impl H1Connection {
                 Err(error) => error,
             };
             let is_silent = self.read.is_empty();
-            return Poll::Ready(Err(if is_silent { H1Error::Broken(error) } else { H1Error::Fault(Fault::HeadCut) }));
+            return Poll::Ready(Err(if is_silent { H1Error::Broken(error) } else { H1Error::Fault(ResponseDefect::HeadCut) }));
         }
     }
 
@@ -214,7 +214,7 @@ impl H1Connection {
     }
 }
 
-fn malformed(fault: Fault) -> io::Error {
+fn malformed(fault: ResponseDefect) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, fault)
 }
 

@@ -21,7 +21,7 @@ use h2::{Reason, RecvStream, SendStream};
 use http::uri::Scheme;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, header};
 use http_body::{Body as _, Frame, SizeHint};
-use orca_cluster::traffic::Fault;
+use orca_cluster::traffic::ResponseDefect;
 use socket2::SockRef;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
@@ -105,7 +105,7 @@ pub enum H2Error {
     Unprocessed(Option<Body>, Unprocessed),
     /// It was sent, and there is no response.
     Broken(io::Error),
-    Fault(Fault),
+    Fault(ResponseDefect),
     /// The client broke off inside the request's body.
     Client(BodyError),
 }
@@ -367,7 +367,7 @@ impl StreamSlot {
         };
         match unprocessed {
             Some(why) => H2Error::Unprocessed(body, why),
-            None if error.is_library() => H2Error::Fault(Fault::Syntax),
+            None if error.is_library() => H2Error::Fault(ResponseDefect::Syntax),
             None => H2Error::Broken(io_error(error)),
         }
     }

@@ -6,7 +6,7 @@ use std::mem::MaybeUninit;
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{StatusCode, Version};
-use orca_cluster::traffic::Fault;
+use orca_cluster::traffic::ResponseDefect;
 
 use crate::proxy::protocol::framing::decimal;
 
@@ -40,12 +40,12 @@ pub enum BodyLength {
 }
 
 /// Takes a head off the front of what was read, if all of it is there.
-pub fn take_head(read: &mut BytesMut, bytes_max: usize, is_answer_to_head: bool) -> Result<Option<Head>, Fault> {
+pub fn take_head(read: &mut BytesMut, bytes_max: usize, is_answer_to_head: bool) -> Result<Option<Head>, ResponseDefect> {
     let mut places = [[0_u32; 4]; FIELDS_USUAL];
     let mut fields = [const { MaybeUninit::uninit() }; FIELDS_USUAL];
     match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut places) {
         Ok(Some(line)) => made(read, line, &places, is_answer_to_head).map(Some),
-        Ok(None) if read.len() >= bytes_max => Err(Fault::HeadTooLarge),
+        Ok(None) if read.len() >= bytes_max => Err(ResponseDefect::HeadTooLarge),
         Ok(None) => Ok(None),
         Err(httparse::Error::TooManyHeaders) => take_large_head(read, bytes_max, is_answer_to_head),
         Err(_) => Err(what_is_wrong(read)),
@@ -54,21 +54,21 @@ pub fn take_head(read: &mut BytesMut, bytes_max: usize, is_answer_to_head: bool)
 
 /// The same for one with more fields than usual.
 #[cold]
-fn take_large_head(read: &mut BytesMut, bytes_max: usize, is_answer_to_head: bool) -> Result<Option<Head>, Fault> {
+fn take_large_head(read: &mut BytesMut, bytes_max: usize, is_answer_to_head: bool) -> Result<Option<Head>, ResponseDefect> {
     let mut places = vec![[0_u32; 4]; FIELDS_MAX];
     let mut fields = vec![MaybeUninit::uninit(); FIELDS_MAX];
     match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut places) {
         Ok(Some(line)) => made(read, line, &places, is_answer_to_head).map(Some),
-        Ok(None) if read.len() >= bytes_max => Err(Fault::HeadTooLarge),
+        Ok(None) if read.len() >= bytes_max => Err(ResponseDefect::HeadTooLarge),
         Ok(None) => Ok(None),
-        Err(httparse::Error::TooManyHeaders) => Err(Fault::HeadTooLarge),
+        Err(httparse::Error::TooManyHeaders) => Err(ResponseDefect::HeadTooLarge),
         Err(_) => Err(what_is_wrong(read)),
     }
 }
 
 /// What a parser that only says that it could not go on was given: the fault that people make most often has a name.
 #[cold]
-fn what_is_wrong(read: &[u8]) -> Fault {
+fn what_is_wrong(read: &[u8]) -> ResponseDefect {
     let mut lines = read.split(|byte| *byte == b'\n');
     let is_http = lines.next().is_some_and(|line| line.starts_with(b"HTTP/1."));
     let name = |line: &[u8]| line.iter().position(|byte| *byte == b':').map(|colon| line[..colon].to_vec());
@@ -76,7 +76,7 @@ fn what_is_wrong(read: &[u8]) -> Fault {
         let is_token = !name.trim_ascii_end().contains(&b' ');
         is_token && matches!(name.last(), Some(b' ' | b'\t'))
     });
-    if is_http && has_space { Fault::SpaceBeforeColon } else { Fault::Syntax }
+    if is_http && has_space { ResponseDefect::SpaceBeforeColon } else { ResponseDefect::Syntax }
 }
 
 /// What a parsed head says, but for its fields.
@@ -115,9 +115,9 @@ fn parse<'a>(
     }))
 }
 
-fn made(read: &mut BytesMut, line: Line, places: &[[u32; 4]], is_answer_to_head: bool) -> Result<Head, Fault> {
+fn made(read: &mut BytesMut, line: Line, places: &[[u32; 4]], is_answer_to_head: bool) -> Result<Head, ResponseDefect> {
     let Line { status, reason, version, length, fields: count } = line;
-    let status = status.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(Fault::Syntax)?;
+    let status = status.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(ResponseDefect::Syntax)?;
     let version = if version == Some(0) { Version::HTTP_10 } else { Version::HTTP_11 };
 
     let head = read.split_to(length).freeze();
@@ -126,8 +126,8 @@ fn made(read: &mut BytesMut, line: Line, places: &[[u32; 4]], is_answer_to_head:
     let mut said = FramingHeaders::default();
     for place in &places[..count] {
         let [name, name_end, value, value_end] = place.map(|offset| offset as usize);
-        let name = HeaderName::from_bytes(&head[name..name_end]).map_err(|_| Fault::Syntax)?;
-        let value = HeaderValue::from_maybe_shared(head.slice(value..value_end)).map_err(|_| Fault::Syntax)?;
+        let name = HeaderName::from_bytes(&head[name..name_end]).map_err(|_| ResponseDefect::Syntax)?;
+        let value = HeaderValue::from_maybe_shared(head.slice(value..value_end)).map_err(|_| ResponseDefect::Syntax)?;
         if said.is_new(&name, &value)? {
             headers.append(name, value);
         }
@@ -153,18 +153,18 @@ struct FramingHeaders {
 
 impl FramingHeaders {
     /// Takes note of a field, and says whether it says anything: the same length once more means that length.
-    fn is_new(&mut self, name: &HeaderName, value: &HeaderValue) -> Result<bool, Fault> {
+    fn is_new(&mut self, name: &HeaderName, value: &HeaderValue) -> Result<bool, ResponseDefect> {
         if name == header::CONTENT_LENGTH {
-            let length = decimal(value.as_bytes()).ok_or(Fault::Length)?;
+            let length = decimal(value.as_bytes()).ok_or(ResponseDefect::Length)?;
             return match self.length.replace(length) {
                 None => Ok(true),
                 Some(before) if before == length => Ok(false),
-                Some(_) => Err(Fault::Length),
+                Some(_) => Err(ResponseDefect::Length),
             };
         }
         if name == header::TRANSFER_ENCODING {
             if self.chunked || !value.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked") {
-                return Err(Fault::Encoding);
+                return Err(ResponseDefect::Encoding);
             }
             self.chunked = true;
         } else if name == header::CONNECTION {
@@ -176,9 +176,9 @@ impl FramingHeaders {
         Ok(true)
     }
 
-    fn extent(&self) -> Result<BodyLength, Fault> {
+    fn extent(&self) -> Result<BodyLength, ResponseDefect> {
         match (self.chunked, self.length) {
-            (true, Some(_)) => Err(Fault::LengthAndEncoding),
+            (true, Some(_)) => Err(ResponseDefect::LengthAndEncoding),
             (true, None) => Ok(BodyLength::Chunked),
             (false, Some(length)) => Ok(BodyLength::Sized(length)),
             (false, None) => Ok(BodyLength::Open),
@@ -215,12 +215,12 @@ impl Chunks {
     }
 
     /// Takes the next piece off the front of what was read; nothing if more has to be read first.
-    pub fn next(&mut self, read: &mut BytesMut) -> Result<Option<Piece>, Fault> {
+    pub fn next(&mut self, read: &mut BytesMut) -> Result<Option<Piece>, ResponseDefect> {
         loop {
             match self.0 {
                 // The library takes a line without a size for the last chunk's.
                 ChunkState::Size if read.first().is_some_and(|byte| !byte.is_ascii_hexdigit()) => {
-                    return Err(Fault::Chunk);
+                    return Err(ResponseDefect::Chunk);
                 }
                 ChunkState::Size => match httparse::parse_chunk_size(read) {
                     Ok(httparse::Status::Complete((line, size))) => {
@@ -228,7 +228,7 @@ impl Chunks {
                         self.0 = if size == 0 { ChunkState::Trailers } else { ChunkState::Data(size) };
                     }
                     Ok(httparse::Status::Partial) if read.len() < CHUNK_LINE_BYTES_MAX => return Ok(None),
-                    Ok(httparse::Status::Partial) | Err(_) => return Err(Fault::Chunk),
+                    Ok(httparse::Status::Partial) | Err(_) => return Err(ResponseDefect::Chunk),
                 },
                 ChunkState::Data(_) if read.is_empty() => return Ok(None),
                 ChunkState::Data(left) => {
@@ -242,7 +242,7 @@ impl Chunks {
                         read.advance(2);
                         self.0 = ChunkState::Size;
                     }
-                    Some(_) => return Err(Fault::Chunk),
+                    Some(_) => return Err(ResponseDefect::Chunk),
                     None => return Ok(None),
                 },
                 ChunkState::Trailers => {
@@ -250,7 +250,7 @@ impl Chunks {
                     let (length, trailers) = match httparse::parse_headers(read, &mut fields) {
                         Ok(httparse::Status::Complete((length, fields))) => (length, trailers(fields)?),
                         Ok(httparse::Status::Partial) if read.len() < TRAILERS_BYTES_MAX => return Ok(None),
-                        Ok(httparse::Status::Partial) | Err(_) => return Err(Fault::Chunk),
+                        Ok(httparse::Status::Partial) | Err(_) => return Err(ResponseDefect::Chunk),
                     };
                     read.advance(length);
                     self.0 = ChunkState::End;
@@ -262,11 +262,11 @@ impl Chunks {
     }
 }
 
-fn trailers(fields: &[httparse::Header<'_>]) -> Result<HeaderMap, Fault> {
+fn trailers(fields: &[httparse::Header<'_>]) -> Result<HeaderMap, ResponseDefect> {
     let mut trailers = HeaderMap::with_capacity(fields.len());
     for field in fields {
-        let name = HeaderName::from_bytes(field.name.as_bytes()).map_err(|_| Fault::Chunk)?;
-        let value = HeaderValue::from_bytes(field.value).map_err(|_| Fault::Chunk)?;
+        let name = HeaderName::from_bytes(field.name.as_bytes()).map_err(|_| ResponseDefect::Chunk)?;
+        let value = HeaderValue::from_bytes(field.value).map_err(|_| ResponseDefect::Chunk)?;
         trailers.append(name, value);
     }
     Ok(trailers)
@@ -279,11 +279,11 @@ mod tests {
 
     const HEAD_BYTES_MAX: usize = 64 << 10;
 
-    fn head(text: &str) -> Result<Option<Head>, Fault> {
+    fn head(text: &str) -> Result<Option<Head>, ResponseDefect> {
         take_head(&mut BytesMut::from(text), HEAD_BYTES_MAX, false)
     }
 
-    fn extent(fields: &str) -> Result<BodyLength, Fault> {
+    fn extent(fields: &str) -> Result<BodyLength, ResponseDefect> {
         head(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n")).map(|head| head.expect("it is whole").extent)
     }
 
@@ -295,20 +295,20 @@ mod tests {
         assert_eq!(extent("Content-Length: 12\r\nContent-Length: 12\r\n"), Ok(BodyLength::Sized(12)));
         assert_eq!(extent("Transfer-Encoding: Chunked\r\n"), Ok(BodyLength::Chunked));
         for (fields, expected) in [
-            ("Content-Length: 1\r\nContent-Length: 2\r\n", Fault::Length),
-            ("Content-Length: 1, 1\r\n", Fault::Length),
-            ("Content-Length: -1\r\n", Fault::Length),
-            ("Content-Length: +1\r\n", Fault::Length),
-            ("Content-Length: 0x1\r\n", Fault::Length),
-            ("Content-Length:\r\n", Fault::Length),
-            ("Content-Length: 99999999999999999999\r\n", Fault::Length),
-            ("Content-Length: 1\r\nTransfer-Encoding: chunked\r\n", Fault::LengthAndEncoding),
-            ("Transfer-Encoding: gzip, chunked\r\n", Fault::Encoding),
-            ("Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n", Fault::Encoding),
-            ("Transfer-Encoding: identity\r\n", Fault::Encoding),
-            ("A : b\r\n", Fault::SpaceBeforeColon),
-            ("A: b\r\nC\t: b\r\n", Fault::SpaceBeforeColon),
-            ("A: b\r\n c\r\n", Fault::Syntax),
+            ("Content-Length: 1\r\nContent-Length: 2\r\n", ResponseDefect::Length),
+            ("Content-Length: 1, 1\r\n", ResponseDefect::Length),
+            ("Content-Length: -1\r\n", ResponseDefect::Length),
+            ("Content-Length: +1\r\n", ResponseDefect::Length),
+            ("Content-Length: 0x1\r\n", ResponseDefect::Length),
+            ("Content-Length:\r\n", ResponseDefect::Length),
+            ("Content-Length: 99999999999999999999\r\n", ResponseDefect::Length),
+            ("Content-Length: 1\r\nTransfer-Encoding: chunked\r\n", ResponseDefect::LengthAndEncoding),
+            ("Transfer-Encoding: gzip, chunked\r\n", ResponseDefect::Encoding),
+            ("Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n", ResponseDefect::Encoding),
+            ("Transfer-Encoding: identity\r\n", ResponseDefect::Encoding),
+            ("A : b\r\n", ResponseDefect::SpaceBeforeColon),
+            ("A: b\r\nC\t: b\r\n", ResponseDefect::SpaceBeforeColon),
+            ("A: b\r\n c\r\n", ResponseDefect::Syntax),
         ] {
             assert_eq!(extent(fields), Err(expected), "{fields}");
         }
@@ -368,11 +368,11 @@ mod tests {
     fn heads_are_bounded() {
         assert!(head("HTTP/1.1 200 OK\r\nA: b").expect("so far").is_none());
         let endless = format!("HTTP/1.1 200 OK\r\nA: {}", "x".repeat(HEAD_BYTES_MAX));
-        assert_eq!(head(&endless).err(), Some(Fault::HeadTooLarge));
+        assert_eq!(head(&endless).err(), Some(ResponseDefect::HeadTooLarge));
         let many = format!("HTTP/1.1 200 OK\r\n{}\r\n", "A: b\r\n".repeat(FIELDS_MAX + 1));
-        assert_eq!(head(&many).err(), Some(Fault::HeadTooLarge));
+        assert_eq!(head(&many).err(), Some(ResponseDefect::HeadTooLarge));
         for text in ["SSH-2.0-OpenSSH\r\n", "HTTP/2 200\r\n\r\n", "HTTP/1.1 99 X\r\n\r\n", "\u{16}\u{3}\u{1}"] {
-            assert_eq!(head(text).err(), Some(Fault::Syntax), "{text}");
+            assert_eq!(head(text).err(), Some(ResponseDefect::Syntax), "{text}");
         }
     }
 
@@ -380,7 +380,7 @@ mod tests {
     type Unchunked = (Vec<u8>, Option<HeaderMap>, Vec<u8>);
 
     /// All pieces of a body that comes in parts of this size.
-    fn unchunk(bytes: &[u8], size: usize) -> Result<Unchunked, Fault> {
+    fn unchunk(bytes: &[u8], size: usize) -> Result<Unchunked, ResponseDefect> {
         let (mut chunks, mut read, mut body) = (Chunks::default(), BytesMut::new(), Vec::new());
         let mut parts = bytes.chunks(size);
         let mut trailers = None;
@@ -394,7 +394,7 @@ mod tests {
                 }
                 None => match parts.next() {
                     Some(part) => read.extend_from_slice(part),
-                    None => return Err(Fault::HeadCut),
+                    None => return Err(ResponseDefect::HeadCut),
                 },
             }
         }
@@ -414,12 +414,12 @@ mod tests {
             "11111111111111111\r\n",
             "3\nabc\r\n",
         ] {
-            assert_eq!(unchunk(text.as_bytes(), 100).err(), Some(Fault::Chunk), "{text:?}");
+            assert_eq!(unchunk(text.as_bytes(), 100).err(), Some(ResponseDefect::Chunk), "{text:?}");
         }
         let endless = format!("1;{}", "x".repeat(CHUNK_LINE_BYTES_MAX));
-        assert_eq!(unchunk(endless.as_bytes(), 100).err(), Some(Fault::Chunk));
+        assert_eq!(unchunk(endless.as_bytes(), 100).err(), Some(ResponseDefect::Chunk));
         let trailers = format!("0\r\n{}", "a: b\r\n".repeat(TRAILER_FIELDS_MAX + 1));
-        assert_eq!(unchunk(trailers.as_bytes(), 1000).err(), Some(Fault::Chunk));
+        assert_eq!(unchunk(trailers.as_bytes(), 1000).err(), Some(ResponseDefect::Chunk));
     }
 
     proptest! {

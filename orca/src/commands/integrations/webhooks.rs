@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use orca_cluster::secret::{SecretName, TokenId};
-use orca_cluster::webhook::Ending;
+use orca_cluster::webhook::PushOutcome;
 use orca_cluster::webhook::delivery::Commit;
 use orca_cluster::webhook::repo::{Branch, Repo};
 use orca_wire::message::client::{NewWebhook, Request, Response, WebhookInfo};
@@ -155,7 +155,7 @@ fn rows(screen: &Screen, webhooks: &[WebhookInfo]) -> Vec<Text> {
             _ if webhook.is_underway() => Text::of(TextStyle::Cyan, "a push is being deployed"),
             None => Text::of(TextStyle::Dim, "no push yet"),
             Some(last) => {
-                let ink = if last.ending == Ending::Failed { TextStyle::Red } else { TextStyle::Plain };
+                let ink = if last.ending == PushOutcome::Failed { TextStyle::Red } else { TextStyle::Plain };
                 Text::of(ink, last.outcome.clone()).and(TextStyle::Dim, format!(", {} ago", screen.ago(last.at)))
             }
         };

@@ -124,7 +124,7 @@ struct PlanOutput<'a> {
     untrusted: &'a BTreeMap<String, Untrusted>,
     /// Services for which there are too few nodes as things are.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    unplaced: &'a BTreeMap<ServiceName, orca_cluster::state::Failure>,
+    unplaced: &'a BTreeMap<ServiceName, orca_cluster::state::RolloutFailure>,
     /// Changes that put data at risk, and values that have no effect.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     warnings: &'a [String],

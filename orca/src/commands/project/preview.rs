@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use orca_cluster::human::age;
 use orca_cluster::id::{Generation, Label};
-use orca_cluster::preview::Wish;
+use orca_cluster::preview::PreviewParams;
 use orca_cluster::secret::SecretName;
 use orca_cluster::status::verdict::Awaited;
 use orca_wire::message::client::{PreviewInfo, PreviewRequest, Request, Response, SetSecret};
@@ -104,7 +104,7 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
     let secrets = secrets.map(|file| import(&file, &GLOBAL)).transpose()?.unwrap_or_default();
     let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
     let session = patient_session(global).await?;
-    let wish = Wish { from, name, lifetime: ttl, images: images.into_iter().collect(), schedules };
+    let wish = PreviewParams { from, name, lifetime: ttl, images: images.into_iter().collect(), schedules };
     let request = Request::PutPreview(PreviewRequest { wish, secrets, inherit });
     let (index, preview, outcome, notes, inherited) = match session.ask(&request).await? {
         Response::Previewed { generation, preview, outcome, notes, inherited_secrets } => {

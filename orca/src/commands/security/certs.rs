@@ -232,7 +232,8 @@ mod tests {
 
     use expect_test::expect;
     use jiff::tz::TimeZone;
-    use orca_cluster::certificate::{Failure as Failed, Problem};
+    use orca_cluster::certificate::CertificateFailure as Failed;
+    use orca_cluster::certificate::Problem;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use orca_cluster::id::ServiceName;
-use orca_cluster::state::attempt::Purpose;
+use orca_cluster::state::attempt::AttemptPurpose;
 use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
@@ -177,7 +177,7 @@ async fn job_logs(args: JobLogsArgs, global: &GlobalOptions, output: &Output) ->
     let found = attempts(&session, &name).await?;
     let is_wanted = |one: &&AttemptStatus| match attempt {
         Some(number) => one.number == number,
-        None => matches!(one.purpose, Purpose::Job { .. }) && one.replica.is_some(),
+        None => matches!(one.purpose, AttemptPurpose::Job { .. }) && one.replica.is_some(),
     };
     let replica = found.attempts.iter().rev().find(is_wanted).and_then(|one| one.replica);
     let Some(replica) = replica else {

@@ -10,7 +10,7 @@ use orca_cluster::spec::Service;
 use orca_cluster::state::Receipt;
 use orca_cluster::status::certificate::CertificateStatus;
 use orca_cluster::time::Timestamp;
-use orca_cluster::webhook::Ending;
+use orca_cluster::webhook::PushOutcome;
 use orca_tui::CertificateRow;
 use orca_tui::Change;
 use orca_tui::ModelUpdate;
@@ -252,7 +252,7 @@ fn webhook(webhook: WebhookInfo) -> WebhookRow {
         repo: webhook.repo.to_string(),
         branch: webhook.branch.to_string(),
         target,
-        failed: last.as_ref().is_some_and(|last| last.ending == Ending::Failed),
+        failed: last.as_ref().is_some_and(|last| last.ending == PushOutcome::Failed),
         last: last.map(|last| last.at),
         outcome,
     }

@@ -332,7 +332,7 @@ mod tests {
             let mut service = sample::service(text, "myorg/a:1", 1);
             service.state = ServiceState::Failing;
             let failure =
-                orca_cluster::state::Failure { cause: cause.to_owned(), evidence: vec![], fix: None, asked: false };
+                orca_cluster::state::RolloutFailure { cause: cause.to_owned(), evidence: vec![], fix: None, asked: false };
             service.last_receipt = Some(Receipt { from: None, ..sample::receipt(1, Outcome::Failed, Some(failure)) });
             service
         };

@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_cluster::command::Command;
-use orca_cluster::event::Kind;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::node::Task;
 use orca_cluster::spec::Service;
 use orca_cluster::state::PlacementState;
-use orca_cluster::state::attempt::Purpose;
+use orca_cluster::state::attempt::AttemptPurpose;
 use orca_cluster::time::Timestamp;
 use orca_cluster::volume::Location;
 
@@ -115,7 +115,7 @@ pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
     let was_single = deployed.revisions.range(container.revision..).all(|(_, record)| is_single_writer(&record.spec));
     let other = runtime.containers.iter().find(|(id, other)| {
         // A one-off command is not a replica, and shares host directories.
-        let is_release = deployed.attempts.of(**id).is_some_and(|attempt| attempt.purpose == Purpose::Release);
+        let is_release = deployed.attempts.of(**id).is_some_and(|attempt| attempt.purpose == AttemptPurpose::Release);
         *id != replica
             && (other.once.is_none() || is_release)
             && other.service == *service
@@ -133,7 +133,7 @@ pub fn check_deletions(world: &mut World, node: NodeId) {
         if let Some(expires) = copy.expires.filter(|_| !world.invariants.data.expiries.contains_key(&key)) {
             let names_it =
                 |text: &str| text.contains(&expires.to_minute()) && text.contains(&copy.location.to_string());
-            if world.state.events.iter().any(|event| event.kind == Kind::VolumeRetained && names_it(&event.text)) {
+            if world.state.events.iter().any(|event| event.kind == EventKind::VolumeRetained && names_it(&event.text)) {
                 world.invariants.data.expiries.insert(key, expires);
             }
         }

@@ -2,7 +2,8 @@ use std::time::Duration;
 
 use orca_cluster::command::Command;
 use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
-use orca_cluster::state::{NodeDuty, PlacementState};
+use orca_cluster::state::Availability;
+use orca_cluster::state::PlacementState;
 
 use crate::sim::World;
 
@@ -13,7 +14,7 @@ const SETTLE_MAX: Duration = Duration::from_secs(600);
 /// there; and when it is back in duty nothing moves.
 pub fn check(world: &mut World) {
     let Some(node) = world.nodes.keys().next_back().copied().filter(|_| world.nodes.len() > 1) else { return };
-    duty(world, node, NodeDuty::Drain);
+    duty(world, node, Availability::Drain);
     world.check_settled();
     let state = &world.state;
     let kept: Vec<_> = state.kept_on(node).collect();
@@ -27,7 +28,7 @@ pub fn check(world: &mut World) {
         world.broken(&format!("{replica} is still on {node}, which is drained:\n{}", world.describe()));
     }
     let before = staying(world);
-    duty(world, node, NodeDuty::Serve);
+    duty(world, node, Availability::Serve);
     if staying(world) != before {
         world.broken(&format!("a node that takes replicas again makes others move:\n{}", world.describe()));
     }
@@ -39,7 +40,7 @@ fn staying(world: &World) -> Vec<(ReplicaId, NodeId)> {
     serving.map(|(id, placement)| (*id, placement.node)).collect()
 }
 
-fn duty(world: &mut World, node: NodeId, duty: NodeDuty) {
+fn duty(world: &mut World, node: NodeId, duty: Availability) {
     world.command(Command::SetNodeDuty { node, duty });
     if !world.settle(SETTLE_MAX) {
         world.broken(&format!("it does not settle after {node} is to {duty:?}:\n{}", world.describe()));

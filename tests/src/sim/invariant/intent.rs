@@ -15,7 +15,12 @@ use orca_cluster::command::Command;
 use orca_cluster::id::ServiceName;
 use orca_cluster::plan::Step;
 use orca_cluster::spec::{Service, Source, Strategy};
-use orca_cluster::state::{Deployed, Direction, NodeDuty, Placement, PlacementState, State};
+use orca_cluster::state::Deployed;
+use orca_cluster::state::Direction;
+use orca_cluster::state::Availability;
+use orca_cluster::state::Placement;
+use orca_cluster::state::PlacementState;
+use orca_cluster::state::State;
 use orca_cluster::time::Timestamp;
 
 use crate::sim::World;
@@ -210,7 +215,7 @@ impl Intent {
         let stable = self.scaled.unwrap_or(deployed.settled_record()?.spec.replicas);
         let is_usable = |placement: &&Placement| {
             placement.state == PlacementState::Serve
-                && state.nodes.get(&placement.node).is_some_and(|node| !node.dead && node.duty == NodeDuty::Serve)
+                && state.nodes.get(&placement.node).is_some_and(|node| !node.dead && node.duty == Availability::Serve)
         };
         let usable = || placements().filter(is_usable);
         let new = usable().filter(|placement| placement.revision == deployed.template()).count();

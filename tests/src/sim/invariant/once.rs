@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use orca_cluster::id::ReplicaId;
-use orca_cluster::state::attempt::Purpose;
+use orca_cluster::state::attempt::AttemptPurpose;
 
 use crate::sim::World;
 
@@ -16,7 +16,7 @@ pub fn check(world: &World) {
             }
             let deployed = world.state.services.get(&container.service);
             let purpose = deployed.and_then(|deployed| deployed.attempts.of(*replica)).map(|attempt| &attempt.purpose);
-            let is_single = matches!(purpose, Some(Purpose::Release | Purpose::Job { .. }));
+            let is_single = matches!(purpose, Some(AttemptPurpose::Release | AttemptPurpose::Job { .. }));
             if container.running.is_some()
                 && is_single
                 && let Some(other) = running.insert(&container.service, *replica)

@@ -2,7 +2,8 @@ use std::time::Duration;
 
 use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::node::Task;
-use orca_cluster::state::{Deployed, RunEnding};
+use orca_cluster::state::Deployed;
+use orca_cluster::state::RunOutcome;
 
 use crate::sim::World;
 
@@ -28,7 +29,7 @@ pub fn check_skipped(world: &World) {
         for (cron, record) in &deployed.schedules {
             let Some(last) = &record.last else { continue };
             let key = (name.clone(), cron.clone(), last.due);
-            if matches!(last.ending, RunEnding::Skipped { .. }) && world.invariants.runs.contains_key(&key) {
+            if matches!(last.ending, RunOutcome::Skipped { .. }) && world.invariants.runs.contains_key(&key) {
                 world.broken(&format!("{name} ran `{cron}` of {}, which is told to be skipped", last.due.to_minute()));
             }
         }
@@ -49,7 +50,7 @@ pub fn check_settled(world: &World, name: &ServiceName, deployed: &Deployed) {
         }
         let begun = world.invariants.runs.contains_key(&(name.clone(), cron.clone(), due));
         let told = record.last.as_ref().is_some_and(|last| {
-            last.due == due && matches!(last.ending, RunEnding::Skipped { .. } | RunEnding::Unknown { .. })
+            last.due == due && matches!(last.ending, RunOutcome::Skipped { .. } | RunOutcome::Unknown { .. })
         });
         if !begun && !told {
             world.broken(&format!("{name} did not run `{cron}` of {}, and nothing says why", due.to_minute()));

@@ -2,10 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use orca_cluster::backup::{Lineage, Update, VolumeName};
-use orca_cluster::event::Kind;
+use orca_cluster::backup::Lineage;
+use orca_cluster::backup::BackupUpdate;
+use orca_cluster::backup::VolumeName;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::{NodeId, ServiceName};
-use orca_cluster::plan::backup::{self, Batch, Before};
+use orca_cluster::plan::backup;
+use orca_cluster::plan::backup::Batch;
+use orca_cluster::plan::backup::PreBackupCommand;
 use orca_cluster::spec::BackupSettings;
 use orca_cluster::state::State;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
@@ -138,7 +142,7 @@ fn refusal(state: &State, service: &ServiceName, volume: &VolumeName, run: Run<'
 }
 
 async fn fail(core: &Core, volume: VolumeName, why: String, tell: &ProgressSender) {
-    note(core, Update::Failed { volume: volume.clone(), why: why.clone() }).await;
+    note(core, BackupUpdate::Failed { volume: volume.clone(), why: why.clone() }).await;
     say(tell, BackupStep::Failed { volume: Some(volume), why }).await;
 }
 
@@ -154,14 +158,14 @@ async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, tell
                 if let BackupStep::Made(snapshot) = &step {
                     left.remove(&snapshot.volume);
                     has_stored = true;
-                    note(core, Update::Made(storable(core, snapshot))).await;
+                    note(core, BackupUpdate::Made(storable(core, snapshot))).await;
                     if let Some(warning) = snapshot.warning().filter(|_| state.has_volume_records()) {
                         let text = format!("backup {} of {} is {warning}", snapshot.short_id(), snapshot.volume);
-                        announce(core, Kind::BackupWarning, Some(&batch.service), &text).await;
+                        announce(core, EventKind::BackupWarning, Some(&batch.service), &text).await;
                     }
                 } else if let BackupStep::Failed { volume: Some(volume), why } = &step {
                     left.remove(volume);
-                    note(core, Update::Failed { volume: volume.clone(), why: why.clone() }).await;
+                    note(core, BackupUpdate::Failed { volume: volume.clone(), why: why.clone() }).await;
                 }
                 say(tell, step).await;
             }
@@ -187,7 +191,7 @@ async fn forget(core: &Core, settings: &BackupSettings, access: &Access, nodes: 
             warn!(why, "old backups could not be deleted");
             let text =
                 format!("retention failed on {}: old backups could not be deleted: {why}", state.node_name(node));
-            announce(core, Kind::BackupFailed, None, &text).await;
+            announce(core, EventKind::BackupFailed, None, &text).await;
             say(tell, BackupStep::Note(text)).await;
         }
     }
@@ -202,7 +206,7 @@ fn doing(batch: &Batch) -> String {
 }
 
 fn task(state: &State, batch: &Batch) -> Result<BackupTask, String> {
-    let command = |Before { service, replica, command }: &Before| match replica {
+    let command = |PreBackupCommand { service, replica, command }: &PreBackupCommand| match replica {
         Some(replica) => Ok((*replica, command.clone())),
         None => {
             Err(format!("{service} has no running replica to run its pre-backup command; see `orca why {service}`"))

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::backup::{Drill, Update, VolumeName};
+use orca_cluster::backup::Drill;
+use orca_cluster::backup::BackupUpdate;
+use orca_cluster::backup::VolumeName;
 use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::backup::{Batch, restore};
 use orca_cluster::state::State;
@@ -61,7 +63,7 @@ pub async fn drill(core: &Core, only: Option<&ServiceName>, tell: &ProgressSende
             let untested = Drill { at: now(), snapshot: None, took_ms: 0, why: why.clone().or(Some(unsaid)) };
             let mut drill = results.remove(&volume).unwrap_or(untested);
             drill.why = drill.why.or_else(|| why.clone());
-            note(core, Update::Drilled { volume: volume.clone(), drill: drill.clone() }).await;
+            note(core, BackupUpdate::Drilled { volume: volume.clone(), drill: drill.clone() }).await;
             say(tell, BackupStep::Drilled { volume, drill }).await;
         }
     }

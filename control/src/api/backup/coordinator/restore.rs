@@ -3,11 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use orca_cluster::backup::set::{self, Selection, Unavailable, Wanted};
-use orca_cluster::backup::{Snapshot, Update, VolumeName};
+use orca_cluster::backup::set;
+use orca_cluster::backup::set::Selection;
+use orca_cluster::backup::set::Unavailable;
+use orca_cluster::backup::set::SnapshotQuery;
+use orca_cluster::backup::Snapshot;
+use orca_cluster::backup::BackupUpdate;
+use orca_cluster::backup::VolumeName;
 use orca_cluster::command::Command;
 use orca_cluster::command::volume::{self, NewCopy};
-use orca_cluster::event::Kind;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::backup::restore::{self as planning, RESTORED_KEPT, Restore};
 use orca_cluster::state::State;
@@ -66,7 +71,7 @@ pub async fn resume(core: &Core) {
             }
         }
     }
-    while !note(core, Update::Resume).await {
+    while !note(core, BackupUpdate::Resume).await {
         sleep(PAUSE).await;
     }
 }
@@ -125,7 +130,7 @@ pub async fn restore(
             down.push(format!("{stopped} could not be started again ({refused}): orca start {stopped}"));
         }
     }
-    note(core, Update::Stopping(BTreeSet::new())).await;
+    note(core, BackupUpdate::Stopping(BTreeSet::new())).await;
     if replaced.is_err() {
         discard(core, plan.node, &access).await;
     }
@@ -136,14 +141,14 @@ pub async fn restore(
     };
     let kept = replaced.map_err(|why| with_down(failed(format!("{service} was not restored: {why}"))))?;
     let snapshots = staged.snapshots.iter().map(|snapshot| storable(core, snapshot)).collect();
-    let update = Update::Restored { service: service.clone(), snapshots };
+    let update = BackupUpdate::Restored { service: service.clone(), snapshots };
     core.propose(caller, Command::Backup(Box::new(update))).await.map_err(with_down)?;
     for snapshot in staged.snapshots {
         info!(volume = %snapshot.volume, snapshot = snapshot.short_id(), by = caller.name, "backup restored");
         say(tell, BackupStep::Restored(snapshot)).await;
     }
     for text in kept {
-        announce(core, Kind::BackupRestored, Some(service), &text).await;
+        announce(core, EventKind::BackupRestored, Some(service), &text).await;
         say(tell, BackupStep::Note(text)).await;
     }
     if !down.is_empty() {
@@ -172,7 +177,7 @@ async fn choose(
     }
     let mut all = snapshots_on(core, plan.node, access).await.map_err(unchanged)?;
     all.retain(|one| state.is_own_backup(one) || (id.is_some() && caller.project.is_none()));
-    let wanted = Wanted { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
+    let wanted = SnapshotQuery { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
     let Selection { snapshots, mut warnings } = set::select(&all, wanted).map_err(|error| {
         let hint = Some("`orca backup list` shows all backups");
         match &error {
@@ -285,14 +290,14 @@ async fn switch(
     if copies.is_empty() {
         return Ok(());
     }
-    let update = volume::Update::Switch { node, copies, reason, expires };
+    let update = volume::VolumeUpdate::Switch { node, copies, reason, expires };
     core.propose(caller, Command::Volume(update)).await.map(drop).map_err(|refused| refused.message)
 }
 
 /// Stops the services, and waits until the volumes are free.
 async fn free(core: &Core, caller: &Caller, plan: &Restore, stops: &[ServiceName], tell: &ProgressSender) -> Result<(), String> {
     // If this leader is lost before it starts them again, the next one does.
-    if !note(core, Update::Stopping(stops.iter().cloned().collect())).await {
+    if !note(core, BackupUpdate::Stopping(stops.iter().cloned().collect())).await {
         return Err("the cluster state could not be updated, so no service was stopped".to_owned());
     }
     for service in stops {

@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use orca_cluster::backup::state::{StateBackup, choose};
-use orca_cluster::backup::{Drill, Snapshot, Update, VolumeName};
+use orca_cluster::backup::Drill;
+use orca_cluster::backup::Snapshot;
+use orca_cluster::backup::BackupUpdate;
+use orca_cluster::backup::VolumeName;
 use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::state::{NodeRole, State};
 use orca_cluster::time::Timestamp;
@@ -66,7 +69,7 @@ pub async fn create(core: &Core, access: &Access, tell: &ProgressSender) -> BTre
         Err(why) => failures.push(why),
     }
     if let Some((_, backup)) = made.first() {
-        note(core, Update::StateMade(backup.clone())).await;
+        note(core, BackupUpdate::StateMade(backup.clone())).await;
         say(tell, BackupStep::StateMade(backup.clone())).await;
     }
     // Of a bucket one copy is all that there can be. A server whose directory has none is worth knowing.
@@ -82,7 +85,7 @@ pub async fn create(core: &Core, access: &Access, tell: &ProgressSender) -> BTre
 
 pub async fn fail(core: &Core, why: String, tell: &ProgressSender) {
     warn!(why, "the cluster's state was not backed up");
-    note(core, Update::StateFailed { why: why.clone() }).await;
+    note(core, BackupUpdate::StateFailed { why: why.clone() }).await;
     say(tell, BackupStep::StateFailed { why }).await;
 }
 
@@ -208,7 +211,7 @@ pub async fn drill(core: &Core, access: &Access, tell: &ProgressSender) -> Resul
     let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     let snapshot = snapshot.filter(|_| why.is_none()).map(|(at, id)| (id, at));
     let drill = Drill { at, snapshot, took_ms, why };
-    note(core, Update::StateDrilled(drill.clone())).await;
+    note(core, BackupUpdate::StateDrilled(drill.clone())).await;
     say(tell, BackupStep::StateDrilled(drill)).await;
     Ok(())
 }

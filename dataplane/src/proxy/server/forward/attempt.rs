@@ -9,7 +9,7 @@ use http::header::{self, HeaderValue};
 use http::{Method, Response, Version};
 use hyper::ext::ReasonPhrase;
 use orca_cluster::spec::Protocol;
-use orca_cluster::traffic::Fault;
+use orca_cluster::traffic::ResponseDefect;
 
 use super::forwarded::ProxyHeaders;
 use super::outgoing::OutgoingRequest;
@@ -52,7 +52,7 @@ pub(super) enum AttemptError {
         error: io::Error,
     },
     /// A response came that cannot be passed on.
-    Fault(Fault),
+    Fault(ResponseDefect),
     Late,
     /// The client broke off.
     Client(BodyError),
@@ -148,7 +148,7 @@ impl ProxyRequest<'_> {
         }
         let place = place.map_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData {
-                return AttemptError::Fault(Fault::Syntax);
+                return AttemptError::Fault(ResponseDefect::Syntax);
             }
             // One that has all its places taken is well.
             if is_replica_failure(&error) && error.kind() != io::ErrorKind::QuotaExceeded {
@@ -213,7 +213,7 @@ impl ProxyRequest<'_> {
         let answered = self.turn.in_time(service.response_timeout, called).await;
         let mut response = answered.unwrap_or(Err(ModuleError::TimedOut)).map_err(AttemptError::Module)?;
         if response.status().is_informational() {
-            return Err(AttemptError::Fault(Fault::Switch));
+            return Err(AttemptError::Fault(ResponseDefect::Switch));
         }
         strip(response.headers_mut());
         *response.version_mut() = Version::HTTP_11;
@@ -228,7 +228,7 @@ impl ProxyRequest<'_> {
 fn pass_on(answer: UpstreamResponse, upgrading: Option<&RequestContext>, replica: &Rc<Replica>) -> Result<ProxyResponse, AttemptError> {
     match answer {
         UpstreamResponse::Switched(mut headers, stream, early) => {
-            let ours = upgrading.and_then(RequestContext::take_upgrade).ok_or(AttemptError::Fault(Fault::Switch))?;
+            let ours = upgrading.and_then(RequestContext::take_upgrade).ok_or(AttemptError::Fault(ResponseDefect::Switch))?;
             let protocol = headers.remove(header::UPGRADE);
             strip(&mut headers);
             headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));

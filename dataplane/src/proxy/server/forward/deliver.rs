@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use orca_cluster::id::{NodeId, ReplicaId};
 use orca_cluster::route::Absence;
-use orca_cluster::traffic::Fault;
+use orca_cluster::traffic::ResponseDefect;
 
 use super::attempt::AttemptError;
 use super::outgoing::OutgoingRequest;
@@ -79,7 +79,7 @@ impl ProxyRequest<'_> {
                 Some((AttemptTarget { replica, at }, AttemptError::Broken { reused, error })) => {
                     tracing::debug!(%replica, %at, reused, %error, "a replica closed the connection before it responded");
                     if !outgoing.is_repeatable || retries >= worker.limits.retries_max {
-                        self.exchange.fault(Fault::NoResponse);
+                        self.exchange.fault(ResponseDefect::NoResponse);
                         return Err(Refusal::Broken);
                     }
                     retries += 1;
@@ -95,7 +95,7 @@ impl ProxyRequest<'_> {
                     return Err(Refusal::Fault(fault));
                 }
                 Some((AttemptTarget { replica, at }, AttemptError::Late)) => {
-                    self.exchange.fault(Fault::Late);
+                    self.exchange.fault(ResponseDefect::Late);
                     tracing::debug!(%replica, %at, "a replica did not respond within the timeout");
                     return Err(Refusal::Late(service.response_timeout));
                 }

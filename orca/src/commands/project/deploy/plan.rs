@@ -7,7 +7,7 @@ use orca_cluster::command::put::ServiceOutcome;
 use orca_cluster::human::{count, short_source};
 use orca_cluster::id::{Generation, Label, ServiceName};
 use orca_cluster::spec::{Allowance, Deploy, Service, Source, Strategy};
-use orca_cluster::state::Failure;
+use orca_cluster::state::RolloutFailure;
 
 use crate::output::text::TextStyle;
 use crate::output::text::Align;
@@ -149,7 +149,7 @@ fn shared(changes: &Changes<'_>) -> Vec<Text> {
 }
 
 /// That some services have too few nodes to run on, with what keeps each node from it.
-pub fn unplaced(services: &BTreeMap<ServiceName, Failure>) -> Vec<Text> {
+pub fn unplaced(services: &BTreeMap<ServiceName, RolloutFailure>) -> Vec<Text> {
     let lines = services.iter().flat_map(|(name, why)| {
         let evidence = why.evidence.iter().map(|seen| format!("  {seen}"));
         let fix = why.fix.iter().map(|fix| format!("  fix: {fix}"));

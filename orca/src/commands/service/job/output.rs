@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use orca_cluster::human::age;
-use orca_cluster::state::attempt::{AttemptResult, Purpose};
+use orca_cluster::state::attempt::AttemptResult;
+use orca_cluster::state::attempt::AttemptPurpose;
 use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
 
 use crate::output::Screen;
@@ -16,7 +17,7 @@ use crate::moment;
 pub fn list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
     let head = ["JOB", "SCHEDULE", "NEXT", "LAST RUN"].map(|word| Text::of(TextStyle::Dim, word));
     let rows = jobs.iter().map(|job| {
-        let last = job.attempts.iter().rev().find(|attempt| matches!(attempt.purpose, Purpose::Job { .. }));
+        let last = job.attempts.iter().rev().find(|attempt| matches!(attempt.purpose, AttemptPurpose::Job { .. }));
         let next = job.retry.or(job.next);
         vec![
             Text::plain(job.service.to_string()),
@@ -59,10 +60,10 @@ pub fn history(screen: &Screen, found: &ServiceAttempts) -> Vec<Text> {
 fn what(attempt: &AttemptStatus) -> String {
     let AttemptStatus { revision, tries, .. } = attempt;
     let what = match &attempt.purpose {
-        Purpose::Release => format!("release command of {revision}"),
-        Purpose::Job { due: Some(due) } => format!("{revision}, due {}", due.to_minute()),
-        Purpose::Job { due: None } => format!("{revision}, started manually"),
-        Purpose::Command { command } => format!("`{}`", command.join(" ")),
+        AttemptPurpose::Release => format!("release command of {revision}"),
+        AttemptPurpose::Job { due: Some(due) } => format!("{revision}, due {}", due.to_minute()),
+        AttemptPurpose::Job { due: None } => format!("{revision}, started manually"),
+        AttemptPurpose::Command { command } => format!("`{}`", command.join(" ")),
     };
     if *tries > 1 { format!("{what}, attempt {tries}") } else { what }
 }

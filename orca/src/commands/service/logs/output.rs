@@ -2,7 +2,9 @@
 
 use std::net::SocketAddr;
 
-use orca_cluster::event::{Actor, Event, Kind};
+use orca_cluster::event::Actor;
+use orca_cluster::event::Event;
+use orca_cluster::event::EventKind;
 use orca_cluster::id::{Label, ReplicaId};
 use orca_wire::message::agent::{LogLine, LogStream};
 
@@ -13,67 +15,67 @@ use crate::moment;
 
 pub fn event(screen: &Screen, event: &Event) -> Text {
     let ink = match event.kind {
-        Kind::NodeDead
-        | Kind::RolloutFailed
-        | Kind::ServiceDown
-        | Kind::ReplicaExited
-        | Kind::ScheduleFailed
-        | Kind::RunFailed
-        | Kind::BackupFailed
-        | Kind::VolumeMoveFailed
-        | Kind::VolumeMissing
-        | Kind::NodeCloned
-        | Kind::Refused => TextStyle::Red,
-        Kind::RolledBack | Kind::ServiceRemoved | Kind::ScheduleSkipped => TextStyle::Yellow,
-        Kind::NodeAlive | Kind::RolloutDone | Kind::ServiceRecovered | Kind::ReplicaRecovered | Kind::RunDone => {
+        EventKind::NodeDead
+        | EventKind::RolloutFailed
+        | EventKind::ServiceDown
+        | EventKind::ReplicaExited
+        | EventKind::ScheduleFailed
+        | EventKind::RunFailed
+        | EventKind::BackupFailed
+        | EventKind::VolumeMoveFailed
+        | EventKind::VolumeMissing
+        | EventKind::NodeCloned
+        | EventKind::Refused => TextStyle::Red,
+        EventKind::RolledBack | EventKind::ServiceRemoved | EventKind::ScheduleSkipped => TextStyle::Yellow,
+        EventKind::NodeAlive | EventKind::RolloutDone | EventKind::ServiceRecovered | EventKind::ReplicaRecovered | EventKind::RunDone => {
             TextStyle::Green
         }
-        Kind::ClusterFounded
-        | Kind::NodeAdmitted
-        | Kind::NodeDrained
-        | Kind::NodeRemoved
-        | Kind::Rebalanced
-        | Kind::VolumeMoved
-        | Kind::VolumePinned
-        | Kind::VolumeAdopted
-        | Kind::VolumeRetained
-        | Kind::VolumeRemoved
-        | Kind::SettingsChanged
-        | Kind::Deployed
-        | Kind::Scaled
-        | Kind::Stopped
-        | Kind::Started
-        | Kind::Restarted
-        | Kind::Promoted
-        | Kind::RolloutStarted
-        | Kind::RolloutStep
-        | Kind::ScheduleRan
-        | Kind::RunAsked
-        | Kind::RunStarted
-        | Kind::Executed
-        | Kind::SecretSet
-        | Kind::SecretRemoved
-        | Kind::SecretsRotated
-        | Kind::DataKeyMade
-        | Kind::TokenCreated
-        | Kind::TokenRevoked
-        | Kind::WebhookCreated
-        | Kind::WebhookRemoved
-        | Kind::Pushed
-        | Kind::CertificateIssued
-        | Kind::PreviewCreated
-        | Kind::PreviewRemoved
-        | Kind::BackupMade
-        | Kind::BackupDrilled
-        | Kind::BackupRestored
-        | Kind::BackupKeyUsed => TextStyle::Plain,
-        Kind::PushFailed
-        | Kind::ClockSet
-        | Kind::CertificateFailed
-        | Kind::PreviewEnds
-        | Kind::NotifyFailed
-        | Kind::BackupWarning
-        | Kind::LogsLost => TextStyle::Yellow,
+        EventKind::ClusterFounded
+        | EventKind::NodeAdmitted
+        | EventKind::NodeDrained
+        | EventKind::NodeRemoved
+        | EventKind::Rebalanced
+        | EventKind::VolumeMoved
+        | EventKind::VolumePinned
+        | EventKind::VolumeAdopted
+        | EventKind::VolumeRetained
+        | EventKind::VolumeRemoved
+        | EventKind::SettingsChanged
+        | EventKind::Deployed
+        | EventKind::Scaled
+        | EventKind::Stopped
+        | EventKind::Started
+        | EventKind::Restarted
+        | EventKind::Promoted
+        | EventKind::RolloutStarted
+        | EventKind::RolloutStep
+        | EventKind::ScheduleRan
+        | EventKind::RunAsked
+        | EventKind::RunStarted
+        | EventKind::Executed
+        | EventKind::SecretSet
+        | EventKind::SecretRemoved
+        | EventKind::SecretsRotated
+        | EventKind::DataKeyMade
+        | EventKind::TokenCreated
+        | EventKind::TokenRevoked
+        | EventKind::WebhookCreated
+        | EventKind::WebhookRemoved
+        | EventKind::Pushed
+        | EventKind::CertificateIssued
+        | EventKind::PreviewCreated
+        | EventKind::PreviewRemoved
+        | EventKind::BackupMade
+        | EventKind::BackupDrilled
+        | EventKind::BackupRestored
+        | EventKind::BackupKeyUsed => TextStyle::Plain,
+        EventKind::PushFailed
+        | EventKind::ClockSet
+        | EventKind::CertificateFailed
+        | EventKind::PreviewEnds
+        | EventKind::NotifyFailed
+        | EventKind::BackupWarning
+        | EventKind::LogsLost => TextStyle::Yellow,
     };
     let service = event.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
     Text::of(TextStyle::Dim, moment::date(event.at, &screen.zone))
@@ -130,8 +132,8 @@ mod tests {
 
     #[test]
     fn an_event_says_who_did_it_and_from_where() {
-        let of = |actor: Actor, source: Option<&str>, kind: Kind, text: &str| {
-            let service = (kind == Kind::Deployed).then(|| name("shop/api"));
+        let of = |actor: Actor, source: Option<&str>, kind: EventKind, text: &str| {
+            let service = (kind == EventKind::Deployed).then(|| name("shop/api"));
             let (source, text) = (source.map(str::to_owned), text.to_owned());
             event(&screen(), &Event { index: (1, 0), at: at(9), actor, source, kind, service, replica: None, text })
         };
@@ -144,11 +146,11 @@ mod tests {
             2026-01-31 14:02:02  refused           an invalid token was used  (from 10.0.0.9)
         "#]]
         .assert_eq(&show(&[
-            of(alice(), Some("10.0.0.7:51234"), Kind::Deployed, "created as v1"),
-            of(alice(), Some("[fd00::7]:51234"), Kind::TokenCreated, "token ci made"),
-            of(alice(), None, Kind::ClusterFounded, "main"),
-            of(Actor::Orca, None, Kind::RolloutDone, "v1 serves"),
-            of(Actor::Orca, Some("10.0.0.9:4"), Kind::Refused, "an invalid token was used"),
+            of(alice(), Some("10.0.0.7:51234"), EventKind::Deployed, "created as v1"),
+            of(alice(), Some("[fd00::7]:51234"), EventKind::TokenCreated, "token ci made"),
+            of(alice(), None, EventKind::ClusterFounded, "main"),
+            of(Actor::Orca, None, EventKind::RolloutDone, "v1 serves"),
+            of(Actor::Orca, Some("10.0.0.9:4"), EventKind::Refused, "an invalid token was used"),
         ]));
     }
 }
