@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use orca_agent::{Mesh, MeshConfig};
-use orca_cluster::id::{ClusterId, Label, NodeId, ReplicaId, Revision, ServiceName};
-use orca_cluster::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
-use orca_cluster::time::Timestamp;
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
+use orca_model::id::{ClusterId, Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
+use orca_model::time::Timestamp;
 use orca_wire::identity::{Authority, KeyRequest, SealingKey};
 use tokio::sync::watch;
 

@@ -21,8 +21,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::goal::DesiredState;
-use orca_cluster::goal::DesiredStateDelta;
+use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_wire::codec::MESSAGE_LENGTH_MAX;
 use orca_wire::identity::file;
 use serde::Serialize;
@@ -223,13 +222,12 @@ fn decode_first(bytes: &[u8]) -> Result<DesiredState, &'static str> {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::id::{DesiredStateVersion, ServiceName};
+    use orca_model::route::RouteKey;
+    use orca_model::secret::{Opaque, Sealed};
     use proptest::prelude::*;
 
     use super::*;
-    use orca_cluster::id::DesiredStateVersion;
-    use orca_cluster::id::ServiceName;
-    use orca_cluster::route::RouteKey;
-    use orca_cluster::secret::{Opaque, Sealed};
 
     /// Each with a route of its own, and those of a few before it.
     fn goal(count: u64) -> DesiredState {
@@ -264,7 +262,9 @@ mod tests {
         let sealed = |number: usize| (format!("A{number}").parse().unwrap(), Sealed(Opaque(vec![7; 64 << 10])));
         let full = DesiredState { secrets: (0..100).map(sealed).collect(), ..goal(8) };
         let mut writer = ledger.writer();
-        for next in [&full, &goal(9), &DesiredState { number: DesiredStateVersion { term: 3, count: 10 }, ..full.clone() }] {
+        for next in
+            [&full, &goal(9), &DesiredState { number: DesiredStateVersion { term: 3, count: 10 }, ..full.clone() }]
+        {
             writer.write(next).unwrap();
             assert_eq!(ledger.read().unwrap().as_ref(), Some(next));
         }

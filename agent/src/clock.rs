@@ -1,6 +1,6 @@
 //! The agent's clocks: steady time for the reconciler, and wall-clock time for timestamps shown to users.
 
-use orca_cluster::time::Timestamp;
+use orca_model::time::Timestamp;
 pub use orca_wire::clock::{steady, wall as now};
 
 /// Waits for a steady time; without one, for ever.

@@ -1,4 +1,4 @@
-//! The Docker client. It has one function for each action of the [`Reconciler`](orca_cluster::node) and makes no
+//! The Docker client. It has one function for each action of the [`Reconciler`](orca_cluster::reconciler) and makes no
 //! decisions. Operations are idempotent, removing a missing object succeeds, and Docker's errors are returned as a
 //! typed [`Cause`].
 //!
@@ -6,11 +6,11 @@
 //! policies are not used: only the reconciler decides when to restart a container.
 
 mod attach;
-mod healthcheck;
 mod create;
 mod error;
 mod events;
 mod exec;
+mod healthcheck;
 mod lifecycle;
 pub mod listening;
 mod logs;
@@ -20,8 +20,8 @@ mod pause;
 mod pull;
 pub(crate) mod secrets;
 mod stats;
-mod volume;
 pub(crate) mod storage;
+mod volume;
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -32,45 +32,25 @@ use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary};
 use bollard::query_parameters::{InspectContainerOptions, ListContainersOptionsBuilder};
-use orca_cluster::goal::network_name;
-use orca_cluster::id::{ReplicaId, Revision, ServiceName};
-use orca_cluster::node::Condition;
-use orca_cluster::node::Exited;
-use orca_cluster::node::DiscoveredReplica;
-use orca_cluster::replica::{Cause, Engine};
-use orca_cluster::time::Timestamp;
-
+use orca_cluster::reconciler::{Condition, DiscoveredReplica, Exited};
+use orca_model::desired::network_name;
+use orca_model::id::{ReplicaId, Revision, ServiceName};
+use orca_model::report::replica::{Cause, Engine};
+use orca_model::time::Timestamp;
 use tokio::sync::watch;
 
-use crate::clock::now;
-
-pub use attach::{Attachment, RunState};
-pub use error::Error;
-pub(crate) use error::words;
-pub use events::Events;
-pub use events::ContainerEvent;
-pub use exec::ExecResult;
-pub use exec::Exec;
-pub use exec::ExecInput;
-pub use exec::ExecRequest;
-pub use exec::Output;
-pub use exec::StartErrorFilter;
-pub use exec::Size;
-pub use exec::ending;
-pub use logs::{LogEntry, LogLine, LogRequest, Source};
-pub use network::DnsMode;
-pub use network::NetworkMember;
-pub use pause::GUARD_ARGUMENT;
-pub use pause::Paused;
-pub use pause::ResumeGuard;
-pub use pause::guard;
+pub use self::attach::{Attachment, RunState};
+pub use self::error::Error;
+pub(crate) use self::error::words;
+pub use self::events::{ContainerEvent, Events};
+pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, Size, StartErrorFilter, ending};
+pub use self::logs::{LogEntry, LogLine, LogRequest, Source};
+pub use self::network::{DnsMode, NetworkMember};
+pub use self::pause::{GUARD_ARGUMENT, Paused, ResumeGuard, guard};
+pub use self::secrets::{Open, UnsealError, arguments, concealed, resolve};
+pub use self::stats::Measurements;
 pub use self::storage::scan::AnonymousVolumes;
-pub use secrets::Open;
-pub use secrets::UnsealError;
-pub use secrets::arguments;
-pub use secrets::concealed;
-pub use secrets::resolve;
-pub use stats::Measurements;
+use crate::clock::now;
 
 /// Marks what belongs to this cluster; its value is the cluster's id.
 const LABEL_CLUSTER: &str = "orca.cluster";

@@ -7,32 +7,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::goal::DesiredState;
 use orca_cluster::inventory::REPORT_PAUSE;
-use orca_cluster::node::ActionId;
-use orca_cluster::node::ActionResult;
-use orca_cluster::node::Reconciler;
-use orca_cluster::replica::Engine;
-use orca_cluster::replica::HostFacts;
-use orca_cluster::replica::Observed;
-use orca_cluster::traffic::HandoverCounters;
+use orca_cluster::reconciler::{ActionId, ActionResult, Reconciler};
 use orca_dataplane::DataPlane;
+use orca_model::desired::DesiredState;
+use orca_model::report::replica::{Engine, HostFacts, Observed};
+use orca_model::report::traffic::HandoverCounters;
+use orca_wasm::module_files;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use self::intake::Intake;
-use crate::clock::{now, steady, until};
-use crate::docker::Events;
-use crate::docker::Measurements;
-use crate::docker::ContainerEvent;
-use crate::network::expose::PortsStatus;
-use crate::host::facts;
-use crate::fence::{Fence, empty_goal};
-use crate::executor::Executor;
 use crate::checkpoint::Checkpoint;
+use crate::clock::{now, steady, until};
+use crate::docker::{ContainerEvent, Events, Measurements};
+use crate::executor::Executor;
+use crate::fence::{Fence, empty_goal};
+use crate::host::facts;
 use crate::mesh::Mesh;
-use crate::wasm::module_files;
+use crate::network::expose::PortsStatus;
 
 /// How often what replicas use is measured.
 pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
@@ -192,26 +186,23 @@ async fn news(legacy: &mut Option<watch::Receiver<HandoverCounters>>) -> Handove
 mod tests {
     use std::path::PathBuf;
 
-    use orca_cluster::id::ClusterId;
-    use orca_cluster::id::DesiredStateVersion;
-    use orca_cluster::id::NodeId;
-    use orca_cluster::resource::Memory;
-    use orca_cluster::route::Tables;
     use orca_dataplane::{Limits, NoModules};
+    use orca_model::id::{ClusterId, DesiredStateVersion, NodeId};
+    use orca_model::resource::Memory;
+    use orca_model::route::Tables;
+    use orca_wasm::module_log::Logs;
     use orca_wire::identity::SealingKey;
     use tokio::time::timeout;
 
     use super::*;
     use crate::docker::{self, Docker};
-    use crate::network::expose::ExposedPorts;
     use crate::executor::ExecutorConfig;
-    use crate::module_log::Logs;
-    use crate::network::discovery::Discovery;
     use crate::executor::run_once::RunOnceMarkers;
     use crate::executor::secret_sets::SecretSets;
+    use crate::network::discovery::Discovery;
+    use crate::network::expose::ExposedPorts;
     use crate::session::Session;
     use crate::testing::control_and_agent;
-    use crate::wasm;
 
     const SOON: Duration = Duration::from_secs(20);
 
@@ -241,11 +232,11 @@ mod tests {
         let (_server, _accepted, endpoint) = control_and_agent();
         let (hands, finished) = Executor::new(ExecutorConfig {
             docker: docker.clone(),
-            wasm: wasm::Engine::new(
+            wasm: orca_wasm::Engine::new(
                 directory.join("compiled"),
                 tokio::runtime::Handle::current(),
                 Memory(1 << 30),
-                wasm::Compiler::Here,
+                orca_wasm::Compiler::Here,
             )
             .unwrap(),
             replicas: Arc::default(),
@@ -308,7 +299,11 @@ mod tests {
                 timeout(SOON, reports.changed()).await.expect("it stands still, and would be taken for gone").unwrap();
             }
             let acknowledged = |report: &Option<Arc<Observed>>| report.as_ref().unwrap().acknowledged.0;
-            assert_eq!(acknowledged(&reports.borrow()), DesiredStateVersion::default(), "and nothing of it is in the ledger");
+            assert_eq!(
+                acknowledged(&reports.borrow()),
+                DesiredStateVersion::default(),
+                "and nothing of it is in the ledger"
+            );
             assert_eq!(ledger.read().unwrap(), None);
 
             drop(release);

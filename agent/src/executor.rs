@@ -15,34 +15,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http::{HeaderName, HeaderValue};
-use orca_cluster::certificate::KeyName;
-use orca_cluster::goal::DesiredPhase;
-use orca_cluster::goal::LogDestinations;
-use orca_cluster::goal::DesiredState;
-use orca_cluster::goal::DesiredModule;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::goal::Workload;
-use orca_cluster::id::{ClusterId, NodeId, ReplicaId, ServiceName};
-use orca_cluster::module_memory::ModuleMemoryUse;
-use orca_cluster::node::Action;
-use orca_cluster::node::ActionId;
-use orca_cluster::node::ActionResult;
-use orca_cluster::node::Keys;
-use orca_cluster::node::Secrets;
-use orca_cluster::node::Task;
-use orca_cluster::replica::Cause;
-use orca_cluster::replica::Pulling;
-use orca_cluster::replica::RunState;
-use orca_cluster::replica::ProbeFailure;
-use orca_cluster::route::Tables;
-use orca_cluster::secret::{Sealed, SecretName};
-use orca_cluster::spec::template::Template;
-use orca_cluster::spec::{Check, HttpRequest, Probe};
-use orca_cluster::time::Timestamp;
-use orca_cluster::volume::scan::DesiredVolumes;
-use orca_cluster::volume::scan::VolumeReport;
-use orca_dataplane::DataPlane;
-use orca_dataplane::DecryptedSecrets;
+use orca_cluster::reconciler::{Action, ActionId, ActionResult, Keys, Secrets, Task};
+use orca_dataplane::{DataPlane, DecryptedSecrets};
+use orca_model::certificate::KeyName;
+use orca_model::desired::{DesiredModule, DesiredPhase, DesiredReplica, DesiredState, LogDestinations, Workload};
+use orca_model::id::{ClusterId, NodeId, ReplicaId, ServiceName};
+use orca_model::report::module_memory::ModuleMemoryUse;
+use orca_model::report::replica::{Cause, ProbeFailure, Pulling, RunState};
+use orca_model::route::Tables;
+use orca_model::secret::{Sealed, SecretName};
+use orca_model::spec::template::Template;
+use orca_model::spec::{Check, HttpRequest, Probe};
+use orca_model::time::Timestamp;
+use orca_model::volume::scan::{DesiredVolumes, VolumeReport};
+use orca_wasm::module_log::{Line, LogTail, Logs, PAST_LINES_MAX, Source};
+use orca_wasm::{KeyedLock, LoadError, module_files};
 use orca_wire::cause::chain;
 use orca_wire::identity::{SealingKey, goal_context, key_context};
 use tokio::sync::{Semaphore, mpsc};
@@ -50,33 +37,17 @@ use tokio::time::timeout;
 use tracing::{debug, error, info, warn};
 use zeroize::Zeroizing;
 
+use self::run_once::RunOnceMarkers;
+use self::secret_sets::SecretSets;
 use crate::clock::steady;
 use crate::docker;
-use crate::docker::Docker;
-use crate::docker::LogRequest;
-use crate::docker::UnsealError;
-use crate::docker::arguments;
-use crate::docker::concealed;
-use crate::docker::resolve;
-use crate::network::expose::ExposedPorts;
-use crate::mesh::Mesh;
-use crate::module_log::Line;
-use crate::module_log::Logs;
-use crate::module_log::LogTail;
-use crate::module_log::PAST_LINES_MAX;
-use crate::module_log::Source;
-use crate::network::discovery::Discovery;
-use self::run_once::RunOnceMarkers;
-use crate::health::Get;
-use crate::health::ProbeRequest;
-use crate::health::probe;
-use self::secret_sets::SecretSets;
-use crate::session::Session;
+use crate::docker::{Docker, LogRequest, UnsealError, arguments, concealed, resolve};
+use crate::health::{Get, ProbeRequest, probe};
 use crate::logs::LogExporter;
-use crate::wasm;
-use crate::wasm::KeyedLock;
-use crate::wasm::LoadError;
-use crate::wasm::module_files;
+use crate::mesh::Mesh;
+use crate::network::discovery::Discovery;
+use crate::network::expose::ExposedPorts;
+use crate::session::Session;
 
 /// A file with a module's bytes is its digest and this.
 const MODULE_SUFFIX: &str = ".wasm";
@@ -92,8 +63,8 @@ const TRANSFERS_MAX: usize = 2;
 #[expect(missing_debug_implementations, reason = "most of it is handles, and keys are among them")]
 pub struct ExecutorConfig {
     pub docker: Docker,
-    pub wasm: wasm::Engine,
-    pub replicas: Arc<wasm::Replicas>,
+    pub wasm: orca_wasm::Engine,
+    pub replicas: Arc<orca_wasm::Replicas>,
     pub mesh: Arc<Mesh>,
     pub logs: Logs,
     pub dataplane: DataPlane,
@@ -115,7 +86,7 @@ pub struct ExecutorConfig {
 pub struct Executor {
     tools: ExecutorConfig,
     /// What is compiled, by digest, as long as a replica of it is wanted.
-    components: Mutex<BTreeMap<ReplicaId, wasm::Component>>,
+    components: Mutex<BTreeMap<ReplicaId, orca_wasm::Component>>,
     /// Replicas of one module ask for it at the same moment: one fetches, the others find it here.
     fetching: KeyedLock,
     /// Modules that are on their way: each is in memory as a whole.
@@ -253,7 +224,9 @@ impl Executor {
                 Workload::Container(_) => {
                     let claimed = match goal.duty {
                         DesiredPhase::Once => self.tools.once.claim(&self.tools.docker, replica).await,
-                        DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => Ok(false),
+                        DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => {
+                            Ok(false)
+                        }
                     };
                     let is_new = match claimed {
                         Ok(is_new) => is_new,
@@ -330,7 +303,10 @@ impl Executor {
         }
         let open = |name: &SecretName| self.open_own(&own, secrets, name);
         let created = docker.create(replica, goal, image, &[], &open).await;
-        if own.is_empty() && matches!(created, ActionResult::Failed(_)) && matches!(docker.has(replica).await, Ok(false)) {
+        if own.is_empty()
+            && matches!(created, ActionResult::Failed(_))
+            && matches!(docker.has(replica).await, Ok(false))
+        {
             // A value may be the cause, and the next attempt must see its correction.
             secret_sets.remove(replica);
         }
@@ -367,7 +343,9 @@ impl Executor {
         let question = match question {
             Ok(question) => question,
             Err(Cause::SecretMissing { name }) => {
-                return ActionResult::Probed(Err(ProbeFailure::Error(format!("the required secret {name} is not set"))));
+                return ActionResult::Probed(Err(ProbeFailure::Error(format!(
+                    "the required secret {name} is not set"
+                ))));
             }
             Err(cause) => return ActionResult::Probed(Err(ProbeFailure::Error(docker::words(&cause)))),
         };
@@ -385,7 +363,9 @@ impl Executor {
         let opened = |name: &str| Some((name.to_owned(), open(goal.secrets.get(name)?).ok()?));
         let named: Vec<_> = asked.secrets().filter_map(opened).collect();
         ActionResult::Probed(result.map_err(|saw| match saw {
-            ProbeFailure::Exit { code, output } => ProbeFailure::Exit { code, output: docker::ending(&concealed(output, &named)) },
+            ProbeFailure::Exit { code, output } => {
+                ProbeFailure::Exit { code, output: docker::ending(&concealed(output, &named)) }
+            }
             ProbeFailure::Error(reason) => ProbeFailure::Error(concealed(reason, &named)),
             ProbeFailure::Refused | ProbeFailure::TimedOut | ProbeFailure::Status(_) => saw,
         }))
@@ -410,8 +390,8 @@ impl Executor {
 
     fn open_text(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, UnsealError> {
         let bytes = self.open(secrets, name)?;
-        let text =
-            std::str::from_utf8(&bytes).map_err(|_| UnsealError::Damaged(format!("secret {name} is not valid UTF-8")))?;
+        let text = std::str::from_utf8(&bytes)
+            .map_err(|_| UnsealError::Damaged(format!("secret {name} is not valid UTF-8")))?;
         Ok(Zeroizing::new(text.to_owned()))
     }
 
@@ -452,7 +432,7 @@ impl Executor {
         }
     }
 
-    async fn component(&self, digest: &str) -> Result<wasm::Component, Cause> {
+    async fn component(&self, digest: &str) -> Result<orca_wasm::Component, Cause> {
         // A digest is hex, so it cannot lead out of the directory; one that is not has no module.
         if digest.is_empty() || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(Cause::ModuleMissing { digest: digest.to_owned() });
@@ -479,7 +459,7 @@ impl Executor {
     }
 
     /// From the file that is kept; nothing if there is none, or it is not what was kept.
-    async fn load_kept(&self, digest: &str, path: &Path) -> Option<Result<wasm::Component, Cause>> {
+    async fn load_kept(&self, digest: &str, path: &Path) -> Option<Result<orca_wasm::Component, Cause>> {
         let bytes = || async { tokio::fs::read(path).await.map(Bytes::from) };
         match self.tools.wasm.load(digest, bytes).await {
             Err(LoadError::Read(error)) if error.kind() == io::ErrorKind::NotFound => None,
@@ -504,7 +484,7 @@ impl Executor {
         let bytes = bytes.ok_or_else(missing)?;
         let (received, wanted) = (bytes.clone(), digest.to_owned());
         let keeping = tokio::task::spawn_blocking(move || {
-            let found = wasm::module_digest(&received);
+            let found = orca_wasm::module_digest(&received);
             if found != wanted {
                 return Err(LoadError::Digest { wanted, found });
             }
@@ -557,7 +537,7 @@ impl Executor {
         }
         let log = self.tools.logs.writer(replica);
         log.line(Source::Orca, &format!("{} {} starts", goal.service, goal.revision));
-        let start = wasm::ReplicaConfig {
+        let start = orca_wasm::ReplicaConfig {
             replica,
             service: goal.service.clone(),
             env,
@@ -682,8 +662,8 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use orca_cluster::resource::Memory;
     use orca_dataplane::NoModules;
+    use orca_model::resource::Memory;
     use orca_wire::Endpoint;
     use orca_wire::message::agent::{AgentRequest, Blob};
     use tempfile::TempDir;
@@ -730,11 +710,11 @@ mod tests {
                 restore_journal: Default::default(),
             }),
             leftovers: docker::AnonymousVolumes::in_directory(at("leftovers")),
-            wasm: wasm::Engine::new(
+            wasm: orca_wasm::Engine::new(
                 at("compiled"),
                 tokio::runtime::Handle::current(),
                 Memory(1 << 30),
-                wasm::Compiler::Here,
+                orca_wasm::Compiler::Here,
             )
             .unwrap(),
             replicas: Arc::default(),
@@ -762,7 +742,7 @@ mod tests {
         }
 
         async fn fetch(&self, replica: u64, digest: &str) -> ActionResult {
-            let limits = orca_cluster::spec::ModuleLimits::default();
+            let limits = orca_model::spec::ModuleLimits::default();
             let module = DesiredModule { path: String::new(), digest: digest.to_owned(), limits };
             self.hands.fetch_module(ReplicaId(replica), &module).await
         }
@@ -780,7 +760,7 @@ mod tests {
     #[tokio::test]
     async fn a_damaged_module_is_fetched_once_more_for_all_its_replicas_and_replaced() {
         let (good, world) = (task(), world(task()).await);
-        let digest = wasm::module_digest(&good);
+        let digest = orca_wasm::module_digest(&good);
         let mut damaged = good.to_vec();
         damaged[100] ^= 1;
         std::fs::write(world.file(&digest), damaged).unwrap();
@@ -793,9 +773,11 @@ mod tests {
     #[tokio::test]
     async fn bytes_that_are_not_the_module_are_not_kept() {
         let world = world(Bytes::from_static(b"something else")).await;
-        let digest = wasm::module_digest(&task());
+        let digest = orca_wasm::module_digest(&task());
         let failed = world.fetch(1, &digest).await;
-        let ActionResult::Failed(Cause::ModuleInvalid { reason, passing: false }) = failed else { panic!("{failed:?}") };
+        let ActionResult::Failed(Cause::ModuleInvalid { reason, passing: false }) = failed else {
+            panic!("{failed:?}")
+        };
         assert!(reason.contains("does not match the deployed version"), "{reason}");
         assert_eq!((world.asked(), world.file(&digest).exists()), (1, false));
     }

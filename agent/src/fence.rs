@@ -8,9 +8,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use orca_cluster::goal::DesiredState;
-use orca_cluster::id::DesiredStateVersion;
-use orca_cluster::route::Tables;
+use orca_model::desired::DesiredState;
+use orca_model::id::DesiredStateVersion;
+use orca_model::route::Tables;
 use orca_wire::message::agent::{CLONE_MARKER, CLONED, REMOVED_PREFIX};
 use tokio::sync::watch;
 use tracing::error;

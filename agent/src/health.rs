@@ -11,8 +11,8 @@ use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Empty, Full};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use orca_cluster::replica::ProbeFailure;
-use orca_cluster::spec::{Protocol, Scheme};
+use orca_model::report::replica::ProbeFailure;
+use orca_model::spec::{Protocol, Scheme};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -63,7 +63,9 @@ pub async fn probe(
     exec: impl AsyncFnOnce(Vec<String>, Duration) -> Result<ExecResult, ProbeFailure>,
 ) -> Result<(), ProbeFailure> {
     let reach = || {
-        address.ok_or_else(|| ProbeFailure::Error("it has no address: set `port` to the port on which it listens".to_owned()))
+        address.ok_or_else(|| {
+            ProbeFailure::Error("it has no address: set `port` to the port on which it listens".to_owned())
+        })
     };
     match question {
         ProbeRequest::Http(get) => within(timeout, http(reach()?, get)).await,
@@ -105,7 +107,9 @@ async fn http(address: SocketAddr, get: &Get) -> Result<(), ProbeFailure> {
     request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
     for (name, value) in headers {
         // The value may be a secret: it is not said.
-        let wrong = || ProbeFailure::Error(format!("the header `{name}` cannot be sent: its value is not a valid header value"));
+        let wrong = || {
+            ProbeFailure::Error(format!("the header `{name}` cannot be sent: its value is not a valid header value"))
+        };
         let key: HeaderName = name.parse().map_err(|_| wrong())?;
         let mut value = HeaderValue::from_str(value).map_err(|_| wrong())?;
         value.set_sensitive(true);
@@ -133,7 +137,8 @@ async fn asked(
 async fn asked_in_h2c(stream: TcpStream, mut request: Request<Empty<Bytes>>, host: &str) -> Result<(), ProbeFailure> {
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
     let target = Uri::builder().scheme("http").authority(host).path_and_query(path).build();
-    *request.uri_mut() = target.map_err(|error| ProbeFailure::Error(format!("`{host}` is not a valid host name: {error}")))?;
+    *request.uri_mut() =
+        target.map_err(|error| ProbeFailure::Error(format!("`{host}` is not a valid host name: {error}")))?;
     request.headers_mut().remove(header::HOST);
     request.headers_mut().remove(header::CONNECTION);
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(saw)?;
@@ -256,7 +261,10 @@ async fn grpc(address: SocketAddr) -> Result<(), ProbeFailure> {
 }
 
 /// Moves a connection's bytes while something waits for an answer on it.
-async fn driven<T>(connection: impl Future, answer: impl Future<Output = Result<T, ProbeFailure>>) -> Result<T, ProbeFailure> {
+async fn driven<T>(
+    connection: impl Future,
+    answer: impl Future<Output = Result<T, ProbeFailure>>,
+) -> Result<T, ProbeFailure> {
     let mut answer = pin!(answer);
     tokio::select! {
         biased;
@@ -449,7 +457,9 @@ mod tests {
         let (_listener, address) = listen().await;
         let headers = vec![("X-Key".to_owned(), "CANARY\n".to_owned().into())];
         let get = Get { path: "/".to_owned(), host: None, headers, scheme: Scheme::Http, protocol: Protocol::Http1 };
-        let Err(ProbeFailure::Error(reason)) = check(ProbeRequest::Http(get), address, SECOND).await else { panic!("it was sent") };
+        let Err(ProbeFailure::Error(reason)) = check(ProbeRequest::Http(get), address, SECOND).await else {
+            panic!("it was sent")
+        };
         assert!(reason.contains("X-Key") && !reason.contains("CANARY"), "{reason}");
     }
 
@@ -489,7 +499,10 @@ mod tests {
 
         let plain = answering(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
         let saw = check(get(), plain, SECOND * 20).await;
-        assert!(matches!(&saw, Err(ProbeFailure::Error(reason)) if reason.starts_with("TLS handshake failed: ")), "{saw:?}");
+        assert!(
+            matches!(&saw, Err(ProbeFailure::Error(reason)) if reason.starts_with("TLS handshake failed: ")),
+            "{saw:?}"
+        );
     }
 
     #[tokio::test]

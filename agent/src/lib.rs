@@ -1,4 +1,4 @@
-//! The node agent: it applies the node's desired state and reports the observed state. [`orca_cluster::node`] makes the
+//! The node agent: it applies the node's desired state and reports the observed state. [`orca_cluster::reconciler`] makes the
 //! decisions; this crate performs the I/O.
 //!
 //! ```text
@@ -11,12 +11,12 @@
 pub mod clock;
 pub mod startup;
 
+pub mod checkpoint;
 pub mod driver;
 pub mod executor;
-pub mod checkpoint;
 
-pub mod rpc;
 pub mod fence;
+pub mod rpc;
 pub mod session;
 
 pub mod mesh;
@@ -24,22 +24,16 @@ pub mod mesh;
 pub mod docker;
 pub mod health;
 
-pub mod module_log;
 pub mod logs;
-pub mod wasm;
 
-#[cfg(test)]
-mod testing;
 pub mod host;
 pub mod network;
+#[cfg(test)]
+mod testing;
 pub mod volumes;
 
-pub use self::startup::Agent;
-pub use self::startup::AgentStopped;
-pub use self::startup::Config;
-pub use self::startup::Resolver;
-pub use self::startup::StartError;
+pub use self::mesh::{Mesh, MeshConfig};
 pub use self::network::expose::EbpfSwitch;
 pub use self::network::forward::ForwardedConnections;
-pub use mesh::{Mesh, MeshConfig};
-pub use session::Servers;
+pub use self::session::Servers;
+pub use self::startup::{Agent, AgentStopped, Config, Resolver, StartError};

@@ -14,34 +14,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::HeaderMap;
-use orca_cluster::goal::DesiredState;
-use orca_cluster::goal::Workload;
-use orca_cluster::id::DesiredStateVersion;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::id::ServiceName;
-use orca_cluster::outbox::ExportResult;
-use orca_cluster::outbox::ExportStatus;
-use orca_cluster::outbox::Line;
-use orca_cluster::outbox::LogStream;
-use orca_cluster::outbox::Loss;
-use orca_cluster::outbox::ExportPosition;
-use orca_cluster::outbox::Outbox;
-use orca_cluster::outbox::ExportBatch;
-use orca_cluster::spec::observability::Collector as Protocol;
-use orca_cluster::time::Timestamp;
+use orca_model::desired::{DesiredState, Workload};
+use orca_model::id::{DesiredStateVersion, ReplicaId, ServiceName};
+use orca_model::report::log_export::{
+    ExportBatch, ExportPosition, ExportResult, ExportStatus, Line, LogStream, Loss, Outbox,
+};
+use orca_model::spec::observability::Collector as Protocol;
+use orca_model::time::Timestamp;
 use orca_outbound::Client;
 use orca_outbound::collector::{self, Collector, Delivery, Group, Label};
+use orca_wasm::module_log::Logs;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 use self::follow::Follower;
-use self::position::Progress;
-use self::position::Store;
+use self::position::{Progress, Store};
 use crate::clock::{now, steady, until};
 use crate::docker::Docker;
-use crate::module_log::Logs;
 
 /// What all of this may take: the lines that are held for all collectors, a batch of each as JSON, and what the allocator
 /// leaves between them (a third, as measured by `bench/forward.sh`).
@@ -122,7 +113,9 @@ impl LogExporter {
         let collectors: Vec<_> = collectors.collect();
         let wanted = match collectors.is_empty() {
             true => ExportConfig::default(),
-            false => ExportConfig { node: goal.forwarding.node.clone(), collectors, headers, replicas: replicas.collect() },
+            false => {
+                ExportConfig { node: goal.forwarding.node.clone(), collectors, headers, replicas: replicas.collect() }
+            }
         };
         self.0.wanted.send_if_modified(|before| {
             let is_other = before.as_ref() != Some(&wanted);

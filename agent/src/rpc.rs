@@ -8,21 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
-use orca_cluster::secret::Opaque;
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::secret::Opaque;
+use orca_wasm::module_log;
+use orca_wasm::module_log::Logs;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::agent::ExecRpc;
-use orca_wire::message::agent::ExecInput;
-use orca_wire::message::agent::ExecOutput;
-use orca_wire::message::agent::Images;
-use orca_wire::message::agent::LogLine;
-use orca_wire::message::agent::LogRead;
-use orca_wire::message::agent::LogStream;
-use orca_wire::message::agent::LogsRpc;
-use orca_wire::message::agent::PastLogs;
-use orca_wire::message::agent::DataPlaneSwitched;
+use orca_wire::message::agent::{
+    AgentRpc, DataPlaneSwitched, ExecInput, ExecOutput, ExecRpc, Images, LogLine, LogRead, LogStream, LogsRpc, PastLogs,
+};
 use orca_wire::stream::StreamError;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -30,11 +24,9 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use self::attach::Attachments;
-use crate::volumes::backup;
 use crate::docker::{self, Docker};
 use crate::network::expose::ExposedPorts;
-use crate::module_log::{self, Logs};
-use crate::volumes::transfer;
+use crate::volumes::{backup, transfer};
 
 /// Read from a replica at a time.
 const CHUNK: usize = 32 * 1024;
@@ -321,11 +313,8 @@ mod tests {
     use std::path::PathBuf;
     use std::time::Duration;
 
-    use orca_cluster::id::ReplicaId;
-    use orca_wire::Connection;
-    use orca_wire::Endpoint;
-    use orca_wire::Plane;
-    use orca_wire::ExpectedPeer;
+    use orca_model::id::ReplicaId;
+    use orca_wire::{Connection, Endpoint, ExpectedPeer, Plane};
     use tempfile::TempDir;
     use tokio::time::timeout;
 

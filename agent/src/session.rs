@@ -9,37 +9,25 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use orca_cluster::goal::DesiredState;
-use orca_cluster::id::NodeId;
-use orca_cluster::limit::MODULE_BYTES_MAX;
-use orca_cluster::replica::ReportDelta;
-use orca_cluster::replica::Observed;
-use orca_cluster::secret::Opaque;
+use orca_model::desired::DesiredState;
+use orca_model::id::NodeId;
+use orca_model::limit::MODULE_BYTES_MAX;
+use orca_model::report::replica::{Observed, ReportDelta};
+use orca_model::secret::Opaque;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, IdentityError, KeyRequest};
-use orca_wire::message::agent::AgentRequest;
-use orca_wire::message::agent::Attach;
-use orca_wire::message::agent::Blob;
-use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::agent::FromAgent;
-use orca_wire::message::agent::RestartAck;
-use orca_wire::message::agent::Renewed;
-use orca_wire::message::agent::ToAgent;
+use orca_wire::message::agent::{AgentRequest, AgentRpc, Attach, Blob, FromAgent, Renewed, RestartAck, ToAgent};
 use orca_wire::stream::StreamError;
 use orca_wire::version::RESTART_NOTICE;
-use orca_wire::Connection;
-use orca_wire::Endpoint;
-use orca_wire::Plane;
-use orca_wire::Stream;
-use orca_wire::ExpectedPeer;
+use orca_wire::{Connection, Endpoint, ExpectedPeer, Plane, Stream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{debug, info, warn};
 
-use crate::rpc::RpcHandler;
 use crate::fence::Fence;
+use crate::rpc::RpcHandler;
 
 /// How long to wait for any server before it is said that there is none.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
@@ -445,16 +433,15 @@ async fn notify_restart(server: Connection, notice: AgentRequest) {
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::goal::DesiredStateDelta;
-    use orca_cluster::id::DesiredStateVersion;
-    use orca_cluster::id::ServiceName;
-    use orca_cluster::route::RouteKey;
-    use orca_cluster::time::Timestamp;
+    use orca_model::desired::DesiredStateDelta;
+    use orca_model::id::{DesiredStateVersion, ServiceName};
+    use orca_model::route::RouteKey;
+    use orca_model::time::Timestamp;
+    use orca_wasm::module_log::Logs;
     use orca_wire::Listener;
 
     use super::*;
     use crate::docker::{self, Docker};
-    use crate::module_log::Logs;
     use crate::testing::control_and_agent;
 
     const SERVER: NodeId = NodeId(1);
@@ -464,9 +451,9 @@ mod tests {
         pub async fn with(endpoint: Endpoint, server: SocketAddr) -> Session {
             let connection = endpoint.dial(server, Plane::Agent, ExpectedPeer::Control).await.unwrap();
             let session = Session::new(endpoint, None);
-            session
-                .connected
-                .send_modify(|connected| drop(connected.insert(NodeId(1), ServerConnection { connection, leads: true })));
+            session.connected.send_modify(|connected| {
+                drop(connected.insert(NodeId(1), ServerConnection { connection, leads: true }))
+            });
             session
         }
     }

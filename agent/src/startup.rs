@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::goal::DesiredState;
-use orca_cluster::node::Reconciler;
-use orca_cluster::resource::Memory;
-use orca_cluster::traffic::HandoverCounters;
+use orca_cluster::reconciler::Reconciler;
 use orca_dataplane::DataPlane;
+use orca_model::desired::DesiredState;
+use orca_model::report::traffic::HandoverCounters;
+use orca_model::resource::Memory;
+use orca_wasm::module_log::Logs;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::LocalError;
 use orca_wire::identity::{Identity, Peer, SealError, SealingKey};
@@ -21,29 +22,23 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::rpc::attach::Attachments;
-use crate::volumes::backup;
+use crate::checkpoint::Checkpoint;
 use crate::docker::{self, Docker};
 use crate::driver::{Driver, USAGE_INTERVAL};
-use crate::rpc::RpcHandler;
-use crate::network::expose;
-use crate::network::expose::ExposedPorts;
-use crate::network::expose::KernelForwarder;
-use crate::network::expose::EbpfSwitch;
-use crate::fence::Fence;
-use crate::network::forward::ForwardedConnections;
-use crate::executor::Executor;
-use crate::executor::ExecutorConfig;
-use crate::checkpoint::Checkpoint;
-use crate::mesh::{Mesh, MeshConfig};
-use crate::module_log::Logs;
-use crate::network::discovery::Direct;
-use crate::network::discovery::Discovery;
 use crate::executor::run_once::RunOnceMarkers;
 use crate::executor::secret_sets::SecretSets;
-use crate::session::{Servers, Session};
+use crate::executor::{Executor, ExecutorConfig};
+use crate::fence::Fence;
 use crate::logs::LogExporter;
-use crate::wasm;
+use crate::mesh::{Mesh, MeshConfig};
+use crate::network::discovery::{Direct, Discovery};
+use crate::network::expose;
+use crate::network::expose::{EbpfSwitch, ExposedPorts, KernelForwarder};
+use crate::network::forward::ForwardedConnections;
+use crate::rpc::RpcHandler;
+use crate::rpc::attach::Attachments;
+use crate::session::{Servers, Session};
+use crate::volumes::backup;
 
 /// A certificate that could not be renewed is tried again after this; a third of its life is left then.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
@@ -93,7 +88,7 @@ pub enum StartError {
     #[error("the node's sealing key cannot be used")]
     SealingKey(#[from] SealError),
     #[error(transparent)]
-    Wasm(#[from] wasm::EngineError),
+    Wasm(#[from] orca_wasm::EngineError),
     #[error("no endpoint is available to connect to control nodes")]
     Endpoint(#[from] LocalError),
 }
@@ -101,8 +96,8 @@ pub enum StartError {
 /// The parts of the agent that the data plane needs before it starts.
 #[derive(Debug)]
 pub struct Modules {
-    engine: wasm::Engine,
-    pub replicas: Arc<wasm::Replicas>,
+    engine: orca_wasm::Engine,
+    pub replicas: Arc<orca_wasm::Replicas>,
     /// The proxy's way to other nodes.
     pub mesh: Arc<Mesh>,
 }
@@ -151,9 +146,9 @@ impl Agent {
         directory: &Path,
         runtime: tokio::runtime::Handle,
         memory: Memory,
-        compiler: wasm::Compiler,
+        compiler: orca_wasm::Compiler,
     ) -> Result<Modules, StartError> {
-        let engine = wasm::Engine::new(directory.join("compiled"), runtime, memory, compiler)?;
+        let engine = orca_wasm::Engine::new(directory.join("compiled"), runtime, memory, compiler)?;
         Ok(Modules { engine, replicas: Arc::default(), mesh: Arc::default() })
     }
 
@@ -208,7 +203,7 @@ impl Agent {
             state_directories,
             restore_journal: directory.join("restore.json"),
         });
-        if let Err(why) = crate::docker::storage::renames::undo(docker.restore_journal()) {
+        if let Err(why) = docker::storage::renames::undo(docker.restore_journal()) {
             error!(why, "containers with volumes cannot start");
         }
         tokio::spawn(backup::resume_left(docker.clone()));
@@ -223,7 +218,8 @@ impl Agent {
         let left = CancellationToken::new();
         let services = dataplane.services();
         let direct = Direct::start(switch.clone(), docker.clone(), services, left.clone(), &mut answering);
-        let names = Discovery::start(direct, switch.clone(), docker.clone(), carriers, legacy.is_some(), &mut answering);
+        let names =
+            Discovery::start(direct, switch.clone(), docker.clone(), carriers, legacy.is_some(), &mut answering);
         let ports = expose::Config {
             own: dataplane.addresses().iter().map(SocketAddr::port).collect(),
             is_successor: legacy.is_some(),
@@ -370,11 +366,10 @@ async fn keep_renewed(session: Session, identity: watch::Sender<Identity>, keys:
 mod tests {
     use std::time::{SystemTime, UNIX_EPOCH};
 
-    use orca_cluster::id::{ClusterId, NodeId};
-    use orca_cluster::time::Timestamp;
+    use orca_model::id::{ClusterId, NodeId};
+    use orca_model::time::Timestamp;
     use orca_wire::identity::{Authority, KeyRequest};
-    use orca_wire::Plane;
-    use orca_wire::ExpectedPeer;
+    use orca_wire::{ExpectedPeer, Plane};
 
     use super::*;
 

@@ -5,8 +5,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::id::{ClusterId, NodeId, ReplicaId, Revision};
-use orca_cluster::route::{self, Absence, Backend, Reach, Upstream};
+use orca_model::id::{ClusterId, NodeId, ReplicaId, Revision};
+use orca_model::route;
+use orca_model::route::{Absence, Backend, Reach, Upstream};
 use orca_wire::identity::{Authority, KeyRequest};
 use orca_wire::{Access, Endpoint, Listener};
 

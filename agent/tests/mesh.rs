@@ -11,23 +11,14 @@ use std::time::{Duration, SystemTime};
 
 use http_body_util::BodyExt as _;
 use orca_agent::{Mesh, MeshConfig};
-use orca_cluster::certificate::KeyName;
-use orca_cluster::id::{ClusterId, NodeId, ReplicaId};
-use orca_cluster::route::{Reach, Upstream};
-use orca_cluster::spec::Protocol;
-use orca_cluster::spec::edge::Sticky;
-use orca_cluster::time::Timestamp;
-use orca_dataplane::mesh::Channel;
-use orca_dataplane::mesh::MeshConnector as _;
-use orca_dataplane::mesh::RESTARTING;
-use orca_dataplane::Body;
-use orca_dataplane::Config;
-use orca_dataplane::DataPlane;
-use orca_dataplane::ModuleError;
-use orca_dataplane::Modules;
-use orca_dataplane::CallResult;
-use orca_dataplane::DecryptedSecrets;
-use orca_dataplane::WhenBusy;
+use orca_dataplane::mesh::{Channel, MeshConnector as _, RESTARTING};
+use orca_dataplane::{Body, CallResult, Config, DataPlane, DecryptedSecrets, ModuleError, Modules, WhenBusy};
+use orca_model::certificate::KeyName;
+use orca_model::id::{ClusterId, NodeId, ReplicaId};
+use orca_model::route::{Reach, Upstream};
+use orca_model::spec::Protocol;
+use orca_model::spec::edge::Sticky;
+use orca_model::time::Timestamp;
 use orca_wire::identity::{Authority, Identity, KeyRequest, ResetKey, SealingKey};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -120,7 +111,9 @@ impl Cluster {
         told.mesh.apply(&tables);
         // Sticky sessions need a key.
         let keys = BTreeMap::from([(KeyName::Edge, b"the same on every node".to_vec().into())]);
-        told.plane.apply_with(Arc::new(tables), Arc::new(DecryptedSecrets { keys, ..DecryptedSecrets::default() })).await;
+        told.plane
+            .apply_with(Arc::new(tables), Arc::new(DecryptedSecrets { keys, ..DecryptedSecrets::default() }))
+            .await;
     }
 
     async fn tell_all(&self, replicas: &[Replica]) {

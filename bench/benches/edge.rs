@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use orca_cluster::path::resolve;
-use orca_cluster::route::RouteKey;
-use orca_cluster::spec::edge::{HeaderRules, RateLimit};
 use orca_dataplane::measured::{FieldRules, Limiter, Quota, Routes, host_name, strip_request};
+use orca_model::network::path::resolve;
+use orca_model::route::RouteKey;
+use orca_model::spec::edge::{HeaderRules, RateLimit};
 
 /// The largest cluster Orca is meant for has fewer.
 const SERVICES: usize = 500;

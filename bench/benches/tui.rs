@@ -5,17 +5,15 @@
 
 #![expect(clippy::unwrap_used, reason = "a bench that cannot go on fails")]
 
-#[path = "../../tui/tests/world/mod.rs"]
+#[path = "../../crates/tui/tests/world/mod.rs"]
 mod world;
 
 use std::io::{self, Sink};
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use orca_cluster::id::Generation;
-use orca_cluster::status::ServiceStatus;
-use orca_tui::ModelUpdate;
-use orca_tui::Model;
-use orca_tui::DisplayOptions;
+use orca_model::id::Generation;
+use orca_model::status::ServiceStatus;
+use orca_tui::{DisplayOptions, Model, ModelUpdate};
 use ratatui::backend::CrosstermBackend;
 use ratatui::crossterm::event::{KeyCode, KeyEvent};
 use ratatui::layout::Rect;

@@ -1,6 +1,6 @@
 //! The operations of the client API, one function each. The QUIC client plane and the HTTP API call the same functions,
 //! so they behave identically (`exec` is available over QUIC only). Each function checks authorization first, leaves
-//! decisions about the cluster to [`State::apply`](orca_cluster::state::State::apply), and returns a [`Response`] or a
+//! decisions about the cluster to [`State::apply`](orca_model::state::State::apply), and returns a [`Response`] or a
 //! [`Refused`] error.
 
 pub mod ask;
@@ -22,8 +22,6 @@ pub mod version;
 pub mod volume;
 pub mod webhook;
 
-use orca_cluster::generate;
-use orca_cluster::why;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -31,16 +29,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use orca_cluster::command::put::{allow, misfits};
-use orca_cluster::command::volume::VolumeRefusal;
-use orca_cluster::command::{Applied, Command, Detail, Entry, Refusal};
-use orca_cluster::event::Actor;
-use orca_cluster::id::{ClusterId, Generation, NodeId, ServiceName};
-use orca_cluster::limit::Limits;
-use orca_cluster::preview::PreviewError;
-use orca_cluster::secret::TokenId;
-use orca_cluster::state::State;
-use orca_cluster::version::ClusterVersion;
+use orca_cluster::apply::limited::exceeded_limit;
+use orca_cluster::apply::put::{allow, misfits};
+use orca_model::command::volume::VolumeRefusal;
+use orca_model::command::{Applied, Command, Detail, Entry, Refusal};
+use orca_model::event::Actor;
+use orca_model::id::{ClusterId, Generation, NodeId, ServiceName};
+use orca_model::limit::Limits;
+use orca_model::secret::TokenId;
+use orca_model::state::State;
+use orca_model::state::preview::PreviewError;
+use orca_model::version::ClusterVersion;
 use orca_wire::cause::chain;
 use orca_wire::identity::Fingerprint;
 use orca_wire::message::agent::AgentRpc;
@@ -56,23 +55,15 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
 use crate::auth::{self, Caller, Object, Refusals, Verb};
-use crate::store::blob::BlobError;
-use crate::store::blob::Blobs;
 use crate::clock::{now, steady};
-use crate::store::disk::Disk;
 use crate::leader::Overview;
-use crate::session::inbox::Inbox;
+use crate::pki::vault::{Origin, Vault};
 use crate::raft::peers::Peers;
-use crate::raft::UnknownOutcome;
-use crate::raft::Fatal;
-use crate::raft::LeaderLocation;
-use crate::raft::ProposeError;
-use crate::raft::Raft;
-use crate::raft::ReadError;
-use crate::session::AgentRpcError;
-use crate::session::Sessions;
-use crate::pki::vault::Origin;
-use crate::pki::vault::Vault;
+use crate::raft::{Fatal, LeaderLocation, ProposeError, Raft, ReadError, UnknownOutcome};
+use crate::session::inbox::Inbox;
+use crate::session::{AgentRpcError, Sessions};
+use crate::store::blob::{BlobError, Blobs};
+use crate::store::disk::Disk;
 
 /// How long a request waits for this node to lead: the time right after a start, or an election.
 const LEADER_DEADLINE: Duration = Duration::from_secs(3);
@@ -208,7 +199,7 @@ impl Core {
         // Of a push, what matters is the commit.
         let source = caller.push.is_none().then(|| caller.source.to_string());
         // What else it is refused for, it is refused for in its place in the log.
-        if let Some(refusal @ Refusal::TooMuch(_)) = Limits::OURS.refuses(&self.raft.state(), &command) {
+        if let Some(refusal @ Refusal::TooMuch(_)) = exceeded_limit(&Limits::OURS, &self.raft.state(), &command) {
             return Ok(Err(refusal));
         }
         let command = Limits::IN_ENTRIES.hold(command);
@@ -383,12 +374,12 @@ async fn answer(
         Request::PutModule { digest, size } => return receive_module(core, caller, &digest, size, stream).await,
         Request::PlanSettings(settings) => service::plan_settings(core, caller, settings).await,
         Request::SetSettings(settings) => service::set_settings(core, caller, settings).await,
-        Request::Status { service } => orca_cluster::status(core, caller, service).await,
+        Request::Status { service } => status::status(core, caller, service).await,
         Request::Watch { services, changes } => {
             let progress = status::watch(core, caller, services, changes).await;
             return follow_mapped(stream, progress, move |progress| progress.for_client(client_version)).await;
         }
-        Request::Why { service } => why(core, caller, service).await,
+        Request::Why { service } => status::why(core, caller, service).await,
         Request::History { service } => status::history(core, caller, service).await,
         Request::Nodes => status::nodes(core, caller).await,
         Request::Events(query) => {
@@ -431,7 +422,9 @@ async fn answer(
         Request::TurnDataPlane { node, on } => node::turn_dataplane(core, caller, &node, on).await,
         Request::RemoveNode { node } => node::remove(core, caller, &node).await,
         Request::SaveSnapshot => return backup::snapshot::save(core, caller, stream).await,
-        Request::ReadStateBackup { backup } => return backup::snapshot::read_backup(core, caller, backup, stream).await,
+        Request::ReadStateBackup { backup } => {
+            return backup::snapshot::read_backup(core, caller, backup, stream).await;
+        }
         Request::Certificates => certificate::list(core, caller).await,
         Request::RetryCertificates { host } => certificate::retry(core, caller, host).await,
         Request::AddWebhook(new) => webhook::add(core, caller, *new).await,
@@ -444,10 +437,10 @@ async fn answer(
         Request::RemovePreview { project } => preview::remove(core, caller, project).await,
         Request::TestNotify => notify::test(core, caller).await,
         Request::Whoami => token::whoami(core, caller),
-        Request::Doctor => orca_cluster::doctor(core, caller).await,
+        Request::Doctor => doctor::doctor(core, caller).await,
         Request::Spec { service } => status::spec(core, caller, service).await,
-        Request::Ask(question) => orca_cluster::ask(core, caller, *question).await,
-        Request::Generate(wanted) => generate(core, caller, wanted).await,
+        Request::Ask(question) => ask::ask(core, caller, *question).await,
+        Request::Generate(wanted) => ask::generate(core, caller, wanted).await,
         Request::Volume(VolumeRequest::List) => volume::list(core, caller).await,
         Request::Volume(VolumeRequest::Remove(deletion)) => volume::remove(core, caller, deletion).await,
         Request::Volume(VolumeRequest::PlanMove { volume, to }) => {
@@ -618,9 +611,14 @@ pub fn refused(refusal: Refusal) -> Refused {
         | Refusal::JoinTokenUsed { .. }
         | Refusal::JoinTokenExpired
         | Refusal::LastServer(_) => (Reason::Conflict, None),
-        Refusal::Preview(PreviewError::Absent(_) | PreviewError::NoProject(_) | PreviewError::NoService(_)) => (Reason::NotFound, None),
+        Refusal::Preview(PreviewError::Absent(_) | PreviewError::NoProject(_) | PreviewError::NoService(_)) => {
+            (Reason::NotFound, None)
+        }
         Refusal::Preview(
-            PreviewError::Taken(_) | PreviewError::TooMany { .. } | PreviewError::NameInUse { .. } | PreviewError::IsPreview { .. },
+            PreviewError::Taken(_)
+            | PreviewError::TooMany { .. }
+            | PreviewError::NameInUse { .. }
+            | PreviewError::IsPreview { .. },
         ) => (Reason::Conflict, None),
         Refusal::Preview(_) => (Reason::Invalid, None),
         Refusal::NothingBefore(_) => (Reason::Conflict, Some("`orca history` shows its revisions")),

@@ -9,13 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use orca_cluster::command::Announcement;
-use orca_cluster::event::Actor;
-use orca_cluster::event::EventKind;
-use orca_cluster::id::Label;
-use orca_cluster::secret::{TokenId, shown_name};
-use orca_cluster::state::{Role, State, Token};
-use orca_cluster::time::Timestamp;
+use orca_model::command::Announcement;
+use orca_model::event::{Actor, EventKind};
+use orca_model::id::Label;
+use orca_model::secret::{TokenId, shown_name};
+use orca_model::state::{Role, State, Token};
+use orca_model::time::Timestamp;
 use orca_wire::endpoint::network;
 use orca_wire::identity::TokenSecret;
 use tokio::sync::mpsc;
@@ -66,7 +65,7 @@ pub enum Verb {
     Remove,
     /// Run a command inside a replica: it sees what the workload sees, secrets included.
     Exec,
-    /// Put a service that reaches into the host; see [`host_demands`](orca_cluster::spec::Service::host_demands).
+    /// Put a service that reaches into the host; see [`host_demands`](orca_model::spec::Service::host_demands).
     ReachHost,
     ListSecrets,
     ChangeSecrets,

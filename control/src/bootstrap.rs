@@ -8,24 +8,18 @@
 pub(crate) mod local_admin;
 pub mod restore;
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
-use orca_cluster::command::Applied;
-use orca_cluster::command::Command;
-use orca_cluster::command::Detail;
-use orca_cluster::command::Entry;
-use orca_cluster::command::BootstrapConfig;
-use orca_cluster::command::NewNode;
-use orca_cluster::event::Actor;
-use orca_cluster::id::{ClusterId, Label, NodeId};
-use orca_cluster::secret::{Scope, TokenId};
-use orca_cluster::state::{Role, Token as TokenRecord};
-use orca_cluster::time::Timestamp;
-use orca_cluster::version::ClusterVersion;
+use orca_model::command::{Applied, BootstrapConfig, Command, Detail, Entry, NewNode};
+use orca_model::event::Actor;
+use orca_model::id::{ClusterId, Label, NodeId};
+use orca_model::secret::{Scope, TokenId};
+use orca_model::state::{Role, Token as TokenRecord};
+use orca_model::time::Timestamp;
+use orca_model::version::ClusterVersion;
 use orca_wire::cause::chain;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{
@@ -36,11 +30,8 @@ use tracing::warn;
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::config::{Config, Layout, UnsealSource};
+use crate::pki::vault::{SealContext, UnsealKey, Vault, VaultError};
 use crate::raft::{CallError, InitialiseError, Lane, Member, PeerTransport, ProposeError, Raft, RaftConfig, RaftId};
-use crate::pki::vault::SealContext;
-use crate::pki::vault::UnsealKey;
-use crate::pki::vault::Vault;
-use crate::pki::vault::VaultError;
 
 /// The founder's node id and Raft id: the index of the entry that founds a cluster, after the membership (0) and the
 /// first leader's blank entry (1).
@@ -116,7 +107,14 @@ pub fn untold(layout: &Layout) -> Option<BootstrapInfo> {
         let user = Identity::load(&layout.admin(), None, Timestamp(0)).map_err(|error| chain(&error))?;
         let (name, unseal_key) = (untold.name.clone(), untold.unseal_key.clone());
         let token = Zeroizing::new(untold.token.clone());
-        Ok::<_, String>(BootstrapInfo { name, token, user, unseal_key, is_restored: untold.is_restored, kept: kept.clone() })
+        Ok::<_, String>(BootstrapInfo {
+            name,
+            token,
+            user,
+            unseal_key,
+            is_restored: untold.is_restored,
+            kept: kept.clone(),
+        })
     };
     if !kept.exists() {
         return None;
@@ -301,7 +299,8 @@ fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<Pat
 /// Leaves a trace of the founding, before there is a key: by it an interrupted one is told from data that is away.
 pub(crate) fn begin(making: &Path) -> Result<(), BootstrapError> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(making);
-    made.and_then(|()| sync_parent(making)).map_err(|source| BootstrapError::Directory { path: making.to_owned(), source })
+    made.and_then(|()| sync_parent(making))
+        .map_err(|source| BootstrapError::Directory { path: making.to_owned(), source })
 }
 
 pub(crate) fn empty(directory: &Path) -> io::Result<()> {

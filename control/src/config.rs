@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::id::Label;
+use orca_model::id::Label;
 use zeroize::Zeroizing;
 
 #[derive(Debug, Clone)]

@@ -4,17 +4,17 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use orca_cluster::time::Timestamp;
+use orca_model::time::Timestamp;
 use orca_wire::Peer;
 use orca_wire::endpoint::LocalError;
 use orca_wire::identity::{IdentityError, SealError};
 use orca_wire::message::agent::CLONED;
 
-use crate::store::blob::BlobError;
-use crate::pki::cluster_ca::CaError;
 use crate::bootstrap::BootstrapError;
-use crate::raft::{self, Fatal};
+use crate::pki::cluster_ca::CaError;
 use crate::pki::vault::VaultError;
+use crate::raft::{self, Fatal};
+use crate::store::blob::BlobError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {

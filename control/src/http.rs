@@ -9,10 +9,10 @@
 mod body;
 mod forward;
 mod handler;
+pub mod metrics;
 mod problem;
 mod route;
 mod webhook;
-pub mod metrics;
 
 use std::convert::Infallible;
 use std::io;
@@ -37,23 +37,20 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tracing::{debug, error, warn};
 
-use crate::api::Core;
-use crate::listener::ApiListener;
-use crate::listener::HttpPorts;
-use crate::listener::limits::ConnectionLimits;
-use crate::listener::limits::Slot;
-use crate::listener::limits::Slots;
-use problem::Problem;
-
+pub use self::forward::Forwarded;
+use self::problem::Problem;
 pub use self::route::document::document;
-pub use forward::Forwarded;
+use crate::api::Core;
+use crate::listener::limits::{ConnectionLimits, Slot, Slots};
+use crate::listener::{ApiListener, HttpPorts};
 
 /// Heads are method, path and a token.
 const HEAD_BYTES_MAX: usize = 32 << 10;
 
 /// A connection without a token has one request, and then is over or has shown one. With a token there is room for a
 /// script that asks many things at once; large bodies, of 4 MiB each, are held in memory: 96 MiB of them.
-const PLACES: ConnectionLimits = ConnectionLimits { strangers: 128, holders: 384, each: 64, bodies: 24, bodies_each: 8 };
+const PLACES: ConnectionLimits =
+    ConnectionLimits { strangers: 128, holders: 384, each: 64, bodies: 24, bodies_each: 8 };
 
 /// Timeouts for reading a request.
 #[derive(Debug, Clone, Copy)]

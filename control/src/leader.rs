@@ -5,24 +5,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::certificate::KeyName;
-use orca_cluster::command::Entry;
-use orca_cluster::event::Actor;
-use orca_cluster::goal::DesiredState;
-use orca_cluster::id::ClusterId;
-use orca_cluster::id::Generation;
-use orca_cluster::id::DesiredStateVersion;
-use orca_cluster::id::NodeId;
-use orca_cluster::id::ServiceName;
 use orca_cluster::inventory::Inventory;
-use orca_cluster::leader::Leader;
-use orca_cluster::leader::LeaderAction;
-use orca_cluster::secret::{Opaque, Sealed, SealedValue, SecretName};
-use orca_cluster::state::{State, Window};
-use orca_cluster::time::Timestamp;
+use orca_cluster::leader::{Leader, LeaderAction};
 use orca_cluster::view::View;
-use orca_cluster::waiting::Waiting;
-use orca_cluster::why::explain_failure;
+use orca_diagnose::why::explain_failure;
+use orca_model::certificate::KeyName;
+use orca_model::command::Entry;
+use orca_model::desired::DesiredState;
+use orca_model::event::Actor;
+use orca_model::id::{ClusterId, DesiredStateVersion, Generation, NodeId, ServiceName};
+use orca_model::report::waiting::Waiting;
+use orca_model::secret::{Opaque, Sealed, SealedValue, SecretName};
+use orca_model::state::{State, Window};
+use orca_model::time::Timestamp;
 use orca_wire::cause::chain;
 use orca_wire::identity::{goal_context, key_context, seal};
 use tokio::sync::watch;
@@ -31,12 +26,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, error, info, warn};
 
 use crate::clock::{advance, now, steady};
-use crate::session::inbox::PendingInput;
-use crate::session::inbox::Inbox;
+use crate::pki::vault::{SealContext, Vault};
 use crate::raft::{Committed, ProposeError, Raft, Term};
 use crate::session::Sessions;
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Vault;
+use crate::session::inbox::{Inbox, PendingInput};
 
 /// After a proposal that failed, before the brain hears of it and proposes again: a few heartbeats, so that a
 /// lasting fault is not a busy loop.
@@ -251,7 +244,13 @@ impl Driver {
     }
 
     /// The goal with every private key that its proxy needs, sealed to the node.
-    fn with_keys(&self, state: &State, node: NodeId, mut goal: DesiredState, before: &mut KeysSealedTo) -> DesiredState {
+    fn with_keys(
+        &self,
+        state: &State,
+        node: NodeId,
+        mut goal: DesiredState,
+        before: &mut KeysSealedTo,
+    ) -> DesiredState {
         let node_name = || state.node_name(node);
         let mut known = std::mem::take(before);
         for (name, value) in state.certificates.keys() {
@@ -277,8 +276,10 @@ impl Driver {
         let key = state.data_keys.get(&value.key).ok_or("its data key no longer exists")?;
         let to = state.nodes.get(&node).ok_or("the node no longer exists")?;
         let text = name.to_string();
-        let opened =
-            self.vault.open_value(&key.key, &SealContext::key(&text, value.version), value).map_err(|error| chain(&error))?;
+        let opened = self
+            .vault
+            .open_value(&key.key, &SealContext::key(&text, value.version), value)
+            .map_err(|error| chain(&error))?;
         let context = key_context(self.cluster, node, name);
         let sealed = seal(&to.sealing_key, context.as_bytes(), opened.expose()).map_err(|error| chain(&error))?;
         Ok((value.value.nonce.clone(), sealed))

@@ -26,16 +26,16 @@ pub mod session;
 
 pub mod api;
 pub mod auth;
-pub mod listener;
 pub mod http;
+pub mod listener;
 
 mod clock;
 pub mod pki;
 pub mod tasks;
 
-pub use self::pki::cluster_ca::CaError;
-pub use config::{Config, Layout, UnsealSource};
-pub use error::{RunError, StartError};
 pub use self::bootstrap::BootstrapInfo;
+pub use self::config::{Config, Layout, UnsealSource};
+pub use self::error::{RunError, StartError};
 pub use self::listener::ApiListener;
-pub use server::{Control, Handle};
+pub use self::pki::cluster_ca::CaError;
+pub use self::server::{Control, Handle};

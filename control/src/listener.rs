@@ -3,14 +3,13 @@
 
 pub mod limits;
 
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::task::Poll;
+use std::{fmt, io};
 
-use orca_cluster::state::State;
-use orca_cluster::time::Timestamp;
+use orca_model::state::State;
+use orca_model::time::Timestamp;
 use orca_wire::endpoint::{Caller as Dialer, Rejection};
 use orca_wire::identity::{Identity, Peer, ServerCertificate};
 use orca_wire::{Endpoint, Listener, Plane};

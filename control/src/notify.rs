@@ -10,17 +10,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, StatusCode};
-use orca_cluster::event::Actor;
-use orca_cluster::event::Event;
-use orca_cluster::event::EventKind;
-use orca_cluster::human::count;
-use orca_cluster::notice::NotificationTarget;
-use orca_cluster::notice::targets;
-use orca_cluster::outbox::ExportResult;
-use orca_cluster::spec::observability::Collector as Protocol;
-use orca_cluster::spec::template::Template;
-use orca_cluster::spec::{Notify, Receiver};
-use orca_cluster::state::State;
+use orca_cluster::notify::{NotificationTarget, targets};
+use orca_model::event::{Actor, Event, EventKind};
+use orca_model::human::count;
+use orca_model::report::log_export::ExportResult;
+use orca_model::spec::observability::Collector as Protocol;
+use orca_model::spec::template::Template;
+use orca_model::spec::{Notify, Receiver};
+use orca_model::state::State;
 use orca_outbound::collector::{self, Collector, Group, Label};
 use orca_outbound::{Client, Limits};
 use orca_wire::cause::chain;
@@ -28,12 +25,11 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use self::mail::MailMessage;
 use crate::clock::now;
 use crate::leader::Overview;
+use crate::pki::vault::{SealContext, Vault};
 use crate::raft::Raft;
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Vault;
-use mail::MailMessage;
 
 const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 64 << 10 };
 /// For each receiver of a test: whoever asked for it waits, and not for much longer.
@@ -89,7 +85,9 @@ impl Notifier {
         client: &Client,
     ) -> Outcome {
         let sent = match target {
-            NotificationTarget::Collector(protocol, address) => self.collect(state, protocol, address, events, client).await,
+            NotificationTarget::Collector(protocol, address) => {
+                self.collect(state, protocol, address, events, client).await
+            }
             NotificationTarget::Notify(Notify { to: Receiver::Webhook(address), .. }) => {
                 self.post(state, address, events, client).await
             }
@@ -177,7 +175,8 @@ impl Notifier {
         let open = |name: &str| {
             let (name, record) = state.settings_secret(name)?;
             let key = state.data_keys.get(&record.value.key)?;
-            let opened = self.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value).ok()?;
+            let opened =
+                self.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value).ok()?;
             String::from_utf8(opened.expose().to_vec()).ok()
         };
         let missing = |name| format!("secret {name} is not set: `orca secrets set {name} --settings`");

@@ -8,15 +8,15 @@
 //! a majority has confirmed the term. A [`Fatal`] error invalidates the handle: the store rejects further writes, and
 //! its contents are unknown until it is reopened.
 
+pub mod archive;
 mod change;
 pub mod codec;
 mod log;
 mod machine;
 pub mod network;
+pub mod peers;
 #[cfg(test)]
 mod suite;
-pub mod archive;
-pub mod peers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -31,10 +31,9 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::vote::leader_id_std;
 use openraft::{ChangeMembers, Config, Instant as _, ReadPolicy, ServerState, SnapshotPolicy};
-use orca_cluster::command::{Applied, Entry};
-use orca_cluster::requirement;
-use orca_cluster::state::State;
-use orca_cluster::version::Unsupported;
+use orca_model::command::{Applied, Entry, requirement};
+use orca_model::state::State;
+use orca_model::version::Unsupported;
 use orca_wire::cause::chain;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Handle, Runtime};
@@ -47,11 +46,7 @@ use self::codec::{CodecError, Identity};
 use self::log::Log;
 use self::machine::Machine;
 pub use self::network::{CallError, Lane, PeerTransport};
-use crate::store::StoredSnapshot;
-use crate::store::OpenError;
-use crate::store::Slot;
-use crate::store::Store;
-use crate::store::StoreError;
+use crate::store::{OpenError, Slot, Store, StoreError, StoredSnapshot};
 
 /// Measured: with these and pre-vote, a killed leader is replaced within 1.2 s at the 99th percentile; shorter
 /// ones trip over a store write that takes 200 ms, as one does now and then.

@@ -1,10 +1,10 @@
 //! The lifecycle of a control node: start-up, the tasks that run alongside each other, and shutdown.
 
 mod accept;
+pub mod peer_plane;
 mod renewal;
 mod start;
 mod unseal;
-pub mod peer_plane;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use orca_cluster::command::{Command, Entry};
-use orca_cluster::id::ClusterId;
-use orca_cluster::state::State;
+use orca_model::command::{Command, Entry};
+use orca_model::id::ClusterId;
+use orca_model::state::State;
 use orca_wire::Listener;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::CLONE_MARKER;
@@ -25,25 +25,21 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 
-use crate::tasks::acme::AcmeIssuer;
-use crate::tasks::backup;
+use self::accept::accept;
+use self::renewal::keep_certified;
 use crate::api::{self, Core};
 use crate::auth::Refusal;
-use crate::config::Layout;
-use crate::leader::Driver;
-use crate::leader::Overview;
-use crate::error::RunError;
 use crate::bootstrap::BootstrapInfo;
+use crate::config::Layout;
+use crate::error::RunError;
+use crate::leader::{Driver, Overview};
 use crate::listener::ApiListener;
 use crate::notify::Notifier;
 use crate::raft::Fatal;
 use crate::session::AgentPlane;
-use crate::clock;
-use crate::tasks::gitops;
-use crate::http;
-use crate::tasks::membership;
-use accept::accept;
-use renewal::keep_certified;
+use crate::tasks::acme::AcmeIssuer;
+use crate::tasks::{backup, gitops, membership};
+use crate::{clock, http};
 
 /// How long requests that are under way may take to be answered when the control plane ends. One whose write has
 /// failed is answered at once.

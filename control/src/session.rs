@@ -11,37 +11,29 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use orca_cluster::command::{Command, Entry};
-use orca_cluster::event::Actor;
-use orca_cluster::goal::DesiredState;
-use orca_cluster::goal::DesiredStateDelta;
-use orca_cluster::id::NodeId;
 use orca_cluster::inventory::Restart;
-use orca_cluster::replica::Observed;
-use orca_cluster::secret::Opaque;
-use orca_cluster::state::{NodeRole, State};
-use orca_cluster::version::ClusterVersion;
+use orca_model::command::{Command, Entry};
+use orca_model::desired::{DesiredState, DesiredStateDelta};
+use orca_model::event::Actor;
+use orca_model::id::NodeId;
+use orca_model::report::replica::Observed;
+use orca_model::secret::Opaque;
+use orca_model::state::{NodeRole, State};
+use orca_model::version::ClusterVersion;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::AgentRequest;
-use orca_wire::message::agent::Attach;
-use orca_wire::message::agent::Blob;
-use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::agent::FromAgent;
-use orca_wire::message::agent::RestartAck;
-use orca_wire::message::agent::Renewed;
-use orca_wire::message::agent::ToAgent;
+use orca_wire::message::agent::{AgentRequest, AgentRpc, Attach, Blob, FromAgent, Renewed, RestartAck, ToAgent};
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tracing::{debug, error, info, warn};
 
-use crate::store::blob::Blobs;
+use self::inbox::Inbox;
 use crate::clock::{now, steady};
 use crate::pki::cluster_ca::open_authority;
-use self::inbox::Inbox;
-use crate::raft::Raft;
 use crate::pki::vault::Vault;
+use crate::raft::Raft;
+use crate::store::blob::Blobs;
 
 /// Bytes of a module read from disk at a time.
 const CHUNK_LENGTH: usize = 64 * 1024;
@@ -223,8 +215,13 @@ impl AgentPlane {
         });
         self.inbox.attached(node, steady());
         let name = self.raft.state().node_name(node);
-        let _session =
-            SessionGuard { sessions: self.sessions.clone(), inbox: self.inbox.clone(), node, name: name.clone(), serial };
+        let _session = SessionGuard {
+            sessions: self.sessions.clone(),
+            inbox: self.inbox.clone(),
+            node,
+            name: name.clone(),
+            serial,
+        };
         let Stream { mut sender, mut receiver } = stream;
         let (mut leadership, mut states) = (self.raft.leadership(), self.raft.watch());
         // In which reports were asked for last.
@@ -417,13 +414,10 @@ impl Drop for SessionGuard {
 pub mod tests {
     use std::net::Ipv4Addr;
 
-    use orca_cluster::id::{ClusterId, ServiceName};
+    use orca_model::id::{ClusterId, ServiceName};
     use orca_wire::identity::{Authority, KeyRequest};
     use orca_wire::message::agent::LogsRpc;
-    use orca_wire::Access;
-    use orca_wire::Endpoint;
-    use orca_wire::Plane;
-    use orca_wire::ExpectedPeer;
+    use orca_wire::{Access, Endpoint, ExpectedPeer, Plane};
     use tokio::sync::mpsc;
     use tokio::time::timeout;
 
@@ -468,7 +462,7 @@ pub mod tests {
         sessions.open(NODE, ours);
         let asking = async {
             let service: ServiceName = "shop/web".parse().unwrap();
-            let (replica, module, since, tail, follow) = (orca_cluster::id::ReplicaId(1), false, None, None, true);
+            let (replica, module, since, tail, follow) = (orca_model::id::ReplicaId(1), false, None, None, true);
             let errand = AgentRpc::Logs(LogsRpc { replica, service, module, since, tail, follow });
             let mut resting = Vec::new();
             for _ in 0..RESTING {

@@ -12,10 +12,10 @@
 //! The store handles only indexes and [frames](frame), not openraft's types. It uses only `u64` or `u8` keys and byte
 //! values, so that no other crate's encoding becomes part of the disk format.
 
-pub mod frame;
-mod writer;
 pub mod blob;
 pub(crate) mod disk;
+pub mod frame;
+mod writer;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -536,7 +536,9 @@ fn scrub(db: &Database) -> Result<(), OpenFailure> {
         let index = index.value();
         check(&|| format!("log entry {index}"), Kind::Entry, frame.value())?;
         if next.is_none() && purged && covered.is_some_and(|covered| index > covered) {
-            return Err(OpenFailure::Order(format!("the log starts at {index}, but no snapshot covers the earlier entries")));
+            return Err(OpenFailure::Order(format!(
+                "the log starts at {index}, but no snapshot covers the earlier entries"
+            )));
         }
         if next.is_some_and(|next| next != index) {
             return Err(OpenFailure::Order(format!("the log has a gap before entry {index}")));

@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
-use orca_cluster::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
-use orca_cluster::spec::Protocol;
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
+use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
+use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
+use orca_model::spec::Protocol;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);

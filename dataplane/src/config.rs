@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use orca_cluster::certificate::KeyName;
-use orca_cluster::secret::SecretName;
+use orca_model::certificate::KeyName;
+use orca_model::secret::SecretName;
 use zeroize::Zeroizing;
 
 use crate::mesh::MeshConnector;

@@ -1,40 +1,33 @@
 //! The handle of a running proxy. It starts the worker threads, sends them routing tables, collects their metrics and shuts
 //! them down.
 
-use std::fmt;
-use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
-use orca_cluster::route::Tables;
-use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::HandoverCounters;
-use orca_cluster::traffic::Traffic;
+use orca_model::report::traffic::{HandoverCounters, Traffic};
+use orca_model::route::Tables;
+use orca_model::time::Timestamp;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::config::AccessLog;
-use crate::config::Config;
-use crate::config::DecryptedSecrets;
+use crate::config::{AccessLog, Config, DecryptedSecrets};
 use crate::drain::Unfinished;
-use crate::proxy::server::accept;
-use crate::proxy::server::accept::WorkerListeners;
-use crate::proxy::server::accept::WorkerCommand;
-use crate::proxy::telemetry::access_log::WriteStatus;
-use crate::proxy::telemetry::access_log::Log;
-use crate::proxy::tls::certificate::Certificates;
-use crate::proxy::telemetry::metrics::MetricsRegistry;
-use crate::proxy::middleware::https;
-use crate::proxy::middleware::rules::RuleCompiler;
-use crate::proxy::server::serve::Scheme;
-use crate::proxy::transport::splice::PIPES_MAX;
-use crate::proxy::tls::handshake::PROVIDER;
-use crate::proxy::upstream::wasm::Modules;
-use crate::proxy::server::worker;
-use crate::proxy::server::worker::ConnectionCounts;
 use crate::listeners::{Listeners, StartError, addresses_of, are_free, bind, deal};
 use crate::mesh::NoMesh;
 use crate::now;
+use crate::proxy::middleware::https;
+use crate::proxy::middleware::rules::RuleCompiler;
+use crate::proxy::server::accept::{WorkerCommand, WorkerListeners};
+use crate::proxy::server::serve::Scheme;
+use crate::proxy::server::worker::ConnectionCounts;
+use crate::proxy::server::{accept, worker};
+use crate::proxy::telemetry::access_log::{Log, WriteStatus};
+use crate::proxy::telemetry::metrics::MetricsRegistry;
+use crate::proxy::tls::certificate::Certificates;
+use crate::proxy::tls::handshake::PROVIDER;
+use crate::proxy::transport::splice::PIPES_MAX;
+use crate::proxy::upstream::wasm::Modules;
 use crate::services::Services;
 
 /// Files that each worker may have open besides those of its connections: its pipes, of two ends each, its listeners,
@@ -294,7 +287,11 @@ impl DataPlane {
     }
 }
 
-fn spawn(index: usize, parts: worker::WorkerConfig, entrance: WorkerListeners) -> io::Result<mpsc::UnboundedSender<WorkerCommand>> {
+fn spawn(
+    index: usize,
+    parts: worker::WorkerConfig,
+    entrance: WorkerListeners,
+) -> io::Result<mpsc::UnboundedSender<WorkerCommand>> {
     // Unbounded, and bounded by its senders: each waits for its order to be carried out before it sends another.
     let (orders, incoming) = mpsc::unbounded_channel();
     let runtime_is_made = std::sync::mpsc::sync_channel(1);

@@ -37,23 +37,18 @@ use aya::maps::MapError;
 use aya::programs::{SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfLoader};
 use ipnet::IpNet;
-pub use orca_cluster::xdp::XdpMode;
 pub use orca_ebpf::relay::PORTS as RELAY_PORTS;
 use orca_ebpf::{Counts, Endpoint, Port, Service};
 pub use orca_ebpf::{Protocol, Reason};
+pub use orca_model::network::xdp::XdpMode;
 
-pub use hook::{Hook, TcAttachment};
-use network::Network;
-use network::ProbeHost;
-use pins::{AttachError, Pins};
-use plan::BalancedPort;
-use plan::MapContents;
-use plan::TrackedConnections;
-use plan::HostNetwork;
-use plan::NextHop;
-use tables::{Layout, Tables};
-pub use unavailable::Unavailable;
-use unavailable::{describe, not_created, refused, unloaded};
+pub use self::hook::{Hook, TcAttachment};
+use self::network::{Network, ProbeHost};
+use self::pins::{AttachError, Pins};
+use self::plan::{BalancedPort, HostNetwork, MapContents, NextHop, TrackedConnections};
+use self::tables::{Layout, Tables};
+pub use self::unavailable::Unavailable;
+use self::unavailable::{describe, not_created, refused, unloaded};
 
 /// The programs, as `cargo xtask ebpf` built them.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("l4/kernel.o");
@@ -220,7 +215,11 @@ impl Kernel {
 
     /// Makes the tables say this and nothing else. `nodes` are the addresses of all others: what they send on is let in.
     /// When it returns, new flows meet no older state. What it returns are containers that get nothing from the kernel.
-    pub fn apply(&mut self, exposed: &[Exposed], nodes: &BTreeSet<IpAddr>) -> Result<Vec<UnreachableBackend>, ApplyError> {
+    pub fn apply(
+        &mut self,
+        exposed: &[Exposed],
+        nodes: &BTreeSet<IpAddr>,
+    ) -> Result<Vec<UnreachableBackend>, ApplyError> {
         let network = Network::read().map_err(ApplyError::Network)?;
         let (cables, unreached) = self.cables(&network, exposed)?;
         let external = self.present(&network);

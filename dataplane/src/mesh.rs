@@ -1,14 +1,13 @@
 //! The interface for reaching replicas on other nodes. The caller of this crate provides the transport: the data plane
 //! opens no connections between nodes itself.
 
-use std::fmt;
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{fmt, io};
 
-use orca_cluster::id::{NodeId, ReplicaId};
+use orca_model::id::{NodeId, ReplicaId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The error of [`MeshConnector::connect`] while the other node restarts. Nothing was sent, and waiting helps.

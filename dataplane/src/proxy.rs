@@ -18,4 +18,3 @@ pub mod telemetry;
 pub mod tls;
 pub mod transport;
 pub mod upstream;
-

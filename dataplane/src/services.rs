@@ -6,48 +6,32 @@
 //! selection.
 
 use std::collections::HashMap;
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use http::StatusCode;
-use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
-use orca_cluster::route::Tables;
-use orca_cluster::spec::Protocol;
-use orca_cluster::traffic::Traffic;
+use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
+use orca_model::report::traffic::Traffic;
+use orca_model::route::Tables;
+use orca_model::spec::Protocol;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use tokio::sync::mpsc::WeakUnboundedSender;
 
 use crate::drain::{Active, Activity, Stage};
-use crate::proxy::server::accept::WorkerCommand;
-use crate::proxy::routing::backend::BackendEntry;
-use crate::proxy::routing::backend::ReplicaHandle;
-use crate::proxy::routing::backend::is_replica_failure;
-use crate::proxy::routing::balance::Health;
-use crate::proxy::routing::balance::Locality;
-use crate::proxy::routing::balance::choose;
+use crate::mesh::{Channel, Duplex, MeshConnector, NoMesh, RESTART_WAIT_MAX, RESTARTING};
 use crate::proxy::protocol::body::Body;
-use crate::proxy::telemetry::metrics::InFlightGuard;
-use crate::proxy::telemetry::metrics::MetricsRegistry;
-use crate::proxy::telemetry::metrics::Cell;
-use crate::proxy::telemetry::metrics::FinishedRequest;
-use crate::proxy::telemetry::metrics::ReplicaTraffic;
-use crate::proxy::telemetry::metrics::TrafficKind;
+use crate::proxy::routing::backend::{BackendEntry, ReplicaHandle, is_replica_failure};
+use crate::proxy::routing::balance::{Health, Locality, choose};
+use crate::proxy::server::accept::WorkerCommand;
+use crate::proxy::telemetry::metrics::{
+    Cell, FinishedRequest, InFlightGuard, MetricsRegistry, ReplicaTraffic, TrafficKind,
+};
 use crate::proxy::upstream::target::Target;
-use crate::proxy::upstream::wasm::Modules;
-use crate::proxy::upstream::wasm::NoModules;
-use crate::proxy::upstream::wasm::CallResult;
-use crate::proxy::upstream::wasm::WhenBusy;
-use crate::mesh::Channel;
-use crate::mesh::Duplex;
-use crate::mesh::MeshConnector;
-use crate::mesh::NoMesh;
-use crate::mesh::RESTART_WAIT_MAX;
-use crate::mesh::RESTARTING;
+use crate::proxy::upstream::wasm::{CallResult, Modules, NoModules, WhenBusy};
 
 mod measure;
 mod module;

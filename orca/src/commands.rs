@@ -1,30 +1,28 @@
 //! The commands. Each module defines the arguments of its commands and executes them. This module holds the helpers
 //! that they share: connecting to the cluster and printing common results.
 
-pub mod install;
-pub mod node;
-pub mod project;
-pub mod terminal;
-pub mod tui;
-mod wait;
 pub mod client;
 pub mod diagnostics;
+pub mod install;
 pub mod integrations;
+pub mod node;
+pub mod project;
 pub mod security;
 pub mod service;
 pub mod storage;
+pub mod terminal;
+pub mod tui;
+mod wait;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use orca_cluster::id::{Generation, ServiceName};
-use orca_cluster::state::Receipt;
+use orca_model::id::{Generation, ServiceName};
+use orca_model::state::Receipt;
 use orca_wire::message::client::{Request, Response, RevisionInfo};
 use serde::Serialize;
 
-use crate::context::ClusterTarget;
-use crate::context::ClientEnvironment;
-use crate::context::choose;
+use crate::context::{ClientEnvironment, ClusterTarget, choose};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::Output;

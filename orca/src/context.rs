@@ -15,9 +15,8 @@
 //! data therefore goes into files beside it. This version accepts unknown keys and keeps them when it rewrites the file.
 
 use std::collections::BTreeMap;
-use std::env;
-use std::fmt;
 use std::path::{Path, PathBuf};
+use std::{env, fmt};
 
 use orca_wire::Access;
 use orca_wire::identity::file::{self, PrivateFileError};
@@ -224,7 +223,7 @@ impl Contexts {
             Some(entry) => Ok((name.to_owned(), entry.clone())),
             None => {
                 let known = self.contexts.keys().map(String::as_str);
-                let hint = orca_cluster::spec::toml::suggestion(name, known);
+                let hint = orca_config::toml::suggestion(name, known);
                 Err(Failure::new(Exit::NotFound, format!("there is no context `{name}`"))
                     .fix(hint.unwrap_or_else(|| "`orca context list` lists them".to_owned())))
             }
@@ -413,9 +412,11 @@ fn is_name(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use orca_wire::identity::Fingerprint;
     use std::os::unix::fs::PermissionsExt as _;
+
+    use orca_wire::identity::Fingerprint;
+
+    use super::*;
 
     fn around(directory: &Path) -> ClientEnvironment {
         ClientEnvironment { file: Some(directory.join("contexts.toml")), ..ClientEnvironment::default() }

@@ -4,23 +4,23 @@
 //! component fails permanently. Start-up, handover and shutdown each have their own module.
 
 mod addresses;
+pub mod arguments;
+pub(crate) mod bootstrap;
 mod control_plane;
-mod bootstrap;
-mod supervisor;
+pub mod data_dir;
+pub mod handover;
 mod limits;
 mod listeners;
 mod memory;
-pub mod data_dir;
 pub mod reload;
 mod runtime;
 mod sealing;
+mod shutdown;
 mod signals;
 mod startup;
-mod shutdown;
 mod succession;
-pub mod handover;
+mod supervisor;
 pub(crate) mod systemd;
-pub mod arguments;
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -29,30 +29,27 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use orca_agent::{Agent, Mesh};
-use orca_cluster::traffic::HandoverCounters;
 use orca_control::BootstrapInfo;
 use orca_dataplane::DataPlane;
+use orca_model::report::traffic::HandoverCounters;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{Level, info, warn};
 
-pub use addresses::{PORT_PUBLIC, PORT_UNPRIVILEGED, advertised, host_name, reachable, towards};
-pub use control_plane::{agent_identity, control_config};
-pub use self::bootstrap::introduce;
-use self::supervisor::ControlPlaneState;
-use self::supervisor::decided;
-pub use listeners::https_beside;
-use runtime::BackgroundRuntime;
-pub use runtime::block_on;
-pub use signals::Signals;
-
+pub use self::addresses::{PORT_PUBLIC, PORT_UNPRIVILEGED, advertised, host_name, reachable, towards};
 use self::arguments::ServerArgs;
-use self::handover::HandoverListener;
-use self::handover::PredecessorProcess;
+pub use self::bootstrap::introduce;
+pub use self::control_plane::{agent_identity, control_config};
+use self::handover::{HandoverListener, PredecessorProcess};
+pub use self::listeners::https_beside;
+use self::runtime::BackgroundRuntime;
+pub use self::runtime::block_on;
+pub use self::signals::Signals;
+use self::supervisor::{ControlPlaneState, decided};
 use crate::exit::{Exit, Failure};
-use crate::output::Output;
 use crate::log;
+use crate::output::Output;
 
 /// A running server. [`stop`](Server::stop) shuts it down gracefully; dropping it does not.
 pub struct Server {

@@ -4,8 +4,8 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::process::ExitCode;
 
-use orca_cluster::command::Refusal;
-use orca_cluster::state::Evidence;
+use orca_model::command::Refusal;
+use orca_model::state::Evidence;
 use orca_wire::message::client::{Reason, Refused};
 use serde::Serialize;
 
@@ -100,7 +100,7 @@ pub struct FailureDetails {
     pub more: Option<String>,
     /// What is wrong in the files, if that is it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub problems: Vec<orca_cluster::spec::toml::Problem>,
+    pub problems: Vec<orca_config::toml::Problem>,
     /// What people are shown above the message: the files with what is wrong underlined.
     #[serde(skip)]
     pub report: String,

@@ -4,20 +4,16 @@ mod foreign;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use orca_agent::wasm::not_a_component;
-use orca_cluster::command::put::faults;
-use orca_cluster::id::Label;
-use orca_cluster::spec::toml::{self, Problem, SourceFile};
-use orca_cluster::spec::{Project, Settings};
-use orca_files::CLUSTER_FILE;
-use orca_files::ConfigLoadError;
-use orca_files::ConfigPaths;
-use orca_files::ReadOptions;
-use orca_files::SERVICE_FILE;
+use orca_cluster::apply::put::faults;
+use orca_config::files::{CLUSTER_FILE, ConfigLoadError, ConfigPaths, ReadOptions, SERVICE_FILE};
+use orca_config::toml;
+use orca_config::toml::{Problem, SourceFile};
+use orca_model::id::Label;
+use orca_model::spec::{Project, Settings};
+use orca_wasm::not_a_component;
 
 use crate::exit::{Exit, Failure};
 
@@ -90,7 +86,7 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
             return Err(refused);
         }
     }
-    let read = orca_files::read(&found, RULES).map_err(|fault| match fault.problems.is_empty() {
+    let read = orca_config::files::read(&found, RULES).map_err(|fault| match fault.problems.is_empty() {
         true => fault.into(),
         false => refused(fault.problems, "nothing was sent", colour),
     })?;
@@ -105,7 +101,7 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
 
 /// A failure that shows each problem in its file.
 pub fn refused(problems: Vec<(Problem, String)>, so: &str, colour: bool) -> Failure {
-    let mut failure = Failure::input(format!("{}; {so}", orca_files::counted(&problems)));
+    let mut failure = Failure::input(format!("{}; {so}", orca_config::files::counted(&problems)));
     for (problem, text) in problems {
         let _ = writeln!(failure.report, "{}", toml::render(&problem, &text, colour)); // Writing to a String cannot fail.
         failure.problems.push(problem);
@@ -115,7 +111,7 @@ pub fn refused(problems: Vec<(Problem, String)>, so: &str, colour: bool) -> Fail
 
 fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
     if paths.is_empty() {
-        let found = orca_files::in_directory(Path::new("."))?;
+        let found = orca_config::files::in_directory(Path::new("."))?;
         if found.services.is_empty() {
             let failure = Failure::input("there is no service.toml or services/*/service.toml in this directory");
             return Err(instead(failure, Path::new("."))
@@ -126,9 +122,9 @@ fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
     }
     let mut all = ConfigPaths::default();
     for path in paths {
-        let meta = fs::metadata(path).map_err(|error| Failure::from(orca_files::unreadable(path, &error)))?;
+        let meta = fs::metadata(path).map_err(|error| Failure::from(orca_config::files::unreadable(path, &error)))?;
         if meta.is_dir() {
-            let found = orca_files::in_directory(path)?;
+            let found = orca_config::files::in_directory(path)?;
             if found.services.is_empty() && found.settings.is_none() {
                 let place = path.display();
                 let failure = Failure::input(format!("there is no service.toml or services/*/service.toml in {place}"));
@@ -159,18 +155,19 @@ pub fn text(path: &Path) -> io::Result<String> {
 
 /// A project that does not say is called after its directory.
 pub fn default_name(path: &Path) -> Result<Label, Failure> {
-    Ok(orca_files::default_name(path)?)
+    Ok(orca_config::files::default_name(path)?)
 }
 
 /// What a project in this directory is called.
 pub fn name_of(directory: &Path) -> Result<Label, Failure> {
-    Ok(orca_files::name_of(directory)?)
+    Ok(orca_config::files::name_of(directory)?)
 }
 
 #[cfg(test)]
 mod tests {
+    use orca_model::command::Refusal;
+
     use super::*;
-    use orca_cluster::command::Refusal;
 
     const WEB: &str = "[[service]]\nname = \"web\"\nimage = \"nginx:1\"\nport = 80\n";
 
@@ -221,8 +218,8 @@ mod tests {
                     depends_on = [\"db\"]\nenv = { URL = \"${secrets.USER}:${secrets.PASSWORD}\" }\n\
                     [[service]]\nname = \"db\"\nimage = \"b\"\nregistry = { username = \"u\", password = \"${secrets.KEY}\" }\n";
         let read = read(&[write(tree.path(), "service.toml", text)], false).unwrap();
-        let service = |text: &str| -> orca_cluster::id::ServiceName { text.parse().unwrap() };
-        let route = orca_cluster::spec::Route { host: orca_cluster::spec::Host::Any, path: "/api".to_owned() };
+        let service = |text: &str| -> orca_model::id::ServiceName { text.parse().unwrap() };
+        let route = orca_model::spec::Route { host: orca_model::spec::Host::Any, path: "/api".to_owned() };
         let missing = [("shop/api", "PASSWORD"), ("shop/api", "USER"), ("shop/db", "KEY"), ("else/where", "KEY")];
         let missing = missing.map(|(name, secret)| (service(name), secret.to_owned())).to_vec();
         let mut failure = Failure::input("refused");

@@ -3,6 +3,7 @@
 mod cli;
 mod commands;
 mod context;
+pub mod daemon;
 mod exit;
 mod files;
 mod log;
@@ -10,18 +11,15 @@ mod moment;
 mod options;
 mod output;
 mod session;
-pub mod daemon;
 
 use std::process::ExitCode;
 
 use clap::FromArgMatches as _;
-use cli::Cli;
-use cli::Command;
-use cli::dispatch;
-use self::cli::hints;
-use exit::{Exit, Failure};
-use options::GlobalOptions;
-use output::Output;
+
+use self::cli::{Cli, Command, dispatch, hints};
+use self::exit::{Exit, Failure};
+use self::options::GlobalOptions;
+use self::output::Output;
 
 /// Turns of the runtime in which connections say that they are closed: one sends the packet, the others are for tasks
 /// that have to end before theirs can.
@@ -29,8 +27,8 @@ const FAREWELL_TURNS: usize = 8;
 
 fn main() -> ExitCode {
     // Internal entry points: a server starts these subprocesses, and they are not part of the command line interface.
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_agent::wasm::COMPILER_ARGUMENT) {
-        return orca_agent::wasm::compile_modules();
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_wasm::COMPILER_ARGUMENT) {
+        return orca_wasm::compile_modules();
     }
     if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_backup::ARGUMENT) {
         return orca_backup::work();
@@ -67,7 +65,8 @@ fn misunderstood(error: &clap::Error, tree: &clap::Command) -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let Some(failure) = hints::explain(error, &arguments, tree) else { error.exit() };
     let before_command = arguments.iter().take_while(|word| *word != "--");
-    let global = GlobalOptions { json: before_command.into_iter().any(|word| word == "--json"), ..GlobalOptions::default() };
+    let global =
+        GlobalOptions { json: before_command.into_iter().any(|word| word == "--json"), ..GlobalOptions::default() };
     Output::new(&global).fail(&failure);
     failure.exit.into()
 }

@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use orca_cluster::human::age;
-use orca_cluster::time::Timestamp;
+use orca_model::human::age;
+use orca_model::time::Timestamp;
 
 /// The one place where the command line reads the clock of the day.
 pub fn now() -> Timestamp {

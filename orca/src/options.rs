@@ -6,8 +6,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
-use orca_cluster::id::{Label, ReplicaId, ServiceName};
-use orca_cluster::state::{NodeRole, Role};
+use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::state::{NodeRole, Role};
 
 use crate::moment;
 

@@ -15,14 +15,13 @@ pub mod why;
 use std::io::{self, IsTerminal as _, Write as _};
 
 use jiff::tz::TimeZone;
-use orca_cluster::human::age;
-use orca_cluster::time::Timestamp;
+use orca_model::human::age;
+use orca_model::time::Timestamp;
 use serde::Serialize;
 
-use crate::options::GlobalOptions;
+use self::text::{Text, TextStyle};
 use crate::exit::{Exit, Failure};
-use text::TextStyle;
-use text::Text;
+use crate::options::GlobalOptions;
 
 /// Raised when a field changes its meaning or goes; new fields may come at any time.
 pub const SCHEMA: u32 = 1;
@@ -230,9 +229,10 @@ impl Screen {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::state::Evidence;
+
     use super::*;
     use crate::exit::Exit;
-    use orca_cluster::state::Evidence;
 
     #[test]
     fn an_error_names_the_thing_the_cause_and_the_next_step() {

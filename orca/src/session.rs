@@ -8,12 +8,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use orca_cluster::id::{Label, ReplicaId, ServiceName};
-use orca_cluster::status::Status;
-use orca_cluster::version::Requirement;
+use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::status::Status;
+use orca_model::version::Requirement;
 use orca_wire::client::ClientError;
-use orca_wire::endpoint::DialError;
-use orca_wire::endpoint::UntrustedPeer;
+use orca_wire::endpoint::{DialError, UntrustedPeer};
 use orca_wire::message::client::{Reason, Refused, Request, Response};
 use orca_wire::stream::{Item, Receiver, StreamError};
 use orca_wire::{Client, Endpoint, Plane, Stream};
@@ -24,11 +23,9 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::options::ServiceArg;
-use crate::context::ClusterTarget;
-use crate::context::Origin;
-use crate::context::ClientEnvironment;
+use crate::context::{ClientEnvironment, ClusterTarget, Origin};
 use crate::exit::{Exit, Failure};
+use crate::options::ServiceArg;
 
 /// For one answer, unless `--timeout` says otherwise.
 const ANSWER: Duration = Duration::from_secs(15);
@@ -313,7 +310,8 @@ impl Session {
             ),
             DialError::Busy { .. } => self.unreachable("it has too many connections; try again in a moment"),
             DialError::Stranger {
-                stranger: untimely @ (UntrustedPeer::TooEarly { .. } | UntrustedPeer::TooLate { .. }), ..
+                stranger: untimely @ (UntrustedPeer::TooEarly { .. } | UntrustedPeer::TooLate { .. }),
+                ..
             } => Failure::new(
                 Exit::Unreachable,
                 format!("the certificate of {} is not valid according to this machine's clock", self.where_to()),
@@ -427,7 +425,9 @@ impl ResponseStream {
     pub async fn next_item<T: DeserializeOwned>(&mut self) -> Result<Option<Item<T>>, ResponseStreamError> {
         match self.receiver.next_item::<StreamMessage<T>>().await.map_err(ResponseStreamError::Lost)? {
             Some(Item::Message(StreamMessage::Item(item))) => Ok(Some(Item::Message(item))),
-            Some(Item::Message(StreamMessage::Refused { refused })) => Err(ResponseStreamError::Refused(refused.into())),
+            Some(Item::Message(StreamMessage::Refused { refused })) => {
+                Err(ResponseStreamError::Refused(refused.into()))
+            }
             Some(Item::Bytes(bytes)) => Ok(Some(Item::Bytes(bytes))),
             None => Ok(None),
         }
@@ -444,8 +444,10 @@ impl ResponseStreamError {
 
     /// For a command that reconnects. A server that forwards a stream cuts it off when it loses the leader.
     pub fn into_wait_failure(self, session: &Session) -> Failure {
-        let is_cut_off =
-            matches!(self, ResponseStreamError::Lost(StreamError::Cancelled | StreamError::Ended | StreamError::Stalled(_)));
+        let is_cut_off = matches!(
+            self,
+            ResponseStreamError::Lost(StreamError::Cancelled | StreamError::Ended | StreamError::Stalled(_))
+        );
         let mut failure = self.into_failure(session);
         if is_cut_off {
             failure.exit = Exit::Unreachable;
@@ -485,14 +487,14 @@ fn aim<'a>(arg: &ServiceArg, known: impl Iterator<Item = &'a ServiceName>) -> Re
         ServiceArg::Project(project) => of_project(project).ok_or_else(|| {
             let failure = Failure::new(Exit::NotFound, format!("no project `{project}` has services"));
             let projects = known.iter().map(|name| name.project.as_str());
-            let hint = orca_cluster::spec::toml::suggestion(project.as_str(), projects);
+            let hint = orca_config::toml::suggestion(project.as_str(), projects);
             failure.fix(hint.unwrap_or_else(|| ELSEWHERE.to_owned()))
         }),
         ServiceArg::Bare(word) if known.iter().all(|name| name.service != *word) => match of_project(word) {
             Some(project) => Ok(project),
             None => {
                 let words = known.iter().flat_map(|name| [name.service.as_str(), name.project.as_str()]);
-                let hint = orca_cluster::spec::toml::suggestion(word.as_str(), words);
+                let hint = orca_config::toml::suggestion(word.as_str(), words);
                 Err(Failure::new(Exit::NotFound, format!("there is no service or project `{word}`"))
                     .fix(hint.unwrap_or_else(|| ELSEWHERE.to_owned())))
             }
@@ -539,7 +541,7 @@ pub fn pick<'a>(
         [] => {
             let failure = Failure::new(Exit::NotFound, format!("there is no service `{wanted}`"));
             let names: Vec<&str> = known.iter().map(|name| name.service.as_str()).collect();
-            let hint = orca_cluster::spec::toml::suggestion(wanted.as_str(), names);
+            let hint = orca_config::toml::suggestion(wanted.as_str(), names);
             Err(failure.fix(hint.unwrap_or_else(|| elsewhere.to_owned())))
         }
         several => {
@@ -592,7 +594,7 @@ mod tests {
 
     #[test]
     fn an_item_and_a_refusal_are_told_apart_by_the_first_key() {
-        use orca_cluster::id::Generation;
+        use orca_model::id::Generation;
         use orca_wire::message::agent::{ExecOutput, LogRead};
         use orca_wire::message::client::{Progress, Reason};
 
@@ -607,7 +609,7 @@ mod tests {
         service.schedules.insert("* * * * *".to_owned(), Default::default());
         let progress = Progress {
             generation: Generation(7),
-            at: orca_cluster::time::Timestamp(1),
+            at: orca_model::time::Timestamp(1),
             services: vec![service],
             events: Vec::new(),
             gone: None,
@@ -620,7 +622,9 @@ mod tests {
         let refused =
             Refused { reason: Reason::Unauthorised, message: "not for you".to_owned(), hint: None, unfit: Vec::new() };
         let text = serde_json::to_string(&serde_json::json!({ "refused": refused })).unwrap();
-        let Ok(StreamMessage::Refused { refused }) = serde_json::from_str::<StreamMessage<Progress>>(&text) else { panic!("{text}") };
+        let Ok(StreamMessage::Refused { refused }) = serde_json::from_str::<StreamMessage<Progress>>(&text) else {
+            panic!("{text}")
+        };
         assert_eq!(refused.message, "not for you");
         assert!(serde_json::from_str::<StreamMessage<Progress>>("{}").is_err());
     }

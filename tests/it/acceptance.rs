@@ -12,13 +12,13 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clients::{Clients, Request, http, https, trusting};
 use orca_test_bed::Init;
 use orca_tests::pebble::{self, Pebble};
 use rustls::ClientConfig;
 use serde_json::Value;
 
 use crate::support::{Cluster, PATIENCE, Ran, Running, requires_machines, wait_for, wait_until};
-use clients::{Clients, Request, http, https, trusting};
 
 const NODES: [u8; 3] = [1, 2, 3];
 const PROJECT: &str = "/root/shop";

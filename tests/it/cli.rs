@@ -718,7 +718,12 @@ fn up_says_at_once_that_containers_need_docker() {
     eprintln!("{refused}");
     assert!(refused.took < UP_MAX, "{refused}");
     let container = format!("{} is a container", node.name("web"));
-    refused.says(&["no Docker engine is reachable", &container, "/nonexistent/docker.sock", "apt-get install docker.io"]);
+    refused.says(&[
+        "no Docker engine is reachable",
+        &container,
+        "/nonexistent/docker.sock",
+        "apt-get install docker.io",
+    ]);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! What breaks under the server, and the server itself: what runs goes on, what was acknowledged is there, and what
 //! cannot work is refused with the reason.
 
-use std::fs;
 use std::io::Write as _;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
@@ -9,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use crate::deploy::assert_exact;
 use crate::support::{
@@ -569,7 +568,9 @@ fn what_cannot_be_written_into_the_ledger_is_not_begun_before_it_can() {
     // Changes are appended to a ledger that is where it was; one that is gone has to be written anew.
     fs::remove_file(node.data_dir().join("agent/ledger")).unwrap();
     let deploying = node.start_deploy(&version(2), &[]);
-    wait_until("the ledger's trouble in the log", PATIENCE, || node.log().contains("cannot write the local state file"));
+    wait_until("the ledger's trouble in the log", PATIENCE, || {
+        node.log().contains("cannot write the local state file")
+    });
     let load = Load::start(node.target("web"), Rates::plain());
     load.go_on(300);
     assert_eq!(node.text("web", "/version").trim(), "1", "who starts next would undo it");

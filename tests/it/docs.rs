@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::id::Label;
-use orca_cluster::spec::Source;
-use orca_cluster::spec::toml;
-use orca_cluster::spec::toml::{Problem, SourceFile};
+use orca_config::toml;
+use orca_config::toml::{Problem, SourceFile};
+use orca_model::id::Label;
+use orca_model::spec::Source;
 
 /// The directories that are searched recursively, in addition to the files in the repository's root.
 const DIRECTORIES: [&str; 3] = ["docs", "examples", "bench"];

@@ -222,7 +222,9 @@ fn people_are_told_by_a_webhook_and_by_mail() {
     // One that refuses is said to, and the other goes on.
     hook.refuse(404);
     node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded();
-    wait_until("the event of the failure", PATIENCE, || node.orca(&["events"]).stdout.contains("it responded with 404"));
+    wait_until("the event of the failure", PATIENCE, || {
+        node.orca(&["events"]).stdout.contains("it responded with 404")
+    });
     mails.recv_timeout(PATIENCE).unwrap();
     assert_ne!(node.orca(&["notify", "test"]).code, 0);
     mails.recv_timeout(PATIENCE).unwrap();

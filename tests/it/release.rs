@@ -1,12 +1,11 @@
 //! A release as its users meet it: made by `cargo xtask dist`, served by a plain web server, installed by its script, found
 //! by `orca update`.
 
-use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
+use std::{fs, thread};
 
 use crate::support::{Node, Ran, Running, orca_binary};
 

@@ -11,9 +11,10 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Instant;
 
-use crate::support::{Node, PASSWORD_HASH, Registry, Setup, requires_docker};
 use fault::{Fault, Found, Place};
 use images::Images;
+
+use crate::support::{Node, PASSWORD_HASH, Registry, Setup, requires_docker};
 
 /// Faults injected at the same time: they wait for time-outs most of the time.
 const AT_ONCE: usize = 8;

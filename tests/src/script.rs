@@ -13,18 +13,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use orca_cluster::command::preview::PutPreview;
-use orca_cluster::command::{Applied, Command};
-use orca_cluster::id::{Label, NodeId};
 use orca_cluster::plan::version::explain;
 use orca_cluster::preview;
-use orca_cluster::preview::PREVIEWS_MAX;
-use orca_cluster::preview::PreviewParams;
-use orca_cluster::state::Availability;
-use orca_cluster::status;
-use orca_cluster::time::Timestamp;
-use orca_cluster::version::ClusterVersion;
 use orca_cluster::view::View;
+use orca_diagnose::status;
+use orca_model::command::put::PutPreview;
+use orca_model::command::{Applied, Command};
+use orca_model::id::{Label, NodeId};
+use orca_model::state::Availability;
+use orca_model::state::preview::{PREVIEWS_MAX, PreviewParams};
+use orca_model::time::Timestamp;
+use orca_model::version::ClusterVersion;
 
 use crate::sim::workload::{project, put, rollback};
 use crate::sim::{Faults, Setup, World};

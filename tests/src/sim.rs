@@ -4,6 +4,7 @@
 //! Raft is not simulated again (control/ tests the real one): the log here is a list that proposals reach late, or
 //! never when leadership is lost meanwhile.
 
+use orca_cluster::apply::Apply as _;
 pub mod invariant;
 pub mod rollouts;
 pub mod runtime;
@@ -15,42 +16,30 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::command::{Applied, Command, Entry, NewNode};
-use orca_cluster::event::Actor;
-use orca_cluster::goal::DesiredState;
-use orca_cluster::goal::DesiredStateDelta;
-use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::inventory::Restart;
-use orca_cluster::leader::Leader;
-use orca_cluster::leader::LeaderAction;
-use orca_cluster::node::ActionId;
-use orca_cluster::node::Condition;
-use orca_cluster::node::ActionResult;
-use orca_cluster::node::DiscoveredReplica;
-use orca_cluster::node::Reconciler;
-use orca_cluster::node::RuntimeEvent;
-use orca_cluster::node::Task;
-use orca_cluster::plan::rebalance::{self, Rebalance};
-use orca_cluster::replica::Engine;
-use orca_cluster::replica::HostFacts;
-use orca_cluster::replica::Observed;
-use orca_cluster::requirement;
-use orca_cluster::resource::{Cpu, Memory};
-use orca_cluster::route::Tables;
-use orca_cluster::secret::{Opaque, SealingPublicKey};
-use orca_cluster::state::Availability;
-use orca_cluster::state::PlacementState;
-use orca_cluster::state::State;
-use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::Traffic;
-use orca_cluster::version::ClusterVersion;
+use orca_cluster::leader::{Leader, LeaderAction};
+use orca_cluster::plan::rebalance;
+use orca_cluster::reconciler::{ActionId, ActionResult, Condition, DiscoveredReplica, Reconciler, RuntimeEvent, Task};
 use orca_cluster::view::View;
-use orca_cluster::volume::scan::VolumeReport;
-use orca_cluster::why::explain_failure;
+use orca_diagnose::why::explain_failure;
+use orca_model::command::{Applied, Command, Entry, NewNode, requirement};
+use orca_model::desired::{DesiredState, DesiredStateDelta};
+use orca_model::event::Actor;
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::report::replica::{Engine, HostFacts, Observed};
+use orca_model::report::traffic::Traffic;
+use orca_model::resource::{Cpu, Memory};
+use orca_model::route::Tables;
+use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::state::{Availability, PlacementState, State};
+use orca_model::status::rebalance::Rebalance;
+use orca_model::time::Timestamp;
+use orca_model::version::ClusterVersion;
+use orca_model::volume::scan::VolumeReport;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use runtime::Runtime;
+use self::runtime::Runtime;
 
 /// Which faults may happen, and how long they may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -1060,7 +1049,7 @@ impl World {
         for (name, deployed) in &self.state.services {
             let _ = write!(text, "{name} {}", deployed.target);
             if let Some(rollout) = &deployed.rollout {
-                let back = if rollout.direction == orca_cluster::state::Direction::Forward { "" } else { " back" };
+                let back = if rollout.direction == orca_model::state::Direction::Forward { "" } else { " back" };
                 let _ = write!(text, " (rolling out {}{back})", rollout.to);
             }
             let _ = write!(text, ":");
@@ -1071,7 +1060,7 @@ impl World {
                     .get(&placement.node)
                     .and_then(|node| node.brain.as_ref())
                     .and_then(|brain| Some(brain.observed().0.get(&id)?.phase))
-                    .map_or("unheard of", orca_cluster::why::phase_word);
+                    .map_or("unheard of", orca_model::diagnosis::phase_word);
                 let leaving = match placement.state {
                     PlacementState::Serve => "",
                     PlacementState::Prepare => " prepares",

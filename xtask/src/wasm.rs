@@ -8,11 +8,10 @@
 //! Different compilers produce different bytes. Each component therefore records its compiler in the standard
 //! `producers` section, and is compared only with the output of the same compiler.
 
-use std::env;
 use std::ffi::OsString;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use wasm_metadata::{AddMetadata, Producers};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bollard::models::ContainerStateStatusEnum;
 use hyper_util::rt::TokioIo;
-use orca_cluster::id::ReplicaId;
+use orca_model::id::ReplicaId;
 use tokio_util::codec::FramedRead;
 use tracing::info;
 

@@ -8,29 +8,20 @@ use bollard::models::{
     ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum, VolumeCreateRequest,
 };
 use bollard::query_parameters::CreateContainerOptionsBuilder;
-use orca_cluster::goal::Container;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::goal::Workload;
-use orca_cluster::id::{Label, ReplicaId};
-use orca_cluster::node::ActionResult;
-use orca_cluster::replica::Cause;
-use orca_cluster::spec::VolumeSource;
-use orca_cluster::spec::container::Ulimit;
-use orca_cluster::spec::init::is_init;
-use orca_cluster::volume::{Location, scan};
+use orca_cluster::reconciler::ActionResult;
+use orca_model::desired::{Container, DesiredReplica, Workload};
+use orca_model::id::{Label, ReplicaId};
+use orca_model::report::replica::Cause;
+use orca_model::spec::VolumeSource;
+use orca_model::spec::container::Ulimit;
+use orca_model::spec::init::is_init;
+use orca_model::volume::{Location, scan};
 
 use super::secrets::{Environment, Open};
-use super::Docker;
-use super::Identity;
-use super::LABEL_CLUSTER;
-use super::LABEL_DIGEST;
-use super::LABEL_PORT;
-use super::LABEL_REPLICA;
-use super::LABEL_RESOLVER;
-use super::LABEL_REVISION;
-use super::LABEL_SERVICE;
-use super::DnsMode;
-use super::error;
+use super::{
+    DnsMode, Docker, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_PORT, LABEL_REPLICA, LABEL_RESOLVER, LABEL_REVISION,
+    LABEL_SERVICE, error,
+};
 
 /// Processes and threads in one container; a fork bomb ends here, and no honest service comes near.
 pub(super) const PIDS_MAX: i64 = 4096;
@@ -147,7 +138,9 @@ impl Docker {
         let found = self.inspect(name).await?;
         let labels = found.and_then(|found| found.config?.labels);
         match labels.as_ref().and_then(Identity::of) {
-            Some(known) if known.cluster == self.config().cluster && known.replica == replica => Ok(ActionResult::Created),
+            Some(known) if known.cluster == self.config().cluster && known.replica == replica => {
+                Ok(ActionResult::Created)
+            }
             _ => Err(Cause::Refused {
                 reason: format!(
                     "a container {name} already exists and does not belong to this cluster; remove it: docker rm \

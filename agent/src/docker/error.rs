@@ -6,8 +6,8 @@ use std::io;
 use std::path::Path;
 
 use bollard::errors::Error as EngineError;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::replica::Cause;
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::Cause;
 
 /// The failure of an operation on a replica's container or volume.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -14,27 +14,15 @@ use std::time::Duration;
 use bollard::models::{ContainerInspectResponse, ContainerSummary, EventMessage};
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::StreamExt as _;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::node::Condition;
-use orca_cluster::node::Exited;
-use orca_cluster::node::DiscoveredReplica;
-use orca_cluster::node::RuntimeEvent;
-use orca_cluster::replica::{Cause, Engine};
-use orca_cluster::time::Timestamp;
+use orca_cluster::reconciler::{Condition, DiscoveredReplica, Exited, RuntimeEvent};
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::{Cause, Engine};
+use orca_model::time::Timestamp;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Docker;
-use super::Identity;
-use super::LABEL_CLUSTER;
-use super::LABEL_REPLICA;
-use super::address;
-use super::healthcheck;
-use super::error;
-use super::is_running;
-use super::now;
-use super::timestamp;
+use super::{Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, healthcheck, is_running, now, timestamp};
 
 /// Notices that wait to be read; when it is full, reading the engine's stream waits as well.
 const WAITING_MAX: usize = 256;

@@ -3,10 +3,9 @@
 //! The connection is taken over from HTTP here and not by bollard, which guesses from each piece of output whether it
 //! is framed and so garbles what a terminal program may write.
 
-use std::fmt;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bollard::exec::ResizeExecOptions;
 use bollard::models::ExecConfig;
@@ -17,8 +16,8 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::replica::ProbeFailure;
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::ProbeFailure;
 use rustix::process::Signal;
 use serde::Deserialize;
 use tokio::io::WriteHalf;
@@ -139,7 +138,12 @@ impl Docker {
     }
 
     /// Runs a command to its end, at most so long. One that takes longer is killed, where this process may do that.
-    pub async fn run(&self, replica: ReplicaId, argv: &[String], longest: Duration) -> Result<ExecResult, ProbeFailure> {
+    pub async fn run(
+        &self,
+        replica: ReplicaId,
+        argv: &[String],
+        longest: Duration,
+    ) -> Result<ExecResult, ProbeFailure> {
         let request = ExecRequest { argv: argv.to_vec(), ..Default::default() };
         let begun = tokio::time::timeout(longest, self.exec(replica, request));
         let mut exec = match begun.await {

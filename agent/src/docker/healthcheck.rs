@@ -8,12 +8,10 @@
 use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, Health, HealthConfig, HealthStatusEnum};
-use orca_cluster::id::ReplicaId;
-use orca_cluster::replica::ProbeFailure;
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::ProbeFailure;
 
-use super::Docker;
-use super::ExecResult;
-use super::is_running;
+use super::{Docker, ExecResult, is_running};
 
 /// What the engine does with a check that says nothing of it.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);

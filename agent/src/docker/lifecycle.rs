@@ -8,34 +8,21 @@ use bollard::query_parameters::{
     ContainerArchiveInfoOptionsBuilder, KillContainerOptionsBuilder, ListContainersOptionsBuilder,
     RemoveContainerOptionsBuilder, RemoveVolumeOptions, StartContainerOptions, StopContainerOptionsBuilder,
 };
-use orca_cluster::goal::Container;
-use orca_cluster::goal::DesiredPhase;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::goal::network_name;
-use orca_cluster::id::{ReplicaId, ServiceName};
-use orca_cluster::node::Condition;
-use orca_cluster::node::ActionResult;
-use orca_cluster::node::DiscoveredReplica;
-use orca_cluster::replica::Cause;
-use orca_cluster::spec::template::argument_secrets;
-use orca_cluster::spec::{SecretsAs, Transport, VolumeSource};
-use orca_cluster::volume::Location;
+use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica};
+use orca_model::desired::{Container, DesiredPhase, DesiredReplica, network_name};
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::replica::Cause;
+use orca_model::spec::template::argument_secrets;
+use orca_model::spec::{SecretsAs, Transport, VolumeSource};
+use orca_model::volume::Location;
 use zeroize::Zeroizing;
 
 use super::create::{container, volume_name};
 use super::listening::holder;
 use super::secrets::{Environment, Open, concealed};
-use super::ANSWER_MAX;
-use super::Docker;
-use super::Error;
-use super::LABEL_REPLICA;
-use super::address;
-use super::healthcheck;
-use super::error;
-use super::ip;
-use super::is_on;
-use super::is_on_host_network;
-use super::is_running;
+use super::{
+    ANSWER_MAX, Docker, Error, LABEL_REPLICA, address, error, healthcheck, ip, is_on, is_on_host_network, is_running,
+};
 
 /// An address is there when the start returns; these tries are for an engine under load.
 const ADDRESS_TRIES: u32 = 20;
@@ -55,7 +42,12 @@ impl Docker {
         self.try_start(replica, goal, open).await.unwrap_or_else(ActionResult::Failed)
     }
 
-    async fn try_start(&self, replica: ReplicaId, goal: &DesiredReplica, open: Open<'_>) -> Result<ActionResult, Cause> {
+    async fn try_start(
+        &self,
+        replica: ReplicaId,
+        goal: &DesiredReplica,
+        open: Open<'_>,
+    ) -> Result<ActionResult, Cause> {
         self.start_found(replica, goal, open).await.map_err(|cause| match cause {
             // They quote the command, in which a secret may be.
             Cause::NoSuchCommand { command, reason } => {
@@ -67,18 +59,27 @@ impl Docker {
         })
     }
 
-    async fn start_found(&self, replica: ReplicaId, goal: &DesiredReplica, open: Open<'_>) -> Result<ActionResult, Cause> {
+    async fn start_found(
+        &self,
+        replica: ReplicaId,
+        goal: &DesiredReplica,
+        open: Open<'_>,
+    ) -> Result<ActionResult, Cause> {
         let id = match self.find(replica).await? {
             Some(id) => id,
             None => return Err(Cause::Vanished),
         };
         if let Some(inspected) = self.inspect(&id).await? {
             if is_running(&inspected) {
-                return Ok(ActionResult::Started { address: address(&inspected), has_check: healthcheck::is_in(&inspected) });
+                return Ok(ActionResult::Started {
+                    address: address(&inspected),
+                    has_check: healthcheck::is_in(&inspected),
+                });
             }
             // It may have been started by a life of this agent that did not get to say so.
             if goal.duty == DesiredPhase::Once
-                && let Some(DiscoveredReplica { condition: Condition::Exited(exited), .. }) = self.found(&inspected).await
+                && let Some(DiscoveredReplica { condition: Condition::Exited(exited), .. }) =
+                    self.found(&inspected).await
             {
                 return Ok(ActionResult::Ended(exited));
             }
@@ -101,7 +102,8 @@ impl Docker {
             check_port(goal).await?;
         }
         if !asked.volumes.is_empty() || !asked.mounts.is_empty() {
-            crate::docker::storage::renames::undo(self.restore_journal()).map_err(|reason| Cause::Refused { reason })?;
+            crate::docker::storage::renames::undo(self.restore_journal())
+                .map_err(|reason| Cause::Refused { reason })?;
         }
         self.check_mounts(asked)?;
         if asked.secrets_as == SecretsAs::Files || !asked.options.files.is_empty() {

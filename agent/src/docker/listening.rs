@@ -4,8 +4,8 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use orca_cluster::id::ReplicaId;
-use orca_cluster::spec::Transport;
+use orca_model::id::ReplicaId;
+use orca_model::spec::Transport;
 
 use super::Docker;
 

@@ -7,10 +7,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::goal::Container;
-use orca_cluster::replica::Cause;
-use orca_cluster::spec::VolumeSource;
-use orca_cluster::spec::host::mountable;
+use orca_model::desired::Container;
+use orca_model::report::replica::Cause;
+use orca_model::spec::VolumeSource;
+use orca_model::spec::host::mountable;
 
 use super::Docker;
 

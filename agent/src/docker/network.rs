@@ -14,17 +14,13 @@ use bollard::models::{
 };
 use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
 use ipnet::Ipv4Net;
-use orca_cluster::goal::DesiredPhase;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::goal::network_name;
-use orca_cluster::goal::project_of_network;
-use orca_cluster::id::{Label, ReplicaId, ServiceName};
-use orca_cluster::replica::Cause;
+use orca_model::desired::{DesiredPhase, DesiredReplica, network_name, project_of_network};
+use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::report::replica::Cause;
 use tokio::time::timeout;
 
 use super::{Docker, Identity, LABEL_CLUSTER, LABEL_PORT, LABEL_RESOLVER, error};
-use crate::host::resolv_conf::Config;
-use crate::host::resolv_conf::SEARCH_DOMAIN;
+use crate::host::resolv_conf::{Config, SEARCH_DOMAIN};
 
 /// How long a container that is to be made waits for what its names are to be answered by.
 const NAMING_TIME_MAX: Duration = Duration::from_secs(10);

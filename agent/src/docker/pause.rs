@@ -14,16 +14,16 @@ use std::time::Duration;
 use bollard::models::{ContainerStateStatusEnum, ContainerSummary, ContainerSummaryStateEnum, MountPoint};
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures_util::future::{join_all, try_join_all};
-use orca_cluster::replica::Cause;
-use orca_cluster::volume::Location;
+use orca_model::report::replica::Cause;
+use orca_model::volume::Location;
 use orca_wire::cause::chain;
 use orca_wire::identity::file;
 use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
+pub use self::guard::{GUARD_ARGUMENT, guard};
 use super::{Docker, LABEL_CLUSTER, error, is_running, words};
-pub use guard::{GUARD_ARGUMENT, guard};
 
 /// For commands that are starting in a container that is about to be paused.
 const EXEC_START_MAX: Duration = Duration::from_secs(5);

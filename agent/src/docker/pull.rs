@@ -10,12 +10,11 @@ use bollard::models::ImageInspect;
 use bollard::query_parameters::{CreateImageOptionsBuilder, ListImagesOptions};
 use futures_util::StreamExt as _;
 use http::{HeaderValue, Request};
-use orca_cluster::goal::Container;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::node::ActionResult;
-use orca_cluster::replica::{Cause, Pulled, Pulling};
-use orca_cluster::spec::container::PullPolicy;
-use orca_cluster::spec::image::{LocalImage, can_move};
+use orca_cluster::reconciler::ActionResult;
+use orca_model::desired::{Container, DesiredReplica};
+use orca_model::report::replica::{Cause, Pulled, Pulling};
+use orca_model::spec::container::PullPolicy;
+use orca_model::spec::image::{LocalImage, can_move};
 use tokio::time::timeout;
 
 use super::create::container;

@@ -11,17 +11,14 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use orca_cluster::goal::Container;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::replica::Cause;
-use orca_cluster::secret::SecretName;
-use orca_cluster::spec::SecretsAs;
-use orca_cluster::spec::container::{File, Owner};
-use orca_cluster::spec::size::TooLong;
-use orca_cluster::spec::size::OversizedPart;
-use orca_cluster::spec::size::too_long_of;
-use orca_cluster::spec::template::{Template, url_encoded};
+use orca_model::desired::{Container, DesiredReplica};
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::Cause;
+use orca_model::secret::SecretName;
+use orca_model::spec::SecretsAs;
+use orca_model::spec::container::{File, Owner};
+use orca_model::spec::size::{OversizedPart, TooLong, too_long_of};
+use orca_model::spec::template::{Template, url_encoded};
 use zeroize::Zeroizing;
 
 use super::Docker;

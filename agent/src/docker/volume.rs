@@ -6,10 +6,10 @@ use std::path::PathBuf;
 
 use bollard::models::{Volume, VolumeCreateRequest};
 use bollard::query_parameters::ListVolumesOptionsBuilder;
-use orca_cluster::backup::VolumeName;
-use orca_cluster::id::Label;
-use orca_cluster::replica::Cause;
-use orca_cluster::volume::Location;
+use orca_model::backup::VolumeName;
+use orca_model::id::Label;
+use orca_model::report::replica::Cause;
+use orca_model::volume::Location;
 
 use super::{Docker, Error, LABEL_CLUSTER, error};
 

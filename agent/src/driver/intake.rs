@@ -4,15 +4,13 @@
 //! A write can take seconds, so it runs in the background. One state is written at a time; of those that arrive
 //! meanwhile, only the newest is written next.
 
-use orca_cluster::goal::DesiredState;
+use orca_model::desired::DesiredState;
 use orca_wire::cause::chain;
 use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, sleep_until};
 use tracing::{error, info};
 
-use crate::checkpoint::Checkpoint;
-use crate::checkpoint::CheckpointError;
-use crate::checkpoint::CheckpointWriter;
+use crate::checkpoint::{Checkpoint, CheckpointError, CheckpointWriter};
 
 /// Between two tries to write a goal into the ledger.
 const LEDGER_PAUSE: Duration = Duration::from_secs(1);
@@ -110,7 +108,7 @@ impl Intake {
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::id::DesiredStateVersion;
+    use orca_model::id::DesiredStateVersion;
 
     use super::*;
 

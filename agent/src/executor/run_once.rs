@@ -5,8 +5,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::id::ReplicaId;
-use orca_cluster::replica::Cause;
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::Cause;
 use orca_wire::cause::chain;
 use orca_wire::identity::file;
 use tracing::warn;

@@ -6,10 +6,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::id::{ClusterId, NodeId, ReplicaId};
-use orca_cluster::node::Secrets;
-use orca_cluster::replica::Cause;
+use orca_cluster::reconciler::Secrets;
+use orca_model::desired::DesiredReplica;
+use orca_model::id::{ClusterId, NodeId, ReplicaId};
+use orca_model::report::replica::Cause;
 use orca_wire::cause::chain;
 use orca_wire::codec::MESSAGE_LENGTH_MAX;
 use orca_wire::identity::file::{self, PrivateFileError};

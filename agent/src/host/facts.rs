@@ -9,9 +9,9 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use orca_cluster::replica::HostFacts;
-use orca_cluster::resource::{Cpu, Memory};
-use orca_cluster::version::ClusterVersion;
+use orca_model::report::replica::HostFacts;
+use orca_model::resource::{Cpu, Memory};
+use orca_model::version::ClusterVersion;
 
 use self::cgroup::{Groups, Limits};
 

@@ -4,20 +4,17 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::outbox::BATCH_BYTES;
-use orca_cluster::outbox::Line;
-use orca_cluster::outbox::LogStream;
-use orca_cluster::outbox::ExportPosition;
-use orca_cluster::time::Timestamp;
+use orca_model::id::ReplicaId;
+use orca_model::report::log_export::{BATCH_BYTES, ExportPosition, Line, LogStream};
+use orca_model::time::Timestamp;
+use orca_wasm::module_log;
+use orca_wasm::module_log::{Logs, Query};
 use orca_wire::cause::chain;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::LogExporter;
-use super::Source;
+use super::{LogExporter, Source};
 use crate::docker::{self, Docker, LogEntry, LogRequest};
-use crate::module_log::{self, Logs, Query};
 
 /// Before a log is looked at again that could not be read, or has ended.
 const PAUSE: Duration = Duration::from_secs(5);

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
-use orca_cluster::id::{ReplicaId, ServiceName};
-use orca_cluster::outbox::Loss;
-use orca_cluster::outbox::ExportPosition;
-use orca_cluster::spec::observability::Collector as Protocol;
-use orca_cluster::time::Timestamp;
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::log_export::{ExportPosition, Loss};
+use orca_model::spec::observability::Collector as Protocol;
+use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 

@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use orca_dataplane::drain::Active;
-use orca_dataplane::LocalTarget;
-use orca_dataplane::Services;
+use orca_dataplane::{LocalTarget, Services};
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::mesh::{Carries, Connect, Connected};

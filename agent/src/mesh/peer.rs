@@ -8,15 +8,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use orca_cluster::id::NodeId;
-use orca_dataplane::mesh::Lease;
-use orca_dataplane::mesh::RESTART_WAIT_MAX;
+use orca_dataplane::mesh::{Lease, RESTART_WAIT_MAX};
+use orca_model::id::NodeId;
 use orca_wire::cause::chain;
 use orca_wire::message::mesh::Notice;
-use orca_wire::Connection;
-use orca_wire::Path;
-use orca_wire::Plane;
-use orca_wire::ExpectedPeer;
+use orca_wire::{Connection, ExpectedPeer, Path, Plane};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};

@@ -6,8 +6,8 @@ use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use orca_cluster::id::{Label, ServiceName};
-use orca_cluster::route::Endpoint;
+use orca_model::id::{Label, ServiceName};
+use orca_model::route::Endpoint;
 use tokio::time::{Instant, timeout};
 
 use crate::docker::Docker;

@@ -9,13 +9,13 @@
 //! privileges. Without them, containers resolve only Docker's aliases on their own node. Modules do not use DNS: they
 //! look up services in the [data plane](orca_dataplane::Services).
 
-mod response;
 mod direct;
-mod local_replicas;
-mod service_range;
 mod external;
+mod local_replicas;
+mod response;
 mod route;
 mod server;
+mod service_range;
 mod virtual_port;
 
 use std::collections::BTreeSet;
@@ -25,10 +25,10 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::network;
-use orca_cluster::route::Tables;
 use orca_dataplane::Services;
+use orca_model::id::ReplicaId;
+use orca_model::network;
+use orca_model::route::Tables;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -36,13 +36,10 @@ use tracing::info;
 
 pub use self::direct::Direct;
 use self::service_range::ServiceRange;
+use crate::docker::{DnsMode, Docker};
 use crate::network::callers::Callers;
-use crate::docker::Docker;
-use crate::docker::DnsMode;
 use crate::network::expose::EbpfSwitch;
-use crate::network::forward::Ingress;
-use crate::network::forward::Forwarder;
-use crate::network::forward::ForwardedConnections;
+use crate::network::forward::{ForwardedConnections, Forwarder, Ingress};
 
 const FAULT_RETRY: Duration = Duration::from_secs(30);
 /// How often the setting of `orca dataplane on|off` is read.

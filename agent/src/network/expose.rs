@@ -12,30 +12,24 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use orca_cluster::port_traffic::{PortTraffic, PortsTraffic};
-use orca_cluster::route::Tables;
-use orca_cluster::spec::{ExposedPort, Transport};
-use orca_cluster::xdp::DeviceHook;
 use orca_dataplane::Services;
+use orca_model::network::xdp::DeviceHook;
+use orca_model::report::port_traffic::{PortTraffic, PortsTraffic};
+use orca_model::route::Tables;
+use orca_model::spec::{ExposedPort, Transport};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+pub use self::kernel::KernelForwarder;
+pub use self::switch::{EbpfSwitch, PINS_OF_SERVICE, take_out};
 use crate::clock::{steady, until};
 use crate::docker::listening::holder;
-use crate::network::forward::Ingress;
-use crate::network::forward::Forwarder;
-use crate::network::forward::ForwardedConnections;
+use crate::network::forward::{ForwardedConnections, Forwarder, Ingress};
 use crate::network::socket;
-use crate::network::socket::Datagrams;
-use crate::network::socket::Share;
-
-pub use kernel::KernelForwarder;
-pub use switch::PINS_OF_SERVICE;
-pub use switch::EbpfSwitch;
-pub use switch::take_out;
+use crate::network::socket::{Datagrams, Share};
 
 /// Until a port that could not be opened is tried again: whoever has it may give it up.
 const RETRY: Duration = Duration::from_secs(10);
@@ -275,10 +269,10 @@ async fn holder_of(port: ExposedPort, names: Option<Ipv4Net>) -> Option<String> 
 mod tests {
     use std::net::SocketAddr;
 
-    use orca_cluster::id::ServiceName;
-    use orca_cluster::route::{Exposed, Reach};
-    use orca_cluster::spec::Exposure;
     use orca_dataplane::{DataPlane, NoModules};
+    use orca_model::id::ServiceName;
+    use orca_model::route::{Exposed, Reach};
+    use orca_model::spec::Exposure;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream, UdpSocket};
     use tokio::time::timeout;
@@ -303,7 +297,8 @@ mod tests {
             let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
             let mut tasks = JoinSet::new();
             // Where nothing can be pinned, the sockets do it all.
-            let kernel = KernelForwarder::new("/proc/nowhere".into(), no_engine(), dataplane.services(), Arc::default());
+            let kernel =
+                KernelForwarder::new("/proc/nowhere".into(), no_engine(), dataplane.services(), Arc::default());
             let ports = ExposedPorts::start(dataplane.services(), kernel, Config::default(), &mut tasks);
             Node { dataplane, ports, replica, _tasks: tasks }
         }

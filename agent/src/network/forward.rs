@@ -19,14 +19,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use orca_cluster::id::ServiceName;
-use orca_cluster::route::{Exposed, Tables};
-use orca_cluster::spec::ExposedPort;
-use orca_cluster::traffic::HandoverCounters;
-use orca_dataplane::mesh::Channel;
-use orca_dataplane::mesh::Duplex;
-use orca_dataplane::SelectedReplica;
-use orca_dataplane::Services;
+use orca_dataplane::mesh::{Channel, Duplex};
+use orca_dataplane::{SelectedReplica, Services};
+use orca_model::id::ServiceName;
+use orca_model::report::traffic::HandoverCounters;
+use orca_model::route::{Exposed, Tables};
+use orca_model::spec::ExposedPort;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt as _, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
@@ -40,8 +38,7 @@ use tracing::{debug, warn};
 
 use crate::network::callers::Callers;
 use crate::network::socket;
-use crate::network::socket::Datagrams;
-use crate::network::socket::Share;
+use crate::network::socket::{Datagrams, Share};
 
 /// As long as the proxy gives a replica.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
@@ -241,7 +238,8 @@ impl Forwarder {
 
     /// Whether the chosen replica expects a PROXY header. During a rollout, that depends on its revision.
     fn is_announced(&self, led: &ForwardTarget, way: &NextHop) -> bool {
-        let (Ingress::Port(port), NextHop::Connected(_, passage) | NextHop::There(_, passage)) = (&self.door, way) else {
+        let (Ingress::Port(port), NextHop::Connected(_, passage) | NextHop::There(_, passage)) = (&self.door, way)
+        else {
             return false;
         };
         self.tables.borrow().expects_proxy_header(*port, passage.revision()).unwrap_or(led.is_announced)

@@ -13,8 +13,8 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use orca_cluster::id::{NodeId, ReplicaId};
-use orca_cluster::secret::Opaque;
+use orca_model::id::{NodeId, ReplicaId};
+use orca_model::secret::Opaque;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::AttachOutput;

@@ -8,33 +8,21 @@ mod copies;
 mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use orca_backup::Access;
-use orca_backup::WorkerInput;
-use orca_backup::Creation;
-use orca_backup::Job;
-use orca_backup::Member;
-use orca_backup::Outcome;
-use orca_backup::RunningJob;
-use orca_backup::Secret;
-use orca_backup::Task;
-use orca_backup::WorkerMessage;
-use orca_cluster::backup::{Drill, Lineage, Snapshot, VolumeName};
-use orca_cluster::id::ReplicaId;
-use orca_cluster::replica::ProbeFailure;
-use orca_cluster::secret::Opaque;
-use orca_cluster::spec::BackupSettings;
-use orca_cluster::volume::Location;
+use orca_backup::{Access, Creation, Job, Member, Outcome, RunningJob, Secret, Task, WorkerInput, WorkerMessage};
+use orca_model::backup::{Drill, Lineage, Snapshot, VolumeName};
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::ProbeFailure;
+use orca_model::secret::Opaque;
+use orca_model::spec::BackupSettings;
+use orca_model::volume::Location;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::backup as message;
-use orca_wire::message::backup::BackupRpc;
-use orca_wire::message::backup::BackupStep;
-use orca_wire::message::backup::BackupTask;
+use orca_wire::message::backup::{BackupRpc, BackupStep, BackupTask};
 use orca_wire::stream::StreamError;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::sync::{Mutex, mpsc};
@@ -43,9 +31,9 @@ use tokio::time::{sleep, timeout, timeout_at};
 use tracing::warn;
 
 use crate::clock::now;
-use crate::docker::{self, Docker, Paused};
 use crate::docker::storage::renames;
 use crate::docker::storage::renames::Rename;
+use crate::docker::{self, Docker, Paused};
 
 /// What this process is made from, whatever has been put in its place on disk since.
 const PROGRAM: &str = "/proc/self/exe";
@@ -224,7 +212,9 @@ impl Backups<'_> {
                 (WorkerMessage::Ended(outcome), _) => return Ok(outcome),
                 (WorkerMessage::Failed(why), _) => return Err(why),
                 (WorkerMessage::Progress { done, of }, Some(volume)) => BackupStep::Progress { volume, done, of },
-                (WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Bytes(_), _) => BackupStep::Working,
+                (WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Bytes(_), _) => {
+                    BackupStep::Working
+                }
                 (WorkerMessage::Reading(next), _) => {
                     volume = Some(next);
                     continue;

@@ -17,17 +17,15 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
-use orca_cluster::backup::VolumeName;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::node::ActionResult;
-use orca_cluster::secret::{Opaque, SecretName};
-use orca_cluster::volume::Location;
+use orca_cluster::reconciler::ActionResult;
+use orca_model::backup::VolumeName;
+use orca_model::desired::DesiredReplica;
+use orca_model::secret::{Opaque, SecretName};
+use orca_model::volume::Location;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::codec::RAW_LENGTH_MAX;
-use orca_wire::message::volume::SendPass;
-use orca_wire::message::volume::TransferRpc;
-use orca_wire::message::volume::TransferReply;
+use orca_wire::message::volume::{SendPass, TransferReply, TransferRpc};
 use orca_wire::stream::{Item, StreamError};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, spawn_blocking};
@@ -35,8 +33,7 @@ use zeroize::Zeroizing;
 
 use self::send::{Sink, TreeSender};
 use crate::docker;
-use crate::docker::Docker;
-use crate::docker::UnsealError;
+use crate::docker::{Docker, UnsealError};
 
 /// Chunks of 64 KiB between the stream and the thread.
 const QUEUE_LENGTH: usize = 16;

@@ -1,7 +1,7 @@
 //! Attaching to the output of a container before it starts.
 
 use orca_agent::docker::Error;
-use orca_cluster::id::ReplicaId;
+use orca_model::id::ReplicaId;
 
 use super::bed::Bed;
 

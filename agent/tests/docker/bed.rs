@@ -7,23 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use orca_agent::docker::Config;
-use orca_agent::docker::Docker;
-use orca_agent::docker::Events;
-use orca_agent::docker::ContainerEvent;
-use orca_agent::docker::UnsealError;
-use orca_agent::docker::socket_from_environment;
-use orca_cluster::goal::Container;
-use orca_cluster::goal::DesiredPhase;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::goal::Workload;
-use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
-use orca_cluster::node::ActionResult;
-use orca_cluster::node::RuntimeEvent;
-use orca_cluster::replica::Cause;
-use orca_cluster::resource::Resources;
-use orca_cluster::secret::SecretName;
-use orca_cluster::spec::{Deploy, HostAccess, SecretsAs, Strategy};
+use orca_agent::docker::{Config, ContainerEvent, Docker, Events, UnsealError, socket_from_environment};
+use orca_cluster::reconciler::{ActionResult, RuntimeEvent};
+use orca_model::desired::{Container, DesiredPhase, DesiredReplica, Workload};
+use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
+use orca_model::report::replica::Cause;
+use orca_model::resource::Resources;
+use orca_model::secret::SecretName;
+use orca_model::spec::{Deploy, HostAccess, SecretsAs, Strategy};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{JoinHandle, JoinSet};
@@ -100,7 +91,10 @@ impl Bed {
         }
     }
 
-    pub fn goal_with<'a>(&self, change: impl FnOnce(&mut DesiredReplica, &mut BTreeMap<&'a str, &'a str>)) -> DesiredReplica {
+    pub fn goal_with<'a>(
+        &self,
+        change: impl FnOnce(&mut DesiredReplica, &mut BTreeMap<&'a str, &'a str>),
+    ) -> DesiredReplica {
         let (mut goal, mut env) = (self.goal(), BTreeMap::new());
         change(&mut goal, &mut env);
         goal.env = env.into_iter().map(|(name, text)| (name.to_owned(), text.parse().unwrap())).collect();

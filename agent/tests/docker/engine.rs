@@ -3,15 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use orca_agent::docker::Docker;
-use orca_agent::docker::ContainerEvent;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::node::Condition;
-use orca_cluster::node::Exited;
-use orca_cluster::node::ActionResult;
-use orca_cluster::node::DiscoveredReplica;
-use orca_cluster::node::RuntimeEvent;
-use orca_cluster::replica::{Cause, Engine};
+use orca_agent::docker::{ContainerEvent, Docker};
+use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica, Exited, RuntimeEvent};
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::{Cause, Engine};
 use tokio::net::UnixListener;
 
 use super::bed::{Bed, Relay, open, run, wait, wait_seen};

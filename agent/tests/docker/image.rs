@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::goal::Workload;
-use orca_cluster::node::ActionResult;
-use orca_cluster::replica::{Cause, Pulling};
-use orca_cluster::spec::Registry as Credentials;
-use orca_cluster::spec::image::LocalImage;
+use orca_cluster::reconciler::ActionResult;
+use orca_model::desired::{DesiredReplica, Workload};
+use orca_model::report::replica::{Cause, Pulling};
+use orca_model::spec::Registry as Credentials;
+use orca_model::spec::image::LocalImage;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -3,29 +3,21 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use orca_agent::docker::Docker;
-use orca_agent::docker::ContainerEvent;
-use orca_agent::health::Get;
-use orca_agent::health::ProbeRequest;
-use orca_agent::health::probe;
-use orca_cluster::goal::Workload;
-use orca_cluster::id::{Label, ReplicaId};
-use orca_cluster::node::Condition;
-use orca_cluster::node::Exited;
-use orca_cluster::node::ActionResult;
-use orca_cluster::node::RuntimeEvent;
-use orca_cluster::replica::Cause;
-use orca_cluster::replica::Engine;
-use orca_cluster::replica::ProbeFailure;
-use orca_cluster::resource::{Cpu, Memory};
-use orca_cluster::spec::{Protocol, Scheme, SecretsAs, Volume, VolumeSource};
+use orca_agent::docker::{ContainerEvent, Docker};
+use orca_agent::health::{Get, ProbeRequest, probe};
+use orca_cluster::reconciler::{ActionResult, Condition, Exited, RuntimeEvent};
+use orca_model::desired::Workload;
+use orca_model::id::{Label, ReplicaId};
+use orca_model::report::replica::{Cause, Engine, ProbeFailure};
+use orca_model::resource::{Cpu, Memory};
+use orca_model::spec::{Protocol, Scheme, SecretsAs, Volume, VolumeSource};
 
 use super::bed::{Bed, PATIENCE, eventually, get, open, run, wait, wait_seen};
 
 const R1: ReplicaId = ReplicaId(1);
 const GRACE: Duration = Duration::from_secs(10);
 
-fn container(goal: &mut orca_cluster::goal::DesiredReplica) -> &mut orca_cluster::goal::Container {
+fn container(goal: &mut orca_model::desired::DesiredReplica) -> &mut orca_model::desired::Container {
     match &mut goal.workload {
         Workload::Container(container) => container,
         Workload::Module(_) => unreachable!("the tests' goal is a container"),
@@ -337,7 +329,7 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
         container(goal).volumes.push(Volume { source, path: "/data".to_owned(), backup: None, read_only: false });
     });
     bed.up(R1, &goal).await;
-    let volume = orca_cluster::backup::VolumeName { project: bed.project.clone(), volume };
+    let volume = orca_model::backup::VolumeName { project: bed.project.clone(), volume };
     let probe = ["/orca-test-app", "exit", "0"].map(str::to_owned);
     let mut pauses = 0;
     for _ in 0..6 {
@@ -351,8 +343,7 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
         let pause = async {
             bed.docker.run(R1, &probe, PATIENCE).await.unwrap();
             // A busy engine may be too slow to pause; that is no fault.
-            let Ok(paused) =
-                bed.docker.pause_writers(&[orca_cluster::volume::Location::named(&volume)], PATIENCE).await
+            let Ok(paused) = bed.docker.pause_writers(&[orca_model::volume::Location::named(&volume)], PATIENCE).await
             else {
                 return 0;
             };
@@ -433,7 +424,10 @@ async fn the_host_is_not_mounted_whatever_it_is_called() {
     std::os::unix::fs::symlink(path("was-ok"), path("ok")).unwrap();
     let refused = bed.start(R1, &with(&path("ok"))).await;
     let told = format!("set `host = \"{}\"`", path("was-ok"));
-    assert!(matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains(&told)), "{refused:?}");
+    assert!(
+        matches!(&refused, ActionResult::Failed(Cause::Refused { reason }) if reason.contains(&told)),
+        "{refused:?}"
+    );
 }
 
 #[tokio::test]
@@ -517,7 +511,10 @@ async fn probes_look_at_a_real_replica() {
         "{absent:?}"
     );
     let begun = Instant::now();
-    assert_eq!(look(exec(&["/orca-test-app", "sleep", "60000"]), Duration::from_millis(300)).await, Err(ProbeFailure::TimedOut));
+    assert_eq!(
+        look(exec(&["/orca-test-app", "sleep", "60000"]), Duration::from_millis(300)).await,
+        Err(ProbeFailure::TimedOut)
+    );
     assert!(begun.elapsed() < Duration::from_secs(10));
     // The command was ended with its time.
     eventually(async || match run("docker", &["top", &bed.container(R1)]).unwrap() {
@@ -541,7 +538,9 @@ async fn an_address_is_followed_to_wherever_its_network_has_it() {
     let mut events = bed.docker.events();
     wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
     let network = goal.network();
-    let is_at = |replica, address| move |seen: &RuntimeEvent| *seen == RuntimeEvent::Running { replica, address, has_check: false };
+    let is_at = |replica, address| {
+        move |seen: &RuntimeEvent| *seen == RuntimeEvent::Running { replica, address, has_check: false }
+    };
 
     // In the other order, each gets the address that the other one had.
     for replica in [R1, R2] {

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 
 use futures_util::{Stream, StreamExt as _};
 use orca_agent::docker::{Docker, Error, LogEntry, LogRequest};
-use orca_cluster::goal::Workload;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::resource::Memory;
-use orca_cluster::spec::container::LogLimits;
+use orca_model::desired::Workload;
+use orca_model::id::ReplicaId;
+use orca_model::resource::Memory;
+use orca_model::spec::container::LogLimits;
 
 use super::bed::{Bed, PATIENCE, Relay, eventually, get, run};
 

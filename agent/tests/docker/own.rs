@@ -1,13 +1,9 @@
 //! What an image brings: an init of its own, and a check.
 
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::goal::Workload;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::node::Condition;
-use orca_cluster::node::ActionResult;
-use orca_cluster::node::DiscoveredReplica;
-use orca_cluster::node::RuntimeEvent;
-use orca_cluster::replica::ProbeFailure;
+use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica, RuntimeEvent};
+use orca_model::desired::{DesiredReplica, Workload};
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::ProbeFailure;
 
 use super::bed::{Bed, eventually, run, wait_seen};
 
@@ -105,7 +101,9 @@ async fn the_check_of_an_image_is_followed_as_the_engine_tells_it() {
     assert_eq!(bed.docker.own_check(R1).await, Some(failed));
 
     // An agent that comes later finds that there is one.
-    let RuntimeEvent::All(all) = wait_seen(&mut bed.docker.events(), |_| true).await else { panic!("it begins with a list") };
+    let RuntimeEvent::All(all) = wait_seen(&mut bed.docker.events(), |_| true).await else {
+        panic!("it begins with a list")
+    };
     let [DiscoveredReplica { condition: Condition::Running { has_check: true, .. }, .. }] = all.as_slice() else {
         panic!("{all:?}")
     };

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use orca_agent::docker::{Error, ExecRequest, LogLine, LogRequest, Size, Source};
-use orca_cluster::id::ReplicaId;
-use orca_cluster::resource::Cpu;
-use orca_cluster::time::Timestamp;
+use orca_model::id::ReplicaId;
+use orca_model::resource::Cpu;
+use orca_model::time::Timestamp;
 use tokio::io::AsyncWriteExt as _;
 
 use super::bed::{Bed, PATIENCE, eventually, get};

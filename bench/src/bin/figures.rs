@@ -5,11 +5,10 @@
 
 #![expect(clippy::print_stdout, reason = "printing figures is what it does")]
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use orca_bench::{Client, Memory, Result, Server, distinct, hello, until};
 

@@ -1,4 +1,4 @@
-//! Natural-language questions. [`orca_cluster::ask`] computes findings from the data that the caller may read. If a
+//! Natural-language questions. [`orca_diagnose::ask`] computes findings from the data that the caller may read. If a
 //! language model is configured, it summarizes them.
 
 pub mod llm;
@@ -7,26 +7,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use orca_cluster::ask::{self, Answer as Found, Facts, Line, QUESTION_LENGTH_MAX, cite, prompt};
-use orca_cluster::doctor::Finding;
-use orca_cluster::generate::{self, Draft};
-use orca_cluster::id::ServiceName;
-use orca_cluster::spec::toml::{self, SourceFile, render};
-use orca_cluster::state::State;
-use orca_cluster::why;
+use orca_config::generate::Draft;
+use orca_config::toml::{SourceFile, render};
+use orca_config::{generate, toml};
+use orca_diagnose::ask::{Facts, Line, QUESTION_LENGTH_MAX, cite, prompt};
+use orca_diagnose::{ask, why};
+use orca_model::diagnosis::answer::Answer as Found;
+use orca_model::diagnosis::finding::Finding;
+use orca_model::id::ServiceName;
+use orca_model::state::State;
 use orca_wire::message::client::{
     Answered, Ask, Conversation, Generate, Generated, LogsQuery, Prose, Refused, Response,
 };
 use tokio::time::timeout;
 
-use super::ApiResult;
-use super::Core;
-use super::doctor;
-use super::invalid;
-use super::logs;
-use self::llm::Message;
-use self::llm::Model;
-use self::llm::ModelError;
+use self::llm::{Message, Model, ModelError};
+use super::{ApiResult, Core, doctor, invalid, logs};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
 
@@ -88,7 +84,7 @@ async fn look(core: &Arc<Core>, caller: &Caller, question: &str) -> Result<Found
     let read = join_all(wanted.into_iter().map(|service| lines(core, caller, service)));
     facts.lines = read.await.into_iter().collect();
     if caller.project.is_none()
-        && let Ok(Response::Doctor { findings }) = orca_cluster::doctor(core, caller).await
+        && let Ok(Response::Doctor { findings }) = doctor::doctor(core, caller).await
     {
         facts.findings = findings;
     }
@@ -163,7 +159,7 @@ async fn compose(
     core: &Core,
     state: &State,
     wanted: &str,
-    project: &orca_cluster::id::Label,
+    project: &orca_model::id::Label,
     draft: &Draft,
 ) -> Result<Generated, String> {
     let ai = state.settings.ai.as_ref().expect("it is asked because there is one");

@@ -6,29 +6,22 @@ pub mod snapshot;
 
 use std::sync::Arc;
 
-use orca_cluster::backup::VolumeName;
-use orca_cluster::command::{Announcement, Command};
-use orca_cluster::event::EventKind;
-use orca_cluster::id::ServiceName;
-use orca_cluster::secret::Opaque;
-use orca_cluster::status;
+use orca_diagnose::status;
+use orca_model::backup::VolumeName;
+use orca_model::command::{Announcement, Command};
+use orca_model::event::EventKind;
+use orca_model::id::ServiceName;
+use orca_model::secret::Opaque;
 use orca_wire::message::backup::{BackupList, BackupStep};
 use orca_wire::message::client::{Refused, Response};
 use orca_wire::message::volume::RestoreTarget;
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::ApiResult;
-use super::Core;
-use super::Items;
-use super::STREAM_QUEUE;
-use super::conflict;
-use super::invalid;
+pub use self::coordinator::state::{fetch as state, unseal_key};
+use self::coordinator::{ProgressSender, RepositoryListing};
+use super::{ApiResult, Core, Items, STREAM_QUEUE, conflict, invalid};
 use crate::auth::{Caller, Object, Verb};
-pub use self::coordinator::state::fetch as state;
-pub use self::coordinator::state::unseal_key;
-use self::coordinator::RepositoryListing;
-use self::coordinator::ProgressSender;
 
 /// A password that somebody could guess is none.
 const KEY_LENGTH_MIN: usize = 8;

@@ -2,29 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use orca_cluster::certificate::Untrusted;
-use orca_cluster::certificate::CertificateUpdate;
-use orca_cluster::command::Command;
-use orca_cluster::id::{Label, ServiceName};
-use orca_cluster::secret::SecretName;
-use orca_cluster::spec::edge::Tls;
-use orca_cluster::spec::{Host, Service};
-use orca_cluster::state::State;
-use orca_cluster::status::certificate::{CertificateStatus, Origin, certificates};
+use orca_diagnose::status::certificate::certificates;
+use orca_model::certificate::{CertificateUpdate, Untrusted};
+use orca_model::command::Command;
+use orca_model::id::{Label, ServiceName};
+use orca_model::secret::SecretName;
+use orca_model::spec::edge::Tls;
+use orca_model::spec::{Host, Service};
+use orca_model::state::State;
+use orca_model::status::certificate::{CertificateStatus, Origin};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Refused, Response};
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use super::ApiResult;
-use super::Core;
-use super::conflict;
-use super::invalid;
-use super::not_found;
+use super::{ApiResult, Core, conflict, invalid, not_found};
 use crate::auth::{Caller, Object, Verb};
-use crate::pki::chain::Chain;
-use crate::pki::chain::ChainError;
 use crate::clock::now;
+use crate::pki::chain::{Chain, ChainError};
 use crate::pki::vault::SealContext;
 
 /// Secrets that are about to be set.
@@ -141,7 +136,13 @@ pub fn check_secrets(core: &Core, state: &State, new: &PendingSecrets<'_>) -> Re
     Ok(())
 }
 
-fn check(core: &Core, state: &State, name: &ServiceName, service: &Service, new: &PendingSecrets<'_>) -> Result<(), Refused> {
+fn check(
+    core: &Core,
+    state: &State,
+    name: &ServiceName,
+    service: &Service,
+    new: &PendingSecrets<'_>,
+) -> Result<(), Refused> {
     let Some((chain, key)) = own(core, state, &name.project, service, new) else { return Ok(()) };
     let checked = chain.and_then(|chain| {
         chain.check_key(key.as_bytes())?;

@@ -1,19 +1,19 @@
-//! The server's health checks for `orca doctor`. [`orca_cluster::doctor`] evaluates the results.
+//! The server's health checks for `orca doctor`. [`orca_diagnose::doctor`] evaluates the results.
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use orca_cluster::doctor::{self, Finding};
-use orca_cluster::id::NodeId;
-use orca_cluster::resource::Memory;
+use orca_diagnose::doctor;
+use orca_model::diagnosis::finding::Finding;
+use orca_model::id::NodeId;
+use orca_model::resource::Memory;
 use orca_wire::message::client::Response;
 
-use super::ApiResult;
-use super::Core;
+use super::{ApiResult, Core};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
+use crate::pki::vault::Origin;
 use crate::raft::LeaderLocation;
 use crate::store;
-use crate::pki::vault::Origin;
 
 pub async fn doctor(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::Diagnose, Object::Cluster)?;

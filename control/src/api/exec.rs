@@ -5,17 +5,14 @@ pub mod attach;
 
 use std::sync::Arc;
 
-use orca_cluster::command::{Announcement, Command};
-use orca_cluster::event::EventKind;
-use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
-use orca_cluster::replica::Phase;
-use orca_cluster::state::PlacementState;
+use orca_model::command::{Announcement, Command};
+use orca_model::event::EventKind;
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::report::replica::Phase;
+use orca_model::state::PlacementState;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
-use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::agent::ExecRpc;
-use orca_wire::message::agent::ExecInput;
-use orca_wire::message::agent::ExecOutput;
+use orca_wire::message::agent::{AgentRpc, ExecInput, ExecOutput, ExecRpc};
 use orca_wire::message::client::{Connect, Exec, Reason, Refused, Response};
 use orca_wire::stream::StreamError;
 
@@ -157,7 +154,7 @@ mod tests {
 
         let printing = tokio::spawn(async move {
             for _ in 0..PIECES {
-                let piece = ExecOutput::Stdout(orca_cluster::secret::Opaque(vec![b'x'; 64 << 10]));
+                let piece = ExecOutput::Stdout(orca_model::secret::Opaque(vec![b'x'; 64 << 10]));
                 printing.send(&piece).await.unwrap();
             }
             printing.finish().await.unwrap();

@@ -5,20 +5,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::secret::TokenId;
-use orca_cluster::version::ClusterVersion;
+use orca_model::secret::TokenId;
+use orca_model::version::ClusterVersion;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
 use orca_wire::message::peer::{Forward, Forwarded, Go, PeerRequest};
-use orca_wire::stream::RelayError;
-use orca_wire::stream::StreamError;
+use orca_wire::stream::{RelayError, StreamError};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::{Core, answer_shown, plain, version};
-use crate::raft::LeaderLocation;
-use crate::raft::Member;
+use crate::raft::{LeaderLocation, Member};
 
 /// How long a request looks for a leader that takes it: an election, twice.
 const DEADLINE: Duration = Duration::from_secs(3);

@@ -1,10 +1,9 @@
 //! `orca notify test`.
 
-use orca_cluster::doctor::Finding;
+use orca_model::diagnosis::finding::Finding;
 use orca_wire::message::client::Response;
 
-use super::ApiResult;
-use super::Core;
+use super::{ApiResult, Core};
 use crate::auth::{Caller, Object, Verb};
 use crate::notify::Notifier;
 

@@ -4,28 +4,22 @@ mod secrets;
 
 use std::collections::BTreeMap;
 
-use orca_cluster::command::preview::PutPreview;
-use orca_cluster::command::put::{PutServices, preview_within};
-use orca_cluster::command::{Command, Detail, Refusal};
-use orca_cluster::id::Label;
-use orca_cluster::limit::Limits;
-use orca_cluster::preview::address::Addresses;
+use orca_cluster::apply::put::preview_within;
 use orca_cluster::preview;
-use orca_cluster::preview::PreviewServices;
-use orca_cluster::preview::PREVIEWS_MAX;
-use orca_cluster::preview::Preview;
-use orca_cluster::preview::PreviewParams;
-use orca_cluster::spec::Host;
-use orca_cluster::state::{SecretRecord, State};
-use orca_cluster::time::Timestamp;
+use orca_cluster::preview::address::Addresses;
+use orca_cluster::preview::{Preview, PreviewServices};
+use orca_model::command::put::{PutPreview, PutServices};
+use orca_model::command::{Command, Detail, Refusal};
+use orca_model::id::Label;
+use orca_model::limit::Limits;
+use orca_model::spec::Host;
+use orca_model::state::preview::{PREVIEWS_MAX, PreviewError, PreviewParams};
+use orca_model::state::{SecretRecord, State};
+use orca_model::time::Timestamp;
 use orca_wire::message::client::{PreviewInfo, PreviewRequest, Reason, Refused, Response};
 
 use super::deploy::{LOOKS_MAX, allowed, look_at_images, reach};
-use super::ApiResult;
-use super::Core;
-use super::certificate;
-use super::refused;
-use super::version;
+use super::{ApiResult, Core, certificate, refused, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
 
@@ -40,7 +34,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 pub async fn put(core: &Core, caller: &Caller, request: PreviewRequest) -> ApiResult {
     let PreviewRequest { wish, secrets: own, inherit } = request;
     core.authorise(caller, Verb::Deploy, Object::Project(&wish.from))?;
-    version::require(core, orca_cluster::requirement::preview_secrets(!own.is_empty())).await?;
+    version::require(core, orca_model::command::requirement::preview_secrets(!own.is_empty())).await?;
     let accepted = inherit.into_iter().collect();
     let mut looks = 0;
     let (planned, notes, inherited_secrets, changed) = loop {
@@ -104,7 +98,7 @@ pub async fn put(core: &Core, caller: &Caller, request: PreviewRequest) -> ApiRe
     let state = core.raft.state();
     let there = state.previews.iter().find(|(_, preview)| preview.from == wish.from && preview.name == wish.name);
     let Some((project, record)) = there else {
-        return Err(refused(Refusal::Preview(preview::PreviewError::Absent(wish.name))));
+        return Err(refused(Refusal::Preview(PreviewError::Absent(wish.name))));
     };
     let preview = info(&state, project, record);
     Ok(Response::Previewed { generation: changed.generation, preview, outcome, notes, inherited_secrets })

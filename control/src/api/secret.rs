@@ -1,32 +1,21 @@
 //! Secret management. Values are sealed by the vault before they are proposed. No function here returns a value.
 
-use orca_cluster::command::{Command, Refusal};
-use orca_cluster::id::Label;
-use orca_cluster::requirement::BINARY_SECRET;
-use orca_cluster::rotation::RotationStep;
-use orca_cluster::secret::{Scope, SealedDataKey, SecretName};
-use orca_cluster::spec::template::UrlPart;
-use orca_cluster::state::{SecretRecord, State};
+use orca_model::command::requirement::BINARY_SECRET;
+use orca_model::command::{Command, Refusal};
+use orca_model::id::Label;
+use orca_model::secret::{Scope, SealedDataKey, SecretName};
+use orca_model::spec::template::UrlPart;
+use orca_model::state::rotation::RotationStep;
+use orca_model::state::{SecretRecord, State};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Refused, Response, SecretInfo, SetSecret};
 
-use super::ApiResult;
-use super::Changed;
-use super::Core;
-use super::TRIES_MAX;
-use super::actor_name;
-use super::certificate;
-use super::conflict;
-use super::failed;
-use super::invalid;
-use super::refused;
-use super::version;
+use super::{
+    ApiResult, Changed, Core, TRIES_MAX, actor_name, certificate, conflict, failed, invalid, refused, version,
+};
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Secret;
-use crate::pki::vault::Vault;
-use crate::pki::vault::VaultError;
+use crate::pki::vault::{SealContext, Secret, Vault, VaultError};
 
 /// Secrets set in one request; `import` of a large file is several.
 const SECRETS_MAX: usize = 500;
@@ -162,7 +151,7 @@ pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> ApiResult
     Ok(core.propose(caller, Command::RemoveSecret { name, if_unused: true }).await?.response())
 }
 
-/// All values of a scope, sealed anew under a new data key ([`rotation`](orca_cluster::rotation)). Nothing is
+/// All values of a scope, sealed anew under a new data key ([`rotation`](orca_model::state::rotation)). Nothing is
 /// restarted: the values are the same. Without a project: the global scope, and for an administrator the settings scope.
 pub async fn rotate(core: &Core, caller: &Caller, project: Option<Label>) -> ApiResult {
     core.authorise(caller, Verb::ChangeSecrets, Object::from(project.as_ref()))?;

@@ -1,20 +1,15 @@
 //! Operations on an existing service, and changes to the cluster settings.
 
-use orca_cluster::command::put::{PutOutcome, taken_away, untrusted};
-use orca_cluster::command::service::{check_rollback, check_scale};
-use orca_cluster::command::warning;
-use orca_cluster::command::{Command, host};
-use orca_cluster::id::{Revision, ServiceName};
-use orca_cluster::requirement;
-use orca_cluster::spec::{Settings, change, check};
+use orca_cluster::apply::put::{taken_away, untrusted};
+use orca_cluster::apply::service::{check_rollback, check_scale};
+use orca_cluster::apply::{host, warning};
+use orca_model::command::put::PutOutcome;
+use orca_model::command::{Command, requirement};
+use orca_model::id::{Revision, ServiceName};
+use orca_model::spec::{Settings, change, check};
 use orca_wire::message::client::Response;
 
-use super::ApiResult;
-use super::Core;
-use super::deploy;
-use super::invalid;
-use super::refused;
-use super::version;
+use super::{ApiResult, Core, deploy, invalid, refused, version};
 use crate::auth::{Caller, Object, Verb};
 
 /// What [`set_settings`] would do.

@@ -6,24 +6,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::event::Event;
-use orca_cluster::id::{Label, ServiceName};
-use orca_cluster::spec::Source;
-use orca_cluster::state::{Deployed, Evidence, Receipt, Window};
-use orca_cluster::status::{self, NodeStatus, ServiceStatus};
-use orca_cluster::time::Timestamp;
-use orca_cluster::why::{self, Diagnosis};
+use orca_cluster::verdict::trace;
+use orca_diagnose::{status, why};
+use orca_model::diagnosis::Diagnosis;
+use orca_model::event::Event;
+use orca_model::id::{Label, ServiceName};
+use orca_model::spec::Source;
+use orca_model::state::{Deployed, Evidence, Receipt, Window};
+use orca_model::status::{NodeStatus, ServiceStatus};
+use orca_model::time::Timestamp;
 use orca_wire::message::client::{Progress, Refused, Response, RevisionInfo};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::ApiResult;
-use super::Core;
-use super::Items;
-use super::STREAM_QUEUE;
-use super::actor_name;
-use super::invalid;
-use super::no_service;
+use super::{ApiResult, Core, Items, STREAM_QUEUE, actor_name, invalid, no_service};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
 use crate::leader::Overview;
@@ -92,7 +88,7 @@ pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
         replicas: record.spec.replicas,
         is_target: deployed.target == *revision,
         is_settled: deployed.settled == Some(*revision),
-        rescale_of: status::trace::rescale_of(deployed, *revision),
+        rescale_of: trace::rescale_of(deployed, *revision),
     });
     let revisions = revisions.collect();
     Ok(Response::History { service, revisions, receipts: deployed.receipts.iter().map(Receipt::told).collect() })

@@ -2,17 +2,13 @@
 
 use std::sync::Arc;
 
-use orca_cluster::command::Command;
-use orca_cluster::secret::{TokenId, TokenName};
-use orca_cluster::state::Token as TokenRecord;
+use orca_model::command::Command;
+use orca_model::secret::{TokenId, TokenName};
+use orca_model::state::Token as TokenRecord;
 use orca_wire::identity::Token;
 use orca_wire::message::client::{CreateToken, Response, TokenInfo};
 
-use super::ApiResult;
-use super::Core;
-use super::conflict;
-use super::invalid;
-use super::refused;
+use super::{ApiResult, Core, conflict, invalid, refused};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
 use crate::session::servers_of;
@@ -67,7 +63,7 @@ pub async fn revoke(core: &Core, caller: &Caller, id: TokenId) -> ApiResult {
     let project = state.tokens.get(&id).and_then(|token| token.project.as_ref());
     core.authorise_name(caller, Verb::ChangeTokens, Object::from(project))?;
     if !state.tokens.contains_key(&id) && !state.join_tokens.contains_key(&id) {
-        return Err(refused(orca_cluster::command::Refusal::NoToken(id)));
+        return Err(refused(orca_model::command::Refusal::NoToken(id)));
     }
     Ok(core.propose(caller, Command::RevokeToken { id }).await?.response())
 }

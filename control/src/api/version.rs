@@ -1,7 +1,7 @@
-//! Refusals that are due to the [cluster version](orca_cluster::version).
+//! Refusals that are due to the [cluster version](orca_model::version).
 
 use orca_cluster::plan::version::{Explanation, explain};
-use orca_cluster::version::{Requirement, Unsupported};
+use orca_model::version::{Requirement, Unsupported};
 use orca_wire::Connection;
 use orca_wire::message::client::{Refused, Request};
 

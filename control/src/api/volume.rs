@@ -6,32 +6,23 @@ mod relay;
 
 use std::sync::Arc;
 
-use orca_cluster::backup::VolumeName;
-use orca_cluster::command::Command;
-use orca_cluster::command::volume::Deletion;
-use orca_cluster::command::volume::VolumeUpdate;
-use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::volume_move;
-use orca_cluster::plan::volume_move::MovePlan;
-use orca_cluster::plan::volume_move::VolumeMoveObstacle;
-use orca_cluster::plan::volume_move::Unsuitable;
-use orca_cluster::requirement::VOLUME_COMMANDS;
-use orca_cluster::status::volume_list;
-use orca_cluster::volume::VolumeStatus;
-use orca_cluster::waiting::NodeRejection;
+use orca_cluster::plan::volume_move::{Unsuitable, VolumeMoveObstacle};
+use orca_diagnose::status::volume_list;
+use orca_model::backup::VolumeName;
+use orca_model::command::Command;
+use orca_model::command::requirement::VOLUME_COMMANDS;
+use orca_model::command::volume::{Deletion, VolumeUpdate};
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::report::waiting::NodeRejection;
+use orca_model::status::moves::MovePlan;
+use orca_model::volume::VolumeStatus;
 use orca_wire::message::client::{Refused, Response};
 use orca_wire::message::volume::{MoveStep, RestoreTarget};
 use tokio::sync::mpsc;
 
 pub use self::mover::recover;
-use super::ApiResult;
-use super::Core;
-use super::Items;
-use super::STREAM_QUEUE;
-use super::conflict;
-use super::node;
-use super::not_found;
-use super::version;
+use super::{ApiResult, Core, Items, STREAM_QUEUE, conflict, node, not_found, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
 
@@ -111,14 +102,18 @@ async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<Move
 
 fn obstacle(obstacle: VolumeMoveObstacle) -> Refused {
     let hint = match &obstacle {
-        VolumeMoveObstacle::NoVolume(_) => return not_found(obstacle.to_string(), Some("`orca volume ls` lists all volumes")),
+        VolumeMoveObstacle::NoVolume(_) => {
+            return not_found(obstacle.to_string(), Some("`orca volume ls` lists all volumes"));
+        }
         VolumeMoveObstacle::Target(reason) => return unsuitable(reason),
         VolumeMoveObstacle::HostDirectory { .. } => "see \"Moving a host directory\" in docs/moving-volumes.md",
         VolumeMoveObstacle::NoData { status: VolumeStatus::Missing | VolumeStatus::Lost, .. }
         | VolumeMoveObstacle::SourceUnreachable(_) => {
             "if the data is lost, restore it on another node: orca backup restore SERVICE --node NODE"
         }
-        VolumeMoveObstacle::NoData { .. } | VolumeMoveObstacle::Scattered { .. } => "`orca volume ls` shows the status of each volume",
+        VolumeMoveObstacle::NoData { .. } | VolumeMoveObstacle::Scattered { .. } => {
+            "`orca volume ls` shows the status of each volume"
+        }
         VolumeMoveObstacle::NoTarget { .. } => "add a node, or change an existing node so that it can run the service",
     };
     conflict(obstacle.to_string(), hint)

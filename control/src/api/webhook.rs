@@ -1,40 +1,28 @@
 //! Creates, lists, removes and tests webhooks, and accepts deliveries from Git hosts. A delivery is authenticated by
 //! its signature, which requires the webhook's secret.
 
-pub(crate) mod sync;
 pub(crate) mod git;
+pub(crate) mod sync;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use aws_lc_rs::{constant_time, hmac};
-use orca_cluster::command::{Command, Refusal};
-use orca_cluster::event::Actor;
-use orca_cluster::id::{Label, ServiceName};
-use orca_cluster::secret::{Scope, TokenId};
-use orca_cluster::spec::gitops::{directory, trimmed};
-use orca_cluster::state::{Role, State};
-use orca_cluster::webhook::delivery::{Commit, Push, Signature};
-use orca_cluster::webhook::Ignored;
-use orca_cluster::webhook::POLLED;
-use orca_cluster::webhook::Progress;
-use orca_cluster::webhook::WebhookTarget;
-use orca_cluster::webhook::WebhookUpdate;
-use orca_cluster::webhook::Webhook;
+use orca_model::command::{Command, Refusal};
+use orca_model::event::Actor;
+use orca_model::id::{Label, ServiceName};
+use orca_model::secret::{Scope, TokenId};
+use orca_model::spec::gitops::{directory, trimmed};
+use orca_model::state::{Role, State};
+use orca_model::webhook::delivery::{Commit, Push, Signature};
+use orca_model::webhook::{Ignored, POLLED, Progress, Webhook, WebhookTarget, WebhookUpdate};
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
 use super::secret::{authorise_change, data_key, vault};
-use super::ApiResult;
-use super::Core;
-use super::actor_name;
-use super::invalid;
-use super::not_found;
-use super::refused;
+use super::{ApiResult, Core, actor_name, invalid, not_found, refused};
 use crate::auth::{Caller, Verb};
 use crate::clock::now;
+use crate::pki::vault::{SealContext, Secret, VaultError};
 use crate::session::servers_of;
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Secret;
-use crate::pki::vault::VaultError;
 
 /// Characters of a secret that is made here: 160 bits.
 const SECRET_LENGTH: usize = 32;
@@ -98,7 +86,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
     if text.is_empty() {
         return Err(invalid("the secret is empty".to_owned(), Some("omit it to generate one")));
     }
-    let id: TokenId = letters(orca_cluster::secret::TOKEN_ID_LENGTH).parse().expect("these are the letters of an ID");
+    let id: TokenId = letters(orca_model::secret::TOKEN_ID_LENGTH).parse().expect("these are the letters of an ID");
     let key = data_key(core, caller, Scope::Cluster).await?;
     let sealed = core.vault.seal(&key, &SealContext::key(&place(&id), 1), &Secret::new(text.into_bytes()));
     let webhook = Webhook {
@@ -244,7 +232,8 @@ pub fn verify(core: &Core, id: &TokenId, signature: Signature<'_>, body: &[u8]) 
     let Some(webhook) = state.webhooks.hooks.get(id) else { return Ok(false) };
     let lost = || VaultError::Value { place: format!("the secret of webhook {}", webhook.name) };
     let key = state.data_keys.get(&webhook.secret.key).ok_or_else(lost).map_err(vault)?;
-    let secret = core.vault.open_value(&key.key, &SealContext::key(&place(id), webhook.secret.version), &webhook.secret);
+    let secret =
+        core.vault.open_value(&key.key, &SealContext::key(&place(id), webhook.secret.version), &webhook.secret);
     let secret = secret.map_err(vault)?;
     Ok(match signature {
         Signature::Hmac(tag) => hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, secret.expose()), body, &tag).is_ok(),

@@ -5,14 +5,12 @@
 
 use std::error::Error;
 
-use orca_cluster::state::{Role, State};
-use orca_cluster::time::Timestamp;
+use orca_model::state::{Role, State};
+use orca_model::time::Timestamp;
 use orca_wire::identity::{Authority, Identity, KeyRequest, Peer};
 
+use crate::bootstrap::{FIRST_USER, FIRST_USER_LIFE, RESTORER};
 use crate::config::Layout;
-use crate::bootstrap::FIRST_USER;
-use crate::bootstrap::FIRST_USER_LIFE;
-use crate::bootstrap::RESTORER;
 
 /// Writes the admin identity, unless there is one whose token exists.
 pub fn ensure(authority: &Authority, state: &State, layout: &Layout, now: Timestamp) -> Result<(), Box<dyn Error>> {

@@ -9,28 +9,20 @@ use std::io;
 use std::path::PathBuf;
 
 use aws_lc_rs::digest::{Context, SHA256};
-use orca_cluster::command::NewNode;
-use orca_cluster::id::{ClusterId, Label, NodeId, ServiceName};
-use orca_cluster::time::Timestamp;
+use orca_model::command::NewNode;
+use orca_model::id::{ClusterId, Label, NodeId, ServiceName};
+use orca_model::time::Timestamp;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{IdentityError, KeyRequest, SealError, SealingKey};
 
-use crate::raft::archive::Archive;
-use crate::store::blob::BlobError;
-use crate::store::blob::Blobs;
-use crate::pki::cluster_ca::CaError;
-use crate::pki::cluster_ca::open_authority;
+use crate::bootstrap::{BootstrapError, begin, empty, let_in, put_in_place};
 use crate::config::{Config, Layout};
-use crate::bootstrap::BootstrapError;
-use crate::bootstrap::begin;
-use crate::bootstrap::empty;
-use crate::bootstrap::let_in;
-use crate::bootstrap::put_in_place;
+use crate::pki::cluster_ca::{CaError, open_authority};
+use crate::pki::vault::{UnsealKey, Vault, VaultError};
+use crate::raft::archive::Archive;
 use crate::raft::codec::CodecError;
 use crate::raft::{Member, RaftId, RestoreStoreError};
-use crate::pki::vault::UnsealKey;
-use crate::pki::vault::Vault;
-use crate::pki::vault::VaultError;
+use crate::store::blob::{BlobError, Blobs};
 
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
@@ -110,7 +102,7 @@ pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result
     let node = NewNode::server(config.node_name.clone(), config.advertise.clone(), sealing.public().clone());
     let nodes =
         saved.state.nodes.values().map(|node| node.name.clone()).filter(|name| *name != config.node_name).collect();
-    saved.state.refound(id, node, now);
+    orca_cluster::apply::node::bootstrap_again(&mut saved.state, id, node, now);
     let without_data = orca_cluster::plan::backup::without_data(&saved.state);
     let services = saved.state.services.len();
     let restored =

@@ -10,15 +10,14 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use super::problem::{Problem, json, origin};
-use super::Origin;
-use super::Timeouts;
+use super::{Origin, Timeouts};
 use crate::api::invalid;
 
 pub const JSON: &str = "application/json";
 pub const LINES: &str = "application/x-ndjson";
 pub const TEXT: &str = "text/plain; charset=utf-8";
 
-/// Largest body, but for modules ([`MODULE_BYTES_MAX`](orca_cluster::limit::MODULE_BYTES_MAX)).
+/// Largest body, but for modules ([`MODULE_BYTES_MAX`](orca_model::limit::MODULE_BYTES_MAX)).
 const BODY_BYTES_MAX: u64 = 4 << 20;
 
 /// From here on a body is large: of smaller ones there may be as many as there are connections.

@@ -13,9 +13,9 @@ use axum::response::{IntoResponse as _, Response};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use orca_cluster::requirement::spec;
-use orca_cluster::spec::Project;
-use orca_cluster::version::{ClusterVersion, Requirement};
+use orca_model::command::requirement::spec;
+use orca_model::spec::Project;
+use orca_model::version::{ClusterVersion, Requirement};
 use orca_wire::Pipe;
 use orca_wire::cause::chain;
 use orca_wire::message::peer::PeerRequest;
@@ -25,17 +25,12 @@ use super::body::BufferedBody;
 use super::handler::is_json;
 use super::problem::{Authenticated, Problem, origin};
 use super::webhook::{Signed, signed};
-use super::Origin;
-use super::PLACES;
-use super::Timeouts;
-use super::routes;
-use super::serve_one;
+use super::{Origin, PLACES, Timeouts, routes, serve_one};
 use crate::api::Core;
 use crate::api::forward::{lost, unreachable};
 use crate::api::version::older_leader;
-use crate::raft::LeaderLocation;
-use crate::raft::Member;
 use crate::listener::limits::Slots;
+use crate::raft::{LeaderLocation, Member};
 
 /// Answered by any server: they are about itself, or for everybody.
 const LOCAL: [&str; 4] = ["/api/v1/health", "/api/v1/openapi.json", "/api/v1/whoami", "/api/v1/doctor"];
@@ -48,7 +43,9 @@ pub async fn through_leader(State(core): State<Arc<Core>>, request: Request, nex
     }
     match core.leader().await {
         Ok(LeaderLocation::Here) => next.run(request).await,
-        Ok(LeaderLocation::At(leader)) => ask(&core, &leader, request).await.unwrap_or_else(|problem| problem.into_response()),
+        Ok(LeaderLocation::At(leader)) => {
+            ask(&core, &leader, request).await.unwrap_or_else(|problem| problem.into_response())
+        }
         Err(refused) => Problem::from(refused).into_response(),
     }
 }

@@ -1,7 +1,5 @@
 //! Route handlers. Each parses the request, calls the API operation and encodes the response.
 
-use orca_cluster::generate;
-use orca_cluster::why;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -13,15 +11,15 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt};
-use orca_cluster::event::Event;
-use orca_cluster::id::{Generation, Label, ReplicaId, Revision, ServiceName};
-use orca_cluster::preview::LIFETIME;
-use orca_cluster::preview::PreviewParams;
-use orca_cluster::secret::{SecretName, TokenId};
-use orca_cluster::spec::toml::{self, SourceFile};
-use orca_cluster::spec::{Project, Settings};
-use orca_cluster::time::Timestamp;
-use orca_cluster::why::disk_hangs;
+use orca_config::toml;
+use orca_config::toml::SourceFile;
+use orca_diagnose::why::disk_hangs;
+use orca_model::event::Event;
+use orca_model::id::{Generation, Label, ReplicaId, Revision, ServiceName};
+use orca_model::secret::{SecretName, TokenId};
+use orca_model::spec::{Project, Settings};
+use orca_model::state::preview::{LIFETIME, PreviewParams};
+use orca_model::time::Timestamp;
 use orca_wire::message::agent::LogLine;
 use orca_wire::message::client::{
     Ask, CreateToken, Deploy, EventsQuery, Generate, LogsQuery, NewWebhook, PreviewRequest, Progress, Refused,
@@ -30,34 +28,14 @@ use orca_wire::message::client::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::body::JSON;
-use super::body::LINES;
-use super::body::BodyStream;
-use super::body::JsonBody;
-use super::body::TEXT;
-use super::body::BufferedBody;
-use super::problem::QueryParams;
-use super::problem::PathParams;
-use super::problem::Authenticated;
-use super::problem::Problem;
-use super::problem::json;
+use super::body::{BodyStream, BufferedBody, JSON, JsonBody, LINES, TEXT};
+use super::problem::{Authenticated, PathParams, Problem, QueryParams, json};
 use crate::api;
-use crate::api::Core;
-use crate::api::Items;
-use crate::api::ask;
-use crate::api::certificate;
-use crate::api::deploy;
-use crate::api::doctor;
 use crate::api::status::events;
-use crate::api::invalid;
-use crate::api::logs;
-use crate::api::notify;
-use crate::api::preview;
-use crate::api::secret;
-use crate::api::service;
-use crate::api::status;
-use crate::api::token;
-use crate::api::webhook;
+use crate::api::{
+    Core, Items, ask, certificate, deploy, doctor, invalid, logs, notify, preview, secret, service, status, token,
+    webhook,
+};
 use crate::auth::{Object as Subject, Verb};
 use crate::http::metrics;
 
@@ -149,11 +127,11 @@ pub async fn whoami(State(core): State<Arc<Core>>, Authenticated(caller): Authen
 }
 
 pub async fn all_status(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(orca_cluster::status(&core, &caller, None).await)
+    content(status::status(&core, &caller, None).await)
 }
 
 pub async fn services(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    let Json(mut status) = content(orca_cluster::status(&core, &caller, None).await)?;
+    let Json(mut status) = content(status::status(&core, &caller, None).await)?;
     Ok(Json(status["services"].take()))
 }
 
@@ -164,7 +142,7 @@ fn name(PathParams((project, service)): Name) -> ServiceName {
 }
 
 pub async fn one_service(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    let Json(mut status) = content(orca_cluster::status(&core, &caller, Some(name(at))).await)?;
+    let Json(mut status) = content(status::status(&core, &caller, Some(name(at))).await)?;
     Ok(Json(status["services"][0].take()))
 }
 
@@ -185,7 +163,7 @@ pub async fn remove(
 }
 
 pub async fn why(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
-    content(why(&core, &caller, name(at)).await)
+    content(status::why(&core, &caller, name(at)).await)
 }
 
 pub async fn history(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated, at: Name) -> JsonResult {
@@ -203,7 +181,7 @@ pub async fn progress(
 ) -> Result<Response, Problem> {
     let service = name(at);
     // Over QUIC one may wait for a service to come; here its absence is an answer.
-    orca_cluster::status(&core, &caller, Some(service.clone())).await?;
+    status::status(&core, &caller, Some(service.clone())).await?;
     lines::<Progress>(core.clone(), caller.token.clone(), status::watch(&core, &caller, vec![service], false).await)
 }
 
@@ -622,7 +600,7 @@ pub async fn test_webhook(
 }
 
 pub async fn examine(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
-    content(orca_cluster::doctor(&core, &caller).await)
+    content(doctor::doctor(&core, &caller).await)
 }
 
 pub async fn ask(
@@ -630,7 +608,7 @@ pub async fn ask(
     Authenticated(caller): Authenticated,
     JsonBody(question): JsonBody<Ask>,
 ) -> JsonResult {
-    content(orca_cluster::ask(&core, &caller, question).await)
+    content(ask::ask(&core, &caller, question).await)
 }
 
 pub async fn generate(
@@ -638,7 +616,7 @@ pub async fn generate(
     Authenticated(caller): Authenticated,
     JsonBody(wanted): JsonBody<Generate>,
 ) -> JsonResult {
-    content(generate(&core, &caller, wanted).await)
+    content(ask::generate(&core, &caller, wanted).await)
 }
 pub async fn test_notify(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
     content(notify::test(&core, &caller).await)

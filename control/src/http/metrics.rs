@@ -6,14 +6,12 @@ use std::fmt::{self, Write as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use orca_cluster::backup::VolumeName;
-use orca_cluster::outbox::ExportStatus;
-use orca_cluster::replica::Phase;
-use orca_cluster::state::PlacementState;
-use orca_cluster::status::certificate;
-use orca_cluster::traffic::Counters;
-use orca_cluster::traffic::ResponseDefect;
-use orca_cluster::traffic::bucket_of;
+use orca_diagnose::status::certificate;
+use orca_model::backup::VolumeName;
+use orca_model::report::log_export::ExportStatus;
+use orca_model::report::replica::Phase;
+use orca_model::report::traffic::{Counters, ResponseDefect, bucket_of};
+use orca_model::state::PlacementState;
 
 use crate::api::Core;
 use crate::leader::Overview;
@@ -202,7 +200,7 @@ fn replicas(page: &mut MetricsWriter, overview: &Overview) {
             u64::from(is_ready && placement.state == PlacementState::Serve);
         *busy.entry(&placement.service).or_default() += view.in_flight(*id);
     }
-    type Value<'a> = Box<dyn Fn(&orca_cluster::id::ServiceName) -> u64 + 'a>;
+    type Value<'a> = Box<dyn Fn(&orca_model::id::ServiceName) -> u64 + 'a>;
     let gauges: [(&str, &str, Value<'_>); 3] = [
         (
             "orca_replicas_wanted",
@@ -377,7 +375,7 @@ impl MetricsWriter {
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::traffic::{HISTOGRAM_BUCKETS, Histogram};
+    use orca_model::report::traffic::{HISTOGRAM_BUCKETS, Histogram};
 
     use super::*;
 

@@ -3,17 +3,14 @@
 pub(crate) mod document;
 pub(crate) mod schema;
 
-use orca_cluster::generate;
-use orca_cluster::why;
-use crate::api::ask;
 use std::sync::Arc;
 
 use axum::handler::Handler;
 use axum::routing::{self, MethodRouter};
 use utoipa::openapi::HttpMethod;
 
-use super::body::{JSON, LINES, TEXT};
 use self::document::openapi;
+use super::body::{JSON, LINES, TEXT};
 use super::{handler, webhook};
 use crate::api::Core;
 
@@ -117,7 +114,7 @@ pub fn routes() -> Vec<Route> {
             "boolean",
             "remove its volumes too, with all their data",
         )]),
-        Route::get("/api/v1/services/{project}/{service}/why", "Diagnose a service and suggest a fix.", why)
+        Route::get("/api/v1/services/{project}/{service}/why", "Diagnose a service and suggest a fix.", handler::why)
             .answers("Why"),
         Route::get(
             "/api/v1/services/{project}/{service}/history",
@@ -280,13 +277,13 @@ pub fn routes() -> Vec<Route> {
         Route::post("/api/v1/notify/test", "Send a test message to all notification channels.", handler::test_notify)
             .answers("Findings"),
         Route::get("/api/v1/doctor", "Run the server's health checks.", handler::examine).answers("Findings"),
-        Route::post("/api/v1/ask", "Diagnose a problem from a natural-language question.", ask)
+        Route::post("/api/v1/ask", "Diagnose a problem from a natural-language question.", handler::ask)
             .takes(
                 "`{\"question\": \"why is api down\"}`; without a question, reports the current problems",
                 &[(JSON, "Question")],
             )
             .answers("Answered"),
-        Route::post("/api/v1/generate", "Generate a service.toml from a description.", generate)
+        Route::post("/api/v1/generate", "Generate a service.toml from a description.", handler::generate)
             .takes(
                 "`{\"wanted\": \"postgres and a web app on example.com\", \"project\": \"shop\"}`",
                 &[(JSON, "Wanted")],

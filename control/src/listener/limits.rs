@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use orca_cluster::secret::TokenId;
+use orca_model::secret::TokenId;
 use orca_wire::endpoint::network;
 use tokio_util::sync::CancellationToken;
 
@@ -246,7 +246,7 @@ mod tests {
     }
 
     fn token(letter: char) -> TokenId {
-        letter.to_string().repeat(orca_cluster::secret::TOKEN_ID_LENGTH).parse().unwrap()
+        letter.to_string().repeat(orca_model::secret::TOKEN_ID_LENGTH).parse().unwrap()
     }
 
     fn is_out(slot: &Slot) -> bool {

@@ -9,8 +9,8 @@ use lettre::transport::smtp::Error as SmtpError;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Tls, TlsParameters};
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
-use orca_cluster::outbox::ExportResult;
-use orca_cluster::spec::notify::Email;
+use orca_model::report::log_export::ExportResult;
+use orca_model::spec::notify::Email;
 use orca_wire::cause::chain;
 use tokio::time::sleep;
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use orca_cluster::time::Timestamp;
+use orca_model::time::Timestamp;
 use rustls::client::verify_server_name;
 use rustls::crypto::aws_lc_rs;
 use rustls::server::ParsedCertificate;

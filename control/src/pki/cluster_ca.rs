@@ -1,11 +1,9 @@
 //! The cluster CA, which issues node and user certificates. Its private key is sealed in the cluster state.
 
-use orca_cluster::state::State;
+use orca_model::state::State;
 use orca_wire::identity::{Authority, AuthorityError};
 
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Vault;
-use crate::pki::vault::VaultError;
+use crate::pki::vault::{SealContext, Vault, VaultError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {

@@ -18,11 +18,11 @@ use std::path::{Path, PathBuf};
 use aes_gcm::{AeadInPlace as _, Aes256Gcm, KeyInit as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use orca_cluster::id::ClusterId;
-use orca_cluster::secret::{
+use orca_model::id::ClusterId;
+use orca_model::secret::{
     Ciphertext, DataKeyId, Opaque, Scope, Sealed, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName,
 };
-use orca_cluster::time::Timestamp;
+use orca_model::time::Timestamp;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{SealError, SealingKey, seal};
 use zeroize::Zeroizing;
@@ -193,7 +193,7 @@ impl<'a> SealContext<'a> {
         SealContext { scope: name.scope(), name: name.name(), version }
     }
 
-    /// A private key of the edge, by its [name](orca_cluster::certificate::KeyName).
+    /// A private key of the edge, by its [name](orca_model::certificate::KeyName).
     pub fn key(name: &'a str, version: u32) -> SealContext<'a> {
         SealContext { scope: Scope::Cluster, name, version }
     }
@@ -262,7 +262,12 @@ impl Vault {
         SealedDataKey { id, root: self.root_version, created: now, key }
     }
 
-    pub fn seal(&self, key: &SealedDataKey, place: &SealContext<'_>, secret: &Secret) -> Result<SealedValue, VaultError> {
+    pub fn seal(
+        &self,
+        key: &SealedDataKey,
+        place: &SealContext<'_>,
+        secret: &Secret,
+    ) -> Result<SealedValue, VaultError> {
         if secret.0.len() > SECRET_LENGTH_MAX {
             return Err(VaultError::TooLong(secret.0.len()));
         }
@@ -387,7 +392,7 @@ fn hexadecimal(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
-    use orca_cluster::id::Label;
+    use orca_model::id::Label;
 
     use super::*;
 
@@ -418,7 +423,8 @@ mod tests {
         let vault = Vault::open(CLUSTER, &unseal(1), &SealedRoot { version: 1, key: root }).unwrap();
         let key = SealedDataKey { id: id.clone(), root: 1, created: NOW, key };
         let name: SecretName = "web/DB_URL".parse().unwrap();
-        let opened = vault.open_value(&key, &SealContext::secret(&name, 1), &SealedValue { key: id, version: 1, value });
+        let opened =
+            vault.open_value(&key, &SealContext::secret(&name, 1), &SealedValue { key: id, version: 1, value });
         assert_eq!(opened.unwrap().expose(), b"postgres://db/shop");
     }
 

@@ -7,16 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use orca_cluster::id::ServiceName;
-use orca_cluster::state::State;
-use orca_cluster::version::ClusterVersion;
+use orca_model::id::ServiceName;
+use orca_model::state::State;
+use orca_model::version::ClusterVersion;
 use orca_wire::cause::chain;
 use tokio::io::AsyncReadExt as _;
 
-use crate::store::blob::BlobError;
-use crate::store::blob::Blobs;
 use crate::raft::codec::CodecError;
 use crate::raft::{Raft, RestoredStore};
+use crate::store::blob::{BlobError, Blobs};
 use crate::store::frame::{self, Kind};
 
 /// The file is built in memory, so modules that only a rollback needs are added up to this size.

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use orca_cluster::command::Entry;
+use orca_model::command::Entry;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::value::{RawValue, to_raw_value};
 

@@ -9,16 +9,16 @@ use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::vote::leader_id_std;
-use orca_cluster::requirement;
-use orca_cluster::state::State;
-use orca_cluster::version::ClusterVersion;
+use orca_model::command::requirement;
+use orca_model::state::State;
+use orca_model::version::ClusterVersion;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, RaftTransferAnswer};
 use super::{
-    Peer, RaftAppend, RaftAppended, RaftEntry, RaftId, RaftLogId, RaftMembership, RaftPayload, RaftSnapshotMeta,
-    RaftStoredMembership, RaftTransfer, RaftVote, RaftVoteAnswer, RaftVoteRequest, Types,
+    Change, Peer, RaftAppend, RaftAppended, RaftEntry, RaftId, RaftLogId, RaftMembership, RaftPayload,
+    RaftSnapshotMeta, RaftStoredMembership, RaftTransfer, RaftTransferAnswer, RaftVote, RaftVoteAnswer,
+    RaftVoteRequest, Types,
 };
 use crate::store::frame::{self, FrameError, Kind};
 

@@ -4,8 +4,9 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
+use openraft::OptionalSend;
+use openraft::entry::RaftEntry as _;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft::{OptionalSend, entry::RaftEntry as _};
 
 use super::codec::{self, Committed, LogId, Purged, Vote};
 use super::{RaftEntry, RaftLogId, RaftVote, Types};

@@ -8,16 +8,17 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt};
+use openraft::OptionalSend;
+use openraft::entry::RaftEntry as _;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
-use openraft::{OptionalSend, entry::RaftEntry as _};
-use orca_cluster::state::State;
+use orca_cluster::apply::Apply as _;
+use orca_model::state::State;
 use tokio::sync::watch;
 
 use super::codec::{self, Snapshot};
 use super::log::damaged;
 use super::{RaftLogId, RaftPayload, RaftSnapshot, RaftSnapshotMeta, RaftStoredMembership, Types};
-use crate::store::StoredSnapshot;
-use crate::store::Store;
+use crate::store::{Store, StoredSnapshot};
 
 #[derive(Debug)]
 pub struct Machine {

@@ -15,7 +15,7 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::RPCOption;
 use openraft::raft::TransferLeaderRequest;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
-use orca_cluster::state::State;
+use orca_model::state::State;
 
 use super::codec::{self, Appended, Ask, Ballot, CodecError, Request, Response, Snapshot};
 use super::log::ENTRIES_BYTES_MAX;

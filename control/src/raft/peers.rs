@@ -7,15 +7,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use orca_cluster::version::ClusterVersion;
+use orca_model::version::ClusterVersion;
 use orca_wire::cause::chain;
 use orca_wire::message::peer::PeerRequest;
 use orca_wire::stream::StreamError;
-use orca_wire::Connection;
-use orca_wire::Endpoint;
-use orca_wire::Plane;
-use orca_wire::Stream;
-use orca_wire::ExpectedPeer;
+use orca_wire::{Connection, Endpoint, ExpectedPeer, Plane, Stream};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -158,7 +154,7 @@ pub async fn receive(stream: &mut Stream, length: usize) -> Result<Bytes, Stream
 mod tests {
     use std::net::Ipv4Addr;
 
-    use orca_cluster::id::{ClusterId, NodeId};
+    use orca_model::id::{ClusterId, NodeId};
     use orca_wire::identity::{Authority, KeyRequest};
 
     use super::*;

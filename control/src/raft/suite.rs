@@ -8,7 +8,7 @@ use std::sync::Arc;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{OptionalSend, StorageError};
-use orca_cluster::state::State;
+use orca_model::state::State;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
@@ -16,8 +16,7 @@ use super::codec::{self, LogId, Snapshot};
 use super::log::Log;
 use super::machine::Machine;
 use super::{RaftEntry, RaftLogId, RaftSnapshotMeta, RaftStoredMembership, RaftVote, Types};
-use crate::store::StoredSnapshot;
-use crate::store::Store;
+use crate::store::{Store, StoredSnapshot};
 
 struct Files;
 

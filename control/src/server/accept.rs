@@ -9,11 +9,10 @@ use tokio::task::{JoinError, JoinSet};
 use tracing::{debug, error, warn};
 
 use crate::api::{self, Core};
-use crate::session::AgentPlane;
-use crate::listener::limits::ConnectionLimits;
-use crate::listener::limits::Slots;
 use crate::http;
+use crate::listener::limits::{ConnectionLimits, Slots};
 use crate::server::peer_plane;
+use crate::session::AgentPlane;
 
 /// Connections of people and programs that are served at the same time. All have shown who they are at the handshake.
 const CLIENTS: ConnectionLimits = ConnectionLimits { strangers: 0, holders: 800, each: 200, bodies: 0, bodies_each: 0 };

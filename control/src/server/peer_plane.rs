@@ -1,14 +1,14 @@
 //! The server side of the peer plane: handles requests from other servers.
 
-use orca_cluster::id::NodeId;
+use orca_model::id::NodeId;
 use orca_wire::cause::chain;
 use orca_wire::message::peer::PeerRequest;
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
 use tracing::debug;
 
-use crate::api::forward;
 use crate::api::deploy::replication;
+use crate::api::forward;
 use crate::http;
 use crate::raft::peers::receive;
 use crate::raft::{Raft, RaftId};

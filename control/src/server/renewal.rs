@@ -11,11 +11,10 @@ use tracing::{info, warn};
 
 use crate::api::Core;
 use crate::clock::now;
-use crate::pki::cluster_ca::CaError;
-use crate::pki::cluster_ca::open_authority;
 use crate::config::Layout;
 use crate::error::StartError;
 use crate::listener::ApiListener;
+use crate::pki::cluster_ca::{CaError, open_authority};
 
 /// A certificate that could not be renewed is tried again after this; a third of its life is left then.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
@@ -24,7 +23,12 @@ const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
 const RENEWAL_CHECK: Duration = Duration::from_secs(60 * 60);
 
 /// Renews the node's certificate when two thirds of its life are over.
-pub(super) async fn keep_certified(core: Arc<Core>, front: ApiListener, layout: Layout, names: Vec<String>) -> Infallible {
+pub(super) async fn keep_certified(
+    core: Arc<Core>,
+    front: ApiListener,
+    layout: Layout,
+    names: Vec<String>,
+) -> Infallible {
     loop {
         let current = front.identity().borrow().clone();
         let now = now();

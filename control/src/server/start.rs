@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use orca_cluster::id::NodeId;
-use orca_cluster::state::Cluster;
+use orca_model::id::NodeId;
+use orca_model::state::Cluster;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::LocalError;
 use orca_wire::message::agent::CLONE_MARKER;
@@ -14,27 +14,24 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::info;
 
-use super::unseal::Unsealed;
-use super::unseal::unsealed;
+use super::unseal::{Unsealed, unsealed};
 use super::{Control, Handle};
-use crate::tasks::acme::AcmeIssuer;
 use crate::api::Core;
 use crate::auth::Refusals;
 use crate::clock::{self, now};
 use crate::config::{Config, Layout};
-use crate::leader::Driver;
 use crate::error::StartError;
-use crate::listener::ApiListener;
-use crate::listener::HttpPorts;
-use crate::session::inbox::Inbox;
+use crate::leader::Driver;
+use crate::listener::{ApiListener, HttpPorts};
 use crate::notify::Notifier;
 use crate::raft::peers::Peers;
 use crate::raft::{Raft, RaftConfig, RaftId};
+use crate::server::peer_plane;
+use crate::session::inbox::Inbox;
 use crate::session::{AgentPlane, Sessions};
 use crate::store::disk;
-use crate::bootstrap;
-use crate::server::peer_plane;
-use crate::store;
+use crate::tasks::acme::AcmeIssuer;
+use crate::{bootstrap, store};
 
 /// How long a start waits for the state of a cluster whose store this node has: replaying takes milliseconds, and
 /// with several control nodes, an election.

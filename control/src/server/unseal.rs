@@ -1,24 +1,20 @@
 //! Unseals the vault and the cluster CA at start-up, after Raft has replayed the state.
 
-use orca_cluster::state::{Cluster, State};
+use orca_model::state::{Cluster, State};
 use orca_wire::cause::chain;
 use orca_wire::identity::{Authority, Identity, SealingKey};
 use orca_wire::{Endpoint, Peer};
 use tracing::warn;
 
 use super::renewal::renewed;
-use crate::store::blob::Blobs;
-use crate::store::blob::referenced_modules;
+use crate::bootstrap::local_admin;
 use crate::clock::now;
-use crate::pki::cluster_ca::open_authority;
 use crate::config::{Config, Layout};
 use crate::error::StartError;
-use crate::bootstrap::local_admin;
+use crate::pki::cluster_ca::open_authority;
+use crate::pki::vault::{Origin, UnsealKey, Vault, VaultError};
 use crate::raft::Raft;
-use crate::pki::vault::Origin;
-use crate::pki::vault::UnsealKey;
-use crate::pki::vault::Vault;
-use crate::pki::vault::VaultError;
+use crate::store::blob::{Blobs, referenced_modules};
 
 /// The resources that need both the cluster state and the unseal key.
 pub(super) struct Unsealed {

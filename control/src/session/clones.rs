@@ -6,16 +6,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use orca_cluster::command::{Announcement, Command, Entry};
-use orca_cluster::event::Actor;
-use orca_cluster::event::EventKind;
-use orca_cluster::id::NodeId;
-use orca_cluster::version::ClusterVersion;
+use orca_model::command::{Announcement, Command, Entry};
+use orca_model::event::{Actor, EventKind};
+use orca_model::id::NodeId;
+use orca_model::version::ClusterVersion;
 use orca_wire::Connection;
-use orca_wire::message::agent::Attach;
-use orca_wire::message::agent::CLONED;
-use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::agent::Images;
+use orca_wire::message::agent::{AgentRpc, Attach, CLONED, Images};
 use tracing::{debug, warn};
 
 use super::{AgentPlane, REFUSAL_PAUSE};

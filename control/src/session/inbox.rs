@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
-use orca_cluster::id::NodeId;
 use orca_cluster::inventory::Restart;
-use orca_cluster::replica::Observed;
-use orca_cluster::time::Timestamp;
+use orca_model::id::NodeId;
+use orca_model::report::replica::Observed;
+use orca_model::time::Timestamp;
 use tokio::sync::Notify;
 
 use crate::raft::Term;

@@ -2,18 +2,17 @@
 //! the node that runs it. Replication between servers is part of the API layer.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use orca_cluster::limit::MODULE_BYTES_MAX;
-use orca_cluster::state::State;
+use orca_model::limit::MODULE_BYTES_MAX;
+use orca_model::state::State;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
 

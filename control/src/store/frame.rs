@@ -11,7 +11,7 @@
 //! The version is the oldest cluster version that can read the payload without loss. Every release checks it, so an
 //! older binary rejects a store, snapshot or peer request that contains newer data.
 
-use orca_cluster::version::ClusterVersion;
+use orca_model::version::ClusterVersion;
 
 /// The newest version that this program reads.
 pub const VERSION: u8 = ClusterVersion::NEWEST.0;

@@ -11,17 +11,7 @@ use std::thread;
 use redb::{Database, Durability, ReadableTable, WriteTransaction};
 use tokio::sync::{mpsc, watch};
 
-use super::StoredSnapshot;
-use super::LOG;
-use super::Pending;
-use super::QUEUE_MAX;
-use super::RECORDS;
-use super::SNAPSHOT;
-use super::Slot;
-use super::StoreError;
-use super::fail;
-use super::lock;
-use super::snapshot_key;
+use super::{LOG, Pending, QUEUE_MAX, RECORDS, SNAPSHOT, Slot, StoreError, StoredSnapshot, fail, lock, snapshot_key};
 
 pub(super) enum Write {
     Append(Vec<(u64, Arc<[u8]>)>),

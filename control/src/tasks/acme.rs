@@ -17,21 +17,17 @@ use instant_acme::{
     Account, AccountCredentials, AuthorizationStatus, CertificateIdentifier, ChallengeType, Error, Identifier,
     NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
-use orca_cluster::certificate as agreed;
-use orca_cluster::certificate::Challenge;
-use orca_cluster::certificate::CertificateFailure;
-use orca_cluster::certificate::Issued;
-use orca_cluster::certificate::KeyName;
-use orca_cluster::certificate::InternalCredentials;
-use orca_cluster::certificate::Problem;
-use orca_cluster::certificate::CertificateUpdate;
-use orca_cluster::command::{Applied, Command, Entry};
-use orca_cluster::event::Actor;
 use orca_cluster::plan::certificate;
 use orca_cluster::plan::certificate::ChallengeKind;
-use orca_cluster::secret::{Scope, SealedDataKey, SealedValue};
-use orca_cluster::state::State;
-use orca_cluster::time::Timestamp;
+use orca_model::certificate as agreed;
+use orca_model::certificate::{
+    CertificateFailure, CertificateUpdate, Challenge, InternalCredentials, Issued, KeyName, Problem,
+};
+use orca_model::command::{Applied, Command, Entry};
+use orca_model::event::Actor;
+use orca_model::secret::{Scope, SealedDataKey, SealedValue};
+use orca_model::state::State;
+use orca_model::time::Timestamp;
 use orca_outbound as outbound;
 use orca_wire::cause::chain;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
@@ -41,18 +37,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, error, info, warn};
 use zeroize::Zeroizing;
 
-use crate::pki::chain::Chain;
+use self::client::{AcmeError, Client, said};
 use crate::clock::{now, steady};
 use crate::leader::Overview;
+use crate::pki::chain::Chain;
 use crate::pki::edge_ca;
+use crate::pki::vault::{SealContext, Secret, Vault, VaultError};
 use crate::raft::Raft;
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Secret;
-use crate::pki::vault::Vault;
-use crate::pki::vault::VaultError;
-use client::Client;
-use client::AcmeError;
-use client::said;
 
 /// Before something that could not be written is proposed again.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
@@ -263,7 +254,9 @@ impl AcmeIssuer {
                 | AuthorizationStatus::Revoked
                 | AuthorizationStatus::Expired
                 | AuthorizationStatus::Deactivated => {
-                    return Err(OrderFailure::other("the CA invalidated the order before validation started".to_owned()));
+                    return Err(OrderFailure::other(
+                        "the CA invalidated the order before validation started".to_owned(),
+                    ));
                 }
             }
             let ways = match proof {
@@ -531,8 +524,10 @@ impl From<Error> for OrderFailure {
                     };
                     OrderFailure { retry_at: *retry_at, ..OrderFailure::new(kind, detail) }
                 }
-                Some(AcmeError::Unanswered(outbound::Fault::Untrusted { .. })) => OrderFailure::new(Problem::Untrusted, detail),
-                Some(AcmeError::Unanswered(outbound::Fault::Address(_)) | AcmeError::Address(_)) | None => {
+                Some(AcmeError::Unanswered(outbound::RequestError::Untrusted { .. })) => {
+                    OrderFailure::new(Problem::Untrusted, detail)
+                }
+                Some(AcmeError::Unanswered(outbound::RequestError::Address(_)) | AcmeError::Address(_)) | None => {
                     OrderFailure::other(detail)
                 }
                 Some(AcmeError::Unanswered(_)) => OrderFailure::new(Problem::Unreachable, detail),

@@ -4,23 +4,18 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::backup::Schedulable;
-use orca_cluster::backup::BackupUpdate;
-use orca_cluster::plan::backup::RETRY_MIN;
-use orca_cluster::time::Timestamp;
+use orca_model::backup::{BackupUpdate, Schedulable};
+use orca_model::state::backups::RETRY_MIN;
+use orca_model::time::Timestamp;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::api::backup::coordinator::create::Run;
-use crate::api::backup::coordinator::create::create;
+use crate::api::Core;
+use crate::api::backup::coordinator::create::{Run, create};
 use crate::api::backup::coordinator::drill::drill;
 use crate::api::backup::coordinator::restore::resume;
-use crate::api::backup::coordinator::PAUSE;
-use crate::api::backup::coordinator::ProgressSender;
-use crate::api::backup::coordinator::batches;
-use crate::api::backup::coordinator::note;
-use crate::api::Core;
+use crate::api::backup::coordinator::{PAUSE, ProgressSender, batches, note};
 use crate::clock::now;
 
 /// The longest sleep: a clock that is set meanwhile is noticed within it.

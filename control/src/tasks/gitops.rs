@@ -7,16 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::secret::TokenId;
-use orca_cluster::webhook::PushThrottle;
+use orca_model::secret::TokenId;
+use orca_model::webhook::PushThrottle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, error};
 
 use crate::api::Core;
-use crate::api::webhook::sync::directory;
-use crate::api::webhook::sync::poll;
-use crate::api::webhook::sync::push;
+use crate::api::webhook::sync::{directory, poll, push};
 use crate::clock::steady;
 
 /// Works whenever this node is the leader, until it is dropped.

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use orca_cluster::id::NodeId;
 use orca_cluster::plan::voters;
 use orca_cluster::plan::voters::MembershipStep;
+use orca_model::id::NodeId;
 use orca_wire::cause::chain;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};

@@ -1,4 +1,4 @@
-//! Dispatches events to notification targets while this node is the leader. [`notice`](orca_cluster::notice) decides
+//! Dispatches events to notification targets while this node is the leader. [`notice`](orca_cluster::notify) decides
 //! which target receives an event and when to retry.
 //!
 //! Dispatching stops when the term ends. The next leader resumes from the positions recorded in the cluster state.
@@ -7,13 +7,12 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use orca_cluster::command::{Announcement, Command, Entry};
-use orca_cluster::event::Actor;
-use orca_cluster::event::EventKind;
-use orca_cluster::notice::{Delivery, Losses, targets};
-use orca_cluster::outbox::ExportResult;
-use orca_cluster::state::State;
-use orca_cluster::time::Timestamp;
+use orca_cluster::notify::{Delivery, Losses, targets};
+use orca_model::command::{Announcement, Command, Entry};
+use orca_model::event::{Actor, EventKind};
+use orca_model::report::log_export::ExportResult;
+use orca_model::state::State;
+use orca_model::time::Timestamp;
 use orca_outbound::Client;
 use orca_wire::cause::chain;
 use tokio::task::{JoinError, JoinSet};

@@ -4,15 +4,13 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use orca_cluster::certificate::HostCertificate;
-use orca_cluster::certificate::KeyName;
-use orca_cluster::certificate::Problem;
-use orca_cluster::event::EventKind;
-use orca_cluster::goal::DesiredState;
-use orca_cluster::spec::Settings;
-use orca_cluster::spec::edge::Tls;
-use orca_cluster::state::State;
-use orca_cluster::status::certificate::Origin;
+use orca_model::certificate::{HostCertificate, KeyName, Problem};
+use orca_model::desired::DesiredState;
+use orca_model::event::EventKind;
+use orca_model::spec::Settings;
+use orca_model::spec::edge::Tls;
+use orca_model::state::State;
+use orca_model::status::certificate::Origin;
 use orca_tests::pebble::{Pebble, Setup};
 use orca_wire::message::client::{Request, Response, SetSecret};
 use rcgen::{CertificateParams, CustomExtension, KeyPair};

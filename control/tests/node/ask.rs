@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use orca_cluster::id::Label;
-use orca_cluster::spec::Settings;
-use orca_cluster::spec::ai::Ai;
-use orca_cluster::state::Role;
+use orca_model::id::Label;
+use orca_model::spec::Settings;
+use orca_model::spec::ai::Ai;
+use orca_model::state::Role;
 use orca_wire::message::client::{Answered, Ask, Conversation, Generate, Generated, Request, Response, SetSecret};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -1,13 +1,13 @@
 //! Who gets in, and what they may do, over both ways in. The whole table is beside `authorise`; here it is that
 //! everything asks it.
 
-use orca_cluster::backup::VolumeName;
-use orca_cluster::command::volume::Deletion;
-use orca_cluster::event::EventKind;
-use orca_cluster::id::ServiceName;
-use orca_cluster::spec::Settings;
-use orca_cluster::state::Role;
-use orca_cluster::volume::VolumeId;
+use orca_model::backup::VolumeName;
+use orca_model::command::volume::Deletion;
+use orca_model::event::EventKind;
+use orca_model::id::ServiceName;
+use orca_model::spec::Settings;
+use orca_model::state::Role;
+use orca_model::volume::VolumeId;
 use orca_wire::Access;
 use orca_wire::identity::Token;
 use orca_wire::message::client::{CreateToken, Deploy, Exec, Reason, Request, Response, SetSecret};
@@ -290,7 +290,8 @@ async fn a_wrong_token_learns_nothing_and_is_soon_not_listened_to() {
     );
     // A certificate cannot be guessed, so that its holder is not shut out with those at the same address.
     assert!(matches!(node.admin().await.ask(Request::Whoami).await, Response::Whoami { .. }));
-    let state = node.until("it was announced", |state| state.events.iter().any(|event| event.kind == EventKind::Refused));
+    let state =
+        node.until("it was announced", |state| state.events.iter().any(|event| event.kind == EventKind::Refused));
     let state = state.await;
     assert_eq!(state.events.iter().filter(|event| event.kind == EventKind::Refused).count(), 1);
     node.stop().await;

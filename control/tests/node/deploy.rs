@@ -1,10 +1,10 @@
 //! From a deploy to a settled service.
 
-use orca_cluster::command::put::ServiceOutcome;
-use orca_cluster::event::Event;
-use orca_cluster::id::{Revision, ServiceName};
-use orca_cluster::state::Role;
-use orca_cluster::status::ServiceState;
+use orca_model::command::put::ServiceOutcome;
+use orca_model::event::Event;
+use orca_model::id::{Revision, ServiceName};
+use orca_model::state::Role;
+use orca_model::status::ServiceState;
 use orca_wire::message::agent::{ExecOutput, LogLine};
 use orca_wire::message::client::{EventsQuery, Exec, LogsQuery, Progress, Reason, Request, Response};
 use tokio::time::timeout;
@@ -64,7 +64,7 @@ async fn a_plan_says_the_same_and_does_nothing() {
     assert_eq!(outcome.services[&name()], ServiceOutcome::Created { revision: Revision(1), replicas: 2 });
     assert!(node.handle.state().borrow().services.is_empty());
     let mut deploy = written(&web("web:1"));
-    deploy.if_generation = Some(orca_cluster::id::Generation(generation.0 - 1));
+    deploy.if_generation = Some(orca_model::id::Generation(generation.0 - 1));
     let Response::Refused(refused) = admin.ask(Request::Deploy(deploy)).await else { panic!("done") };
     assert_eq!(refused.reason, Reason::Conflict);
     node.stop().await;
@@ -174,7 +174,7 @@ async fn a_module_is_deployed_when_its_bytes_are_here_and_given_to_the_node() {
     let digest: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     let mut deploy = written("[[service]]\nname = \"web\"\nmodule = \"./web.wasm\"\n");
     for service in deploy.project.services.values_mut() {
-        let orca_cluster::spec::Source::Module(module) = &mut service.source else { panic!("no module") };
+        let orca_model::spec::Source::Module(module) = &mut service.source else { panic!("no module") };
         module.digest = Some(digest.clone());
     }
     let Response::Refused(refused) = admin.ask(Request::Deploy(deploy.clone())).await else { panic!("deployed") };
@@ -209,8 +209,10 @@ async fn a_module_is_deployed_when_its_bytes_are_here_and_given_to_the_node() {
         crate::support::now(),
     );
     let endpoint = orca_wire::Endpoint::client(orca_wire::Access::Certificate(identity.unwrap())).unwrap();
-    let connection =
-        endpoint.dial(node.handle.quic_address(), orca_wire::Plane::Agent, orca_wire::ExpectedPeer::Anyone).await.unwrap();
+    let connection = endpoint
+        .dial(node.handle.quic_address(), orca_wire::Plane::Agent, orca_wire::ExpectedPeer::Anyone)
+        .await
+        .unwrap();
     let mut stream = connection.open(&AgentRequest::Module { digest }).await.unwrap();
     assert!(matches!(stream.next_within::<Blob>(PATIENCE).await.unwrap(), Blob::Here { size: here } if here == size));
     let mut got = Vec::new();

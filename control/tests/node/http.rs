@@ -3,11 +3,11 @@
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
-use orca_cluster::command::Refusal;
-use orca_cluster::id::{LABEL_LENGTH_MAX, Label, ServiceName};
-use orca_cluster::secret::{SecretName, TokenId, TokenName, TokenNameError};
-use orca_cluster::state::Role;
 use orca_control::Config;
+use orca_model::command::Refusal;
+use orca_model::id::{LABEL_LENGTH_MAX, Label, ServiceName};
+use orca_model::secret::{SecretName, TokenId, TokenName, TokenNameError};
+use orca_model::state::Role;
 use orca_wire::Access;
 use orca_wire::message::client::{CreateToken, Request, Response};
 use rustls_pki_types::pem::PemObject as _;

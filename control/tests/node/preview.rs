@@ -1,6 +1,6 @@
 //! Previews: inherited secrets, and names that other projects have or had.
 
-use orca_cluster::state::Role;
+use orca_model::state::Role;
 use orca_wire::identity::Token;
 use serde_json::{Value, json};
 

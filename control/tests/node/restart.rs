@@ -2,23 +2,15 @@
 
 use std::sync::Arc;
 
-use orca_cluster::state::{Role, State};
 use orca_control::bootstrap::BootstrapError;
 use orca_control::pki::vault::VaultError;
-use orca_control::Config;
-use orca_control::Control;
-use orca_control::ApiListener;
-use orca_control::Layout;
-use orca_control::StartError;
-use orca_control::UnsealSource;
+use orca_control::{ApiListener, Config, Control, Layout, StartError, UnsealSource};
+use orca_model::state::{Role, State};
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, SealingKey};
 use orca_wire::message::client::{Request, Response, SetSecret};
 use orca_wire::stream::StreamError;
-use orca_wire::Access;
-use orca_wire::Endpoint;
-use orca_wire::Plane;
-use orca_wire::ExpectedPeer;
+use orca_wire::{Access, Endpoint, ExpectedPeer, Plane};
 
 use crate::support::{Asker, Node, PATIENCE, config, now, web};
 

@@ -1,9 +1,9 @@
 //! Where secrets go, and where they do not.
 
-use orca_cluster::id::NodeId;
-use orca_cluster::secret::SecretName;
-use orca_cluster::state::Role;
 use orca_control::Layout;
+use orca_model::id::NodeId;
+use orca_model::secret::SecretName;
+use orca_model::state::Role;
 use orca_wire::identity::{SealingKey, goal_context};
 use orca_wire::message::client::{Reason, Request, Response, SetSecret};
 

@@ -10,47 +10,21 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
-use orca_cluster::goal::DesiredPhase;
-use orca_cluster::goal::DesiredState;
-use orca_cluster::goal::Workload;
-use orca_cluster::id::{Label, ServiceName};
-use orca_cluster::replica::HostFacts;
-use orca_cluster::replica::Observed;
-use orca_cluster::replica::Phase;
-use orca_cluster::replica::ReplicaReport;
-use orca_cluster::replica::ReplicaUsage;
-use orca_cluster::spec::toml::{SourceFile, project};
-use orca_cluster::state::{Role, State};
-use orca_cluster::time::Timestamp;
-use orca_control::Config;
-use orca_control::Control;
-use orca_control::BootstrapInfo;
-use orca_control::Handle;
-use orca_control::Layout;
-use orca_control::RunError;
-use orca_control::StartError;
-use orca_control::UnsealSource;
+use orca_config::toml::{SourceFile, project};
+use orca_control::{BootstrapInfo, Config, Control, Handle, Layout, RunError, StartError, UnsealSource};
+use orca_model::desired::{DesiredPhase, DesiredState, Workload};
+use orca_model::id::{Label, ServiceName};
+use orca_model::report::replica::{HostFacts, Observed, Phase, ReplicaReport, ReplicaUsage};
+use orca_model::state::{Role, State};
+use orca_model::time::Timestamp;
 use orca_wire::identity::{Identity, Token};
-use orca_wire::message::agent::AgentRequest;
-use orca_wire::message::agent::Attach;
-use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::agent::ExecOutput;
-use orca_wire::message::agent::FromAgent;
-use orca_wire::message::agent::Images;
-use orca_wire::message::agent::LogLine;
-use orca_wire::message::agent::LogRead;
-use orca_wire::message::agent::LogStream;
-use orca_wire::message::agent::PastLogs;
-use orca_wire::message::agent::ToAgent;
-use orca_wire::message::agent::DataPlaneSwitched;
+use orca_wire::message::agent::{
+    AgentRequest, AgentRpc, Attach, DataPlaneSwitched, ExecOutput, FromAgent, Images, LogLine, LogRead, LogStream,
+    PastLogs, ToAgent,
+};
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{CreateToken, Deploy, Request, Response};
-use orca_wire::Access;
-use orca_wire::Connection;
-use orca_wire::Endpoint;
-use orca_wire::Plane;
-use orca_wire::Stream;
-use orca_wire::ExpectedPeer;
+use orca_wire::{Access, Connection, Endpoint, ExpectedPeer, Plane, Stream};
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -334,7 +308,7 @@ async fn run(errand: AgentRpc, mut stream: Stream) {
     match errand {
         AgentRpc::Logs(errand) if errand.service.service.as_str() == "leaky" => {
             let text = format!("FATAL: password authentication failed for user \"app\" with {LEAKED}");
-            let (replica, node) = (errand.replica, orca_cluster::id::NodeId(2));
+            let (replica, node) = (errand.replica, orca_model::id::NodeId(2));
             stream.send(&LogLine { at: now(), replica, node, stream: LogStream::Stderr, text }).await.unwrap();
             stream.finish().await.unwrap();
         }
@@ -343,7 +317,7 @@ async fn run(errand: AgentRpc, mut stream: Stream) {
                 let line = LogLine {
                     at: Timestamp(1_000 + at * 10 + errand.replica.0 % 10),
                     replica: errand.replica,
-                    node: orca_cluster::id::NodeId(2),
+                    node: orca_model::id::NodeId(2),
                     stream: LogStream::Stdout,
                     text: format!("line {at}"),
                 };
@@ -374,13 +348,13 @@ async fn run(errand: AgentRpc, mut stream: Stream) {
         AgentRpc::Images(_) => stream.answer(&Images::Here(Default::default())).await.unwrap(),
         AgentRpc::Exec(errand) => {
             let text = errand.command.join(" ").into_bytes();
-            stream.send(&ExecOutput::Stdout(orca_cluster::secret::Opaque(text))).await.unwrap();
+            stream.send(&ExecOutput::Stdout(orca_model::secret::Opaque(text))).await.unwrap();
             stream.send(&ExecOutput::Exit { code: 3 }).await.unwrap();
             stream.finish().await.unwrap();
         }
         AgentRpc::Connect { port, .. } => {
             let text = format!("port {port}").into_bytes();
-            stream.send(&ExecOutput::Stdout(orca_cluster::secret::Opaque(text))).await.unwrap();
+            stream.send(&ExecOutput::Stdout(orca_model::secret::Opaque(text))).await.unwrap();
             stream.send(&ExecOutput::Exit { code: 0 }).await.unwrap();
             stream.finish().await.unwrap();
         }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use orca_cluster::state::State;
 use orca_control::raft::codec::{self, Ask, Ballot, LogId, Request, Response, Vote};
 use orca_control::raft::{ProposeError, Raft, RaftConfig, RaftId, ReadError};
+use orca_model::state::State;
 use tempfile::TempDir;
 
 use crate::support::{Cable, PATIENCE, Switch, entry, leads, member, texts, until};

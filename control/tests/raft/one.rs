@@ -1,13 +1,15 @@
 //! A cluster of one.
 
-use orca_cluster::command::{Applied, Command, Entry};
-use orca_cluster::spec::Settings;
-use orca_cluster::state::State;
-use orca_cluster::version::ClusterVersion;
-use orca_cluster::xdp::XdpMode;
+use std::os::unix::fs::PermissionsExt;
+
+use orca_cluster::apply::Apply as _;
 use orca_control::raft::{InitialiseError, ProposeError, Raft, RaftConfig, RaftId, StartError};
 use orca_control::store::{FILE_NAME, OpenError};
-use std::os::unix::fs::PermissionsExt;
+use orca_model::command::{Applied, Command, Entry};
+use orca_model::network::xdp::XdpMode;
+use orca_model::spec::Settings;
+use orca_model::state::State;
+use orca_model::version::ClusterVersion;
 
 use crate::support::{NoPeers, entry, found_alone, leads, member, start_alone, texts};
 

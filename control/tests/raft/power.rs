@@ -12,13 +12,7 @@ use std::time::{Duration, Instant};
 
 use orca_control::raft::{Fatal, ProposeError, Raft, RaftConfig, RaftId, ReadError};
 use orca_control::store::frame::{self, Kind};
-use orca_control::store::FILE_NAME;
-use orca_control::store::Fresh;
-use orca_control::store::StoredSnapshot;
-use orca_control::store::OpenError;
-use orca_control::store::Slot;
-use orca_control::store::Store;
-use orca_control::store::StoreError;
+use orca_control::store::{FILE_NAME, Fresh, OpenError, Slot, Store, StoreError, StoredSnapshot};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};

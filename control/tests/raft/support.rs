@@ -6,12 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use orca_cluster::command::{Announcement, Command, Entry};
-use orca_cluster::event::Actor;
-use orca_cluster::event::EventKind;
-use orca_cluster::state::State;
-use orca_cluster::time::Timestamp;
 use orca_control::raft::{CallError, Lane, Member, PeerTransport, Raft, RaftConfig, RaftId};
+use orca_model::command::{Announcement, Command, Entry};
+use orca_model::event::{Actor, EventKind};
+use orca_model::state::State;
+use orca_model::time::Timestamp;
 
 /// Generous: two cores that others use too.
 pub const PATIENCE: Duration = Duration::from_secs(20);

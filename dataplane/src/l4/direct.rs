@@ -8,11 +8,10 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::{Path, PathBuf};
-use std::thread;
+use std::{io, thread};
 
 use aya::Ebpf;
 use aya::maps::{HashMap, MapData, MapError};

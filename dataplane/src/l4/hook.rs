@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use orca_cluster::xdp::{DeviceHook, XdpMode};
+use orca_model::network::xdp::{DeviceHook, XdpMode};
 
 use super::unavailable::{Unavailable, describe};
 

@@ -1,11 +1,10 @@
 //! Reads the host's network configuration through rtnetlink and finds the veth device of a container.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd as _;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use ipnet::IpNet;
 use rustix::net::AddressFamily;

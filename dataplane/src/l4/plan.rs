@@ -276,7 +276,11 @@ fn nodes(exposed: &Exposed, port: Port) -> impl Iterator<Item = &Node> {
 
 /// Which front is the usual one for each container. One that is behind several ports keeps the port it had, because answers
 /// to clients of the usual port are not remembered.
-fn usual_fronts(old: &MapContents, exposed: &BTreeMap<Port, &Exposed>, around: &HostNetwork) -> BTreeMap<Endpoint, Front> {
+fn usual_fronts(
+    old: &MapContents,
+    exposed: &BTreeMap<Port, &Exposed>,
+    around: &HostNetwork,
+) -> BTreeMap<Endpoint, Front> {
     let mut fronts = BTreeMap::new();
     for (port, exposed) in exposed {
         for backend in backends(exposed, *port) {
@@ -331,11 +335,7 @@ mod tests {
 
     use orca_ebpf::{Front, Protocol, Service};
 
-    use super::MapContents;
-    use super::TrackedConnections;
-    use super::HostNetwork;
-    use super::NextHop;
-    use super::plan;
+    use super::{HostNetwork, MapContents, NextHop, TrackedConnections, plan};
     use crate::l4::{Backend, Exposed, Node};
 
     const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);

@@ -2,12 +2,10 @@
 //! order that never exposes a partial update to a packet.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{fmt, io, thread};
 
 use aya::Ebpf;
 use aya::maps::lpm_trie::{Key, LpmTrie};
@@ -20,9 +18,7 @@ use orca_ebpf::{
 };
 use rustix::thread::{MembarrierCommand, membarrier};
 
-use super::plan::BalancedPort;
-use super::plan::MapContents;
-use super::plan::Prefix;
+use super::plan::{BalancedPort, MapContents, Prefix};
 
 /// Longer than any program takes for a packet, for kernels that cannot say when all are done.
 const PACKET_TIME_MAX: Duration = Duration::from_secs(1);

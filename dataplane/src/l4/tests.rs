@@ -11,14 +11,8 @@ use expect_test::expect;
 use ipnet::IpNet;
 use orca_ebpf::{Counts, Service};
 
-use super::network::DeviceAddress;
-use super::network::Device;
-use super::network::Network;
-use super::plan::MapContents;
-use super::plan::TrackedConnections;
-use super::plan::HostNetwork;
-use super::plan::NextHop;
-use super::plan::plan;
+use super::network::{Device, DeviceAddress, Network};
+use super::plan::{HostNetwork, MapContents, NextHop, TrackedConnections, plan};
 use super::tables::Tables;
 use super::{Backend, Exposed, Node, OBJECT, Protocol, classifier, guard};
 
@@ -29,7 +23,7 @@ mod relay;
 #[path = "../../tests/l4/skip.rs"]
 mod skip;
 
-use packet::{Packet, read, too_long};
+use self::packet::{Packet, read, too_long};
 
 /// Packets of a test come by the loopback device, if it does not say otherwise.
 const LOOPBACK: u32 = 1;

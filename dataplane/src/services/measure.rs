@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use orca_cluster::id::ServiceName;
-use orca_cluster::spec::Protocol;
+use orca_model::id::ServiceName;
+use orca_model::spec::Protocol;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::WeakUnboundedSender;
@@ -62,7 +62,11 @@ fn opening(bytes: &[u8]) -> Opening {
 }
 
 /// Gives a worker a duplicate of the socket. `None` if it declines, as it does when it stops or has too many connections.
-pub async fn hand_over(worker: &WeakUnboundedSender<WorkerCommand>, caller: &TcpStream, callee: &ServiceName) -> Option<()> {
+pub async fn hand_over(
+    worker: &WeakUnboundedSender<WorkerCommand>,
+    caller: &TcpStream,
+    callee: &ServiceName,
+) -> Option<()> {
     let stream = SockRef::from(caller).try_clone().ok()?.into();
     let (adopted, is_adopted) = oneshot::channel();
     worker.upgrade()?.send(WorkerCommand::Adopt { stream, callee: Box::new(callee.clone()), adopted }).ok()?;

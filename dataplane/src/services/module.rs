@@ -8,18 +8,15 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use orca_cluster::id::ReplicaId;
+use orca_model::id::ReplicaId;
 
 use super::Services;
-use crate::proxy::protocol::header::X_REQUEST_ID;
+use crate::mesh::Duplex;
+use crate::proxy::middleware::error_page::{PageFormat, Refusal, page};
 use crate::proxy::protocol::body::Body;
 use crate::proxy::protocol::grpc::Call;
-use crate::proxy::middleware::error_page::PageFormat;
-use crate::proxy::middleware::error_page::Refusal;
-use crate::proxy::middleware::error_page::page;
-use crate::proxy::upstream::wasm::ModuleError;
-use crate::proxy::upstream::wasm::WhenBusy;
-use crate::mesh::Duplex;
+use crate::proxy::protocol::header::X_REQUEST_ID;
+use crate::proxy::upstream::wasm::{ModuleError, WhenBusy};
 
 pub async fn serve(services: Services, replica: ReplicaId, stream: impl Duplex + 'static) -> Result<(), hyper::Error> {
     let answer = |request: Request<Incoming>| {

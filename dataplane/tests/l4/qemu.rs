@@ -12,13 +12,13 @@ use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsFd as _;
 
+use guest::{Guest, step};
 use orca_dataplane::l4::direct::{Direct, Service};
 use orca_dataplane::l4::lookup::{Destination, Listener, Lookup, Sockets};
 use orca_dataplane::l4::{Config, Exposed, Kernel, Protocol, Reason, TcAttachment, XdpMode};
 
 use crate::skip;
 use crate::world::*;
-use guest::{Guest, step};
 
 /// The reason why this test is skipped; `cargo xtask test` sets it where it cannot prepare the guest.
 const SKIP: &str = "ORCA_TEST_SKIP_QEMU";

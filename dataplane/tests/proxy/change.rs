@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use orca_cluster::id::{ReplicaId, Revision};
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
+use orca_model::id::{ReplicaId, Revision};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 

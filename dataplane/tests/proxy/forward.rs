@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use http::Response;
 use http_body_util::{BodyExt, Full};
-use orca_cluster::id::{ReplicaId, Revision};
-use orca_cluster::route::Absence;
 use orca_dataplane::{AccessLog, Config, DataPlane, Limits, NoModules, StartError};
+use orca_model::id::{ReplicaId, Revision};
+use orca_model::route::Absence;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use orca_cluster::id::{Label, ServiceName};
-use orca_cluster::route::{RouteKey, Tables};
 use orca_dataplane::{AccessLog, Config, DataPlane, NoModules};
+use orca_model::id::{Label, ServiceName};
+use orca_model::route::{RouteKey, Tables};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::world::*;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::Response;
 use http_body_util::Full;
-use orca_cluster::id::Revision;
-use orca_cluster::route::Upstream;
-use orca_cluster::spec::Edge;
 use orca_dataplane::DataPlane;
+use orca_model::id::Revision;
+use orca_model::route::Upstream;
+use orca_model::spec::Edge;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 

@@ -6,15 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http_body_util::BodyExt;
-use orca_cluster::id::{ReplicaId, Revision};
-use orca_cluster::route::{Backend, Reach, Upstream};
-use orca_dataplane::Body;
-use orca_dataplane::Config;
-use orca_dataplane::DataPlane;
-use orca_dataplane::ModuleError;
-use orca_dataplane::Modules;
-use orca_dataplane::CallResult;
-use orca_dataplane::WhenBusy;
+use orca_dataplane::{Body, CallResult, Config, DataPlane, ModuleError, Modules, WhenBusy};
+use orca_model::id::{ReplicaId, Revision};
+use orca_model::route::{Backend, Reach, Upstream};
 
 use crate::world::*;
 

@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::id::ReplicaId;
-use orca_cluster::resource::Memory;
-use orca_cluster::traffic::Counters;
-use orca_cluster::traffic::ResponseDefect;
+use orca_model::id::ReplicaId;
+use orca_model::report::traffic::{Counters, ResponseDefect};
+use orca_model::resource::Memory;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::world::*;
@@ -60,7 +59,11 @@ async fn a_response_that_cannot_be_passed_on_is_a_502_that_says_why_and_is_count
             ResponseDefect::LengthAndEncoding,
             "both Content-Length and Transfer-Encoding",
         ),
-        ("HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\n", ResponseDefect::Encoding, "Transfer-Encoding is not chunked"),
+        (
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\n",
+            ResponseDefect::Encoding,
+            "Transfer-Encoding is not chunked",
+        ),
         ("HTTP/1.1 200 OK\r\nA : b\r\n\r\n", ResponseDefect::SpaceBeforeColon, "before the colon"),
         ("HTTP/1.1 101 Switching Protocols\r\nUpgrade: x\r\n\r\n", ResponseDefect::Switch, "101"),
         ("HTTP/1.1 200 OK\r\nConte", ResponseDefect::HeadCut, "ended in the middle of its header"),

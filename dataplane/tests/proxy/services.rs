@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::id::{NodeId, ReplicaId};
-use orca_cluster::route::{Reach, Upstream};
-use orca_cluster::traffic::InFlight;
 use orca_dataplane::mesh::Channel;
+use orca_model::id::{NodeId, ReplicaId};
+use orca_model::report::traffic::InFlight;
+use orca_model::route::{Reach, Upstream};
 
 use crate::world::*;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::id::{ReplicaId, Revision};
+use orca_model::id::{ReplicaId, Revision};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::world::*;

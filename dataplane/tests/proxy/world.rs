@@ -13,12 +13,11 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
-use orca_cluster::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
-use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::HandoverCounters;
-use orca_cluster::traffic::Traffic;
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
+use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
+use orca_model::report::traffic::{HandoverCounters, Traffic};
+use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
+use orca_model::time::Timestamp;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 

@@ -20,7 +20,6 @@ use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use orca_ebpf::decide::{self, Packet};
 use orca_ebpf::{Port, Relay, Service, relay};
-
 use packet::{HEADERS_MAX, Header, Raw};
 use rewrite::{hop, rewrite};
 use tables::Maps;

@@ -377,9 +377,10 @@ fn line<'a>(command: &str, names: impl Iterator<Item = &'a str>, otherwise: &str
 
 #[cfg(test)]
 mod tests {
+    use expect_test::{Expect, expect};
+
     use super::*;
     use crate::output::failed;
-    use expect_test::{Expect, expect};
 
     fn told(line: &str) -> String {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();

@@ -1,6 +1,7 @@
 //! `install-service`: runs Orca on this machine as a systemd unit. Running it again updates the unit and keeps its
 //! settings. With `--leader`, the machine joins a cluster first.
 
+pub mod arguments;
 pub mod check;
 mod firewall;
 mod installed;
@@ -12,7 +13,6 @@ mod system;
 pub mod uninstall;
 mod unit;
 mod user;
-pub mod arguments;
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,30 +21,26 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use orca_agent::checkpoint::Checkpoint;
-use orca_cluster::route::Tables;
 use orca_control::UnsealSource;
+use orca_model::route::Tables;
 use rustix::process::geteuid;
 use serde::Serialize;
 
-use crate::daemon::agent_identity;
-use crate::daemon::data_dir;
+use self::arguments::InstallArgs;
+use self::firewall::Rule;
+use self::installed::{InstalledUnit, UnitProcess};
+use self::settings::MergedSettings;
+use self::unit::Unit;
+use self::user::User;
 use super::done;
 use super::node::join;
 use super::project::up;
-use self::arguments::InstallArgs;
+use crate::context::{ClientEnvironment, ClusterTarget};
 use crate::daemon::arguments::ServerArgs;
-use crate::context::ClusterTarget;
-use crate::context::ClientEnvironment;
+use crate::daemon::{agent_identity, data_dir};
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
-use firewall::Rule;
-use installed::InstalledUnit;
-use installed::UnitProcess;
-use settings::MergedSettings;
-use unit::Unit;
-use user::User;
+use crate::output::text::{Text, TextStyle};
 
 /// Exists while systemd is the service manager: sd_booted(3).
 const SYSTEMD: &str = "/run/systemd/system";
@@ -147,7 +143,8 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
         context = Box::pin(save_context(&user, &unit, next, output)).await?;
     }
     let (unit, file, arguments) = (unit.name, installed::file(unit.name), unit.arguments);
-    let report = InstallReport { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing, context };
+    let report =
+        InstallReport { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing, context };
     show(&report, before.is_none(), output);
     done()
 }
@@ -316,7 +313,8 @@ fn show(report: &InstallReport, is_new: bool, output: &Output) {
     if output.json {
         return output.object("service", report);
     }
-    let InstallReport { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing: _, context } = report;
+    let InstallReport { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing: _, context } =
+        report;
     firewall_opened.iter().for_each(|command| output.print(&format!("Opened the firewall: {command}\n")));
     if let Some(cluster) = cluster {
         output.print(&format!("This machine is a node of cluster `{cluster}`.\n"));

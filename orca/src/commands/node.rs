@@ -10,31 +10,24 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use orca_cluster::human::count;
-use orca_cluster::id::{Generation, ServiceName};
-use orca_cluster::state::Availability;
-use orca_cluster::status::volume_list::ListedVolume;
-use orca_cluster::status::{NodeCondition, NodeStatus, ServiceStatus, Status};
-use orca_cluster::version::ClusterVersion;
-use orca_cluster::volume::VolumeKind;
+use orca_model::human::count;
+use orca_model::id::{Generation, ServiceName};
+use orca_model::state::Availability;
+use orca_model::status::volume::ListedVolume;
+use orca_model::status::{NodeCondition, NodeStatus, ServiceStatus, Status};
+use orca_model::version::ClusterVersion;
+use orca_model::volume::VolumeKind;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::wait::StopReason;
-use super::wait::WaitLimit;
-use super::changed;
-use super::done;
-use super::patient_session;
-use super::session;
-use super::stopped;
 use super::storage::volume;
+use super::wait::{StopReason, WaitLimit};
+use super::{changed, done, patient_session, session, stopped};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::GlobalOptions;
-use crate::options::Wait;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::options::{GlobalOptions, Wait};
+use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, status as screen};
 use crate::session::{Session, unexpected};
 
@@ -276,7 +269,7 @@ fn named<'a>(status: &'a Status, text: &str) -> Result<&'a NodeStatus, Failure> 
     let by_number = || status.nodes.iter().find(|node| node.id.to_string() == text || node.id.0.to_string() == text);
     by_name.or_else(by_number).ok_or_else(|| {
         let names = status.nodes.iter().map(|node| node.name.as_str());
-        let hint = orca_cluster::spec::toml::suggestion(text, names);
+        let hint = orca_config::toml::suggestion(text, names);
         let failure = Failure::new(Exit::NotFound, format!("there is no node `{text}`"));
         failure.fix(hint.unwrap_or_else(|| "`orca nodes` lists all nodes".to_owned()))
     })
@@ -424,7 +417,7 @@ fn tell(output: &Output, node: &str, progress: &Progress) {
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::replica::Phase;
+    use orca_model::report::replica::Phase;
 
     use super::*;
     use crate::output::sample::{name, replica, service};

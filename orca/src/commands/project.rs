@@ -10,23 +10,18 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::Args;
-use orca_cluster::human::count;
-use orca_cluster::id::Label;
-use orca_cluster::status::{ServiceState, ServiceStatus};
+use orca_model::human::count;
+use orca_model::id::Label;
+use orca_model::status::{ServiceState, ServiceStatus};
 use serde::Serialize;
 
 use super::service::change;
-use super::service::change::RemovalOptions;
-use super::service::change::RmArgs;
+use super::service::change::{RemovalOptions, RmArgs};
 use super::{done, session};
 use crate::exit::Failure;
-use crate::options::GlobalOptions;
-use crate::options::ServiceArg;
+use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::output::text::{Align, Text, TextStyle, table};
 
 #[derive(Debug, Clone, Args)]
 pub struct DownArgs {

@@ -9,12 +9,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::time::Timestamp;
-use orca_tui::ModelUpdate;
-use orca_tui::Intent;
-use orca_tui::Load;
-use orca_tui::Model;
-use orca_tui::DisplayOptions;
+use orca_model::time::Timestamp;
+use orca_tui::{DisplayOptions, Intent, Load, Model, ModelUpdate};
 use orca_wire::message::client::Request;
 use ratatui::crossterm::event::Event as Input;
 use tokio::signal::unix::{SignalKind, signal};
@@ -22,15 +18,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
+use self::feed::{FeedConnection, FeedMessage};
+use self::page::Pages;
+use self::screen::{Keyboard, Screen};
 use super::{session, terminal};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::options::GlobalOptions;
 use crate::output::Output;
-use feed::FeedConnection;
-use feed::FeedMessage;
-use page::Pages;
-use screen::{Keyboard, Screen};
 
 /// Facts that wait to be taken; who brings more waits.
 const NEWS_MAX: usize = 1_024;
@@ -205,11 +200,11 @@ impl Dashboard<'_> {
         match intent {
             Intent::Load(Load::History(service)) => {
                 self.pages.trouble = None;
-                self.feeds.spawn(page(link, news, Request::History { service }));
+                self.feeds.spawn(feed::page(link, news, Request::History { service }));
             }
             Intent::Load(Load::Spec(service)) => {
                 self.pages.trouble = None;
-                self.feeds.spawn(page(link, news, Request::Spec { service }));
+                self.feeds.spawn(feed::page(link, news, Request::Spec { service }));
             }
             Intent::Load(what) => drop(self.feeds.spawn(feed::load(link, news, what))),
             Intent::Change(service, change) => drop(self.feeds.spawn(feed::change(link, news, service, change))),

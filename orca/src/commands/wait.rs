@@ -4,15 +4,14 @@ pub mod rollout;
 
 use std::time::Duration;
 
-use orca_cluster::human::age;
+use orca_model::human::age;
 use orca_wire::message::client::Request;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::daemon::Signals;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
 use crate::session::Session;
 
 /// Between two attempts to reconnect.

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use ipnet::IpNet;
-use orca_cluster::module_memory::MODULE_MEMORY_MIN;
-use orca_cluster::resource::{Memory, MemoryError};
-use orca_cluster::spec::check::node_label;
+use orca_model::report::module_memory::MODULE_MEMORY_MIN;
+use orca_model::resource::{Memory, MemoryError};
+use orca_model::spec::check::node_label;
 
 use crate::options::LogFormat;
 

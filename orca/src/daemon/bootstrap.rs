@@ -2,8 +2,7 @@
 
 use std::io::{self, IsTerminal as _};
 
-use orca_control::BootstrapInfo;
-use orca_control::Layout;
+use orca_control::{BootstrapInfo, Layout};
 use orca_wire::identity::file as private;
 use zeroize::Zeroizing;
 

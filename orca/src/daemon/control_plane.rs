@@ -3,13 +3,11 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::goal::DesiredState;
-use orca_cluster::id::Label;
-use orca_cluster::time::Timestamp;
 use orca_control::bootstrap::untold;
-use orca_control::Control;
-use orca_control::BootstrapInfo;
-use orca_control::ApiListener;
+use orca_control::{ApiListener, BootstrapInfo, Control};
+use orca_model::desired::DesiredState;
+use orca_model::id::Label;
+use orca_model::time::Timestamp;
 use orca_wire::Peer;
 use orca_wire::identity::Identity;
 use tokio::sync::watch;
@@ -17,11 +15,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::addresses::{advertised, api_address, host_name, names, reachable};
-use super::supervisor::Supervisor;
-use super::supervisor::ControlPlaneState;
-use super::supervisor::not_started;
 use super::data_dir;
 use super::data_dir::unseal_source;
+use super::supervisor::{ControlPlaneState, Supervisor, not_started};
 use crate::daemon::arguments::ServerArgs;
 use crate::exit::Failure;
 
@@ -66,7 +62,11 @@ impl ControlPlaneHandle {
     }
 
     /// An agent has no control plane, so its state is always `Open`.
-    pub fn elsewhere(identity: Identity, standing: &watch::Sender<ControlPlaneState>, ending: &CancellationToken) -> ControlPlaneHandle {
+    pub fn elsewhere(
+        identity: Identity,
+        standing: &watch::Sender<ControlPlaneState>,
+        ending: &CancellationToken,
+    ) -> ControlPlaneHandle {
         standing.send_replace(ControlPlaneState::Open);
         let ended = ending.clone().cancelled_owned();
         let control = tokio::spawn(async move {

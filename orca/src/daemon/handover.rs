@@ -37,8 +37,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use orca_cluster::traffic::HandoverCounters;
 use orca_dataplane::Listeners;
+use orca_model::report::traffic::HandoverCounters;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
 };
@@ -371,9 +371,9 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::id::ReplicaId;
-    use orca_cluster::time::Timestamp;
-    use orca_cluster::traffic::{InFlight, Traffic};
+    use orca_model::id::ReplicaId;
+    use orca_model::report::traffic::{InFlight, Traffic};
+    use orca_model::time::Timestamp;
 
     use super::*;
 

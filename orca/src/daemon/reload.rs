@@ -19,13 +19,13 @@ use clap::{Args as _, FromArgMatches as _};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use super::addresses::check_mesh_port;
-use super::supervisor::ControlPlaneState;
 use super::data_dir;
+use super::supervisor::ControlPlaneState;
 use crate::daemon::arguments::ServerArgs;
-use crate::options::GlobalOptions;
 use crate::daemon::handover::HandoverListener;
-use crate::exit::{Exit, Failure};
 use crate::daemon::systemd;
+use crate::exit::{Exit, Failure};
+use crate::options::GlobalOptions;
 use crate::output::Output;
 
 /// An internal argument, followed by MAINPID and a marker file that is created on success. The unit's next command removes

@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use orca_agent::startup::Modules;
+use orca_agent::Agent;
 use orca_agent::host::facts::Machine;
-use orca_agent::{Agent, wasm};
-use orca_cluster::module_memory::default_budget;
-use orca_cluster::resource::Memory;
+use orca_agent::startup::Modules;
+use orca_model::report::module_memory::default_budget;
+use orca_model::resource::Memory;
 use tracing::warn;
 
 use crate::daemon::arguments::ServerArgs;
@@ -48,11 +48,19 @@ fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
 }
 
 /// The Wasm engine, and the runtime on which modules run.
-pub fn start_modules(args: &ServerArgs, directory: &Path, machine: &Machine) -> Result<(BackgroundRuntime, Modules), Failure> {
+pub fn start_modules(
+    args: &ServerArgs,
+    directory: &Path,
+    machine: &Machine,
+) -> Result<(BackgroundRuntime, Modules), Failure> {
     let failed = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
-    let runtime = BackgroundRuntime(Some(wasm::runtime(machine.threads()).map_err(|error| failed(&error))?));
+    let runtime = BackgroundRuntime(Some(orca_wasm::runtime(machine.threads()).map_err(|error| failed(&error))?));
     // The binary of this process, even if the file on disk has been replaced.
-    let compiler = wasm::Compiler::Apart { program: PathBuf::from("/proc/self/exe"), threads: machine.threads().get(), available_memory: || Machine::now().memory_available };
+    let compiler = orca_wasm::Compiler::Apart {
+        program: PathBuf::from("/proc/self/exe"),
+        threads: machine.threads().get(),
+        available_memory: || Machine::now().memory_available,
+    };
     let modules = Agent::modules(directory, runtime.handle(), module_memory(args, machine), compiler);
     Ok((runtime, modules.map_err(|error| failed(&error))?))
 }

@@ -8,8 +8,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use orca_cluster::time::Timestamp;
 use orca_control::Layout;
+use orca_model::time::Timestamp;
 use orca_wire::identity::{Identity, Peer, SealingKey, file as private};
 use tracing::{info, warn};
 

@@ -20,11 +20,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::signals::Signals;
-use super::Server;
-use super::data_dir;
+use super::{Server, data_dir};
 use crate::daemon::handover::PredecessorProcess;
-use crate::exit::Failure;
 use crate::daemon::systemd;
+use crate::exit::Failure;
 
 /// For steps 1 and 2.
 const DRAIN_MAX: Duration = Duration::from_secs(10);

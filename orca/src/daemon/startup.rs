@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use orca_agent::startup::Modules;
 use orca_agent::docker::socket_from_environment;
 use orca_agent::host::facts::Machine;
+use orca_agent::startup::Modules;
 use orca_agent::{Agent, Servers};
 use orca_control::UnsealSource;
 use orca_dataplane::{AccessLog, DataPlane, Limits, Listeners, StartError};
@@ -21,23 +21,17 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::addresses::{api_address, check_mesh_port, mesh_config};
-use super::control_plane::ControlPlaneHandle;
-use super::control_plane::agent_identity;
-use super::control_plane::control_config;
-use super::supervisor::ControlPlaneState;
-use super::supervisor::decided;
+use super::control_plane::{ControlPlaneHandle, agent_identity, control_config};
+use super::data_dir::{default_data_dir, lock};
 use super::limits::{check_files_max, connections_max, disable_core_dumps, raise_files_max};
-use super::data_dir;
-use super::data_dir::default_data_dir;
-use super::data_dir::lock;
 use super::runtime::start_modules;
 use super::shutdown::stop_control;
-use super::{Server, listeners, memory, reload, sealing};
+use super::supervisor::{ControlPlaneState, decided};
+use super::{Server, data_dir, listeners, memory, reload, sealing};
 use crate::daemon::arguments::ServerArgs;
-use crate::daemon::handover;
 use crate::daemon::handover::HandedOverSockets;
+use crate::daemon::{handover, systemd};
 use crate::exit::{Exit, Failure};
-use crate::daemon::systemd;
 
 /// The drain time for requests that were accepted before the start failed.
 const FAILED_START_GRACE: Duration = Duration::from_secs(10);

@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
-use orca_agent::ForwardedConnections;
-use orca_agent::Mesh;
-use orca_cluster::traffic::HandoverCounters;
+use orca_agent::{ForwardedConnections, Mesh};
 use orca_dataplane::DataPlane;
+use orca_model::report::traffic::HandoverCounters;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -14,14 +13,9 @@ use tracing::{info, warn};
 
 use super::Server;
 use super::data_dir::lock;
+use super::shutdown::{Drain, STOP_MAX, stop_control, stop_within};
 use super::signals::Signals;
-use super::shutdown::Drain;
-use super::shutdown::STOP_MAX;
-use super::shutdown::stop_control;
-use super::shutdown::stop_within;
-use crate::daemon::handover::HandoverListener;
-use crate::daemon::handover::SuccessorConnection;
-use crate::daemon::handover::Successor;
+use crate::daemon::handover::{HandoverListener, Successor, SuccessorConnection};
 use crate::daemon::systemd;
 
 /// How long both processes answer names: the successor begins when it has its first tables.

@@ -2,11 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use orca_control::Control;
-use orca_control::ApiListener;
-use orca_control::Handle;
-use orca_control::RunError;
-use orca_control::StartError;
+use orca_control::{ApiListener, Control, Handle, RunError, StartError};
 use orca_wire::cause::chain;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

@@ -47,7 +47,8 @@ pub fn refuse(path: &Path, text: Option<&str>) -> Option<Failure> {
 pub fn beside(directory: &Path) -> Option<String> {
     let found = BESIDE.iter().find(|name| directory.join(name).is_file())?;
     let foreign = by_name(Path::new(found))?;
-    let then = if foreign == ForeignFormat::Compose { "; `orca import compose` converts it to a service.toml" } else { "" };
+    let then =
+        if foreign == ForeignFormat::Compose { "; `orca import compose` converts it to a service.toml" } else { "" };
     Some(format!("found {found}, {}, which Orca does not read{then}", foreign.what()))
 }
 

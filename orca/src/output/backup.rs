@@ -2,19 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use orca_cluster::backup::CopyConsistency;
-use orca_cluster::backup::Drill;
-use orca_cluster::backup::Record;
-use orca_cluster::backup::Snapshot;
-use orca_cluster::human::count;
-use orca_cluster::status::ServiceStatus;
-use orca_cluster::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
+use orca_model::backup::{CopyConsistency, Drill, Record, Snapshot};
+use orca_model::human::count;
+use orca_model::status::ServiceStatus;
+use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
 use orca_wire::message::backup::BackupList;
 
-use super::text::TextStyle;
-use super::text::Align;
-use super::text::Text;
-use super::text::table;
+use super::text::{Align, Text, TextStyle, table};
 use super::{Screen, megabytes};
 use crate::moment;
 
@@ -64,7 +58,9 @@ pub fn list(screen: &Screen, listed: &BackupList, all: bool) -> Vec<Text> {
     for state in &listed.states {
         lines.extend(of_state(screen, state, all));
     }
-    lines.extend(listed.unread.iter().map(|why| Text::of(TextStyle::Red, format!("the repository cannot be read: {why}"))));
+    lines.extend(
+        listed.unread.iter().map(|why| Text::of(TextStyle::Red, format!("the repository cannot be read: {why}"))),
+    );
     lines
 }
 
@@ -73,7 +69,9 @@ fn of_state(screen: &Screen, state: &StateBackups, all: bool) -> Vec<Text> {
     let count = if backups.len() == 1 { "1 backup".to_owned() } else { format!("{} backups", backups.len()) };
     let mut line = Text::of(TextStyle::Bold, STATE).and(TextStyle::Dim, format!("  of {cluster}  {count}  "));
     line = match backups.first().or(record.last.as_ref()) {
-        Some(newest) => line.and(TextStyle::Plain, format!("{} ago, {}", screen.ago(newest.at), megabytes(newest.bytes))),
+        Some(newest) => {
+            line.and(TextStyle::Plain, format!("{} ago, {}", screen.ago(newest.at), megabytes(newest.bytes)))
+        }
         None => line.and(TextStyle::Yellow, "never backed up"),
     };
     if let Some(drilled) = &record.drill {

@@ -1,19 +1,12 @@
 //! The output of `history`: revisions, and the effect of each rollout on traffic.
 
-use orca_cluster::human::{count, grouped, latency, short_source};
-use orca_cluster::id::ServiceName;
-use orca_cluster::state::Evidence;
-use orca_cluster::state::RolloutFailure;
-use orca_cluster::state::Outcome;
-use orca_cluster::state::Receipt;
-use orca_cluster::state::Window;
+use orca_model::human::{count, grouped, latency, short_source};
+use orca_model::id::ServiceName;
+use orca_model::state::{Evidence, Outcome, Receipt, RolloutFailure, Window};
 use orca_wire::message::client::RevisionInfo;
 
 use super::Screen;
-use super::text::TextStyle;
-use super::text::Align;
-use super::text::Text;
-use super::text::table;
+use super::text::{Align, Text, TextStyle, table};
 use crate::moment;
 
 /// Below a revision.
@@ -183,10 +176,11 @@ fn p99(during: &Window, before: &Window) -> String {
 
 #[cfg(test)]
 mod tests {
+    use expect_test::expect;
+    use orca_model::id::Revision;
+
     use super::super::sample::{self, at, name, receipt, screen, show};
     use super::*;
-    use expect_test::expect;
-    use orca_cluster::id::Revision;
 
     #[test]
     fn a_receipt_that_may_miss_something_says_so() {

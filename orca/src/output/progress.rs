@@ -5,19 +5,16 @@ mod ending;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::human::{age, count};
-use orca_cluster::id::{ReplicaId, ServiceName};
-use orca_cluster::replica::{Cause, Phase};
-use orca_cluster::status::verdict::{Awaited, Verdict, verdicts};
-use orca_cluster::status::{ReplicaStatus, ServiceState, ServiceStatus};
-use orca_cluster::time::Timestamp;
-use orca_cluster::why::phase_word;
+use orca_cluster::verdict::{Awaited, Verdict, verdicts};
+use orca_model::diagnosis::phase_word;
+use orca_model::human::{age, count};
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::replica::{Cause, Phase};
+use orca_model::status::{ReplicaStatus, ServiceState, ServiceStatus};
+use orca_model::time::Timestamp;
 use orca_wire::message::client::Progress;
 
-use super::text::TextStyle;
-use super::text::Align;
-use super::text::Text;
-use super::text::table;
+use super::text::{Align, Text, TextStyle, table};
 use super::{Screen, megabytes, status};
 use crate::moment;
 
@@ -57,7 +54,11 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    pub fn new(awaited: impl IntoIterator<Item = (ServiceName, Awaited)>, needs: ServiceDependencies, started: Timestamp) -> Tracker {
+    pub fn new(
+        awaited: impl IntoIterator<Item = (ServiceName, Awaited)>,
+        needs: ServiceDependencies,
+        started: Timestamp,
+    ) -> Tracker {
         let track = |awaited| TrackedRollout {
             awaited,
             old: BTreeSet::new(),
@@ -235,10 +236,13 @@ impl TrackedRollout {
         if several {
             let (ink, symbol, word) = status::state(service.state);
             lines.push(
-                Text::of(ink, format!("  {symbol} ")).and(TextStyle::Bold, name.to_string()).and(ink, format!("  {word}")),
+                Text::of(ink, format!("  {symbol} "))
+                    .and(TextStyle::Bold, name.to_string())
+                    .and(ink, format!("  {word}")),
             );
         }
-        let mut new: Vec<&TrackedReplica> = self.seen.values().filter(|seen| !self.old.contains(&seen.status.id)).collect();
+        let mut new: Vec<&TrackedReplica> =
+            self.seen.values().filter(|seen| !self.old.contains(&seen.status.id)).collect();
         let mut old: Vec<&TrackedReplica> = self
             .seen
             .values()
@@ -312,7 +316,7 @@ fn same_trouble(before: &ReplicaStatus, now: &ReplicaStatus) -> bool {
     kind(before) == kind(now)
 }
 
-fn pulled_words(pulled: orca_cluster::replica::Pulled) -> String {
+fn pulled_words(pulled: orca_model::report::replica::Pulled) -> String {
     format!("pulled {} in {}", megabytes(pulled.bytes), moment::took(std::time::Duration::from_millis(pulled.millis)))
 }
 
@@ -328,7 +332,12 @@ fn ready_words(replica: &ReplicaStatus) -> String {
 }
 
 /// One replica that comes, and the one it takes the place of.
-fn row(screen: &Screen, service: &ServiceStatus, new: Option<&TrackedReplica>, old: Option<&TrackedReplica>) -> Vec<Text> {
+fn row(
+    screen: &Screen,
+    service: &ServiceStatus,
+    new: Option<&TrackedReplica>,
+    old: Option<&TrackedReplica>,
+) -> Vec<Text> {
     let node = new.or(old).map(|seen| seen.status.node_name.clone()).unwrap_or_default();
     let mut parts: Vec<(TextStyle, String)> = Vec::new();
     if let Some(seen) = new {
@@ -386,15 +395,16 @@ fn trouble_words(service: &ServiceStatus, replica: &ReplicaStatus, cause: &Cause
 
 #[cfg(test)]
 mod tests {
+    use expect_test::expect;
+    use orca_model::id::{Generation, Revision};
+    use orca_model::report::replica::{Pulled, Pulling};
+    use orca_model::report::waiting::Waiting;
+    use orca_model::status::RolloutStatus;
+
     use super::super::failed;
     use super::super::sample::{self, at, name, rollout, screen, show};
     use super::*;
     use crate::exit::{Exit, Failure};
-    use expect_test::expect;
-    use orca_cluster::id::{Generation, Revision};
-    use orca_cluster::replica::{Pulled, Pulling};
-    use orca_cluster::status::RolloutStatus;
-    use orca_cluster::waiting::Waiting;
 
     pub fn tracker(awaited: Awaited) -> Tracker {
         Tracker::new([(name("shop/api"), awaited)], ServiceDependencies::new(), at(4))
@@ -440,7 +450,8 @@ mod tests {
 
     #[test]
     fn a_pull_shows_how_far_it_is_and_takes_no_time_from_the_start() {
-        let mut tracker = Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], ServiceDependencies::new(), at(200));
+        let mut tracker =
+            Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], ServiceDependencies::new(), at(200));
         let mut service = sample::worker();
         service.why = None;
         service.rollout = Some(RolloutStatus { started: at(200), ..rollout(2, 1) });
@@ -490,7 +501,8 @@ mod tests {
 
     #[test]
     fn a_crash_is_reported_the_moment_it_happens() {
-        let mut tracker = Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], ServiceDependencies::new(), at(41));
+        let mut tracker =
+            Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], ServiceDependencies::new(), at(41));
         let mut service = sample::worker();
         service.rollout = Some(RolloutStatus { started: at(41), ..rollout(2, 1) });
         service.waiting = vec![Waiting::ForReady { replica: ReplicaId(9), since: at(12), trouble: None }];

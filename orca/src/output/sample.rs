@@ -1,35 +1,21 @@
 //! Sample data for tests: a shop with an API that is being updated and a worker that crashes.
 
-use jiff::tz::TimeZone;
 use std::collections::BTreeMap;
 
-use orca_cluster::backup;
-use orca_cluster::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
-use orca_cluster::replica::Cause;
-use orca_cluster::replica::Engine;
-use orca_cluster::replica::Exit;
-use orca_cluster::replica::HostFacts;
-use orca_cluster::replica::Phase;
-use orca_cluster::replica::Pulled;
-use orca_cluster::replica::ReplicaError;
-use orca_cluster::replica::ReplicaUsage;
-use orca_cluster::resource::{Cpu, Memory};
-use orca_cluster::spec::Strategy;
-use orca_cluster::state::Evidence;
-use orca_cluster::state::RolloutFailure;
-use orca_cluster::state::Availability;
-use orca_cluster::state::NodeRole;
-use orca_cluster::state::Outcome;
-use orca_cluster::state::Receipt;
-use orca_cluster::state::Window;
-use orca_cluster::status::backup::VolumeBackup;
-use orca_cluster::status::{
+use jiff::tz::TimeZone;
+use orca_model::backup;
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::report::replica::{Cause, Engine, Exit, HostFacts, Phase, Pulled, ReplicaError, ReplicaUsage};
+use orca_model::report::traffic::{InFlight, TrafficBaseline};
+use orca_model::resource::{Cpu, Memory};
+use orca_model::spec::Strategy;
+use orca_model::state::{Availability, Evidence, NodeRole, Outcome, Receipt, RolloutFailure, Window};
+use orca_model::status::backup::VolumeBackup;
+use orca_model::status::{
     NodeCondition, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
-use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::InFlight;
-use orca_cluster::traffic::TrafficBaseline;
-use orca_cluster::why::{Code, Diagnosis};
+use orca_model::time::Timestamp;
 use orca_wire::message::client::Progress;
 
 use super::Screen;
@@ -200,7 +186,7 @@ pub fn worker() -> ServiceStatus {
         out_of_memory: false,
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
-        ending: orca_cluster::replica::ExitReason::Own,
+        ending: orca_model::report::replica::ExitReason::Own,
     });
     crashing.trouble = Some(ReplicaError { at: at(12), cause: Cause::Exited, retry_at: None });
     let mut worker = service("shop/worker", "myorg/worker:2", 2);

@@ -4,39 +4,23 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use orca_cluster::human::{age, count, grouped, latency, rate, short_source};
-use orca_cluster::id::{Label, NodeId};
-use orca_cluster::port_traffic::PortTraffic;
-use orca_cluster::replica::Cause;
-use orca_cluster::replica::Engine;
-use orca_cluster::replica::HostFacts;
-use orca_cluster::replica::Phase;
-use orca_cluster::secret::SecretName;
-use orca_cluster::spec::Strategy;
-use orca_cluster::state::Evidence;
-use orca_cluster::state::LastRun;
-use orca_cluster::state::Availability;
-use orca_cluster::state::NodeRole;
-use orca_cluster::state::Run;
-use orca_cluster::state::RunOutcome;
-use orca_cluster::state::ScheduleRecord;
-use orca_cluster::state::Window;
-use orca_cluster::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
-use orca_cluster::waiting::Waiting;
-use orca_cluster::why::{Code, Diagnosis, phase_word, saw_words};
+use Align::{Left, Right};
+use orca_diagnose::why::saw_words;
+use orca_model::diagnosis::{Code, Diagnosis, phase_word};
+use orca_model::human::{age, count, grouped, latency, rate, short_source};
+use orca_model::id::{Label, NodeId};
+use orca_model::report::port_traffic::PortTraffic;
+use orca_model::report::replica::{Cause, Engine, HostFacts, Phase};
+use orca_model::report::waiting::Waiting;
+use orca_model::secret::SecretName;
+use orca_model::spec::Strategy;
+use orca_model::state::{Availability, Evidence, LastRun, NodeRole, Run, RunOutcome, ScheduleRecord, Window};
+use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
 use orca_wire::message::client::RevisionInfo;
 
-use super::text::TextStyle;
-use super::text::Align;
-use super::text::Text;
-use super::text::fits;
-use super::text::table;
-use super::text::table_within;
+use super::text::{Align, Text, TextStyle, fits, table, table_within};
 use super::{Screen, backup, history, megabytes};
 use crate::moment;
-
-use Align::Left;
-use Align::Right;
 
 /// Revisions shown at the end of one service's status; `orca history` has them all.
 const REVISIONS_SHOWN: usize = 5;
@@ -54,7 +38,9 @@ pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
     lines.extend(backup::troubled(&status.services));
     if status.services.is_empty() {
         lines.push(Text::new());
-        lines.push(Text::plain("Nothing is deployed.").and(TextStyle::Dim, "  Start with `orca init`, then `orca deploy`."));
+        lines.push(
+            Text::plain("Nothing is deployed.").and(TextStyle::Dim, "  Start with `orca init`, then `orca deploy`."),
+        );
         return lines;
     }
     let mut projects: BTreeMap<&Label, Vec<&ServiceStatus>> = BTreeMap::new();
@@ -705,7 +691,8 @@ pub fn cause(cause: &Cause) -> String {
 /// Usage and traffic, busiest first.
 pub fn top(screen: &Screen, status: &Status) -> Vec<Text> {
     let mut lines = vec![
-        Text::of(TextStyle::Bold, name_of(status)).and(TextStyle::Dim, format!("  {}", moment::clock(status.at, &screen.zone))),
+        Text::of(TextStyle::Bold, name_of(status))
+            .and(TextStyle::Dim, format!("  {}", moment::clock(status.at, &screen.zone))),
     ];
     lines.extend(nodes(screen, &status.nodes));
     lines.push(Text::new());
@@ -716,7 +703,7 @@ pub fn top(screen: &Screen, status: &Status) -> Vec<Text> {
     let mut rows = vec![heads.map(|head| Text::of(TextStyle::Dim, head)).to_vec()];
     rows.extend(services.into_iter().map(|service| {
         let (ink, symbol, _) = state(service.state);
-        let memory = orca_cluster::resource::Memory(service.replicas.iter().map(|r| r.usage.memory.0).sum());
+        let memory = orca_model::resource::Memory(service.replicas.iter().map(|r| r.usage.memory.0).sum());
         let in_flight: u64 =
             service.replicas.iter().map(|r| u64::from(r.in_flight.requests) + u64::from(r.in_flight.upgraded)).sum();
         let errors = if service.recent.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
@@ -739,14 +726,15 @@ pub fn top(screen: &Screen, status: &Status) -> Vec<Text> {
 mod tests {
     use std::collections::BTreeMap;
 
+    use expect_test::expect;
+    use orca_model::id::{ReplicaId, Revision};
+    use orca_model::report::replica::Pulling;
+    use orca_model::report::waiting::NodeRejection;
+    use orca_model::resource::Memory;
+    use orca_model::route::RouteKey;
+
     use super::super::sample::{self, at, screen, show};
     use super::*;
-    use expect_test::expect;
-    use orca_cluster::id::{ReplicaId, Revision};
-    use orca_cluster::replica::Pulling;
-    use orca_cluster::resource::Memory;
-    use orca_cluster::route::RouteKey;
-    use orca_cluster::waiting::NodeRejection;
 
     #[test]
     fn the_whole_cluster_fits_on_one_screen_with_causes_and_fixes() {

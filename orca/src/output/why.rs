@@ -1,12 +1,11 @@
 //! The output of `why`: the cause, the evidence and the fix.
 
-use orca_cluster::status::{ServiceState, ServiceStatus};
-use orca_cluster::waiting::Waiting;
-use orca_cluster::why::Diagnosis;
+use orca_model::diagnosis::Diagnosis;
+use orca_model::report::waiting::Waiting;
+use orca_model::status::{ServiceState, ServiceStatus};
 
 use super::status::{diagnosis, state};
-use super::text::TextStyle;
-use super::text::Text;
+use super::text::{Text, TextStyle};
 
 pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
     let (ink, symbol, word) = state(service.state);
@@ -51,9 +50,10 @@ fn under_way(state: ServiceState) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use expect_test::expect;
+
     use super::super::sample::{self, show};
     use super::*;
-    use expect_test::expect;
 
     #[test]
     fn a_canary_with_too_few_requests_says_so() {

@@ -11,16 +11,15 @@ mod sys;
 mod websocket;
 
 use std::collections::HashMap;
-use std::env;
 use std::io::{self, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{env, thread};
 
-use http::{Request, Response};
+use self::http::{Request, Response};
 
 const PATHS: &str = "\
 /               hello, with the version

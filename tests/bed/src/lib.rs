@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-pub use cluster::Plan;
-pub use machine::{Init, Machine, Part};
+pub use self::cluster::Plan;
+pub use self::machine::{Init, Machine, Part};
 
 /// What is waited for here takes a second or two, on a loaded machine a few more.
 const PATIENCE: Duration = Duration::from_secs(60);

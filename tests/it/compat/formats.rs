@@ -2,10 +2,12 @@
 
 use std::fs;
 
-use orca_cluster::spec::toml;
-use orca_cluster::spec::toml::FileReadError;
-use orca_cluster::spec::toml::SourceFile;
-use orca_cluster::{command, event, goal, outbox, state, status, traffic};
+use orca_cluster::verdict::Verdict;
+use orca_config::toml;
+use orca_config::toml::{FileReadError, SourceFile};
+use orca_model::command::{Applied, Entry};
+use orca_model::report::{log_export, traffic};
+use orca_model::{desired, event, state};
 use orca_wire::message::{agent, backup, client, mesh, peer};
 use orca_wire::version::Hello;
 use serde::Serialize;
@@ -33,14 +35,14 @@ fn format<T: Serialize + DeserializeOwned>(name: &'static str) -> Format {
 fn formats() -> Vec<Format> {
     vec![
         format::<event::Event>("event"),
-        format::<command::Entry>("log-entry"),
-        format::<command::Applied>("log-entry-result"),
+        format::<Entry>("log-entry"),
+        format::<Applied>("log-entry-result"),
         format::<state::State>("state"),
-        format::<goal::DesiredState>("desired-state"),
-        format::<goal::DesiredStateDelta>("desired-state-changes"),
+        format::<desired::DesiredState>("desired-state"),
+        format::<desired::DesiredStateDelta>("desired-state-changes"),
         format::<traffic::HandoverCounters>("handover-counters"),
-        format::<outbox::ExportPosition>("log-export-position"),
-        format::<outbox::Loss>("log-export-loss"),
+        format::<log_export::ExportPosition>("log-export-position"),
+        format::<log_export::Loss>("log-export-loss"),
         format::<toml::Problem>("toml-problem"),
         format::<Hello>("hello"),
         format::<agent::AgentRequest>("agent-request"),
@@ -60,7 +62,7 @@ fn formats() -> Vec<Format> {
         format::<client::Request>("client-request"),
         format::<client::Response>("client-response"),
         format::<client::Progress>("client-progress"),
-        format::<status::verdict::Verdict>("verdict"),
+        format::<Verdict>("verdict"),
         format::<mesh::Connect>("mesh-request"),
         format::<mesh::Connected>("mesh-response"),
         format::<peer::PeerRequest>("peer-request"),

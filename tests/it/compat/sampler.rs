@@ -118,7 +118,7 @@ impl Sampler {
     }
 }
 
-/// The last identifier of a type's name: `Label` for `core::option::Option<orca_cluster::id::Label>`.
+/// The last identifier of a type's name: `Label` for `core::option::Option<orca_model::id::Label>`.
 fn innermost(name: &str) -> &str {
     name.trim_end_matches('>').rsplit(':').next().unwrap()
 }

@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use orca_cluster::command::Entry;
-use orca_cluster::state::State;
+use orca_cluster::apply::Apply as _;
+use orca_model::command::Entry;
+use orca_model::state::State;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 use serde_json::Value;
 

@@ -1,11 +1,10 @@
 //! A program that was run to its end.
 
-use std::fmt;
 use std::io::{self, Write as _};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fmt, thread};
 
 use serde_json::Value;
 

@@ -44,9 +44,9 @@ pub mod unchanged;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
-use orca_cluster::route::RouteKey;
-use orca_cluster::time::Timestamp;
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::route::RouteKey;
+use orca_model::time::Timestamp;
 
 /// What has to be remembered to check them.
 #[derive(Debug, Default)]

@@ -6,15 +6,11 @@
 
 use std::time::Duration;
 
-use orca_cluster::command::Command;
-use orca_cluster::id::{NodeId, ReplicaId, Revision, ServiceName};
-use orca_cluster::replica::Phase as ReplicaPhase;
-use orca_cluster::state::Deployed;
-use orca_cluster::state::Direction;
-use orca_cluster::state::Availability;
-use orca_cluster::state::Placement;
-use orca_cluster::state::PlacementState;
-use orca_cluster::waiting::Waiting;
+use orca_model::command::Command;
+use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::report::replica::Phase as ReplicaPhase;
+use orca_model::report::waiting::Waiting;
+use orca_model::state::{Availability, Deployed, Direction, Placement, PlacementState};
 use rand::Rng;
 
 use super::invariant::intent::PLACED_WITHIN;

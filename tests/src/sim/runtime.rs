@@ -6,29 +6,19 @@
 //! goes is in the tag: `1-large` takes long, `1-stalls` never comes.
 
 use std::collections::{BTreeMap, BTreeSet};
-
-use orca_cluster::goal::DesiredPhase;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::goal::Workload;
-use orca_cluster::id::{ReplicaId, Revision, ServiceName};
-use orca_cluster::node::Condition;
-use orca_cluster::node::Exited;
-use orca_cluster::node::ActionResult;
-use orca_cluster::node::DiscoveredReplica;
-use orca_cluster::node::RuntimeEvent;
-use orca_cluster::node::Task;
-use orca_cluster::replica::Cause;
-use orca_cluster::replica::Pulled;
-use orca_cluster::replica::RunState;
-use orca_cluster::replica::ProbeFailure;
-use orca_cluster::spec::{Check, VolumeSource};
-use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::{InFlight, ServiceTraffic};
-use rand::Rng;
-use rand::rngs::StdRng;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica, Exited, RuntimeEvent, Task};
+use orca_model::desired::{DesiredPhase, DesiredReplica, Workload};
+use orca_model::id::{ReplicaId, Revision, ServiceName};
+use orca_model::report::replica::{Cause, ProbeFailure, Pulled, RunState};
+use orca_model::report::traffic::{InFlight, ServiceTraffic};
+use orca_model::spec::{Check, VolumeSource};
+use orca_model::time::Timestamp;
+use rand::Rng;
+use rand::rngs::StdRng;
 
 use super::storage::Storage;
 

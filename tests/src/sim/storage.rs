@@ -4,19 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::backup::VolumeName;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::goal::Workload;
-use orca_cluster::id::{ReplicaId, ServiceName};
-use orca_cluster::replica::Cause;
-use orca_cluster::spec::VolumeSource;
-use orca_cluster::volume::Location;
-use orca_cluster::volume::scan::Content;
-use orca_cluster::volume::scan::DataPath;
-use orca_cluster::volume::scan::Leftover;
-use orca_cluster::volume::scan::Presence;
-use orca_cluster::volume::scan::DesiredVolumes;
-use orca_cluster::volume::scan::VolumeReport;
+use orca_model::backup::VolumeName;
+use orca_model::desired::{DesiredReplica, Workload};
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::replica::Cause;
+use orca_model::spec::VolumeSource;
+use orca_model::volume::Location;
+use orca_model::volume::scan::{Content, DataPath, DesiredVolumes, Leftover, Presence, VolumeReport};
 
 /// The one path at which simulated containers have data.
 pub const DATA: &str = "/data";

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use orca_cluster::command::Command;
-use orca_cluster::command::put::PutServices;
-use orca_cluster::id::{Label, NodeId, ServiceName};
-use orca_cluster::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName};
-use orca_cluster::spec::toml::{self, SourceFile};
-use orca_cluster::spec::{Project, Service, Source};
-use orca_cluster::state::Deployed;
-use orca_cluster::state::Availability;
-use orca_cluster::version::ClusterVersion;
+use orca_config::toml;
+use orca_config::toml::SourceFile;
+use orca_model::command::Command;
+use orca_model::command::put::PutServices;
+use orca_model::id::{Label, NodeId, ServiceName};
+use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName};
+use orca_model::spec::{Project, Service, Source};
+use orca_model::state::{Availability, Deployed};
+use orca_model::version::ClusterVersion;
 use rand::Rng;
 
 use super::World;

@@ -10,7 +10,7 @@ use bollard::container::LogOutput;
 use bollard::errors::Error;
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
-use orca_cluster::time::Timestamp;
+use orca_model::time::Timestamp;
 use tokio::sync::mpsc;
 
 use super::record::{Limits, Piece, Record, Source};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use orca_cluster::outbox::Loss;
-use orca_cluster::time::Timestamp;
+use orca_model::report::log_export::Loss;
+use orca_model::time::Timestamp;
 
 /// Docker splits a line into records of this length, which all have the time of the first.
 pub const PART_LENGTH: usize = 16 << 10;

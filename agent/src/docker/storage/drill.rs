@@ -1,6 +1,5 @@
 //! Docker volumes for restored data, and the temporary container in which a drill checks them.
 
-use crate::docker;
 use std::collections::{BTreeMap, HashMap};
 
 use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions, VolumeCreateRequest};
@@ -9,20 +8,17 @@ use bollard::query_parameters::{
     StartContainerOptions, WaitContainerOptions,
 };
 use futures_util::StreamExt as _;
-use orca_cluster::backup::VolumeName;
-use orca_cluster::plan::backup::restore::Check;
-use orca_cluster::replica::Cause;
-use orca_cluster::volume::Location;
+use orca_model::backup::VolumeName;
+use orca_model::desired::drill::Check;
+use orca_model::report::replica::Cause;
+use orca_model::volume::Location;
 use tokio::time::timeout;
 
-use crate::docker::create::PIDS_MAX;
-use crate::docker::volume::LABEL_COPY;
-use crate::docker::volume::name;
-use crate::docker::Docker;
-use crate::docker::LABEL_CLUSTER;
-use crate::docker::error;
-use crate::docker::words;
 use crate::clock::now;
+use crate::docker;
+use crate::docker::create::PIDS_MAX;
+use crate::docker::volume::{LABEL_COPY, name};
+use crate::docker::{Docker, LABEL_CLUSTER, error, words};
 
 /// Marks a check container, which is not a replica. Its value is the cluster's ID.
 const LABEL_CHECK: &str = "orca.backup-check";

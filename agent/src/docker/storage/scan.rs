@@ -10,32 +10,20 @@ use std::{fs, io};
 
 use bollard::models::{MountPoint, Volume};
 use bollard::query_parameters::ListVolumesOptions;
-use orca_cluster::backup::VolumeName;
-use orca_cluster::goal::Container;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::id::{ReplicaId, ServiceName};
-use orca_cluster::node::ActionResult;
-use orca_cluster::replica::Cause;
-use orca_cluster::volume::Location;
-use orca_cluster::volume::scan::Content;
-use orca_cluster::volume::scan::DesiredCopy;
-use orca_cluster::volume::scan::DataPath;
-use orca_cluster::volume::scan::Leftover;
-use orca_cluster::volume::scan::Presence;
-use orca_cluster::volume::scan::DesiredVolumes;
-use orca_cluster::volume::scan::VolumeReport;
+use orca_cluster::reconciler::ActionResult;
+use orca_model::backup::VolumeName;
+use orca_model::desired::{Container, DesiredReplica};
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::replica::Cause;
+use orca_model::volume::Location;
+use orca_model::volume::scan::{Content, DataPath, DesiredCopy, DesiredVolumes, Leftover, Presence, VolumeReport};
 use orca_wire::cause::chain;
 use orca_wire::identity::file;
 use tracing::warn;
 
 use crate::docker::create::container;
-use crate::docker::volume::LABEL_COPY;
-use crate::docker::volume::is_anonymous;
-use crate::docker::Docker;
-use crate::docker::LABEL_CLUSTER;
-use crate::docker::LABEL_REPLICA;
-use crate::docker::LABEL_SERVICE;
-use crate::docker::words;
+use crate::docker::volume::{LABEL_COPY, is_anonymous};
+use crate::docker::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, words};
 
 /// The notes about anonymous volumes: one file for each, named after the volume.
 #[derive(Debug, Clone)]
@@ -78,7 +66,11 @@ impl AnonymousVolumes {
 
 impl Docker {
     /// Deletes the copies that the goal marks for deletion, then reports the node's volumes.
-    pub async fn scan_volumes(&self, goal: DesiredVolumes, leftovers: &AnonymousVolumes) -> Result<VolumeReport, Cause> {
+    pub async fn scan_volumes(
+        &self,
+        goal: DesiredVolumes,
+        leftovers: &AnonymousVolumes,
+    ) -> Result<VolumeReport, Cause> {
         let mut undeletable = BTreeMap::new();
         for copy in goal.copies.iter().filter(|copy| copy.delete) {
             if let Location::Docker(name) = &copy.location

@@ -5,16 +5,13 @@ use std::path::PathBuf;
 
 use bollard::models::VolumeCreateRequest;
 use bollard::query_parameters::ListContainersOptionsBuilder;
-use orca_cluster::backup::VolumeName;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::volume::Location;
+use orca_model::backup::VolumeName;
+use orca_model::desired::DesiredReplica;
+use orca_model::volume::Location;
 
 use crate::docker::create::container;
-use crate::docker::volume::LABEL_COPY;
-use crate::docker::volume::name;
-use crate::docker::Docker;
-use crate::docker::Error;
-use crate::docker::LABEL_CLUSTER;
+use crate::docker::volume::{LABEL_COPY, name};
+use crate::docker::{Docker, Error, LABEL_CLUSTER};
 
 /// Each copy of a volume that a node retains takes one name.
 const NAMES_MAX: u32 = 1_000;

@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use orca_cluster::resource::{Cpu, Memory};
+use orca_model::resource::{Cpu, Memory};
 
 /// The smallest limits; absent where there is none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -17,11 +17,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use orca_cluster::id::{Label, ReplicaId, ServiceName};
-use orca_cluster::route::Tables;
 use orca_dataplane::l4::direct::{Direct as Kernel, Service};
-use orca_dataplane::InFlightGuard;
-use orca_dataplane::Services;
+use orca_dataplane::{InFlightGuard, Services};
+use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::route::Tables;
 use orca_wire::cause::chain;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -30,13 +29,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::local_replicas;
-use crate::network::callers::Caller;
-use crate::docker::Docker;
-use crate::docker::NetworkMember;
-use crate::docker::listening;
-use crate::network::expose::EbpfSwitch;
-use crate::network::expose::take_out;
+use crate::docker::{Docker, NetworkMember, listening};
 use crate::host::routes;
+use crate::network::callers::Caller;
+use crate::network::expose::{EbpfSwitch, take_out};
 
 /// A busy engine answers in a fraction of it. Until then no new tables are applied.
 const ENGINE_TIME_MAX: Duration = Duration::from_secs(2);

@@ -258,8 +258,7 @@ mod tests {
     use hickory_proto::rr::{RData, Record};
 
     use super::*;
-    use crate::network::discovery::response::tests::query;
-    use crate::network::discovery::response::tests::words;
+    use crate::network::discovery::response::tests::{query, words};
 
     struct Server {
         address: SocketAddr,

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 
 use ipnet::{IpNet, Ipv4Net};
-use orca_cluster::id::{Label, ReplicaId, ServiceName};
-use orca_cluster::route::{Backend, Tables, Upstream};
 use orca_dataplane::l4::direct::Service;
+use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::route::{Backend, Tables, Upstream};
 
 /// The ready replicas of a service in a network.
 pub fn replicas(upstream: &Upstream, network: Ipv4Net) -> impl Iterator<Item = (&Backend, SocketAddrV4)> {
@@ -64,8 +64,8 @@ pub fn is_from_neighbour(remote: IpAddr, near: &[IpNet], host: &[IpAddr]) -> boo
 mod tests {
     use std::sync::Arc;
 
-    use orca_cluster::id::NodeId;
-    use orca_cluster::route::{Endpoint, Reach};
+    use orca_model::id::NodeId;
+    use orca_model::route::{Endpoint, Reach};
 
     use super::*;
     use crate::testing::upstream;

@@ -6,12 +6,12 @@ use std::net::Ipv4Addr;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{DNSClass, RData, Record, RecordType};
-use orca_cluster::id::{Label, ServiceName};
-use orca_cluster::route::{Tables, Upstream};
+use orca_model::id::{Label, ServiceName};
+use orca_model::route::{Tables, Upstream};
 
 use super::local_replicas;
-use crate::network::callers::Caller;
 use crate::host::resolv_conf::SEARCH_DOMAIN;
+use crate::network::callers::Caller;
 
 /// Seconds. Replicas come and go, and the one who asks again is a few microseconds away.
 const TTL: u32 = 1;
@@ -174,8 +174,8 @@ pub(super) mod tests {
     use std::sync::Arc;
 
     use hickory_proto::rr::Name;
-    use orca_cluster::id::NodeId;
-    use orca_cluster::route::{Endpoint, Reach};
+    use orca_model::id::NodeId;
+    use orca_model::route::{Endpoint, Reach};
     use proptest::prelude::*;
 
     use super::*;

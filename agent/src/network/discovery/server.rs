@@ -11,13 +11,9 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::DiscoveryState;
-use super::response::Reply;
-use super::response::failure;
-use super::response::reply;
-use super::external::ExternalResolver;
-use super::external::Transport;
-use crate::network::socket::Datagrams;
-use crate::network::socket::Received;
+use super::external::{ExternalResolver, Transport};
+use super::response::{Reply, failure, reply};
+use crate::network::socket::{Datagrams, Received};
 
 pub(super) const PORT: u16 = 53;
 /// Queries under way at once: Docker's own resolver asks no more for one container.

@@ -7,15 +7,13 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
-use orca_cluster::network;
 use orca_dataplane::l4::lookup::Lookup;
+use orca_model::network;
 use orca_wire::cause::chain;
 use tracing::warn;
 
 use super::virtual_port::{Listeners, NotSteered};
-use super::DiscoveryError;
-use super::DiscoveryState;
-use super::route;
+use super::{DiscoveryError, DiscoveryState, route};
 use crate::docker::listening;
 
 /// A range that this node serves until the value is dropped.

@@ -10,17 +10,14 @@ use std::thread;
 use std::time::Duration;
 
 use hickory_proto::rr::RecordType;
-use orca_cluster::id::{Label, NodeId, ReplicaId, ServiceName};
-use orca_cluster::route::{Endpoint, Reach, Upstream};
-use orca_dataplane::mesh::Channel;
-use orca_dataplane::mesh::Connecting;
-use orca_dataplane::mesh::MeshConnector;
+use orca_dataplane::mesh::{Channel, Connecting, MeshConnector};
 use orca_dataplane::{DataPlane, NoModules};
+use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
+use orca_model::route::{Endpoint, Reach, Upstream};
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::response::tests::query;
-use super::response::tests::words;
+use super::response::tests::{query, words};
 use super::*;
 use crate::testing::{no_engine, upstream};
 
@@ -297,7 +294,7 @@ fn a_service_without_a_ready_replica_has_a_name_and_refuses() {
     }
     let services = || {
         let mut stopped = upstream(endpoint(16, false), &[]);
-        Arc::make_mut(&mut stopped).absence = orca_cluster::route::Absence::Stopped;
+        Arc::make_mut(&mut stopped).absence = orca_model::route::Absence::Stopped;
         tables([("shop/stopped", stopped)])
     };
     beside_a_node(true, services, |container| {

@@ -12,22 +12,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
-use orca_cluster::id::ServiceName;
-use orca_cluster::network;
-use orca_cluster::route::Tables;
 use orca_dataplane::l4::Unavailable;
 use orca_dataplane::l4::lookup::{Destination, Listener, Lookup, Sockets};
+use orca_model::id::ServiceName;
+use orca_model::network;
+use orca_model::route::Tables;
 use orca_wire::cause::chain;
 use tokio::net::TcpListener;
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
-use super::DiscoveryState;
-use super::route;
-use super::server;
+use super::{DiscoveryState, route, server};
 use crate::network::socket;
-use crate::network::socket::Datagrams;
-use crate::network::socket::Share;
+use crate::network::socket::{Datagrams, Share};
 
 /// Dropped, they accept nothing new; accepted connections continue.
 #[derive(Debug)]

@@ -14,14 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
-use orca_cluster::port_traffic::{DropReason, PortTraffic, PortsTraffic};
-use orca_cluster::route::{self, Reach, Tables};
-use orca_cluster::spec::{ExposedPort, Transport};
-use orca_cluster::xdp::DeviceHook;
 use orca_dataplane::l4::{self, Exposed, Kernel, Protocol};
-use orca_dataplane::InFlightGuard;
-use orca_dataplane::Services;
+use orca_dataplane::{InFlightGuard, Services};
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::network::xdp::DeviceHook;
+use orca_model::report::port_traffic::{DropReason, PortTraffic, PortsTraffic};
+use orca_model::route;
+use orca_model::route::{Reach, Tables};
+use orca_model::spec::{ExposedPort, Transport};
 use orca_wire::cause::chain;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -29,8 +29,8 @@ use tracing::{debug, info, warn};
 
 use super::take_out;
 use crate::docker::Docker;
-use crate::mesh::Mesh;
 use crate::host::routes;
+use crate::mesh::Mesh;
 
 /// A busy engine answers in a fraction of it. Until then no new tables are applied.
 const ENGINE_TIME_MAX: Duration = Duration::from_secs(2);
@@ -136,8 +136,13 @@ impl KernelForwarder {
                 let is_known = |known: &KnownContainer| known.address == address && known.process.is_some_and(is_alive);
                 if !self.known.get(&backend.replica).is_some_and(is_known) {
                     let process = self.process(backend.replica).await.ok().flatten();
-                    let known =
-                        KnownContainer { service: service.clone(), address, process, is_leaving: false, in_flight: Vec::new() };
+                    let known = KnownContainer {
+                        service: service.clone(),
+                        address,
+                        process,
+                        is_leaving: false,
+                        in_flight: Vec::new(),
+                    };
                     self.known.insert(backend.replica, known);
                 }
             }

@@ -1,9 +1,8 @@
 //! The setting of `orca dataplane on|off`, which enables eBPF on this node. It is a local file, not cluster state, so
 //! it survives a restart and can be changed without a running server, a leader or a connection to the cluster.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use orca_dataplane::l4::Kernel;
 use orca_dataplane::l4::direct::Direct;

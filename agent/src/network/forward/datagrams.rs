@@ -8,23 +8,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use orca_cluster::route::Tables;
 use orca_dataplane::SelectedReplica;
-use orca_dataplane::mesh::Channel;
-use orca_dataplane::mesh::Duplex;
+use orca_dataplane::mesh::{Channel, Duplex};
+use orca_model::route::Tables;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, split};
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::Ingress;
-use super::Forwarder;
-use super::ForwardTarget;
-use super::PAUSE;
-use super::NextHop;
-use crate::network::socket::Datagrams;
-use crate::network::socket::Received;
+use super::{ForwardTarget, Forwarder, Ingress, NextHop, PAUSE};
+use crate::network::socket::{Datagrams, Received};
 
 /// A conversation in which nobody has said anything for so long is over.
 const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -161,7 +155,12 @@ impl Flow {
     }
 
     /// With one that another node reaches for us: each datagram follows its length.
-    async fn elsewhere(&mut self, stream: Box<dyn Duplex>, first: Datagram, passage: &SelectedReplica) -> io::Result<FlowEnd> {
+    async fn elsewhere(
+        &mut self,
+        stream: Box<dyn Duplex>,
+        first: Datagram,
+        passage: &SelectedReplica,
+    ) -> io::Result<FlowEnd> {
         let (mut reader, mut writer) = split(stream);
         writer.write_all(&framed(&first)?).await?;
         let (socket, from, to, heard) = (Arc::clone(&self.socket), self.from, self.to, AtomicBool::new(false));

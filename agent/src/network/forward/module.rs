@@ -11,14 +11,8 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use orca_cluster::id::ServiceName;
-use orca_dataplane::Body;
-use orca_dataplane::BodyError;
-use orca_dataplane::ModuleError;
-use orca_dataplane::SelectedReplica;
-use orca_dataplane::Services;
-use orca_dataplane::WhenBusy;
-use orca_dataplane::strip_hop_fields;
+use orca_dataplane::{Body, BodyError, ModuleError, SelectedReplica, Services, WhenBusy, strip_hop_fields};
+use orca_model::id::ServiceName;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 

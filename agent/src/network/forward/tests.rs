@@ -1,8 +1,7 @@
-use orca_cluster::id::{NodeId, ReplicaId};
-use orca_cluster::route::{Reach, Upstream};
-use orca_dataplane::mesh::Connecting;
-use orca_dataplane::mesh::MeshConnector;
+use orca_dataplane::mesh::{Connecting, MeshConnector};
 use orca_dataplane::{Config, DataPlane, NoModules};
+use orca_model::id::{NodeId, ReplicaId};
+use orca_model::route::{Reach, Upstream};
 
 use super::*;
 use crate::testing::upstream;
@@ -39,7 +38,7 @@ async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_lat
     let forward = Forwarder {
         door: Ingress::Port(ExposedPort {
             number: 5432.try_into().unwrap(),
-            transport: orca_cluster::spec::Transport::Tcp,
+            transport: orca_model::spec::Transport::Tcp,
         }),
         services: dataplane.services(),
         tables: watch::channel(tables(&[])).1,

@@ -9,7 +9,7 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use orca_cluster::id::ReplicaId;
+use orca_model::id::ReplicaId;
 use orca_wire::cause::chain;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};

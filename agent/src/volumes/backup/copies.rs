@@ -11,19 +11,18 @@ use std::time::Instant;
 use std::{fs, io};
 
 use orca_backup::{Outcome, Task};
-use orca_cluster::backup::{Drill, Snapshot, VolumeName};
-use orca_cluster::plan::backup::restore::Check;
-use orca_cluster::volume::Location;
+use orca_model::backup::{Drill, Snapshot, VolumeName};
+use orca_model::desired::drill::Check;
+use orca_model::volume::Location;
 use orca_wire::cause::chain;
 use orca_wire::message::backup::{BackupStep, Staging};
 use tracing::warn;
 
 use super::{Backups, STAGE, beside_of, exchange, remove, unexpected};
 use crate::clock::now;
-use crate::docker::{Docker, words};
 use crate::docker::storage::renames;
-use crate::docker::storage::renames::Rename;
-use crate::docker::storage::renames::sync_parent;
+use crate::docker::storage::renames::{Rename, sync_parent};
+use crate::docker::{Docker, words};
 
 const MARKER: &str = ".orca-staged";
 

@@ -2,12 +2,7 @@
 
 use std::path::Path;
 
-use orca_backup::Access;
-use orca_backup::Job;
-use orca_backup::Outcome;
-use orca_backup::RunningJob;
-use orca_backup::Task;
-use orca_backup::WorkerMessage;
+use orca_backup::{Access, Job, Outcome, RunningJob, Task, WorkerMessage};
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::backup::BackupStep;
@@ -79,7 +74,12 @@ async fn pass(mut running: RunningJob, stream: &mut Stream) -> Result<Option<Str
             Ok(WorkerMessage::Bytes(bytes)) => stream.send_bytes(&bytes.0).await?,
             Ok(WorkerMessage::Ended(_)) => return Ok(None),
             Ok(
-                WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Reading(_) | WorkerMessage::Pause | WorkerMessage::Resume | WorkerMessage::CheckIdle,
+                WorkerMessage::Progress { .. }
+                | WorkerMessage::Working
+                | WorkerMessage::Reading(_)
+                | WorkerMessage::Pause
+                | WorkerMessage::Resume
+                | WorkerMessage::CheckIdle,
             ) => {}
             Ok(WorkerMessage::Failed(why)) => return Ok(Some(why)),
             Err(error) => return Ok(Some(chain(&error))),

@@ -8,19 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Request, StatusCode};
-use orca_cluster::spec::ai::Ai;
-use orca_cluster::state::State;
-use orca_outbound::Client;
-use orca_outbound::RequestError;
-use orca_outbound::Limits;
+use orca_model::spec::ai::Ai;
+use orca_model::state::State;
+use orca_outbound::{Client, Limits, RequestError};
 use orca_wire::cause::chain;
 use serde::{Deserialize, Serialize};
 
-pub use redact::Redactor;
-
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Vault;
-use crate::pki::vault::VaultError;
+pub use self::redact::Redactor;
+use crate::pki::vault::{SealContext, Vault, VaultError};
 
 /// One answer of a model. The command line waits a little longer than for all that one request takes.
 const ANSWER: Limits = Limits { within: Duration::from_secs(45), bytes: 1 << 20 };

@@ -1,5 +1,5 @@
 //! Coordinates backups on the leader. One operation runs at a time in the whole cluster, so that two nodes never create
-//! or prune a repository concurrently. [`orca_cluster::backup`] decides which node does which work, and the results are
+//! or prune a repository concurrently. [`orca_model::backup`] decides which node does which work, and the results are
 //! recorded in the cluster state.
 
 pub mod create;
@@ -10,28 +10,21 @@ pub mod state;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use orca_cluster::backup::state::StateBackup;
-use orca_cluster::backup::Snapshot;
-use orca_cluster::backup::BackupUpdate;
-use orca_cluster::backup::WHY_LENGTH_MAX;
-use orca_cluster::command::{Announcement, Command, Entry};
-use orca_cluster::event::Actor;
-use orca_cluster::event::EventKind;
-use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::backup;
-use orca_cluster::plan::backup::Batch;
-use orca_cluster::plan::backup::BackupObstacle;
-use orca_cluster::secret::{Opaque, Scope, SealedDataKey};
-use orca_cluster::spec::BackupSettings;
-use orca_cluster::spec::template::Template;
-use orca_cluster::state::State;
+use orca_cluster::plan::backup::{BackupObstacle, Batch};
+use orca_model::backup::state::StateBackup;
+use orca_model::backup::{BackupUpdate, Snapshot, WHY_LENGTH_MAX};
+use orca_model::command::{Announcement, Command, Entry};
+use orca_model::event::{Actor, EventKind};
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::secret::{Opaque, Scope, SealedDataKey};
+use orca_model::spec::BackupSettings;
+use orca_model::spec::template::Template;
+use orca_model::state::State;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::backup::Access;
-use orca_wire::message::backup::BackupRpc;
-use orca_wire::message::backup::BackupStep;
-use orca_wire::message::backup::BackupTask;
+use orca_wire::message::backup::{Access, BackupRpc, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
 use tokio::sync::{MutexGuard, mpsc};
 use tokio::time::timeout;
@@ -40,8 +33,7 @@ use zeroize::Zeroizing;
 
 use crate::api::{Core, conflict, failed, invalid, not_found};
 use crate::clock::{now, steady};
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Secret;
+use crate::pki::vault::{SealContext, Secret};
 
 /// By which the password of the repository is sealed.
 const KEY_NAME: &str = "@backup-repository";
@@ -352,7 +344,9 @@ pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
         }
         match asked.end().await {
             // All see the same.
-            Ok(()) if !access.repository.is_directory() => return Ok(RepositoryListing { unread: Vec::new(), ..listed }),
+            Ok(()) if !access.repository.is_directory() => {
+                return Ok(RepositoryListing { unread: Vec::new(), ..listed });
+            }
             Ok(()) => {}
             Err(why) => listed.unread.push(format!("{}: {why}", state.node_name(node))),
         }

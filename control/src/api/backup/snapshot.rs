@@ -1,15 +1,13 @@
 //! Exports the cluster state as one file. Secrets stay sealed and can be decrypted only with the unseal key.
 
-use orca_cluster::time::Timestamp;
+use orca_model::time::Timestamp;
 use orca_wire::Stream;
 use orca_wire::message::client::{Refused, Response};
 use orca_wire::stream::StreamError;
 
-use crate::api::Core;
-use crate::api::backup;
-use crate::api::failed;
-use crate::raft::archive;
+use crate::api::{Core, backup, failed};
 use crate::auth::{Caller, Object, Verb};
+use crate::raft::archive;
 
 /// As it is now.
 pub async fn save(core: &Core, caller: &Caller, stream: Stream) -> Result<(), StreamError> {

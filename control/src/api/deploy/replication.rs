@@ -11,16 +11,14 @@ use futures_util::stream::FuturesUnordered;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::Blob;
 use orca_wire::message::client::Refused;
-use orca_wire::message::peer::KeepModuleResponse;
-use orca_wire::message::peer::PeerRequest;
+use orca_wire::message::peer::{KeepModuleResponse, PeerRequest};
 use orca_wire::stream::StreamError;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::api::Core;
-use crate::api::failed;
-use crate::store::blob::referenced_modules;
+use crate::api::{Core, failed};
 use crate::raft::{Member, RaftId};
+use crate::store::blob::referenced_modules;
 
 /// For one module from one server to another.
 const TRANSFER_MAX: Duration = Duration::from_secs(60);

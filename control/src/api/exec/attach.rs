@@ -1,18 +1,14 @@
 //! Relays the output of a job or a one-off command from its node to the client that started it. Nothing is buffered beyond
 //! the streams' windows, so a slow client slows the container down.
 
-use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::{Refused, Response, Resume};
-use orca_wire::stream::RelayError;
-use orca_wire::stream::StreamError;
+use orca_wire::stream::{RelayError, StreamError};
 
-use crate::api::Core;
-use crate::api::failed;
-use crate::api::no_service;
-use crate::api::not_found;
+use crate::api::{Core, failed, no_service, not_found};
 use crate::auth::{Caller, Object, Verb};
 
 pub async fn attach(

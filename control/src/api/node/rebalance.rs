@@ -2,19 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use orca_cluster::command::{Command, Refusal};
-use orca_cluster::id::{NodeId, ReplicaId};
-use orca_cluster::plan::rebalance::{self, Rebalance};
-use orca_cluster::status::moves::{self, MoveStatus};
+use orca_cluster::plan::rebalance;
+use orca_diagnose::status::moves;
+use orca_model::command::{Command, Refusal};
+use orca_model::id::{NodeId, ReplicaId};
+use orca_model::status::moves::MoveStatus;
+use orca_model::status::rebalance::Rebalance;
 use orca_wire::message::client::{Refused, Response};
 use tokio::task::spawn_blocking;
 
-use crate::api::ApiResult;
-use crate::api::Core;
-use crate::api::TRIES_MAX;
-use crate::api::conflict;
-use crate::api::failed;
-use crate::api::refused;
+use crate::api::{ApiResult, Core, TRIES_MAX, conflict, failed, refused};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
 use crate::leader::Overview;

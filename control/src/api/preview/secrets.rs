@@ -2,20 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::id::Label;
 use orca_cluster::preview::address::{Addresses, texts_with_secrets};
 use orca_cluster::preview::database::connections;
-use orca_cluster::secret::{Scope, SealedValue, SecretName};
-use orca_cluster::spec::Service;
-use orca_cluster::state::{SecretRecord, State};
+use orca_model::id::Label;
+use orca_model::secret::{Scope, SealedValue, SecretName};
+use orca_model::spec::Service;
+use orca_model::state::{SecretRecord, State};
 use orca_wire::message::client::{Refused, SetSecret};
 use zeroize::Zeroizing;
 
 use crate::api::secret::{data_key, vault};
 use crate::api::{Core, conflict, invalid};
 use crate::auth::Caller;
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Secret;
+use crate::pki::vault::{SealContext, Secret};
 
 /// Seals the values that differ from those that the preview has.
 pub async fn seal(

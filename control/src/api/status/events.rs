@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use orca_cluster::event::Event;
-use orca_cluster::id::Label;
-use orca_cluster::state::State;
+use orca_model::event::Event;
+use orca_model::id::Label;
+use orca_model::state::State;
 use orca_wire::message::client::{EventsQuery, Refused};
 use tokio::sync::mpsc;
 
-use crate::api::Core;
-use crate::api::Items;
-use crate::api::STREAM_QUEUE;
+use crate::api::{Core, Items, STREAM_QUEUE};
 use crate::auth::{Caller, Object, Verb};
 
 /// Events as asked for, oldest first; following, also those to come. Whoever is limited to a project is shown events

@@ -1,6 +1,6 @@
 //! Runs a volume move on the leader, and cleans up after a move whose leader was lost.
 //!
-//! The state decides whether each step is safe (`orca_cluster::command::volume`). Until the last one is committed, the
+//! The state decides whether each step is safe (`orca_cluster::apply::volume`). Until the last one is committed, the
 //! source has the only authoritative copy.
 
 use std::collections::BTreeMap;
@@ -8,24 +8,21 @@ use std::convert::Infallible;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use orca_cluster::backup::VolumeName;
-use orca_cluster::command::volume::VolumeUpdate;
-use orca_cluster::command::{Command, Entry};
-use orca_cluster::event::Actor;
-use orca_cluster::goal::DesiredReplica;
-use orca_cluster::id::{NodeId, ServiceName};
-use orca_cluster::plan::volume_move::{self, MovePlan};
-use orca_cluster::secret::{Opaque, SecretName};
-use orca_cluster::state::State;
-use orca_cluster::state::volume_move::Destination;
-use orca_cluster::state::volume_move::VolumeMovePhase;
-use orca_cluster::volume::Location;
+use orca_cluster::plan::volume_move;
+use orca_model::backup::VolumeName;
+use orca_model::command::volume::VolumeUpdate;
+use orca_model::command::{Command, Entry};
+use orca_model::desired::DesiredReplica;
+use orca_model::event::Actor;
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::secret::{Opaque, SecretName};
+use orca_model::state::State;
+use orca_model::state::volume_move::{Destination, VolumeMovePhase};
+use orca_model::status::moves::MovePlan;
+use orca_model::volume::Location;
 use orca_wire::cause::chain;
 use orca_wire::message::client::Refused;
-use orca_wire::message::volume::MoveStep;
-use orca_wire::message::volume::Moved;
-use orca_wire::message::volume::TransferRpc;
-use orca_wire::message::volume::TransferReply;
+use orca_wire::message::volume::{MoveStep, Moved, TransferReply, TransferRpc};
 use tokio::sync::{MutexGuard, mpsc};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -224,8 +221,7 @@ impl Mover<'_> {
     ) -> Result<(u64, BTreeMap<VolumeName, Location>), Refused> {
         let MovePlan { volumes, services, from, to, from_id, to_id } = &self.plan;
         self.note(format!("checking images and disk space on {to}"));
-        let measured =
-            relay::ask(self.core, *from_id, TransferRpc::Measure(sources.to_vec())).await.map_err(failed)?;
+        let measured = relay::ask(self.core, *from_id, TransferRpc::Measure(sources.to_vec())).await.map_err(failed)?;
         let TransferReply::Measured { bytes } = measured else { return Err(failed(relay::unexpected(from))) };
         let taken = |volume: &VolumeName| {
             let retained = state.volumes.get(volume).into_iter().flat_map(|record| &record.retained);
@@ -337,8 +333,11 @@ async fn recover_in_term(core: &Core) {
 /// The caller holds `Core::volume_move`, so no task of this server runs the recorded move.
 async fn abort_abandoned(core: &Core) {
     if let Some(id) = core.raft.state().active_move().map(|current| current.id) {
-        propose(core, VolumeUpdate::AbortMove { id, why: "the server that ran the move became unavailable".to_owned() })
-            .await;
+        propose(
+            core,
+            VolumeUpdate::AbortMove { id, why: "the server that ran the move became unavailable".to_owned() },
+        )
+        .await;
     }
 }
 

@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use orca_cluster::id::NodeId;
+use orca_model::id::NodeId;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::volume::SendPass;
-use orca_wire::message::volume::TransferRpc;
-use orca_wire::message::volume::TransferReply;
+use orca_wire::message::volume::{SendPass, TransferReply, TransferRpc};
 use orca_wire::stream::{Item, Receiver, StreamError};
 use tokio::time::timeout;
 

@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use orca_cluster::spec::gitops::GitOps;
-use orca_cluster::time::Timestamp;
-use orca_cluster::webhook::Relation;
-use orca_cluster::webhook::delivery::Commit;
-use orca_cluster::webhook::repo::{Branch, Repo, Scheme};
+use orca_model::spec::gitops::GitOps;
+use orca_model::time::Timestamp;
+use orca_model::webhook::Relation;
+use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::repo::{Branch, Repo, Scheme};
 use orca_outbound::is_public;
 use tokio::process::Command;
 use tokio::time::timeout;

@@ -1,4 +1,4 @@
-//! Synchronizes the cluster with a Git repository after a push or a poll. [`orca_cluster::webhook`] decides which
+//! Synchronizes the cluster with a Git repository after a push or a poll. [`orca_model::webhook`] decides which
 //! commits are new or due and which services may be pruned. The deploy is an ordinary one, authorized by the webhook's
 //! role. If the repository cannot be read, the push is retried until it can.
 
@@ -8,47 +8,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use orca_cluster::command::Command;
-use orca_cluster::command::put::{PutOutcome, ServiceOutcome};
-use orca_cluster::event::Actor;
-use orca_cluster::id::ServiceName;
 use orca_cluster::plan::webhook::may_prune;
-use orca_cluster::secret::{SecretName, TokenId};
-use orca_cluster::spec::Project;
-use orca_cluster::spec::gitops::GitOps;
-use orca_cluster::state::{Role, State};
-use orca_cluster::time::Timestamp;
-use orca_cluster::webhook::delivery::Commit;
-use orca_cluster::webhook::SyncTrigger;
-use orca_cluster::webhook::PushOutcome;
-use orca_cluster::webhook::Handled;
-use orca_cluster::webhook::POLLED;
-use orca_cluster::webhook::Pending;
-use orca_cluster::webhook::Relation;
-use orca_cluster::webhook::WebhookTarget;
-use orca_cluster::webhook::WebhookUpdate;
-use orca_cluster::webhook::Webhook;
-use orca_cluster::webhook::is_due;
-use orca_files::ConfigLoadError;
-use orca_files::ReadOptions;
-use orca_files::LoadedConfig;
+use orca_config::files::{ConfigLoadError, LoadedConfig, ReadOptions};
+use orca_model::command::Command;
+use orca_model::command::put::{PutOutcome, ServiceOutcome};
+use orca_model::event::Actor;
+use orca_model::id::ServiceName;
+use orca_model::secret::{SecretName, TokenId};
+use orca_model::spec::Project;
+use orca_model::spec::gitops::GitOps;
+use orca_model::state::{Role, State};
+use orca_model::time::Timestamp;
+use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::{
+    Handled, POLLED, Pending, PushOutcome, Relation, SyncTrigger, Webhook, WebhookTarget, WebhookUpdate, is_due,
+};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::caller;
-use crate::api::ApiResult;
-use crate::api::Core;
-use crate::api::deploy;
-use crate::api::service;
+use crate::api::webhook::git::{FetchRequest, GitError, Mirror, Tree};
+use crate::api::{ApiResult, Core, deploy, service};
 use crate::auth::Caller;
-use crate::api::webhook::git::GitError;
-use crate::api::webhook::git::Mirror;
-use crate::api::webhook::git::Tree;
-use crate::api::webhook::git::FetchRequest;
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Secret;
+use crate::pki::vault::{SealContext, Secret};
 
 /// Before something that could not be written is proposed again.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
@@ -178,7 +162,9 @@ async fn redeploy(core: &Core, id: &TokenId, hook: &Webhook, name: &ServiceName,
                 // Whether it is over shows at the next try.
                 let _ = timeout(ROLLOUT_MAX, over).await;
             }
-            Err(refused) => return handled(commit, PushOutcome::Failed, format!("{name} was not redeployed: {refused}")),
+            Err(refused) => {
+                return handled(commit, PushOutcome::Failed, format!("{name} was not redeployed: {refused}"));
+            }
         }
     }
 }
@@ -203,7 +189,9 @@ fn is_rolling(core: &Core, name: &ServiceName) -> bool {
 
 /// What a push to the repository of a hook would do now.
 pub async fn rehearse(core: &Core, id: &TokenId, hook: &Webhook) -> Result<(Commit, Vec<String>), String> {
-    let WebhookTarget::Infra { path } = &hook.target else { return Err("the webhook does not read a repository".to_owned()) };
+    let WebhookTarget::Infra { path } = &hook.target else {
+        return Err("the webhook does not read a repository".to_owned());
+    };
     let directory = directory(core).join(format!("test-{id}-{:x}", rand::random::<u64>()));
     let scratch = Scratch(directory);
     let mirror = Mirror::at(scratch.0.clone());
@@ -353,7 +341,12 @@ impl Source {
     }
 
     /// What each project's deploy would do; or everything that stands in the way of one, and then none is deployed.
-    async fn plan(&self, core: &Core, caller: &Caller, written: &LoadedConfig) -> Result<Vec<(Deploy, PutOutcome)>, String> {
+    async fn plan(
+        &self,
+        core: &Core,
+        caller: &Caller,
+        written: &LoadedConfig,
+    ) -> Result<Vec<(Deploy, PutOutcome)>, String> {
         let is_admin = self.hook.role == Role::Admin && self.hook.project.is_none();
         let (mut planned, mut wrong) = (Vec::new(), Vec::new());
         for project in &written.projects {
@@ -436,7 +429,7 @@ fn read_files(tree: &Tree, path: Option<&str>) -> Result<LoadedConfig, ConfigLoa
         true => Some(("a Git LFS pointer, not the file itself", "commit the module itself")),
         false => Some(("not WebAssembly", "commit the .wasm file that your build produces")),
     };
-    let found = orca_files::in_directory(&directory)?;
+    let found = orca_config::files::in_directory(&directory)?;
     if found.services.is_empty() {
         let place = path.map_or_else(|| "the repository".to_owned(), |path| format!("{path} (set by `path`)"));
         let message = format!("there is no service.toml or services/*/service.toml in {place}; nothing was changed");
@@ -447,7 +440,7 @@ fn read_files(tree: &Tree, path: Option<&str>) -> Result<LoadedConfig, ConfigLoa
         let message = format!("{} is a symbolic link, which is not followed; commit the file itself", link.display());
         return Err(fault(message));
     }
-    orca_files::read(&found, ReadOptions { within: Some(&tree.root), not_a_module })
+    orca_config::files::read(&found, ReadOptions { within: Some(&tree.root), not_a_module })
 }
 
 /// In one line.

@@ -11,9 +11,7 @@ use utoipa::openapi::{
     ComponentsBuilder, Content, InfoBuilder, OpenApi, OpenApiBuilder, PathItem, PathsBuilder, Required, ResponseBuilder,
 };
 
-use super::Route;
-use super::routes;
-use super::schema;
+use super::{Route, routes, schema};
 
 const DESCRIPTION: &str = "The cluster's HTTP API. It supports every CLI operation except running a command in a \
                            replica (`orca exec`), which needs a bidirectional stream. Errors are problem+json.";

@@ -4,9 +4,9 @@
 //! A type is `string`, `integer`, `number`, `boolean`, `any`, the name of one below, `[a list]` or `{a map}` of one, and
 //! `…?` if it may be null. A field whose name ends in `?` may be absent. Times are milliseconds since 1970.
 
-use orca_cluster::id::{LABEL_LENGTH_MAX, Label, ServiceName};
-use orca_cluster::secret::{TOKEN_ID_LENGTH, TOKEN_NAME_LENGTH_MAX, TokenId, TokenName};
-use orca_cluster::spec::template::{SECRET_NAME_LENGTH_MAX, SECRET_NAME_PATTERN};
+use orca_model::id::{LABEL_LENGTH_MAX, Label, ServiceName};
+use orca_model::secret::{TOKEN_ID_LENGTH, TOKEN_NAME_LENGTH_MAX, TokenId, TokenName};
+use orca_model::spec::template::{SECRET_NAME_LENGTH_MAX, SECRET_NAME_PATTERN};
 use utoipa::openapi::schema::{AdditionalProperties, SchemaType};
 use utoipa::openapi::{ArrayBuilder, ObjectBuilder, OneOfBuilder, Ref, RefOr, Schema, Type};
 

@@ -4,17 +4,18 @@
 use std::fs;
 use std::path::PathBuf;
 
-use orca_cluster::command::put::PutServices;
-use orca_cluster::command::{self, Announcement, Applied, Command};
-use orca_cluster::event::Actor;
-use orca_cluster::event::EventKind;
-use orca_cluster::limit::Limits;
-use orca_cluster::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName};
-use orca_cluster::spec::toml::{self, SourceFile};
-use orca_cluster::spec::{Project, Settings, Source, check};
-use orca_cluster::time::Timestamp;
-use orca_cluster::webhook::WebhookUpdate;
-use orca_cluster::webhook::delivery::{Commit, Push};
+use orca_cluster::apply::Apply as _;
+use orca_config::toml;
+use orca_config::toml::SourceFile;
+use orca_model::command::put::PutServices;
+use orca_model::command::{Announcement, Applied, Command};
+use orca_model::event::{Actor, EventKind};
+use orca_model::limit::Limits;
+use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName};
+use orca_model::spec::{Project, Settings, Source, check};
+use orca_model::time::Timestamp;
+use orca_model::webhook::WebhookUpdate;
+use orca_model::webhook::delivery::{Commit, Push};
 use proptest::prelude::*;
 
 use super::*;
@@ -31,10 +32,10 @@ fn membership() -> Membership {
     }
 }
 
-fn change() -> command::Entry {
+fn change() -> orca_model::command::Entry {
     let announcement =
         Announcement { kind: EventKind::ScheduleRan, service: None, replica: None, text: "it ran".into() };
-    command::Entry {
+    orca_model::command::Entry {
         at: Timestamp(1_700_000_000_000),
         actor: Actor::Orca,
         source: None,
@@ -43,7 +44,7 @@ fn change() -> command::Entry {
 }
 
 /// Commands that came after the first version: one of each, with a secret's ciphertext in it.
-fn later_changes() -> Vec<(&'static str, command::Entry)> {
+fn later_changes() -> Vec<(&'static str, orca_model::command::Entry)> {
     let ciphertext = || Ciphertext { nonce: Opaque(vec![1, 2]), bytes: Opaque(vec![3, 4]) };
     let key = DataKeyId { scope: Scope::Global, version: 2 };
     let name: SecretName = "shop/A".parse().unwrap();
@@ -59,7 +60,7 @@ fn later_changes() -> Vec<(&'static str, command::Entry)> {
         ("entry-put-services", Command::PutServices(services())),
         ("entry-webhook", Command::Webhook(Box::new(webhook()))),
     ];
-    commands.into_iter().map(|(name, command)| (name, command::Entry { command, ..change() })).collect()
+    commands.into_iter().map(|(name, command)| (name, orca_model::command::Entry { command, ..change() })).collect()
 }
 
 /// A push that a hook has taken.
@@ -228,7 +229,7 @@ fn a_rule_that_has_become_stricter_does_not_keep_the_store_from_opening() {
     };
     let mut state = State::default();
     for (index, command) in (1..).zip([Command::PutServices(put), Command::SetSettings(Box::new(settings))]) {
-        let entry = command::Entry { command, ..change() };
+        let entry = orca_model::command::Entry { command, ..change() };
         let stored = encode(&Entry { term: 1, index, payload: Payload::Change(entry.into()) });
         let Payload::Change(entry) = decode::<Entry>(&stored).unwrap().payload else { panic!("it was a change") };
         assert!(matches!(state.apply(index, entry.into_entry()), Applied::Done { .. }));
@@ -252,7 +253,7 @@ fn an_entry_is_stored_and_forwarded_with_the_fields_that_this_build_does_not_kno
 #[test]
 fn everything_that_contains_a_raise_has_a_format_that_older_releases_refuse() {
     let command = Command::RaiseVersion { parent: State::default().generation, to: ClusterVersion::V2 };
-    let raise = command::Entry { command, ..change() };
+    let raise = orca_model::command::Entry { command, ..change() };
     let mut state = State::default();
     state.apply(AT.index, raise.clone());
     let (raise, raised) = (entry(Payload::Change(raise.into())), Snapshot { state, ..snapshot() });

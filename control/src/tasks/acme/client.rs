@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use hyper::header::RETRY_AFTER;
 use hyper::{Request, Response, StatusCode, Uri};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
-use orca_cluster::time::Timestamp;
+use orca_model::time::Timestamp;
 use orca_outbound::{self as outbound, Limits};
 
 /// Authorities sign while the request waits; chains have a few KiB.
@@ -22,7 +22,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 #[derive(Debug, thiserror::Error)]
 pub enum AcmeError {
     #[error(transparent)]
-    Unanswered(#[from] outbound::Fault),
+    Unanswered(#[from] outbound::RequestError),
     #[error("{host} responded with {status}{}", .problem.as_ref().map_or_else(String::new, |problem| format!(": {}", said(problem))))]
     Refused { host: String, status: StatusCode, problem: Option<Problem>, retry_at: Option<Timestamp> },
     #[error("`{0}` is not a valid CA URL; it must start with https://")]

@@ -14,12 +14,11 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::HeaderValue;
-use orca_cluster::spec::edge::{RateLimit, password_hash};
+use orca_model::spec::edge::{RateLimit, password_hash};
 use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
-use super::rate_limit::Limiter;
-use super::rate_limit::Quota;
+use super::rate_limit::{Limiter, Quota};
 
 /// Requests that wait for a check: more than a page has images, and 25 seconds of checks if all are different.
 const WAITING_MAX: usize = 256;

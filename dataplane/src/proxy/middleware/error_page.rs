@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use http::header::{self, HeaderValue};
 use http::{HeaderMap, Method, Response, StatusCode};
-use orca_cluster::id::ServiceName;
-use orca_cluster::path::PathProblem;
-use orca_cluster::resource::Memory;
-use orca_cluster::route::Absence;
-use orca_cluster::traffic::ResponseDefect;
+use orca_model::id::ServiceName;
+use orca_model::network::path::PathProblem;
+use orca_model::report::traffic::ResponseDefect;
+use orca_model::resource::Memory;
+use orca_model::route::Absence;
 
-use crate::proxy::protocol::framing::Violation;
-use crate::proxy::protocol::grpc::Call;
-use crate::proxy::protocol::grpc::Code;
-use crate::proxy::protocol::header::X_REQUEST_ID;
 use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::framing::Violation;
+use crate::proxy::protocol::grpc::{Call, Code};
+use crate::proxy::protocol::header::X_REQUEST_ID;
 use crate::proxy::upstream::wasm::ModuleError;
 
 /// Why the proxy responds with an error instead of a replica's response.

@@ -2,11 +2,9 @@
 //! framing headers and the headers that the proxy sets cannot be changed.
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
-use orca_cluster::spec::edge::HeaderRules;
+use orca_model::spec::edge::HeaderRules;
 
-use crate::proxy::protocol::header::folded;
-use crate::proxy::protocol::header::is_of_hop;
-use crate::proxy::protocol::header::is_ours;
+use crate::proxy::protocol::header::{folded, is_of_hop, is_ours};
 
 /// Header rules, applied in the order of the fields.
 #[derive(Debug, Clone, Default)]

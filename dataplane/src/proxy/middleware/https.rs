@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::header::{HeaderValue, LOCATION};
 use http::uri::PathAndQuery;
 use http::{Response, StatusCode};
-use orca_cluster::spec::edge::{Edge, Tls};
+use orca_model::spec::edge::{Edge, Tls};
 
 use crate::proxy::protocol::body::Body;
 
@@ -65,7 +65,9 @@ impl HttpsPolicy {
         match self.tls {
             TlsRequirement::Never if is_secure => HttpsDecision::Misdirected,
             TlsRequirement::Never => HttpsDecision::Pass,
-            TlsRequirement::Wanted | TlsRequirement::Always if is_secure && is_certified && self.hsts.is_some() => HttpsDecision::PassAndTell,
+            TlsRequirement::Wanted | TlsRequirement::Always if is_secure && is_certified && self.hsts.is_some() => {
+                HttpsDecision::PassAndTell
+            }
             TlsRequirement::Wanted | TlsRequirement::Always if is_secure || is_secure_elsewhere => HttpsDecision::Pass,
             TlsRequirement::Wanted | TlsRequirement::Always if is_certified && has_port => HttpsDecision::Redirect,
             TlsRequirement::Wanted => HttpsDecision::Pass,

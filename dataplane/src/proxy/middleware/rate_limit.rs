@@ -14,10 +14,11 @@
 use std::fmt;
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use orca_cluster::spec::edge::RateLimit;
+use orca_model::spec::edge::RateLimit;
 
 const BUCKETS: usize = 1 << 14;
 /// What one line of a processor's cache holds.

@@ -3,8 +3,9 @@
 //! would interpret `//evil.example` as another server.
 
 use http::{HeaderValue, StatusCode};
-use orca_cluster::path::covers;
-use orca_cluster::spec::edge::{self, RedirectFrom};
+use orca_model::network::path::covers;
+use orca_model::spec::edge;
+use orca_model::spec::edge::RedirectFrom;
 
 /// Redirect rules in configuration order. The first match applies.
 #[derive(Debug)]
@@ -47,7 +48,7 @@ impl Redirects {
         Redirects(redirects.iter().map(redirect).collect())
     }
 
-    /// `path` is a [resolved](orca_cluster::path::resolve) one, and `query` has its `?`.
+    /// `path` is a [resolved](orca_model::network::path::resolve) one, and `query` has its `?`.
     pub fn find(&self, host: Option<&str>, path: &[u8], query: &[u8]) -> Option<RedirectResponse> {
         self.0.iter().find_map(|Redirect { from, to, status }| {
             let rest = match from {
@@ -115,7 +116,7 @@ fn push_escaped(to: &mut Vec<u8>, bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::path::resolve;
+    use orca_model::network::path::resolve;
     use proptest::prelude::*;
 
     use super::*;

@@ -6,13 +6,11 @@ use std::rc::Rc;
 
 use http::Uri;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
-use orca_cluster::spec::edge::HeaderRules;
+use orca_model::spec::edge::HeaderRules;
 
 use super::headers::FieldRules;
 use super::redirect::without_prefix;
-use crate::proxy::protocol::uri::escaped;
-use crate::proxy::protocol::uri::split_query;
-use crate::proxy::protocol::uri::with_path;
+use crate::proxy::protocol::uri::{escaped, split_query, with_path};
 
 static X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 

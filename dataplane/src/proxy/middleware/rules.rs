@@ -11,28 +11,23 @@ use std::time::Instant;
 use http::Response;
 use http::header::{self, HeaderMap, HeaderValue};
 use ipnet::IpNet;
-use orca_cluster::certificate::KeyName;
-use orca_cluster::id::{ReplicaId, Revision, ServiceName};
-use orca_cluster::route::{self, Tables, Upstream};
-use orca_cluster::spec::edge::{self, Edge, RateLimit};
+use orca_model::certificate::KeyName;
+use orca_model::id::{ReplicaId, Revision, ServiceName};
+use orca_model::route;
+use orca_model::route::{Tables, Upstream};
+use orca_model::spec::edge;
+use orca_model::spec::edge::{Edge, RateLimit};
 
+use super::basic_auth::{AuthError, Logins, Users};
 use super::compress::{self, Coding, Encoder, Encoders};
-use super::headers::FieldRules;
-use super::rate_limit::Limiter;
-use super::rate_limit::Quota;
-use super::basic_auth::AuthError;
-use super::basic_auth::Logins;
-use super::basic_auth::Users;
 use super::error_page::Refusal;
-use super::redirect::RedirectResponse;
-use super::redirect::Redirects;
+use super::headers::FieldRules;
+use super::rate_limit::{Limiter, Quota};
+use super::redirect::{RedirectResponse, Redirects};
 use super::rewrite::Rewrite;
-use super::sticky::Sessions;
-use super::sticky::Affinity;
-use super::sticky::is_for_everybody;
+use super::sticky::{Affinity, Sessions, is_for_everybody};
 use crate::config::DecryptedSecrets;
-use crate::proxy::protocol::body::Body;
-use crate::proxy::protocol::body::BodyRules;
+use crate::proxy::protocol::body::{Body, BodyRules};
 
 /// The state that the rules of all services share for the lifetime of the proxy.
 #[derive(Debug)]

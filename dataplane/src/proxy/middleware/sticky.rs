@@ -14,7 +14,7 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::header::{self, HeaderMap, HeaderValue};
-use orca_cluster::id::{ReplicaId, ServiceName};
+use orca_model::id::{ReplicaId, ServiceName};
 
 use super::rate_limit::network;
 
@@ -184,7 +184,8 @@ mod tests {
             cookie = returned(&service.cookie(ReplicaId(index as u64 % 2 + 1), &request(&[&cookie]), false).unwrap());
         }
         let wishes: Vec<Affinity> = all.iter().map(|service| service.wish(&request(&[&cookie]))).collect();
-        let expected = |index: u64| if index < 2 { Affinity::NewSession } else { Affinity::Replica(ReplicaId(index % 2 + 1)) };
+        let expected =
+            |index: u64| if index < 2 { Affinity::NewSession } else { Affinity::Replica(ReplicaId(index % 2 + 1)) };
         assert_eq!(wishes, (0..all.len() as u64).map(expected).collect::<Vec<_>>());
     }
 

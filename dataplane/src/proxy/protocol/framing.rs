@@ -234,7 +234,9 @@ impl Framing {
                     let left = skip(&mut bytes, left);
                     self.place = if left == 0 { FramingState::ChunkEnd } else { FramingState::ChunkData(left) };
                 }
-                FramingState::Head | FramingState::ChunkSize | FramingState::ChunkEnd | FramingState::Trailers => self.line(&mut bytes)?,
+                FramingState::Head | FramingState::ChunkSize | FramingState::ChunkEnd | FramingState::Trailers => {
+                    self.line(&mut bytes)?
+                }
             }
         }
         Ok(fed - bytes.len())
@@ -292,7 +294,9 @@ impl Framing {
     fn count(&mut self, bytes: usize) -> Result<(), Violation> {
         self.head.bytes += bytes;
         match self.place {
-            FramingState::ChunkSize | FramingState::ChunkEnd if self.head.bytes > CHUNK_LINE_BYTES_MAX => Err(Violation::Chunk),
+            FramingState::ChunkSize | FramingState::ChunkEnd if self.head.bytes > CHUNK_LINE_BYTES_MAX => {
+                Err(Violation::Chunk)
+            }
             FramingState::Head | FramingState::Trailers if self.head.bytes > self.bounds.head_bytes_max => {
                 Err(Violation::HeadTooLarge)
             }
@@ -315,7 +319,11 @@ impl Framing {
                 self.line.extend_from_slice(&line[..line.len().min(TOLD_BYTES_MAX)]);
             }),
             FramingState::Head => field_begun(line, has_ended),
-            FramingState::Sized(_) | FramingState::ChunkData(_) | FramingState::ChunkSize | FramingState::ChunkEnd | FramingState::Trailers => Ok(()),
+            FramingState::Sized(_)
+            | FramingState::ChunkData(_)
+            | FramingState::ChunkSize
+            | FramingState::ChunkEnd
+            | FramingState::Trailers => Ok(()),
         }
     }
 
@@ -545,8 +553,9 @@ fn chunk_size(line: &[u8]) -> Result<u64, Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     const BOUNDS: HeadLimits = HeadLimits { head_bytes_max: 256, fields_max: 4 };
 

@@ -237,9 +237,11 @@ fn has_token(value: &HeaderValue, token: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use proptest::prelude::*;
     use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
 
     fn headers(fields: &[(&str, &str)]) -> HeaderMap {
         let parse = |&(name, value): &(&str, &str)| {

@@ -112,8 +112,9 @@ pub fn close_to_replica(mask: [u8; 4]) -> [u8; 8] {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     /// A masked frame, as clients send them.
     fn frame(opcode: u8, length: usize) -> Vec<u8> {

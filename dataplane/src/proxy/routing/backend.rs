@@ -6,15 +6,15 @@
 
 use std::io;
 
-use orca_cluster::id::{ReplicaId, Revision};
-use orca_cluster::route::{self, Upstream};
-use orca_cluster::spec::Protocol;
+use orca_model::id::{ReplicaId, Revision};
+use orca_model::route;
+use orca_model::route::Upstream;
+use orca_model::spec::Protocol;
 
 use super::balance::{Candidate, is_our_shortage};
-use crate::proxy::telemetry::metrics::ReplicaTraffic;
-use crate::proxy::telemetry::metrics::TrafficKind;
-use crate::proxy::upstream::target::Target;
 use crate::mesh::RESTARTING;
+use crate::proxy::telemetry::metrics::{ReplicaTraffic, TrafficKind};
+use crate::proxy::upstream::target::Target;
 
 /// A replica as a backend of one service.
 #[derive(Debug, Clone)]

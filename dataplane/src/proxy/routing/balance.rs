@@ -9,7 +9,7 @@
 use std::io;
 use std::time::Duration;
 
-use orca_cluster::id::Revision;
+use orca_model::id::Revision;
 
 /// Failures in a row after which a replica is ejected: one is noise, and each costs a retried request.
 const FAILURES_TO_EJECT: u32 = 3;
@@ -161,8 +161,9 @@ pub fn is_our_shortage(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     const NEAR: Candidate = Candidate { weight: 1, load: 0, available: true, revision: Revision(1), is_far: false };
     const FAR: Candidate = Candidate { is_far: true, ..NEAR };

@@ -3,7 +3,7 @@
 //! A request tries replicas in rounds. Within a round it avoids the replicas that did not accept it. Busy modules return it
 //! immediately at first; when all of them have done so, it queues at the next one.
 
-use orca_cluster::id::ReplicaId;
+use orca_model::id::ReplicaId;
 
 use crate::proxy::upstream::wasm::WhenBusy;
 

@@ -6,9 +6,9 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use orca_cluster::path::{covers, resolve};
-use orca_cluster::route::RouteKey;
-use orca_cluster::spec::Host;
+use orca_model::network::path::{covers, resolve};
+use orca_model::route::RouteKey;
+use orca_model::spec::Host;
 
 /// The routes of one set of tables, indexed for lookup. `T` is the destination of a route.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl<T> Routes<T> {
     }
 
     /// `host` as [`host_name`] gives it; without one only routes for any host match.
-    /// `path` as [`resolve`](orca_cluster::path::resolve) gives it.
+    /// `path` as [`resolve`](orca_model::network::path::resolve) gives it.
     /// Also gives the prefix that covers it.
     pub fn find(&self, host: Option<&str>, path: &[u8]) -> Option<(&str, &T)> {
         self.paths(host).find(path)
@@ -129,9 +129,10 @@ fn is_digits(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use orca_cluster::spec::Route;
+    use orca_model::spec::Route;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn routes(keys: &[&str]) -> Vec<RouteKey> {
         keys.iter().map(|key| RouteKey::try_from((*key).to_owned()).expect("a route")).collect()

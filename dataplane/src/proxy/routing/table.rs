@@ -9,32 +9,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderValue;
-use orca_cluster::certificate::Challenge;
-use orca_cluster::id::{Label, ReplicaId, Revision, ServiceName};
-use orca_cluster::path::covers;
-use orca_cluster::resource::Memory;
-use orca_cluster::route::{Absence, Tables, Upstream};
-use orca_cluster::spec::{self, Protocol};
+use orca_model::certificate::Challenge;
+use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
+use orca_model::network::path::covers;
+use orca_model::resource::Memory;
+use orca_model::route::{Absence, Tables, Upstream};
+use orca_model::spec;
+use orca_model::spec::Protocol;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::backend::{BackendEntry, ReplicaHandle};
 use super::balance::{Health, Locality, choose};
-use crate::proxy::tls::certificate::Certificates;
-use crate::proxy::telemetry::metrics;
-use crate::proxy::telemetry::metrics::MetricsRegistry;
-use crate::proxy::telemetry::metrics::ReplicaTraffic;
-use crate::proxy::telemetry::metrics::TrafficKind;
-use crate::proxy::middleware::https::TlsRequirement;
-use crate::proxy::middleware::https::HttpsPolicy;
-use crate::proxy::upstream::pool::Pool;
-use crate::proxy::middleware::rewrite::Rewrite;
 use super::route::Routes;
+use crate::proxy::middleware::https::{HttpsPolicy, TlsRequirement};
+use crate::proxy::middleware::rewrite::Rewrite;
 use crate::proxy::middleware::rules::Rules;
-use crate::proxy::middleware::sticky::Affinity;
-use crate::proxy::middleware::sticky::lot;
-use crate::proxy::upstream::target::Target;
+use crate::proxy::middleware::sticky::{Affinity, lot};
+use crate::proxy::telemetry::metrics;
+use crate::proxy::telemetry::metrics::{MetricsRegistry, ReplicaTraffic, TrafficKind};
+use crate::proxy::tls::certificate::Certificates;
 use crate::proxy::upstream::h2::H2Pool;
+use crate::proxy::upstream::pool::Pool;
+use crate::proxy::upstream::target::Target;
 
 /// How long a client may take to answer the end of a WebSocket that it is asked for.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);

@@ -8,23 +8,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::id::ServiceName;
-use orca_cluster::route::Tables;
+use orca_model::id::ServiceName;
+use orca_model::route::Tables;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
-use crate::proxy::tls::certificate::Certificates;
 use super::connection::Connection;
-use crate::proxy::telemetry::metrics::RequestSource;
-use crate::proxy::middleware::rules::Rules;
 use super::serve::{self, Scheme};
-use super::worker::CLOSE_IDLE_AFTER;
-use super::worker::WorkerConfig;
-use super::worker::Phase;
-use super::worker::Worker;
+use super::worker::{CLOSE_IDLE_AFTER, Phase, Worker, WorkerConfig};
+use crate::proxy::middleware::rules::Rules;
+use crate::proxy::telemetry::metrics::RequestSource;
+use crate::proxy::tls::certificate::Certificates;
 
 /// How often deadlines are looked at. They are seconds long, so a tenth is exact enough, and nobody has to pay for
 /// a timer of their own.

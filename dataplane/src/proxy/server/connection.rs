@@ -6,10 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 
 use http::HeaderValue;
-use orca_cluster::id::ServiceName;
+use orca_model::id::ServiceName;
 
-use crate::proxy::tls::handshake::TlsInfo;
 use super::worker::{Permit, Worker};
+use crate::proxy::tls::handshake::TlsInfo;
 
 /// Whether a client connection uses TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]

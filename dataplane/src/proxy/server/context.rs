@@ -15,15 +15,13 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 
-use crate::proxy::transport::side_channel::SideChannel;
-use crate::proxy::transport::side_channel::OutputMark;
-use crate::proxy::transport::side_channel::OutputProgress;
 use super::connection::Connection;
-use crate::proxy::transport::activity::ActivityTracker;
-use crate::proxy::transport::splice::Bypass;
-use crate::proxy::upstream::h1::PendingUpload;
 use super::worker::Worker;
 use crate::proxy::protocol::body::Body;
+use crate::proxy::transport::activity::ActivityTracker;
+use crate::proxy::transport::side_channel::{OutputMark, OutputProgress, SideChannel};
+use crate::proxy::transport::splice::Bypass;
+use crate::proxy::upstream::h1::PendingUpload;
 
 /// The protocol-specific state of a [`RequestChannel`].
 #[derive(Debug)]
@@ -54,7 +52,12 @@ pub struct RequestChannel {
 }
 
 impl RequestChannel {
-    pub fn new(connection: Rc<Connection>, pulse: Arc<ActivityTracker>, bypass: Option<Arc<Bypass>>, wire: ChannelKind) -> RequestChannel {
+    pub fn new(
+        connection: Rc<Connection>,
+        pulse: Arc<ActivityTracker>,
+        bypass: Option<Arc<Bypass>>,
+        wire: ChannelKind,
+    ) -> RequestChannel {
         let (rest, upgrade, is_ended_by_us, is_answered) = Default::default();
         RequestChannel { connection, pulse, bypass, wire, rest, upgrade, is_ended_by_us, is_answered }
     }

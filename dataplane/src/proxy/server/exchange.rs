@@ -13,32 +13,26 @@ use std::time::Instant;
 use bytes::{Buf, Bytes};
 use http::{HeaderMap, Request, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
-use orca_cluster::id::ReplicaId;
-use orca_cluster::traffic::ResponseDefect;
+use orca_model::id::ReplicaId;
+use orca_model::report::traffic::ResponseDefect;
 use tokio::time::Sleep;
 
-use crate::proxy::telemetry::access_log::LogEntry;
-use crate::proxy::transport::side_channel::OutputMark;
-use crate::proxy::middleware::compress::Encoder;
 use super::connection::Connection;
-use crate::proxy::telemetry::metrics;
-use crate::proxy::telemetry::metrics::InFlightGuard;
-use crate::proxy::telemetry::metrics::FinishedRequest;
-use crate::proxy::telemetry::metrics::TrafficKind;
+use super::context::RequestContext;
+use crate::drain::{Active, Stage};
+use crate::now;
+use crate::proxy::middleware::compress::Encoder;
+use crate::proxy::protocol::body::{Body, BodyError};
 use crate::proxy::protocol::grpc;
 use crate::proxy::protocol::grpc::Code;
-use crate::proxy::routing::table::Backend;
-use crate::proxy::routing::table::Replica;
-use crate::proxy::routing::table::Service;
-use super::context::RequestContext;
-use crate::proxy::upstream::h1::Incoming;
-use crate::proxy::upstream::h1::PendingUpload;
-use crate::proxy::upstream::h2;
-use crate::drain::{Active, Stage};
 use crate::proxy::protocol::header::X_FORWARDED_FOR;
-use crate::proxy::protocol::body::Body;
-use crate::proxy::protocol::body::BodyError;
-use crate::now;
+use crate::proxy::routing::table::{Backend, Replica, Service};
+use crate::proxy::telemetry::access_log::LogEntry;
+use crate::proxy::telemetry::metrics;
+use crate::proxy::telemetry::metrics::{FinishedRequest, InFlightGuard, TrafficKind};
+use crate::proxy::transport::side_channel::OutputMark;
+use crate::proxy::upstream::h1::{Incoming, PendingUpload};
+use crate::proxy::upstream::h2;
 
 #[derive(Debug)]
 pub struct Exchange {
@@ -85,8 +79,13 @@ impl Exchange {
                 }
                 None => request.uri().path().to_owned(),
             };
-            let line =
-                LogEntry::begun(now(), told.unwrap_or(client.peer), request.version(), request.method().to_string(), path);
+            let line = LogEntry::begun(
+                now(),
+                told.unwrap_or(client.peer),
+                request.version(),
+                request.method().to_string(),
+                path,
+            );
             Box::new(LogEntry { via: told.map(|_| client.peer), tls: client.secured().cloned(), ..line })
         });
         Exchange {
@@ -234,7 +233,9 @@ impl Exchange {
         self.end = End::Cut;
         let fault = match error {
             BodyError::Replica(error) if error.kind() == io::ErrorKind::InvalidData => ResponseDefect::Chunk,
-            BodyError::Replica(_) | BodyError::Broken(_) | BodyError::Module(_) | BodyError::TooLarge => ResponseDefect::BodyCut,
+            BodyError::Replica(_) | BodyError::Broken(_) | BodyError::Module(_) | BodyError::TooLarge => {
+                ResponseDefect::BodyCut
+            }
         };
         self.fault(fault);
         if let Some(line) = &mut self.line {

@@ -22,20 +22,15 @@ use hyper::upgrade::OnUpgrade;
 use tokio::time::Instant;
 
 use self::hold::Hold;
+use super::context::RequestContext;
+use super::exchange::{Content, CountedBody, Exchange};
+use super::upgrade;
+use crate::proxy::middleware::error_page::{PageFormat, Refusal, page};
 use crate::proxy::protocol::body::Body;
-use super::exchange::Content;
-use super::exchange::CountedBody;
-use super::exchange::Exchange;
 use crate::proxy::protocol::grpc;
 use crate::proxy::protocol::grpc::Call;
-use crate::proxy::middleware::error_page::PageFormat;
-use crate::proxy::middleware::error_page::Refusal;
-use crate::proxy::middleware::error_page::page;
+use crate::proxy::routing::table::{Replica, Service};
 use crate::proxy::transport::socket::End;
-use crate::proxy::routing::table::Replica;
-use crate::proxy::routing::table::Service;
-use super::context::RequestContext;
-use super::upgrade;
 use crate::proxy::upstream::stream::Stream;
 
 /// A request that is being forwarded.
@@ -82,8 +77,15 @@ pub async fn serve(turn: RequestContext, request: Request<Incoming>) -> Response
     turn.converse(false);
     let id = request_id(turn.worker().random());
     let hold = Hold::new(&turn, exchange.arrived().into());
-    let mut way =
-        ProxyRequest { turn: &turn, exchange: &mut exchange, service: None, id: &id, is_unasked: false, hold, hsts: None };
+    let mut way = ProxyRequest {
+        turn: &turn,
+        exchange: &mut exchange,
+        service: None,
+        id: &id,
+        is_unasked: false,
+        hold,
+        hsts: None,
+    };
     let passed = {
         let mut going = pin!(way.go(request));
         // Whatever it waits for is given up with it.

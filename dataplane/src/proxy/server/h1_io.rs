@@ -13,14 +13,10 @@ use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::proxy::transport::side_channel::SideChannel;
-use crate::proxy::transport::side_channel::CONTINUE;
-use crate::proxy::protocol::framing::Framing;
-use crate::proxy::protocol::framing::Violation;
-use crate::proxy::protocol::framing::put_stand_ins;
+use crate::proxy::protocol::framing::{Framing, Violation, put_stand_ins};
 use crate::proxy::transport::activity::ActivityTracker;
-use crate::proxy::transport::socket::End;
-use crate::proxy::transport::socket::Socket;
+use crate::proxy::transport::side_channel::{CONTINUE, SideChannel};
+use crate::proxy::transport::socket::{End, Socket};
 use crate::proxy::transport::splice;
 use crate::proxy::transport::splice::Bypass;
 

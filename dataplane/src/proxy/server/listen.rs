@@ -76,9 +76,11 @@ pub fn is_taken(address: SocketAddr, families: Families) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use socket2::SockRef;
     use std::net::TcpStream;
+
+    use socket2::SockRef;
+
+    use super::*;
 
     #[test]
     fn a_client_that_is_gone_without_a_word_is_found_out() {

@@ -11,10 +11,8 @@ use tokio::net::TcpStream;
 
 use super::connection::{Connection, Security};
 use crate::proxy::telemetry::metrics::RequestSource;
-use crate::proxy::transport::socket::End;
-use crate::proxy::transport::socket::Socket;
-use crate::proxy::tls::handshake::HandshakeResult;
-use crate::proxy::tls::handshake::shake_hands;
+use crate::proxy::tls::handshake::{HandshakeResult, shake_hands};
+use crate::proxy::transport::socket::{End, Socket};
 
 /// The protocol of a listening port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

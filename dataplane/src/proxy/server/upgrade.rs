@@ -18,16 +18,11 @@ use tokio::time::timeout_at;
 
 use super::exchange::Exchange;
 use super::h1_io::end_of;
-use crate::proxy::transport::socket::End;
-use crate::proxy::transport::socket::Socket;
-use crate::proxy::routing::table::Replica;
-use crate::proxy::upstream::stream::ReadHalf;
-use crate::proxy::upstream::stream::Stream;
-use crate::proxy::upstream::stream::WriteHalf;
-use crate::proxy::protocol::websocket::Frames;
-use crate::proxy::protocol::websocket::close_to_client;
-use crate::proxy::protocol::websocket::close_to_replica;
 use super::worker::Worker;
+use crate::proxy::protocol::websocket::{Frames, close_to_client, close_to_replica};
+use crate::proxy::routing::table::Replica;
+use crate::proxy::transport::socket::{End, Socket};
+use crate::proxy::upstream::stream::{ReadHalf, Stream, WriteHalf};
 
 /// Which side ended the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,7 +91,12 @@ struct RelayState {
     is_between: Cell<bool>,
 }
 
-async fn copy(worker: &Worker, mut client: End<Socket>, replica: End<Stream>, websocket_of: Option<&Replica>) -> CloseReason {
+async fn copy(
+    worker: &Worker,
+    mut client: End<Socket>,
+    replica: End<Stream>,
+    websocket_of: Option<&Replica>,
+) -> CloseReason {
     let talk = RelayState::default();
     let (from_replica, mut to_replica) = replica.stream.into_split();
     let mut replica = Halves { read: from_replica, write: &mut to_replica, early: &replica.early };
@@ -166,8 +166,12 @@ async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
             Err(broken) => broken,
         };
         let (at, error) = match (first, broken) {
-            (Side::Client, RelayError::Reading(error)) | (Side::Replica, RelayError::Writing(error)) => (Side::Client, error),
-            (Side::Replica, RelayError::Reading(error)) | (Side::Client, RelayError::Writing(error)) => (Side::Replica, error),
+            (Side::Client, RelayError::Reading(error)) | (Side::Replica, RelayError::Writing(error)) => {
+                (Side::Client, error)
+            }
+            (Side::Replica, RelayError::Reading(error)) | (Side::Client, RelayError::Writing(error)) => {
+                (Side::Replica, error)
+            }
         };
         tracing::debug!(?at, %error, "an upgraded connection failed");
         CloseReason::Over { first: at, clean: false, asked: talk.asked.get() }

@@ -14,28 +14,24 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use orca_cluster::id::{ReplicaId, ServiceName};
-use orca_cluster::route::Tables;
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::route::Tables;
 use rustls::ServerConfig;
 use tokio::sync::Notify;
 
-use crate::proxy::telemetry::access_log::Log;
-use crate::proxy::tls::certificate::Certificates;
-use crate::proxy::telemetry::metrics::MetricsRegistry;
-use crate::proxy::protocol::framing::HeadLimits;
 use super::pacing::Pacing;
-use crate::proxy::transport::activity::Timeouts;
-use crate::proxy::transport::activity::ActivityTracker;
-use crate::proxy::middleware::rules::Rules;
-use crate::proxy::transport::splice::Bypass;
-use crate::proxy::transport::splice::Pipes;
-use crate::proxy::routing::table::Replica;
-use crate::proxy::routing::table::Replicas;
-use crate::proxy::routing::table::Table;
-use crate::proxy::tls::handshake::Tls;
 use crate::config::Limits;
-use crate::proxy::upstream::wasm::Modules;
 use crate::mesh::MeshConnector;
+use crate::proxy::middleware::rules::Rules;
+use crate::proxy::protocol::framing::HeadLimits;
+use crate::proxy::routing::table::{Replica, Replicas, Table};
+use crate::proxy::telemetry::access_log::Log;
+use crate::proxy::telemetry::metrics::MetricsRegistry;
+use crate::proxy::tls::certificate::Certificates;
+use crate::proxy::tls::handshake::Tls;
+use crate::proxy::transport::activity::{ActivityTracker, Timeouts};
+use crate::proxy::transport::splice::{Bypass, Pipes};
+use crate::proxy::upstream::wasm::Modules;
 
 /// How often connections that are kept for replicas are looked at.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);

@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use http::Version;
-use orca_cluster::id::{NodeId, ReplicaId, Revision, ServiceName};
-use orca_cluster::time::Timestamp;
+use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::time::Timestamp;
 use serde::Serialize;
 
 use crate::proxy::tls::handshake::TlsInfo;

@@ -10,16 +10,11 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use orca_cluster::id::{ReplicaId, Revision, ServiceName};
-use orca_cluster::time::Timestamp;
-use orca_cluster::traffic::Counters;
-use orca_cluster::traffic::ResponseDefect;
-use orca_cluster::traffic::ResponseDefects;
-use orca_cluster::traffic::HISTOGRAM_BUCKETS;
-use orca_cluster::traffic::Histogram;
-use orca_cluster::traffic::InFlight;
-use orca_cluster::traffic::Traffic;
-use orca_cluster::traffic::bucket_of;
+use orca_model::id::{ReplicaId, Revision, ServiceName};
+use orca_model::report::traffic::{
+    Counters, HISTOGRAM_BUCKETS, Histogram, InFlight, ResponseDefect, ResponseDefects, Traffic, bucket_of,
+};
+use orca_model::time::Timestamp;
 
 use crate::drain::Activity;
 
@@ -334,7 +329,10 @@ impl MetricsRegistry {
         let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
         let new = || {
             let mut loads = self.loads.lock().unwrap_or_else(PoisonError::into_inner);
-            Arc::new(ReplicaTraffic { load: Arc::clone(loads.entry(replica).or_default()), ..ReplicaTraffic::default() })
+            Arc::new(ReplicaTraffic {
+                load: Arc::clone(loads.entry(replica).or_default()),
+                ..ReplicaTraffic::default()
+            })
         };
         Arc::clone(pages.flights.entry(replica).or_insert_with(new))
     }
@@ -392,7 +390,7 @@ impl MetricsRegistry {
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::traffic::ServiceTraffic;
+    use orca_model::report::traffic::ServiceTraffic;
 
     use super::*;
 
@@ -400,13 +398,19 @@ mod tests {
     fn the_times_of_all_requests_are_added_up() {
         let cell = Cell::default();
         for millis in [1, 20, 300] {
-            cell.count(FinishedRequest { status: None, cut: false, moved: false, latency: Duration::from_millis(millis) });
+            cell.count(FinishedRequest {
+                status: None,
+                cut: false,
+                moved: false,
+                latency: Duration::from_millis(millis),
+            });
         }
         let counted = cell.read();
         assert_eq!((counted.latency_total_us, counted.latency.total()), (321_000, 3));
     }
 
-    const OK: FinishedRequest = FinishedRequest { status: Some(http::StatusCode::OK), cut: false, moved: false, latency: Duration::ZERO };
+    const OK: FinishedRequest =
+        FinishedRequest { status: Some(http::StatusCode::OK), cut: false, moved: false, latency: Duration::ZERO };
 
     fn told(book: &MetricsRegistry) -> BTreeMap<ServiceName, Arc<ServiceTraffic>> {
         let mut traffic = Traffic::default();

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use orca_cluster::certificate::KeyName;
-use orca_cluster::route::{RouteKey, Tables, Upstream};
-use orca_cluster::spec::Host;
-use orca_cluster::spec::edge::Tls;
+use orca_model::certificate::KeyName;
+use orca_model::route::{RouteKey, Tables, Upstream};
+use orca_model::spec::Host;
+use orca_model::spec::edge::Tls;
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -81,7 +81,12 @@ enum CertificateError {
 
 impl Certificates {
     /// Those of these tables. What has not changed since the last is taken over.
-    pub fn new(tables: &Tables, opened: &DecryptedSecrets, before: Option<&Certificates>, provider: &CryptoProvider) -> Self {
+    pub fn new(
+        tables: &Tables,
+        opened: &DecryptedSecrets,
+        before: Option<&Certificates>,
+        provider: &CryptoProvider,
+    ) -> Self {
         let said = &tables.certificates;
         let (tickets, tickets_of) = match opened.keys.get(&KeyName::Edge) {
             Some(secret) => {
@@ -209,7 +214,8 @@ fn own(upstream: &Upstream, opened: &DecryptedSecrets) -> Result<(String, Zeroiz
 }
 
 fn read(chain: &[u8], key: &[u8], provider: &CryptoProvider) -> Result<CertifiedKey, CertificateError> {
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>().map_err(|_| CertificateError::Chain)?;
+    let chain: Vec<_> =
+        CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>().map_err(|_| CertificateError::Chain)?;
     if chain.is_empty() {
         return Err(CertificateError::Chain);
     }

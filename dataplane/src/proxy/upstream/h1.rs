@@ -4,7 +4,6 @@
 //! The rest of the request body ([`PendingUpload`]) is still sent while the response arrives, whether or not the client reads
 //! the response. When the response is complete, any unsent part of the request is discarded.
 
-
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
@@ -17,29 +16,20 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, StatusCode, header};
 use http_body::{Frame, SizeHint};
-use orca_cluster::traffic::ResponseDefect;
+use orca_model::report::traffic::ResponseDefect;
 use tokio_util::io::poll_read_buf;
 
-use super::stream::Destination;
-use super::stream::ReadHalf;
-use super::stream::Stream;
-use super::stream::WriteHalf;
-use super::stream::reunite;
-use crate::proxy::transport::side_channel::SideChannel;
-use super::response::Chunks;
-use super::response::BodyLength;
-use super::response::Head;
-use super::response::Piece;
-use super::response::take_head;
-use crate::proxy::transport::splice;
-use crate::proxy::transport::splice::Bypass;
-use crate::proxy::transport::splice::Filled;
-use super::target::Target;
 use super::request;
 use super::request::Upload;
-use crate::proxy::protocol::header::strip;
-use crate::proxy::protocol::body::BodyError;
+use super::response::{BodyLength, Chunks, Head, Piece, take_head};
+use super::stream::{Destination, ReadHalf, Stream, WriteHalf, reunite};
+use super::target::Target;
 use crate::mesh::Lease;
+use crate::proxy::protocol::body::BodyError;
+use crate::proxy::protocol::header::strip;
+use crate::proxy::transport::side_channel::SideChannel;
+use crate::proxy::transport::splice;
+use crate::proxy::transport::splice::{Bypass, Filled};
 
 /// Room for a usual response. What is larger is read in larger pieces, or not read at all but spliced.
 const READ_BYTES_MIN: usize = 8 << 10;
@@ -114,7 +104,11 @@ impl H1Connection {
     }
 
     /// Sends a request and waits for the head of its response. The request is taken only when there is one.
-    pub async fn exchange(self, upload: &mut Option<Upload>, ask: ResponseOptions<'_>) -> Result<UpstreamResponse, H1Error> {
+    pub async fn exchange(
+        self,
+        upload: &mut Option<Upload>,
+        ask: ResponseOptions<'_>,
+    ) -> Result<UpstreamResponse, H1Error> {
         let mut link = Some(self);
         let mut sending = Ok(());
         // What the replica said before its response, on its way to the client.
@@ -176,7 +170,8 @@ impl H1Connection {
     fn read_head(&mut self, ask: &ResponseOptions<'_>, context: &mut Context<'_>) -> Poll<Result<Head, H1Error>> {
         loop {
             if !self.read.is_empty()
-                && let Some(head) = take_head(&mut self.read, ask.head_bytes_max, ask.is_head).map_err(H1Error::Fault)?
+                && let Some(head) =
+                    take_head(&mut self.read, ask.head_bytes_max, ask.is_head).map_err(H1Error::Fault)?
             {
                 return Poll::Ready(Ok(head));
             }
@@ -186,7 +181,11 @@ impl H1Connection {
                 Err(error) => error,
             };
             let is_silent = self.read.is_empty();
-            return Poll::Ready(Err(if is_silent { H1Error::Broken(error) } else { H1Error::Fault(ResponseDefect::HeadCut) }));
+            return Poll::Ready(Err(if is_silent {
+                H1Error::Broken(error)
+            } else {
+                H1Error::Fault(ResponseDefect::HeadCut)
+            }));
         }
     }
 
@@ -321,7 +320,15 @@ impl Incoming {
             None if self.read.capacity() <= READ_BYTES_MIN => (self.read, READ_BYTES_MIN),
             None => (BytesMut::new(), READ_BYTES_MIN),
         };
-        Some(H1Connection { target: self.target, lease: self.lease, from: self.from, to, read, first_read, reused: true })
+        Some(H1Connection {
+            target: self.target,
+            lease: self.lease,
+            from: self.from,
+            to,
+            read,
+            first_read,
+            reused: true,
+        })
     }
 
     fn is_at_end(&self) -> bool {

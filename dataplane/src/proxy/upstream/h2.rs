@@ -21,18 +21,17 @@ use h2::{Reason, RecvStream, SendStream};
 use http::uri::Scheme;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, header};
 use http_body::{Body as _, Frame, SizeHint};
-use orca_cluster::traffic::ResponseDefect;
+use orca_model::report::traffic::ResponseDefect;
 use socket2::SockRef;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
 
 use super::stream::{Destination, Stream};
+use crate::mesh::Lease;
+use crate::proxy::protocol::body::{Body, BodyError};
 use crate::proxy::protocol::header::strip;
 use crate::proxy::transport::side_channel::SideChannel;
-use crate::proxy::protocol::body::Body;
-use crate::proxy::protocol::body::BodyError;
 use crate::proxy::upstream::target::Target;
-use crate::mesh::Lease;
 
 /// Requests that share a connection; fewer if the replica says so. As many as common proxies and servers have it.
 const STREAMS_MAX: usize = 100;

@@ -5,8 +5,8 @@
 //! common server timeouts, and closed ones are never returned. The remaining failures are retried where that is safe. A
 //! request that cannot be retried gets only a very recently used connection.
 
-use super::target::Target;
 use super::h1::H1Connection;
+use super::target::Target;
 
 /// Idle connections kept for one replica by one worker. The replica has taken as many at once before; what is not
 /// needed again goes by its age.

@@ -11,9 +11,8 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as _;
 use tokio::io::AsyncWrite;
 
+use crate::proxy::protocol::body::{Body, BodyError};
 use crate::proxy::protocol::header::may_be_trailer;
-use crate::proxy::protocol::body::Body;
-use crate::proxy::protocol::body::BodyError;
 use crate::proxy::upstream::stream::WriteHalf;
 
 /// A piece of a body that is smaller is copied behind what is written before it; a larger one is written from where it

@@ -6,7 +6,7 @@ use std::mem::MaybeUninit;
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{StatusCode, Version};
-use orca_cluster::traffic::ResponseDefect;
+use orca_model::report::traffic::ResponseDefect;
 
 use crate::proxy::protocol::framing::decimal;
 
@@ -40,7 +40,11 @@ pub enum BodyLength {
 }
 
 /// Takes a head off the front of what was read, if all of it is there.
-pub fn take_head(read: &mut BytesMut, bytes_max: usize, is_answer_to_head: bool) -> Result<Option<Head>, ResponseDefect> {
+pub fn take_head(
+    read: &mut BytesMut,
+    bytes_max: usize,
+    is_answer_to_head: bool,
+) -> Result<Option<Head>, ResponseDefect> {
     let mut places = [[0_u32; 4]; FIELDS_USUAL];
     let mut fields = [const { MaybeUninit::uninit() }; FIELDS_USUAL];
     match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut places) {
@@ -54,7 +58,11 @@ pub fn take_head(read: &mut BytesMut, bytes_max: usize, is_answer_to_head: bool)
 
 /// The same for one with more fields than usual.
 #[cold]
-fn take_large_head(read: &mut BytesMut, bytes_max: usize, is_answer_to_head: bool) -> Result<Option<Head>, ResponseDefect> {
+fn take_large_head(
+    read: &mut BytesMut,
+    bytes_max: usize,
+    is_answer_to_head: bool,
+) -> Result<Option<Head>, ResponseDefect> {
     let mut places = vec![[0_u32; 4]; FIELDS_MAX];
     let mut fields = vec![MaybeUninit::uninit(); FIELDS_MAX];
     match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut places) {
@@ -274,8 +282,9 @@ fn trailers(fields: &[httparse::Header<'_>]) -> Result<HeaderMap, ResponseDefect
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     const HEAD_BYTES_MAX: usize = 64 << 10;
 

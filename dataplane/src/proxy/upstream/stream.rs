@@ -10,17 +10,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use orca_cluster::id::ReplicaId;
+use orca_model::id::ReplicaId;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
+use crate::mesh::{Channel, Duplex, Lease, MeshConnector};
 use crate::proxy::upstream::target::Target;
-use crate::mesh::Channel;
-use crate::mesh::Duplex;
-use crate::mesh::Lease;
-use crate::mesh::MeshConnector;
 
 /// Notices a replica's host that vanished under a long answer.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);

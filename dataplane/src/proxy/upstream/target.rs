@@ -3,8 +3,9 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use orca_cluster::id::NodeId;
-use orca_cluster::route::{self, Reach};
+use orca_model::id::NodeId;
+use orca_model::route;
+use orca_model::route::Reach;
 
 /// How this node reaches a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

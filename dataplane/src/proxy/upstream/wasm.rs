@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 
-use orca_cluster::id::ReplicaId;
+use orca_model::id::ReplicaId;
 
 use crate::proxy::protocol::body::Body;
 

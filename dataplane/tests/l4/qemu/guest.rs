@@ -1,14 +1,13 @@
 //! An emulated machine that runs one test of this binary. Its kernel is the one that `cargo xtask test` unpacks into
 //! `target/qemu`, and its only file system is an initramfs.
 
-use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use tempfile::TempDir;
 

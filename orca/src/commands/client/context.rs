@@ -9,21 +9,12 @@ use orca_wire::identity::Identity;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use crate::commands::done;
-use crate::commands::terminal;
-use crate::context::ClusterTarget;
-use crate::context::Credential;
-use crate::context::Origin;
-use crate::context::ClientEnvironment;
-use crate::context::parse_token;
-use crate::context::with_port;
+use crate::commands::{done, terminal};
+use crate::context::{ClientEnvironment, ClusterTarget, Credential, Origin, parse_token, with_port};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::output::Output;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::output::text::{Align, Text, TextStyle, table};
 use crate::session::Session;
 
 #[derive(Debug, Subcommand)]

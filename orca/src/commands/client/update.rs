@@ -9,24 +9,21 @@ use bytes::Bytes;
 use clap::Args;
 use hyper::{Request, StatusCode};
 use minisign_verify::{PublicKey, Signature};
-use orca_cluster::human::count;
-use orca_cluster::release::{self, LIST_BYTES_MAX, Release, Version};
-use orca_cluster::spec::Update;
-use orca_cluster::status::NodeStatus;
+use orca_model::human::count;
+use orca_model::release;
+use orca_model::release::{LIST_BYTES_MAX, Release, Version};
+use orca_model::spec::Update;
+use orca_model::status::NodeStatus;
 use orca_outbound::{Client, Limits};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Request as Asked, Response};
 use serde::Serialize;
 
-use crate::commands::done;
-use crate::commands::session;
+use crate::commands::{done, session};
 use crate::exit::Failure;
 use crate::options::GlobalOptions;
 use crate::output::Output;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::output::text::{Align, Text, TextStyle, table};
 use crate::session::unexpected;
 
 /// For the list, and again for its signature.
@@ -179,7 +176,9 @@ fn tell(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<No
     output.print(&format!("{line}\n"));
     let row = |node: &NodeVersion| {
         let version = match &node.version {
-            Some(version) => Text::of(if is_old(version) { TextStyle::Yellow } else { TextStyle::Plain }, version.clone()),
+            Some(version) => {
+                Text::of(if is_old(version) { TextStyle::Yellow } else { TextStyle::Plain }, version.clone())
+            }
             None => Text::of(TextStyle::Dim, "unknown (not reported)"),
         };
         vec![Text::of(TextStyle::Bold, node.node.clone()), version]

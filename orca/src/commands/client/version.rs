@@ -5,13 +5,11 @@ use std::process::ExitCode;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use crate::commands::done;
-use crate::commands::session;
+use crate::commands::{done, session};
 use crate::exit::Failure;
 use crate::options::GlobalOptions;
 use crate::output::Output;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
 
 pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]

@@ -8,20 +8,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use orca_cluster::generate::{Draft, draft};
-use orca_cluster::id::Label;
+use orca_config::generate::{Draft, draft};
+use orca_model::id::Label;
 use orca_wire::message::client::{Answered, Ask, Conversation, Generate, Generated, Request, Response};
 use serde::Serialize;
 
-use crate::commands::done;
+use self::output as screen;
 use crate::commands::project::init;
-use crate::commands::opened;
+use crate::commands::{done, opened};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
 use crate::output::Output;
-use self::output as screen;
+use crate::output::text::{Text, TextStyle};
 use crate::session::unexpected;
 
 /// Longer than a server lets a model write.

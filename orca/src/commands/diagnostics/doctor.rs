@@ -9,23 +9,20 @@ use std::time::Instant;
 
 use clap::Args;
 use orca_agent::docker::socket_from_environment;
-use orca_cluster::doctor::{self, Finding};
-use orca_cluster::replica::Engine;
-use orca_cluster::resource::Memory;
+use orca_diagnose::doctor;
+use orca_model::diagnosis::finding::Finding;
+use orca_model::report::replica::Engine;
+use orca_model::resource::Memory;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use crate::daemon::data_dir::default_data_dir;
-use crate::daemon::PORT_PUBLIC;
-use crate::daemon::PORT_UNPRIVILEGED;
-use crate::commands::chosen;
-use crate::commands::done;
-use crate::commands::install;
+use crate::commands::{chosen, done, install};
 use crate::context::ClientEnvironment;
+use crate::daemon::data_dir::default_data_dir;
+use crate::daemon::{PORT_PUBLIC, PORT_UNPRIVILEGED};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, megabytes};
 use crate::session::{Session, unexpected};
 

@@ -4,10 +4,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use ipnet::IpNet;
-use orca_cluster::state::NodeRole;
+use orca_model::state::NodeRole;
 
-use crate::daemon::arguments::ServerArgs;
-use crate::daemon::arguments::network;
+use crate::daemon::arguments::{ServerArgs, network};
 use crate::options::node_role;
 
 #[derive(Debug, Clone, Args)]

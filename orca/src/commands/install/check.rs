@@ -1,13 +1,12 @@
 //! The findings of `orca doctor` about the installed unit and the host firewall.
 
-use orca_cluster::doctor::Finding;
+use orca_model::diagnosis::finding::Finding;
 use rustix::process::geteuid;
 
 use super::firewall::{self, Gap, Purpose, Verdict};
-use super::installed;
 use super::installed::InstalledUnit;
 use super::unit::{self, Unit};
-use super::{settings, syntax};
+use super::{installed, settings, syntax};
 use crate::daemon::arguments::ServerArgs;
 use crate::daemon::data_dir;
 use crate::exit::Failure;
@@ -35,7 +34,10 @@ pub fn machine() -> InstallFindings {
         findings.extend(firewall_findings(&server, &expected.data, true));
         Ok::<_, Failure>(InstallFindings { findings, is_running: process.is_some(), is_agent: name == unit::AGENT })
     };
-    read().unwrap_or_else(|failure| InstallFindings { findings: vec![unchecked(UNIT, &failure)], ..InstallFindings::default() })
+    read().unwrap_or_else(|failure| InstallFindings {
+        findings: vec![unchecked(UNIT, &failure)],
+        ..InstallFindings::default()
+    })
 }
 
 /// Without a unit, the flags of a server are unknown, but it has recorded its address.

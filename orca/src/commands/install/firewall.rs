@@ -10,15 +10,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use ipnet::Ipv4Net;
-use orca_cluster::network::SERVICE_CIDR;
-use orca_cluster::route::Tables;
-use orca_cluster::spec::Transport;
+use orca_model::network::SERVICE_CIDR;
+use orca_model::route::Tables;
+use orca_model::spec::Transport;
 use serde::{Deserialize, Serialize};
 
 use super::system;
 use crate::daemon::arguments::ServerArgs;
-use crate::daemon::PORT_PUBLIC;
-use crate::daemon::https_beside;
+use crate::daemon::{PORT_PUBLIC, https_beside};
 use crate::exit::Failure;
 
 /// The rules that Orca added, so that it never removes one of the operator's.

@@ -7,8 +7,8 @@ use clap::{Args as _, FromArgMatches as _};
 
 use crate::commands::install::arguments::InstallArgs;
 use crate::daemon::arguments::ServerArgs;
-use crate::options::LogFormat;
 use crate::exit::Failure;
+use crate::options::LogFormat;
 
 const LABEL: &str = "--label";
 const TRUSTED_PROXY: &str = "--trusted-proxy";
@@ -27,7 +27,11 @@ pub struct MergedSettings {
 }
 
 /// Applies the given flags to the earlier settings. `has_log_format` tells `--log-format text` from the flag's default.
-pub fn merge(earlier: Option<&ServerArgs>, args: &InstallArgs, has_log_format: bool) -> Result<MergedSettings, Failure> {
+pub fn merge(
+    earlier: Option<&ServerArgs>,
+    args: &InstallArgs,
+    has_log_format: bool,
+) -> Result<MergedSettings, Failure> {
     let mut kept = earlier.map(settings).unwrap_or_default();
     let labels = args.remove_labels.iter().map(|key| (LABEL, key.clone()));
     let proxies = args.remove_trusted_proxies.iter().map(|network| (TRUSTED_PROXY, network.to_string()));

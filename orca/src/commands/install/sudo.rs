@@ -6,8 +6,7 @@ use std::process::{Command, ExitCode, Stdio};
 
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
 
 /// Runs this command line, followed by `extra`, as root, and returns its exit code. The join token goes to standard
 /// input, because sudo writes its arguments to the system log.

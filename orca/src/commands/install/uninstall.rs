@@ -1,25 +1,23 @@
 //! `uninstall`: removes the unit, and the route, eBPF programs and firewall rules of its node. It never removes containers or
 //! volumes, and removes the data directory only with `--purge`. Every step can be repeated.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::{fs, io};
 
 use orca_agent::EbpfSwitch;
-use orca_cluster::network::SERVICE_CIDR;
-use orca_cluster::time::Timestamp;
 use orca_control::{Layout, UnsealSource};
+use orca_model::network::SERVICE_CIDR;
+use orca_model::time::Timestamp;
 use orca_wire::identity::{Identity, SealingKey};
 use rustix::process::geteuid;
 use serde::Serialize;
 
-use super::installed;
 use super::installed::InstalledUnit;
-use super::{firewall, migrate, settings, sudo, system};
+use super::{firewall, installed, migrate, settings, sudo, system};
+use crate::commands::done;
 use crate::commands::install::arguments::UninstallArgs;
 use crate::daemon::arguments::ServerArgs;
-use crate::commands::done;
 use crate::daemon::data_dir;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
@@ -90,7 +88,10 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
         system::run(&["systemctl", "daemon-reload"])?;
     }
     let (unit, arguments) = (installed.map(|installed| installed.name), settings::arguments(&server));
-    show(&UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id: cluster }, output);
+    show(
+        &UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id: cluster },
+        output,
+    );
     done()
 }
 

@@ -7,8 +7,8 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use orca_cluster::secret::TokenName;
-use orca_cluster::state::Role;
+use orca_model::secret::TokenName;
+use orca_model::state::Role;
 use orca_wire::message::client::{CreateToken, Request, Response};
 
 use super::system;

@@ -1,15 +1,14 @@
 //! `notify`: tests the configured notification channels.
 
-use crate::commands::diagnostics::doctor;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use orca_cluster::doctor::Finding;
+use orca_model::diagnosis::finding::Finding;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use crate::commands::done;
-use crate::commands::session;
+use crate::commands::diagnostics::doctor;
+use crate::commands::{done, session};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::Output;

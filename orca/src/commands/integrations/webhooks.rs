@@ -3,25 +3,18 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use orca_cluster::secret::{SecretName, TokenId};
-use orca_cluster::webhook::PushOutcome;
-use orca_cluster::webhook::delivery::Commit;
-use orca_cluster::webhook::repo::{Branch, Repo};
+use orca_model::secret::{SecretName, TokenId};
+use orca_model::webhook::PushOutcome;
+use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::repo::{Branch, Repo};
 use orca_wire::message::client::{NewWebhook, Request, Response, WebhookInfo};
 use serde::Serialize;
 
-use crate::commands::changed;
-use crate::commands::done;
-use crate::commands::session;
-use crate::commands::terminal;
+use crate::commands::{changed, done, session, terminal};
 use crate::exit::Failure;
 use crate::moment;
-use crate::options::GlobalOptions;
-use crate::options::RoleArg;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::options::{GlobalOptions, RoleArg};
+use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 
@@ -143,7 +136,10 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
         return done();
     }
     if webhooks.is_empty() {
-        output.notice(&Text::of(TextStyle::Dim, "There are no webhooks. Create one: orca webhooks add OWNER/REPO --infra"));
+        output.notice(&Text::of(
+            TextStyle::Dim,
+            "There are no webhooks. Create one: orca webhooks add OWNER/REPO --infra",
+        ));
     }
     output.lines(&rows(&output.screen(moment::now()), &webhooks));
     done()

@@ -7,20 +7,16 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use orca_agent::EbpfSwitch;
-use orca_cluster::xdp::DeviceHook;
+use orca_model::network::xdp::DeviceHook;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
+use crate::commands::{done, session};
 use crate::daemon::data_dir;
-use crate::commands::done;
-use crate::commands::session;
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::Output;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::output::text::{Align, Text, TextStyle, table};
 use crate::session::unexpected;
 
 #[derive(Debug, Subcommand)]

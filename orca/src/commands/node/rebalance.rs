@@ -7,25 +7,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use orca_cluster::human::count;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::status::moves::{MoveState, MoveStatus};
+use orca_model::human::count;
+use orca_model::id::ReplicaId;
+use orca_model::status::moves::{MoveState, MoveStatus};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::commands::wait::StopReason;
-use crate::commands::wait::WaitLimit;
-use crate::commands::done;
-use crate::commands::patient_session;
-use crate::commands::stopped;
-use crate::exit::{Exit, Failure};
-use crate::options::GlobalOptions;
-use crate::options::Wait;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
-use crate::output::Output;
 use self::output as screen;
+use crate::commands::wait::{StopReason, WaitLimit};
+use crate::commands::{done, patient_session, stopped};
+use crate::exit::{Exit, Failure};
+use crate::options::{GlobalOptions, Wait};
+use crate::output::Output;
+use crate::output::text::{Text, TextStyle};
 use crate::session::{Session, unexpected};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

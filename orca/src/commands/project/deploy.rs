@@ -9,35 +9,29 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use orca_cluster::certificate::Untrusted;
-use orca_cluster::command::put::{PutOutcome, ServiceOutcome};
-use orca_cluster::human::count;
-use orca_cluster::id::{Generation, Label, ServiceName};
-use orca_cluster::replica::Engine;
-use orca_cluster::spec::{Allowance, Project, Settings};
-use orca_cluster::status::{NodeCondition, NodeStatus};
+use orca_model::certificate::Untrusted;
+use orca_model::command::put::{PutOutcome, ServiceOutcome};
+use orca_model::human::count;
+use orca_model::id::{Generation, Label, ServiceName};
+use orca_model::report::replica::Engine;
+use orca_model::spec::{Allowance, Project, Settings};
+use orca_model::status::{NodeCondition, NodeStatus};
 use orca_wire::message::client::{Deploy, Request, Response};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
+use self::plan as screen;
+use self::schedule::NextRuns;
 use crate::commands::wait::rollout;
-use crate::commands::wait::rollout::RolloutResult;
-use crate::commands::wait::rollout::WaitPolicy;
-use crate::commands::done;
-use crate::commands::patient_session;
-use crate::commands::session;
+use crate::commands::wait::rollout::{RolloutResult, WaitPolicy};
+use crate::commands::{done, patient_session, session};
 use crate::exit::{Exit, Failure};
 use crate::files;
 use crate::files::ProjectFiles;
-use crate::options::GlobalOptions;
-use crate::options::ServiceArg;
-use crate::options::Wait;
-use crate::output::progress::ServiceDependencies;
-use self::schedule::NextRuns;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::options::{GlobalOptions, ServiceArg, Wait};
 use crate::output::Output;
-use self::plan as screen;
+use crate::output::progress::ServiceDependencies;
+use crate::output::text::{Text, TextStyle};
 use crate::session::{Session, pick, unexpected};
 
 /// Between two looks at nodes that have not told of their engine yet.
@@ -124,7 +118,7 @@ struct PlanOutput<'a> {
     untrusted: &'a BTreeMap<String, Untrusted>,
     /// Services for which there are too few nodes as things are.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    unplaced: &'a BTreeMap<ServiceName, orca_cluster::state::RolloutFailure>,
+    unplaced: &'a BTreeMap<ServiceName, orca_model::state::RolloutFailure>,
     /// Changes that put data at risk, and values that have no effect.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     warnings: &'a [String],
@@ -132,8 +126,11 @@ struct PlanOutput<'a> {
 
 pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let DeployArgs { services, files, wait, dry_run } = args;
-    let options =
-        DeployOptions { detach: wait.detach, patience: WaitPolicy::at_most(global.timeout), ..DeployOptions::of(services, &files) };
+    let options = DeployOptions {
+        detach: wait.detach,
+        patience: WaitPolicy::at_most(global.timeout),
+        ..DeployOptions::of(services, &files)
+    };
     let written = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
     let session = patient_session(global).await?;
     if dry_run {
@@ -153,7 +150,12 @@ pub async fn plan(args: PlanArgs, global: &GlobalOptions, output: &Output) -> Re
 }
 
 /// Shows what a deploy would do.
-async fn look(session: &Session, output: &Output, written: &ProjectFiles, options: &DeployOptions) -> Result<PutOutcome, Failure> {
+async fn look(
+    session: &Session,
+    output: &Output,
+    written: &ProjectFiles,
+    options: &DeployOptions,
+) -> Result<PutOutcome, Failure> {
     let asked = DeployTarget::of(written, options)?;
     let (index, outcome) = asked.plan(session).await.map_err(|failure| written.place(failure))?;
     show(output, index, &outcome, written);
@@ -169,10 +171,16 @@ async fn look(session: &Session, output: &Output, written: &ProjectFiles, option
 }
 
 /// Deploys the files and waits until the rollouts finish.
-pub async fn deploy(session: &Session, output: &Output, written: ProjectFiles, options: &DeployOptions) -> Result<RolloutResult, Failure> {
+pub async fn deploy(
+    session: &Session,
+    output: &Output,
+    written: ProjectFiles,
+    options: &DeployOptions,
+) -> Result<RolloutResult, Failure> {
     let asked = DeployTarget::of(&written, options)?;
     let (index, outcome) = asked.plan(session).await.map_err(|failure| written.place(failure))?;
-    let is_there = !outcome.changes_anything() && outcome.services.values().all(|what| rollout::awaited(what).is_none());
+    let is_there =
+        !outcome.changes_anything() && outcome.services.values().all(|what| rollout::awaited(what).is_none());
     if output.json {
         show(output, index, &outcome, &written);
     } else if !is_there {

@@ -9,18 +9,16 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use orca_cluster::human::count;
-use orca_cluster::spec::toml::{FILE_BYTES_MAX, SourceFile};
 use orca_compose::{Files, Imported, Note, PathKind, Request, Weight, import, plain};
+use orca_config::toml::{FILE_BYTES_MAX, SourceFile};
+use orca_model::human::count;
 use serde::Serialize;
 
 use crate::commands::done;
 use crate::exit::{Exit, Failure};
-use crate::files;
-use crate::moment;
 use crate::output::Output;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
+use crate::{files, moment};
 
 /// What Compose looks for in a directory, and what it merges into that if it is there.
 const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];

@@ -6,18 +6,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use orca_cluster::generate::templates;
-use orca_cluster::id::Label;
+use orca_config::generate::templates;
+use orca_model::id::Label;
 use serde::Serialize;
 
 use crate::commands::done;
 use crate::exit::Failure;
 use crate::files;
 use crate::output::Output;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::output::text::{Align, Text, TextStyle, table};
 
 #[derive(Debug, Clone, Args)]
 pub struct InitArgs {
@@ -170,8 +167,9 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use orca_config::toml::{SourceFile, project, render};
+
     use super::*;
-    use orca_cluster::spec::toml::{SourceFile, project, render};
 
     #[test]
     fn the_next_step_finds_the_file() {

@@ -5,28 +5,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use orca_cluster::human::age;
-use orca_cluster::id::{Generation, Label};
-use orca_cluster::preview::PreviewParams;
-use orca_cluster::secret::SecretName;
-use orca_cluster::status::verdict::Awaited;
+use orca_cluster::verdict::Awaited;
+use orca_model::human::age;
+use orca_model::id::{Generation, Label};
+use orca_model::secret::SecretName;
+use orca_model::state::preview::PreviewParams;
 use orca_wire::message::client::{PreviewInfo, PreviewRequest, Request, Response, SetSecret};
 use serde::Serialize;
 
-use crate::commands::security::secrets::GLOBAL;
-use crate::commands::security::secrets::import;
+use crate::commands::security::secrets::{GLOBAL, import};
 use crate::commands::wait::rollout;
-use crate::commands::done;
-use crate::commands::patient_session;
-use crate::commands::session;
+use crate::commands::{done, patient_session, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::GlobalOptions;
-use crate::options::Wait;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::options::{GlobalOptions, Wait};
+use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 
@@ -113,11 +106,16 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
         other => return Err(unexpected(&other)),
     };
     if output.json {
-        output.object("preview", &PreviewOutput { index, preview: &preview, notes: &notes, inherited_secrets: &inherited });
+        output.object(
+            "preview",
+            &PreviewOutput { index, preview: &preview, notes: &notes, inherited_secrets: &inherited },
+        );
     } else {
         // What has passed since is no reason to say two days instead of three.
         let left = age(preview.ends.since(moment::now()) + Duration::from_secs(1));
-        output.notice(&Text::of(TextStyle::Bold, preview.project.as_str()).and(TextStyle::Plain, format!(" expires in {left}")));
+        output.notice(
+            &Text::of(TextStyle::Bold, preview.project.as_str()).and(TextStyle::Plain, format!(" expires in {left}")),
+        );
         for note in &notes {
             match note.strip_prefix("warning: ") {
                 Some(warning) => output.warn(warning),

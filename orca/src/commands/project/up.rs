@@ -8,37 +8,29 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use orca_cluster::command::Refusal;
-use orca_cluster::id::ServiceName;
-use orca_cluster::secret::SecretName;
 use orca_control::Layout;
+use orca_model::command::Refusal;
+use orca_model::id::ServiceName;
+use orca_model::secret::SecretName;
 use orca_wire::Access;
 use orca_wire::identity::Identity;
 use orca_wire::message::client::{Request, SetSecret};
 use tracing::Level;
 
-use crate::daemon;
+use super::deploy;
+use crate::commands::service::status;
+use crate::commands::wait::rollout::{Urls, WaitPolicy};
+use crate::commands::{done, stopped};
+use crate::context::{ClientEnvironment, ClusterTarget, Origin, choose};
 use crate::daemon::Server;
 use crate::daemon::arguments::ServerArgs;
-use crate::commands::wait::rollout::WaitPolicy;
-use crate::commands::wait::rollout::Urls;
-use super::deploy;
-use crate::commands::done;
-use crate::commands::service::status;
-use crate::commands::stopped;
-use crate::context::ClusterTarget;
-use crate::context::Origin;
-use crate::context::ClientEnvironment;
-use crate::context::choose;
 use crate::exit::{Exit, Failure};
-use crate::files;
 use crate::files::ProjectFiles;
-use crate::log;
-use crate::moment;
 use crate::options::GlobalOptions;
 use crate::output::text::Text;
 use crate::output::{Output, status as screen};
 use crate::session::Session;
+use crate::{daemon, files, log, moment};
 
 /// Random bytes in a generated secret: 128 bits cannot be guessed.
 const SECRET_BYTES: usize = 16;
@@ -93,7 +85,7 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
         output.notice(&Text::plain(format!("server started; its data is in {}", server.data.display())));
         let identity = match server.founded.take() {
             Some(founded) => {
-                daemon::bootstrap(&server, &founded, output);
+                daemon::introduce(&server, &founded, output);
                 founded.user
             }
             None => administrator(&server.data)?,
@@ -180,7 +172,7 @@ async fn bring_up(
     if args.generate_secrets {
         generate_secrets(session, output, &mut written).await?;
     }
-    let names = |project: &orca_cluster::spec::Project| {
+    let names = |project: &orca_model::spec::Project| {
         project.services.keys().map(|service| project.service_name(service)).collect::<Vec<ServiceName>>()
     };
     let names: BTreeSet<ServiceName> = written.projects.iter().flat_map(names).collect();

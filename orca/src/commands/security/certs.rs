@@ -5,23 +5,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use clap::{Args, Subcommand};
-use orca_cluster::certificate::Untrusted;
-use orca_cluster::human::age;
-use orca_cluster::status::certificate::{CertificateStatus, Origin};
-use orca_cluster::time::Timestamp;
+use orca_model::certificate::Untrusted;
+use orca_model::human::age;
+use orca_model::status::certificate::{CertificateStatus, Origin};
+use orca_model::time::Timestamp;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use crate::commands::changed;
-use crate::commands::done;
-use crate::commands::session;
+use crate::commands::{changed, done, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::options::GlobalOptions;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 
@@ -99,7 +94,10 @@ pub fn issuer(certificate: &CertificateStatus) -> Text {
 pub fn trouble(screen: &Screen, certificate: &CertificateStatus) -> Option<Text> {
     let failure = certificate.failure.as_ref()?;
     let ago = screen.ago(failure.at);
-    Some(Text::of(TextStyle::Red, failure.problem.to_string()).and(TextStyle::Dim, format!(", {ago} ago: {}", failure.detail)))
+    Some(
+        Text::of(TextStyle::Red, failure.problem.to_string())
+            .and(TextStyle::Dim, format!(", {ago} ago: {}", failure.detail)),
+    )
 }
 
 fn rows(screen: &Screen, certificates: &[CertificateStatus]) -> Vec<Text> {
@@ -232,8 +230,7 @@ mod tests {
 
     use expect_test::expect;
     use jiff::tz::TimeZone;
-    use orca_cluster::certificate::CertificateFailure as Failed;
-    use orca_cluster::certificate::Problem;
+    use orca_model::certificate::{CertificateFailure as Failed, Problem};
 
     use super::*;
 

@@ -7,29 +7,22 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use orca_cluster::command::Refusal;
-use orca_cluster::human::count;
-use orca_cluster::id::{Label, ServiceName};
-use orca_cluster::secret::{Opaque, SecretName};
-use orca_cluster::spec::env_file;
-use orca_cluster::version::{ClusterVersion, Requirement};
+use orca_config::env_file;
+use orca_model::command::Refusal;
+use orca_model::human::count;
+use orca_model::id::{Label, ServiceName};
+use orca_model::secret::{Opaque, SecretName};
+use orca_model::version::{ClusterVersion, Requirement};
 use orca_wire::message::client::{Request, Response, SecretInfo, SetSecret};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
 use crate::commands::service::change;
-use crate::commands::changed;
-use crate::commands::done;
-use crate::commands::patient_session;
-use crate::commands::session;
-use crate::commands::terminal;
+use crate::commands::{changed, done, patient_session, session, terminal};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::options::GlobalOptions;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 

@@ -5,26 +5,19 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use orca_cluster::human::age;
-use orca_cluster::id::Label;
-use orca_cluster::secret::{TokenId, shown_name};
-use orca_cluster::state::Role;
-use orca_cluster::time::Timestamp;
+use orca_model::human::age;
+use orca_model::id::Label;
+use orca_model::secret::{TokenId, shown_name};
+use orca_model::state::Role;
+use orca_model::time::Timestamp;
 use orca_wire::message::client::{CreateToken, Request, Response, TokenInfo};
 use serde::Serialize;
 
-use crate::commands::changed;
-use crate::commands::done;
-use crate::commands::session;
+use crate::commands::{changed, done, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::GlobalOptions;
-use crate::options::RoleArg;
-use crate::options::node_role;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::options::{GlobalOptions, RoleArg, node_role};
+use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
 use crate::session::{Session, unexpected};
 

@@ -3,24 +3,19 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use orca_cluster::human::count;
-use orca_cluster::id::{Generation, Label, Revision, ServiceName};
-use orca_cluster::status::verdict::{Awaited, Verdict};
+use orca_cluster::verdict::{Awaited, Verdict};
+use orca_model::human::count;
+use orca_model::id::{Generation, Label, Revision, ServiceName};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
 use crate::commands::wait::rollout;
-use crate::commands::done;
-use crate::commands::patient_session;
+use crate::commands::{done, patient_session};
 use crate::exit::{Exit, Failure};
-use crate::options::GlobalOptions;
-use crate::options::ServiceArg;
-use crate::options::Wait;
+use crate::options::{GlobalOptions, ServiceArg, Wait};
 use crate::output::Output;
 use crate::output::text::Text;
-use crate::session::CommandTarget;
-use crate::session::Session;
-use crate::session::unexpected;
+use crate::session::{CommandTarget, Session, unexpected};
 
 #[derive(Debug, Clone, Args)]
 pub struct ChangeArgs {
@@ -275,7 +270,9 @@ pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Re
         output.notice(&Text::plain(format!("Would remove {what}")));
         if output.json {
             match &aim {
-                CommandTarget::Service(name, _) => output.object("plan", &ServiceRemoval { service: name, replicas, volumes }),
+                CommandTarget::Service(name, _) => {
+                    output.object("plan", &ServiceRemoval { service: name, replicas, volumes })
+                }
                 CommandTarget::Project(project, services) => {
                     output.object("plan", &ProjectRemoval { project, services, replicas, volumes });
                 }

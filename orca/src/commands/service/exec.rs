@@ -4,8 +4,8 @@ use std::io;
 use std::process::ExitCode;
 
 use clap::Args;
-use orca_cluster::id::ReplicaId;
-use orca_cluster::secret::Opaque;
+use orca_model::id::ReplicaId;
+use orca_model::secret::Opaque;
 use orca_wire::Stream;
 use orca_wire::message::agent::{ExecInput, ExecOutput};
 use orca_wire::message::client::{Exec, Request};
@@ -13,13 +13,10 @@ use orca_wire::stream::Sender;
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::commands::session;
-use crate::commands::terminal;
+use crate::commands::{session, terminal};
 use crate::exit::{Exit, Failure};
-use crate::options::GlobalOptions;
-use crate::options::ServiceArg;
-use crate::session::ResponseStream;
-use crate::session::Session;
+use crate::options::{GlobalOptions, ServiceArg};
+use crate::session::{ResponseStream, Session};
 
 /// Read from the terminal at a time: a pasted page.
 const CHUNK: usize = 16 * 1024;

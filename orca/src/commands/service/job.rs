@@ -2,35 +2,29 @@
 
 mod attached;
 mod logged;
+pub mod output;
 mod run;
 mod wait;
-pub mod output;
 
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use orca_cluster::id::ServiceName;
-use orca_cluster::state::attempt::AttemptPurpose;
-use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_model::id::ServiceName;
+use orca_model::state::attempt::AttemptPurpose;
+use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use self::run::RunKind;
-use self::run::Run;
+use self::output as screen;
+use self::run::{Run, RunKind};
 use super::logs::{self, LogsArgs};
 use crate::commands::wait::WaitLimit;
-use crate::commands::done;
-use crate::commands::patient_session;
-use crate::commands::session;
+use crate::commands::{done, patient_session, session};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::GlobalOptions;
-use crate::options::ServiceArg;
-use crate::options::ServiceArgs;
+use crate::options::{GlobalOptions, ServiceArg, ServiceArgs};
 use crate::output::Output;
-use self::output as screen;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
 use crate::session::{Session, unexpected};
 
 #[derive(Debug, Clone, Args)]

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::tz::TimeZone;
-use orca_cluster::event::Event;
-use orca_cluster::id::{Label, ReplicaId, ServiceName};
-use orca_cluster::time::Timestamp;
+use orca_model::event::Event;
+use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::time::Timestamp;
 use orca_wire::message::agent::LogLine;
 use orca_wire::message::client::{EventsQuery, LogsQuery, Request};
 use serde::Serialize;
@@ -20,19 +20,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::commands::session;
-use crate::commands::stopped;
+use self::output as screen;
+use crate::commands::{session, stopped};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::GlobalOptions;
-use crate::options::ServiceArg;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
-use self::output as screen;
-use crate::session::CommandTarget;
-use crate::session::ResponseStreamError;
-use crate::session::Session;
+use crate::output::text::{Text, TextStyle};
+use crate::session::{CommandTarget, ResponseStreamError, Session};
 
 /// Lines from before that are shown when following.
 const TAIL_FOLLOWING: u32 = 100;

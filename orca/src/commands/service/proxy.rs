@@ -6,8 +6,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use clap::Args;
-use orca_cluster::id::ServiceName;
-use orca_cluster::secret::Opaque;
+use orca_model::id::ServiceName;
+use orca_model::secret::Opaque;
 use orca_wire::Stream;
 use orca_wire::message::agent::{ExecInput, ExecOutput};
 use orca_wire::message::client::{Connect, Request};
@@ -18,12 +18,10 @@ use tokio::task::JoinSet;
 
 use crate::commands::session;
 use crate::exit::{Exit, Failure};
-use crate::options::GlobalOptions;
-use crate::options::ServiceArg;
+use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
 use crate::output::text::Text;
-use crate::session::ResponseStream;
-use crate::session::Session;
+use crate::session::{ResponseStream, Session};
 
 /// Read from a client at a time.
 const CHUNK: usize = 32 * 1024;

@@ -4,31 +4,22 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use orca_cluster::id::{Label, ServiceName};
-use orca_cluster::state::Receipt;
-use orca_cluster::status::{ReplicaStatus, ServiceStatus, Status};
-use orca_cluster::why::Diagnosis;
+use orca_model::diagnosis::Diagnosis;
+use orca_model::id::{Label, ServiceName};
+use orca_model::state::Receipt;
+use orca_model::status::{ReplicaStatus, ServiceStatus, Status};
 use orca_wire::message::client::{Request, Response, RevisionInfo};
 use serde::Serialize;
 use tokio::time::sleep;
 
+use crate::commands::{done, history_of, session, stopped};
 use crate::daemon::Signals;
-use crate::commands::done;
-use crate::commands::history_of;
-use crate::commands::session;
-use crate::commands::stopped;
 use crate::exit::{Exit, Failure};
-use crate::options::GlobalOptions;
-use crate::options::ServiceArg;
-use crate::options::ServiceArgs;
-use crate::output::board::LiveBlock;
-use crate::output::board::OutputStream;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::options::{GlobalOptions, ServiceArg, ServiceArgs};
+use crate::output::board::{LiveBlock, OutputStream};
+use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, Screen, history as history_screen, status as screen, why as why_screen};
-use crate::session::CommandTarget;
-use crate::session::Session;
-use crate::session::unexpected;
+use crate::session::{CommandTarget, Session, unexpected};
 
 /// Between two looks.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -247,7 +238,7 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
     #[derive(Serialize)]
     struct Why<'a> {
         service: &'a ServiceName,
-        state: orca_cluster::status::ServiceState,
+        state: orca_model::status::ServiceState,
         diagnosis: Option<&'a Diagnosis>,
     }
     let session = session(global).await?;

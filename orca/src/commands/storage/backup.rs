@@ -5,29 +5,22 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use orca_cluster::backup::Snapshot;
-use orca_cluster::id::ServiceName;
-use orca_cluster::secret::Opaque;
+use orca_model::backup::Snapshot;
+use orca_model::id::ServiceName;
+use orca_model::secret::Opaque;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{Request, Response};
 use orca_wire::message::volume::RestoreTarget;
 use serde::Serialize;
 
 use super::snapshot::from_backup;
-use crate::commands::wait::WaitLimit;
-use crate::commands::wait::STARTS_MAX;
-use crate::commands::wait::reconnect;
-use crate::commands::done;
-use crate::commands::opened;
-use crate::commands::terminal;
+use crate::commands::wait::{STARTS_MAX, WaitLimit, reconnect};
+use crate::commands::{done, opened, terminal};
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::GlobalOptions;
-use crate::options::ServiceArg;
-use crate::output::backup as screen;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
-use crate::output::{Output, megabytes};
+use crate::options::{GlobalOptions, ServiceArg};
+use crate::output::text::{Text, TextStyle};
+use crate::output::{Output, backup as screen, megabytes};
 use crate::session::{Session, unexpected};
 
 /// Opening a large repository takes its time, and more on a busy machine.
@@ -216,12 +209,13 @@ fn show(output: &Output, step: &BackupStep) {
             .and(TextStyle::Bold, screen::STATE)
             .and(TextStyle::Plain, format!("  {}", made.short_id()))
             .and(TextStyle::Dim, format!("  {}, {} new", megabytes(made.bytes), megabytes(made.added))),
-        BackupStep::StateFailed { why } => {
-            Text::of(TextStyle::Red, "✘ ").and(TextStyle::Bold, format!("{}  ", screen::STATE)).and(TextStyle::Plain, why.clone())
-        }
-        BackupStep::StateDrilled(drill) => {
-            Text::new().and(TextStyle::Bold, screen::STATE).and(TextStyle::Plain, "  ").then(screen::drill(&screen, drill))
-        }
+        BackupStep::StateFailed { why } => Text::of(TextStyle::Red, "✘ ")
+            .and(TextStyle::Bold, format!("{}  ", screen::STATE))
+            .and(TextStyle::Plain, why.clone()),
+        BackupStep::StateDrilled(drill) => Text::new()
+            .and(TextStyle::Bold, screen::STATE)
+            .and(TextStyle::Plain, "  ")
+            .then(screen::drill(&screen, drill)),
         BackupStep::Made(snapshot) => {
             let Snapshot { volume, bytes, added, .. } = snapshot;
             let size = format!("  {}, {} new", megabytes(*bytes), megabytes(*added));
@@ -258,9 +252,10 @@ fn show(output: &Output, step: &BackupStep) {
         BackupStep::Restored(snapshot) => Text::of(TextStyle::Green, "✔ ")
             .and(TextStyle::Bold, snapshot.volume.to_string())
             .and(TextStyle::Plain, format!("  restored to the backup from {}", at(snapshot))),
-        BackupStep::Drilled { volume, drill } => {
-            Text::new().and(TextStyle::Bold, volume.to_string()).and(TextStyle::Plain, "  ").then(screen::drill(&screen, drill))
-        }
+        BackupStep::Drilled { volume, drill } => Text::new()
+            .and(TextStyle::Bold, volume.to_string())
+            .and(TextStyle::Plain, "  ")
+            .then(screen::drill(&screen, drill)),
         BackupStep::Failed { volume, why } => {
             let volume = volume.as_ref().map(|volume| format!("{volume}  ")).unwrap_or_default();
             Text::of(TextStyle::Red, "✘ ").and(TextStyle::Bold, volume).and(TextStyle::Plain, why.clone())

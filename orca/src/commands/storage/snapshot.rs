@@ -5,23 +5,20 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use orca_cluster::human::count;
-use orca_cluster::id::ServiceName;
-use orca_cluster::time::Timestamp;
+use orca_model::human::count;
+use orca_model::id::ServiceName;
+use orca_model::time::Timestamp;
 use orca_wire::identity::file as private;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use crate::daemon::control_config;
-use crate::daemon::data_dir;
+use crate::commands::{done, session};
 use crate::daemon::arguments::ServerArgs;
-use crate::commands::done;
-use crate::commands::session;
+use crate::daemon::{control_config, data_dir};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 use crate::options::GlobalOptions;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, megabytes};
 use crate::session::{Session, unexpected};
 

@@ -4,23 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::event::Event;
-use orca_cluster::id::{Revision, ServiceName};
-use orca_cluster::spec::Service;
-use orca_cluster::state::Receipt;
-use orca_cluster::status::certificate::CertificateStatus;
-use orca_cluster::time::Timestamp;
-use orca_cluster::webhook::PushOutcome;
-use orca_tui::CertificateRow;
-use orca_tui::Change;
-use orca_tui::ModelUpdate;
-use orca_tui::Load;
-use orca_tui::LogRow;
-use orca_tui::LogSelector;
-use orca_tui::CurrentUser;
-use orca_tui::SecretRow;
-use orca_tui::Stream;
-use orca_tui::WebhookRow;
+use orca_model::event::Event;
+use orca_model::id::{Revision, ServiceName};
+use orca_model::spec::Service;
+use orca_model::state::Receipt;
+use orca_model::status::certificate::CertificateStatus;
+use orca_model::time::Timestamp;
+use orca_model::webhook::PushOutcome;
+use orca_tui::{
+    CertificateRow, Change, CurrentUser, Load, LogRow, LogSelector, ModelUpdate, SecretRow, Stream, WebhookRow,
+};
 use orca_wire::message::agent::{LogLine, LogStream};
 use orca_wire::message::client::{EventsQuery, LogsQuery, Progress, Request, Response, RevisionInfo, WebhookInfo};
 use orca_wire::stream::StreamError;
@@ -32,10 +25,7 @@ use super::page;
 use crate::commands::security::certs;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
-use crate::session::ResponseStreamError;
-use crate::session::ResponseStream;
-use crate::session::Session;
-use crate::session::unexpected;
+use crate::session::{ResponseStream, ResponseStreamError, Session, unexpected};
 
 /// Between attempts to get back a connection that was lost.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -117,7 +107,9 @@ async fn follow(link: &FeedConnection, news: &Sender) -> Result<(), Failure> {
     // Says at once that nobody is there.
     session.connect().await?;
     match session.ask(&Request::Whoami).await? {
-        Response::Whoami { name, role, project, .. } => tell(news, ModelUpdate::Me(CurrentUser { name, role, project })).await,
+        Response::Whoami { name, role, project, .. } => {
+            tell(news, ModelUpdate::Me(CurrentUser { name, role, project })).await
+        }
         other => return Err(unexpected(&other)),
     }
     // First what will change, then what there is: nothing is missed in between.
@@ -318,7 +310,9 @@ pub async fn change(link: Arc<FeedConnection>, news: Sender, service: ServiceNam
         Change::Remove => (Request::Remove { service, volumes: false }, format!("{name} is being removed")),
     };
     let fact = match link.session.ask(&request).await {
-        Ok(Response::Unchanged { .. }) => ModelUpdate::Done(format!("nothing to change: {name} is already in that state")),
+        Ok(Response::Unchanged { .. }) => {
+            ModelUpdate::Done(format!("nothing to change: {name} is already in that state"))
+        }
         Ok(Response::Done { .. } | Response::Revised { .. }) => ModelUpdate::Done(done),
         Ok(other) => ModelUpdate::Failed(told(&unexpected(&other))),
         Err(failure) => ModelUpdate::Failed(told(&failure)),

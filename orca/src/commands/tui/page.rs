@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use orca_cluster::human::age;
-use orca_cluster::id::{Revision, ServiceName};
-use orca_cluster::resource::Memory;
-use orca_cluster::spec::Service;
-use orca_cluster::state::Receipt;
+use orca_model::human::age;
+use orca_model::id::{Revision, ServiceName};
+use orca_model::resource::Memory;
+use orca_model::spec::Service;
+use orca_model::state::Receipt;
 use orca_tui::paint::{BLUE, BOLD, CYAN, DIM, GREEN, MAGENTA, PLAIN, RED, YELLOW};
 use orca_tui::{Model, Page};
 use orca_wire::message::client::RevisionInfo;
@@ -15,8 +15,7 @@ use ratatui::text::{Line, Span};
 use serde_json::Value;
 
 use crate::moment;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
 use crate::output::{Screen, history, status, why};
 
 #[derive(Debug, Default)]
@@ -153,14 +152,13 @@ pub fn style(ink: TextStyle) -> Style {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::report::replica::Phase;
+    use orca_model::state::Outcome;
+    use orca_model::status::ServiceState;
+    use orca_tui::{DisplayOptions, ModelUpdate, labels};
+
     use super::*;
     use crate::output::sample::{self, NOW, name, receipt, screen};
-    use orca_cluster::replica::Phase;
-    use orca_cluster::state::Outcome;
-    use orca_cluster::status::ServiceState;
-    use orca_tui::ModelUpdate;
-    use orca_tui::DisplayOptions;
-    use orca_tui::labels;
 
     #[test]
     fn the_dashboard_says_what_the_command_line_says() {
@@ -188,14 +186,14 @@ mod tests {
             Phase::Unknown,
         ];
         for (phase, leaving) in phases.into_iter().flat_map(|phase| [(phase, false), (phase, true)]) {
-            let replica = orca_cluster::status::ReplicaStatus { leaving, ..sample::replica(1, 1, phase) };
+            let replica = orca_model::status::ReplicaStatus { leaving, ..sample::replica(1, 1, phase) };
             let (ink, word) = status::phase(&replica);
             assert_eq!(labels::phase(&replica), (style(ink), word));
         }
     }
 
     fn written(page: &Page, pages: &Pages) -> String {
-        let date = |at: orca_cluster::time::Timestamp| moment::date(at, &jiff::tz::TimeZone::UTC);
+        let date = |at: orca_model::time::Timestamp| moment::date(at, &jiff::tz::TimeZone::UTC);
         let mut model = Model::new(DisplayOptions { colour: false, date }, NOW);
         model.learn(ModelUpdate::Status(Box::new(sample::status())));
         let lines = pages.write(&Screen { width: 80, ..screen() }, &model, page);
@@ -232,8 +230,8 @@ mod tests {
         let text = "project = \"shop\"\n[[service]]\nname = \"api\"\nimage = \"myorg/api:1\"\nport = 8080\nreplicas = 3\n\
                     domain = \"shop.example.com\"\nhealth = \"/healthz\"\n[service.env]\nDB = \"${secrets.DB_URL}\"\n\
                     [service.resources]\nmemory = \"512Mi\"\ncpu = 1.5\n";
-        let file = orca_cluster::spec::toml::SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
-        let project = orca_cluster::spec::toml::project(&file, &name("shop/api").project).unwrap();
+        let file = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
+        let project = orca_config::toml::project(&file, &name("shop/api").project).unwrap();
         let spec = project.services.values().next().unwrap().clone();
         let spec = Some((name("shop/api"), Revision(5), Box::new(spec)));
         let pages = Pages { spec, ..Pages::default() };

@@ -5,33 +5,26 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use orca_cluster::command::put::ServiceOutcome;
-use orca_cluster::id::{Generation, ServiceName};
-use orca_cluster::status::trace::Trace;
-use orca_cluster::status::verdict::{Awaited, Verdict};
-use orca_cluster::waiting::Waiting;
+use orca_cluster::verdict::trace::Trace;
+use orca_cluster::verdict::{Awaited, Verdict};
+use orca_model::command::put::ServiceOutcome;
+use orca_model::id::{Generation, ServiceName};
+use orca_model::report::waiting::Waiting;
 use orca_wire::message::client::{Progress, Request};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at, sleep, sleep_until};
 
+use super::{RECONNECT_PAUSE, StopReason, WaitLimit};
 use crate::commands::history_of;
-use super::StopReason;
-use super::WaitLimit;
-use super::RECONNECT_PAUSE;
 use crate::exit::{Exit, Failure};
 use crate::moment;
-use crate::options::GlobalOptions;
-use crate::options::Wait;
+use crate::options::{GlobalOptions, Wait};
 use crate::output::Output;
-use crate::output::board::LiveBlock;
-use crate::output::board::OutputStream;
-use crate::output::progress::ServiceDependencies;
-use crate::output::progress::Tracker;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
-use crate::session::ResponseStreamError;
-use crate::session::Session;
+use crate::output::board::{LiveBlock, OutputStream};
+use crate::output::progress::{ServiceDependencies, Tracker};
+use crate::output::text::{Text, TextStyle};
+use crate::session::{ResponseStreamError, Session};
 
 /// Where services are to be found.
 pub type Urls = BTreeMap<ServiceName, Vec<String>>;
@@ -100,7 +93,7 @@ struct ServiceResult {
     service: ServiceName,
     outcome: Verdict,
     #[serde(skip_serializing_if = "Option::is_none")]
-    receipt: Option<orca_cluster::state::Receipt>,
+    receipt: Option<orca_model::state::Receipt>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<Failure>,
 }
@@ -116,7 +109,10 @@ impl RolloutResult {
     }
 
     pub fn detached() -> RolloutResult {
-        RolloutResult::at_once(Outcome::Started, Text::plain("Started. ").and(TextStyle::Dim, "Follow it: orca status -f"))
+        RolloutResult::at_once(
+            Outcome::Started,
+            Text::plain("Started. ").and(TextStyle::Dim, "Follow it: orca status -f"),
+        )
     }
 
     /// There was nothing to wait for.
@@ -435,7 +431,7 @@ fn gave_up(reason: StopReason, awaited: &[(ServiceName, Awaited)]) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use orca_cluster::id::Revision;
+    use orca_model::id::Revision;
 
     use super::*;
     use crate::output::sample;
@@ -456,7 +452,8 @@ mod tests {
 
     #[test]
     fn the_undo_hint_reverses_the_command_that_gave_up() {
-        let undo = |awaited| gave_up(StopReason::Interrupted, &[(sample::name("shop/api"), awaited)]).fix.get(1).cloned();
+        let undo =
+            |awaited| gave_up(StopReason::Interrupted, &[(sample::name("shop/api"), awaited)]).fix.get(1).cloned();
         assert_eq!(undo(Awaited::Revision(Revision(5))).unwrap(), "undo it: orca rollback shop/api");
         assert_eq!(undo(Awaited::Stopped).unwrap(), "undo it: orca start shop/api");
         assert_eq!(undo(Awaited::Removed), None);

@@ -1,17 +1,15 @@
 //! The result of a rollout: its receipt, its failure, or the work that continues after the command stops waiting.
 
-use orca_cluster::human::{grouped, latency, short_source};
-use orca_cluster::id::{Revision, ServiceName};
-use orca_cluster::state::{Outcome, Receipt};
-use orca_cluster::status::ServiceState;
-use orca_cluster::status::verdict::{Awaited, Verdict};
-use orca_cluster::why::Code;
+use orca_cluster::verdict::{Awaited, Verdict};
+use orca_model::diagnosis::Code;
+use orca_model::human::{grouped, latency, short_source};
+use orca_model::id::{Revision, ServiceName};
+use orca_model::state::{Outcome, Receipt};
+use orca_model::status::ServiceState;
 
-use super::super::text::TextStyle;
-use super::super::text::Text;
+use super::super::text::{Text, TextStyle};
 use super::super::{Screen, history};
-use super::TrackedRollout;
-use super::Tracker;
+use super::{TrackedRollout, Tracker};
 use crate::exit::{Exit, Failure};
 use crate::moment;
 
@@ -60,7 +58,9 @@ impl Tracker {
                     };
                     let spent = moment::took(screen.now.since(self.started));
                     lines.push(
-                        Text::plain(front.clone()).and(TextStyle::Green, word).and(TextStyle::Plain, format!(" in {spent}.")),
+                        Text::plain(front.clone())
+                            .and(TextStyle::Green, word)
+                            .and(TextStyle::Plain, format!(" in {spent}.")),
                     );
                 }
                 (Verdict::Canary, _) => lines.extend(canary_lines(name, &front, track)),
@@ -251,14 +251,15 @@ fn canary_lines(name: &ServiceName, front: &str, track: &TrackedRollout) -> Vec<
 mod tests {
     use std::collections::BTreeSet;
 
+    use expect_test::expect;
+    use orca_model::id::Generation;
+    use orca_wire::message::client::Progress;
+
     use super::super::super::failed;
     use super::super::super::sample::{self, at, name, screen, show};
     use super::super::ServiceDependencies;
     use super::super::tests::tracker;
     use super::*;
-    use expect_test::expect;
-    use orca_cluster::id::Generation;
-    use orca_wire::message::client::Progress;
 
     #[test]
     fn a_failed_deploy_says_that_the_old_version_serves_and_why() {
@@ -286,7 +287,7 @@ mod tests {
         .assert_eq(&show(&failed(&failure)));
     }
 
-    fn report(services: Vec<orca_cluster::status::ServiceStatus>) -> Progress {
+    fn report(services: Vec<orca_model::status::ServiceStatus>) -> Progress {
         Progress { generation: Generation(1), at: at(0), services, events: Vec::new(), gone: None }
     }
 
@@ -325,14 +326,20 @@ mod tests {
     /// A shop whose database fails, and the services that wait for it.
     fn failed_shop() -> (Tracker, Progress) {
         let [api, db, worker] = ["shop/api", "shop/db", "shop/worker"].map(name);
-        let needs =
-            ServiceDependencies::from([(api.clone(), BTreeSet::from([db.clone()])), (worker.clone(), BTreeSet::from([api.clone()]))]);
+        let needs = ServiceDependencies::from([
+            (api.clone(), BTreeSet::from([db.clone()])),
+            (worker.clone(), BTreeSet::from([api.clone()])),
+        ]);
         let tracker = Tracker::new([api, db, worker].map(|name| (name, Awaited::Revision(Revision(1)))), needs, at(4));
         let failed = |text: &str, cause: &str| {
             let mut service = sample::service(text, "myorg/a:1", 1);
             service.state = ServiceState::Failing;
-            let failure =
-                orca_cluster::state::RolloutFailure { cause: cause.to_owned(), evidence: vec![], fix: None, asked: false };
+            let failure = orca_model::state::RolloutFailure {
+                cause: cause.to_owned(),
+                evidence: vec![],
+                fix: None,
+                asked: false,
+            };
             service.last_receipt = Some(Receipt { from: None, ..sample::receipt(1, Outcome::Failed, Some(failure)) });
             service
         };

@@ -1,10 +1,11 @@
-use orca_cluster::command::{Command, Entry};
-use orca_cluster::event::Actor;
-use orca_cluster::id::ServiceName;
-use orca_cluster::plan::Step;
-use orca_cluster::replica::Phase;
-use orca_cluster::spec::Strategy;
-use orca_cluster::state::{PlacementState, State};
+use orca_cluster::apply::Apply as _;
+use orca_model::command::step::Step;
+use orca_model::command::{Command, Entry};
+use orca_model::event::Actor;
+use orca_model::id::ServiceName;
+use orca_model::report::replica::Phase;
+use orca_model::spec::Strategy;
+use orca_model::state::{PlacementState, State};
 
 use crate::sim::World;
 

@@ -1,4 +1,4 @@
-use orca_cluster::id::NodeId;
+use orca_model::id::NodeId;
 
 use crate::sim::World;
 

@@ -6,15 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::command::Command;
-use orca_cluster::event::EventKind;
-use orca_cluster::id::{NodeId, ServiceName};
-use orca_cluster::node::Task;
-use orca_cluster::spec::Service;
-use orca_cluster::state::PlacementState;
-use orca_cluster::state::attempt::AttemptPurpose;
-use orca_cluster::time::Timestamp;
-use orca_cluster::volume::Location;
+use orca_cluster::reconciler::Task;
+use orca_model::command::Command;
+use orca_model::event::EventKind;
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::spec::Service;
+use orca_model::state::PlacementState;
+use orca_model::state::attempt::AttemptPurpose;
+use orca_model::time::Timestamp;
+use orca_model::volume::Location;
 
 use crate::sim::World;
 use crate::sim::storage::is_anonymous;

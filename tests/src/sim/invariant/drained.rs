@@ -1,11 +1,11 @@
 use std::time::Duration;
 
-use orca_cluster::command::Command;
-use orca_cluster::id::{NodeId, ReplicaId};
-use orca_cluster::node::Task;
-use orca_cluster::plan::Step;
-use orca_cluster::state::{Placement, PlacementState};
-use orca_cluster::traffic::InFlight;
+use orca_cluster::reconciler::Task;
+use orca_model::command::Command;
+use orca_model::command::step::Step;
+use orca_model::id::{NodeId, ReplicaId};
+use orca_model::report::traffic::InFlight;
+use orca_model::state::{Placement, PlacementState};
 
 use super::availability::ready;
 use crate::sim::{Node, World};

@@ -1,9 +1,8 @@
 use std::time::Duration;
 
-use orca_cluster::command::Command;
-use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
-use orca_cluster::state::Availability;
-use orca_cluster::state::PlacementState;
+use orca_model::command::Command;
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::state::{Availability, PlacementState};
 
 use crate::sim::World;
 

@@ -1,5 +1,5 @@
-use orca_cluster::id::NodeId;
 use orca_cluster::inventory::{REPORTS_WITHIN, SUSPECT_AFTER};
+use orca_model::id::NodeId;
 
 use crate::sim::World;
 

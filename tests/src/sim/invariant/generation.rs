@@ -1,5 +1,4 @@
-use orca_cluster::id::DesiredStateVersion;
-use orca_cluster::id::NodeId;
+use orca_model::id::{DesiredStateVersion, NodeId};
 
 use crate::sim::World;
 

@@ -11,17 +11,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use orca_cluster::command::Command;
-use orca_cluster::id::ServiceName;
-use orca_cluster::plan::Step;
-use orca_cluster::spec::{Service, Source, Strategy};
-use orca_cluster::state::Deployed;
-use orca_cluster::state::Direction;
-use orca_cluster::state::Availability;
-use orca_cluster::state::Placement;
-use orca_cluster::state::PlacementState;
-use orca_cluster::state::State;
-use orca_cluster::time::Timestamp;
+use orca_model::command::Command;
+use orca_model::command::step::Step;
+use orca_model::id::ServiceName;
+use orca_model::spec::{Service, Source, Strategy};
+use orca_model::state::{Availability, Deployed, Direction, Placement, PlacementState, State};
+use orca_model::time::Timestamp;
 
 use crate::sim::World;
 

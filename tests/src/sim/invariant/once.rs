@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
-use orca_cluster::id::ReplicaId;
-use orca_cluster::state::attempt::AttemptPurpose;
+use orca_model::id::ReplicaId;
+use orca_model::state::attempt::AttemptPurpose;
 
 use crate::sim::World;
 

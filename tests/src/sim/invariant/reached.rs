@@ -1,6 +1,6 @@
-use orca_cluster::id::{NodeId, ServiceName};
-use orca_cluster::replica::Cause;
-use orca_cluster::route::{Backend, Reach};
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::report::replica::Cause;
+use orca_model::route::{Backend, Reach};
 
 use crate::sim::World;
 

@@ -1,10 +1,11 @@
 use std::time::Duration;
 
-use orca_cluster::command::Command;
-use orca_cluster::plan::Step;
-use orca_cluster::replica::Phase;
-use orca_cluster::state::moves::{Move, MovePhase};
-use orca_cluster::status::moves::{MoveState, MoveStatus, moves};
+use orca_diagnose::status::moves::moves;
+use orca_model::command::Command;
+use orca_model::command::step::Step;
+use orca_model::report::replica::Phase;
+use orca_model::state::moves::{Move, MovePhase};
+use orca_model::status::moves::{MoveState, MoveStatus};
 
 use crate::sim::World;
 

@@ -1,4 +1,5 @@
-use orca_cluster::state::State;
+use orca_cluster::apply::Apply as _;
+use orca_model::state::State;
 
 use crate::sim::World;
 

@@ -1,9 +1,8 @@
 use std::time::Duration;
 
-use orca_cluster::id::{NodeId, ServiceName};
-use orca_cluster::node::Task;
-use orca_cluster::state::Deployed;
-use orca_cluster::state::RunOutcome;
+use orca_cluster::reconciler::Task;
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::state::{Deployed, RunOutcome};
 
 use crate::sim::World;
 

@@ -1,11 +1,11 @@
 use std::collections::BTreeMap;
 
-use orca_cluster::command::Command;
-use orca_cluster::id::ServiceName;
-use orca_cluster::plan::Step;
-use orca_cluster::replica::Phase;
-use orca_cluster::route::{RouteKey, Tables};
-use orca_cluster::state::PlacementState;
+use orca_model::command::Command;
+use orca_model::command::step::Step;
+use orca_model::id::ServiceName;
+use orca_model::report::replica::Phase;
+use orca_model::route::{RouteKey, Tables};
+use orca_model::state::PlacementState;
 
 use crate::sim::World;
 

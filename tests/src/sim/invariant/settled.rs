@@ -1,9 +1,9 @@
-use orca_cluster::id::{Label, ServiceName};
 use orca_cluster::leader::Leader;
-use orca_cluster::replica::Phase;
-use orca_cluster::spec::{Check, Service};
-use orca_cluster::state::PlacementState;
-use orca_cluster::waiting::Waiting;
+use orca_model::id::{Label, ServiceName};
+use orca_model::report::replica::Phase;
+use orca_model::report::waiting::Waiting;
+use orca_model::spec::{Check, Service};
+use orca_model::state::PlacementState;
 
 use crate::sim::World;
 
@@ -21,8 +21,8 @@ pub fn check(world: &World) {
             world.broken(&format!("{name} was removed and is still there"));
         }
         let image = match &deployed.spec().source {
-            orca_cluster::spec::Source::Image(image) => image.as_str(),
-            orca_cluster::spec::Source::Module(_) => "ok",
+            orca_model::spec::Source::Image(image) => image.as_str(),
+            orca_model::spec::Source::Module(_) => "ok",
         };
         let can_run = !deployed.is_unreleased()
             && !["crash", "deaf", "missing", "fades"].iter().any(|bad| image.starts_with(bad))

@@ -1,5 +1,5 @@
-use orca_cluster::replica::Phase;
-use orca_cluster::state::PlacementState;
+use orca_model::report::replica::Phase;
+use orca_model::state::PlacementState;
 
 use crate::sim::World;
 

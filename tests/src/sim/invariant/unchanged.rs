@@ -2,10 +2,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_cluster::attempts::awaits_release;
-use orca_cluster::command::{Applied, Refusal};
-use orca_cluster::id::{NodeId, ReplicaId, ServiceName};
 use orca_cluster::inventory::DEAD_AFTER;
-use orca_cluster::replica::Phase;
+use orca_model::command::{Applied, Refusal};
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::report::replica::Phase;
 
 use crate::sim::{World, workload};
 

@@ -8,7 +8,7 @@ const CACHE: &str = "10.212.0.17:6379";
 
 /// One Orca process. Dropping it closes its sockets and leaves its pins, as `kill -9` does.
 struct Process {
-    names: Names,
+    names: Discovery,
     _tasks: JoinSet<()>,
     _dataplane: DataPlane,
     _runtime: Runtime,
@@ -25,7 +25,7 @@ impl Process {
             let mut tasks = JoinSet::new();
             let (callers, carriers) = (Callers::of_networks(Vec::new()), (dataplane.services(), Default::default()));
             let (direct, switch) = (Direct::default(), directory.switch());
-            let names = Names::start_for(callers, direct, switch, no_engine(), carriers, is_successor, &mut tasks);
+            let names = Discovery::start_for(callers, direct, switch, no_engine(), carriers, is_successor, &mut tasks);
             let tables = Arc::new(tables([("shop/cache", upstream(endpoint(17, false), &[replica(says)]))]));
             dataplane.apply(Arc::clone(&tables)).await;
             names.apply(tables).await;

@@ -3,13 +3,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use orca_cluster::spec::template::url_encoded;
-use orca_cluster::state::State;
+use orca_model::spec::template::url_encoded;
+use orca_model::state::State;
 use zeroize::Zeroizing;
 
-use crate::pki::vault::SealContext;
-use crate::pki::vault::Vault;
-use crate::pki::vault::VaultError;
+use crate::pki::vault::{SealContext, Vault, VaultError};
 
 /// A shorter value is replaced only where it is a word of its own: else `a` would be taken out of every text.
 const ANYWHERE_MIN: usize = 4;

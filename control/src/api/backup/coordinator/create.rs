@@ -2,37 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use orca_cluster::backup::Lineage;
-use orca_cluster::backup::BackupUpdate;
-use orca_cluster::backup::VolumeName;
-use orca_cluster::event::EventKind;
-use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::backup;
-use orca_cluster::plan::backup::Batch;
-use orca_cluster::plan::backup::PreBackupCommand;
-use orca_cluster::spec::BackupSettings;
-use orca_cluster::state::State;
+use orca_cluster::plan::backup::{Batch, PreBackupCommand};
+use orca_model::backup::{BackupUpdate, Lineage, VolumeName};
+use orca_model::event::EventKind;
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::spec::BackupSettings;
+use orca_model::state::State;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
 use tracing::warn;
 
-use super::ProgressSender;
-use super::UNSAID;
-use super::access;
-use super::announce;
-use super::ask;
-use super::batches;
-use super::check;
-use super::host;
-use super::name_work;
-use super::note;
-use super::remember;
-use super::say;
-use super::set_password;
-use super::settings;
-use super::state;
-use super::storable;
-use super::turn;
+use super::{
+    ProgressSender, UNSAID, access, announce, ask, batches, check, host, name_work, note, remember, say, set_password,
+    settings, state, storable, turn,
+};
 use crate::api::{Core, invalid};
 
 /// The volumes of a run.
@@ -103,7 +87,7 @@ fn excluded(batches: &[Batch], run: Run<'_>) -> Result<BTreeSet<VolumeName>, Ref
     for name in run.exclude {
         let is_meant = |volume: &&VolumeName| {
             name.parse::<VolumeName>().is_ok_and(|full| full == **volume)
-                || name.parse::<orca_cluster::id::Label>().is_ok_and(|short| short == volume.volume)
+                || name.parse::<orca_model::id::Label>().is_ok_and(|short| short == volume.volume)
         };
         let (message, names): (_, Vec<&VolumeName>) = match Vec::from_iter(all.iter().copied().filter(is_meant)) {
             meant if meant.len() == 1 => {
@@ -179,7 +163,13 @@ async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, tell
     has_stored
 }
 
-async fn forget(core: &Core, settings: &BackupSettings, access: &Access, nodes: BTreeSet<NodeId>, tell: &ProgressSender) {
+async fn forget(
+    core: &Core,
+    settings: &BackupSettings,
+    access: &Access,
+    nodes: BTreeSet<NodeId>,
+    tell: &ProgressSender,
+) {
     if settings.keep.is_all() {
         return;
     }

@@ -2,27 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::backup::Drill;
-use orca_cluster::backup::BackupUpdate;
-use orca_cluster::backup::VolumeName;
-use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::backup::{Batch, restore};
-use orca_cluster::state::State;
+use orca_model::backup::{BackupUpdate, Drill, VolumeName};
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::state::State;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
 
-use super::ProgressSender;
-use super::UNSAID;
-use super::access;
-use super::ask;
-use super::batches;
-use super::check;
-use super::host;
-use super::note;
-use super::say;
-use super::snapshots_on;
-use super::state;
-use super::turn;
+use super::{ProgressSender, UNSAID, access, ask, batches, check, host, note, say, snapshots_on, state, turn};
 use crate::api::Core;
 use crate::clock::now;
 

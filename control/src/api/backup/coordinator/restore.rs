@@ -3,39 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use orca_cluster::backup::set;
-use orca_cluster::backup::set::Selection;
-use orca_cluster::backup::set::Unavailable;
-use orca_cluster::backup::set::SnapshotQuery;
-use orca_cluster::backup::Snapshot;
-use orca_cluster::backup::BackupUpdate;
-use orca_cluster::backup::VolumeName;
-use orca_cluster::command::Command;
-use orca_cluster::command::volume::{self, NewCopy};
-use orca_cluster::event::EventKind;
-use orca_cluster::id::{NodeId, ServiceName};
 use orca_cluster::plan::backup::restore::{self as planning, RESTORED_KEPT, Restore};
-use orca_cluster::state::State;
-use orca_cluster::status::{self, ServiceState};
-use orca_cluster::volume::{Location, RetainedReason};
+use orca_diagnose::status;
+use orca_model::backup::set::{Selection, SnapshotQuery, Unavailable};
+use orca_model::backup::{BackupUpdate, Snapshot, VolumeName, set};
+use orca_model::command::Command;
+use orca_model::command::volume::{NewCopy, VolumeUpdate};
+use orca_model::event::EventKind;
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::state::State;
+use orca_model::status::ServiceState;
+use orca_model::volume::{Location, RetainedReason};
 use orca_wire::message::backup::{Access, BackupStep, BackupTask, Staging};
 use orca_wire::message::client::Refused;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::PAUSE;
-use super::ProgressSender;
-use super::access;
-use super::announce;
-use super::ask;
-use super::host;
-use super::name_work;
-use super::note;
-use super::obstacle;
-use super::say;
-use super::snapshots_on;
-use super::storable;
-use super::turn;
+use super::{
+    PAUSE, ProgressSender, access, announce, ask, host, name_work, note, obstacle, say, snapshots_on, storable, turn,
+};
 use crate::api::{Core, failed, invalid, not_found};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
@@ -177,7 +163,8 @@ async fn choose(
     }
     let mut all = snapshots_on(core, plan.node, access).await.map_err(unchanged)?;
     all.retain(|one| state.is_own_backup(one) || (id.is_some() && caller.project.is_none()));
-    let wanted = SnapshotQuery { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
+    let wanted =
+        SnapshotQuery { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
     let Selection { snapshots, mut warnings } = set::select(&all, wanted).map_err(|error| {
         let hint = Some("`orca backup list` shows all backups");
         match &error {
@@ -211,7 +198,13 @@ fn unchanged(why: String) -> Refused {
     Refused { hint: Some("nothing was changed; `orca backup list` shows other backups".to_owned()), ..failed(why) }
 }
 
-async fn stage(core: &Core, access: &Access, plan: &Restore, task: BackupTask, tell: &ProgressSender) -> Result<Staged, Refused> {
+async fn stage(
+    core: &Core,
+    access: &Access,
+    plan: &Restore,
+    task: BackupTask,
+    tell: &ProgressSender,
+) -> Result<Staged, Refused> {
     let (mut staged, mut why) = (Staged::default(), None);
     let mut asked = ask(core, plan.node, access, task).await;
     while let Some(step) = asked.next().await {
@@ -285,17 +278,23 @@ async fn switch(
     node: NodeId,
     copies: BTreeMap<VolumeName, NewCopy>,
     reason: RetainedReason,
-    expires: Option<orca_cluster::time::Timestamp>,
+    expires: Option<orca_model::time::Timestamp>,
 ) -> Result<(), String> {
     if copies.is_empty() {
         return Ok(());
     }
-    let update = volume::VolumeUpdate::Switch { node, copies, reason, expires };
+    let update = VolumeUpdate::Switch { node, copies, reason, expires };
     core.propose(caller, Command::Volume(update)).await.map(drop).map_err(|refused| refused.message)
 }
 
 /// Stops the services, and waits until the volumes are free.
-async fn free(core: &Core, caller: &Caller, plan: &Restore, stops: &[ServiceName], tell: &ProgressSender) -> Result<(), String> {
+async fn free(
+    core: &Core,
+    caller: &Caller,
+    plan: &Restore,
+    stops: &[ServiceName],
+    tell: &ProgressSender,
+) -> Result<(), String> {
     // If this leader is lost before it starts them again, the next one does.
     if !note(core, BackupUpdate::Stopping(stops.iter().cloned().collect())).await {
         return Err("the cluster state could not be updated, so no service was stopped".to_owned());

@@ -4,15 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use orca_cluster::backup::state::{StateBackup, choose};
-use orca_cluster::backup::Drill;
-use orca_cluster::backup::Snapshot;
-use orca_cluster::backup::BackupUpdate;
-use orca_cluster::backup::VolumeName;
-use orca_cluster::id::{NodeId, ServiceName};
-use orca_cluster::state::{NodeRole, State};
-use orca_cluster::time::Timestamp;
-use orca_cluster::volume::VolumeStatus;
+use orca_model::backup::state::{StateBackup, choose};
+use orca_model::backup::{BackupUpdate, Drill, Snapshot, VolumeName};
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::state::{NodeRole, State};
+use orca_model::time::Timestamp;
+use orca_model::volume::VolumeStatus;
 use orca_wire::cause::chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
@@ -21,23 +18,12 @@ use orca_wire::stream::Item;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::BackupCall;
-use super::SILENCE_MAX;
-use super::ProgressSender;
-use super::access;
-use super::ask;
-use super::host;
-use super::list;
-use super::note;
-use super::remember;
-use super::say;
-use super::snapshots_on;
+use super::{BackupCall, ProgressSender, SILENCE_MAX, access, ask, host, list, note, remember, say, snapshots_on};
 use crate::api::{Core, conflict, failed, not_found, volume};
-use crate::raft::archive;
-use crate::raft::archive::Archive;
-use crate::raft::archive::Exported;
 use crate::clock::now;
 use crate::pki::vault::Origin;
+use crate::raft::archive;
+use crate::raft::archive::{Archive, Exported};
 
 /// Backs the state up. Returns the nodes whose repository has it now.
 pub async fn create(core: &Core, access: &Access, tell: &ProgressSender) -> BTreeSet<NodeId> {

@@ -8,35 +8,27 @@ use std::sync::Arc;
 use http::header::{self, HeaderValue};
 use http::{Method, Response, Version};
 use hyper::ext::ReasonPhrase;
-use orca_cluster::spec::Protocol;
-use orca_cluster::traffic::ResponseDefect;
+use orca_model::report::traffic::ResponseDefect;
+use orca_model::spec::Protocol;
 
 use super::forwarded::ProxyHeaders;
 use super::outgoing::OutgoingRequest;
-use super::ProxyResponse;
-use super::ProxyRequest;
+use super::{ProxyRequest, ProxyResponse};
+use crate::proxy::protocol::body::{Body, BodyError};
+use crate::proxy::protocol::grpc::Call;
 use crate::proxy::protocol::header::strip;
 use crate::proxy::routing::backend::is_replica_failure;
-use crate::proxy::protocol::body::Body;
-use crate::proxy::protocol::body::BodyError;
-use crate::proxy::server::exchange::Content;
-use crate::proxy::protocol::grpc::Call;
-use crate::proxy::transport::socket::End;
-use crate::proxy::routing::table::Backend;
-use crate::proxy::routing::table::Replica;
-use crate::proxy::routing::table::Service;
-use crate::proxy::upstream::target::Target;
+use crate::proxy::routing::table::{Backend, Replica, Service};
 use crate::proxy::server::context::RequestContext;
-use crate::proxy::upstream::request::Upload;
-use crate::proxy::upstream::h2;
+use crate::proxy::server::exchange::Content;
+use crate::proxy::transport::socket::End;
+use crate::proxy::upstream::h1::{H1Connection, ResponseOptions, UpstreamResponse};
 use crate::proxy::upstream::h2::Unprocessed;
+use crate::proxy::upstream::request::Upload;
 use crate::proxy::upstream::stream::Destination;
-use crate::proxy::upstream::h1;
-use crate::proxy::upstream::h1::UpstreamResponse;
-use crate::proxy::upstream::h1::ResponseOptions;
-use crate::proxy::upstream::h1::H1Connection;
-use crate::proxy::upstream::wasm::ModuleError;
-use crate::proxy::upstream::wasm::WhenBusy;
+use crate::proxy::upstream::target::Target;
+use crate::proxy::upstream::wasm::{ModuleError, WhenBusy};
+use crate::proxy::upstream::{h1, h2};
 
 /// Why an attempt gave no response.
 pub(super) enum AttemptError {
@@ -139,7 +131,12 @@ impl ProxyRequest<'_> {
     }
 
     /// Sends it over a connection that other requests use too, to a replica that speaks HTTP/2.
-    async fn share(&mut self, service: &Service, backend: &Backend, outgoing: &mut OutgoingRequest) -> Result<ProxyResponse, AttemptError> {
+    async fn share(
+        &mut self,
+        service: &Service,
+        backend: &Backend,
+        outgoing: &mut OutgoingRequest,
+    ) -> Result<ProxyResponse, AttemptError> {
         let (replica, worker) = (&backend.replica, self.turn.worker());
         let time_max = worker.limits.connect_time_max;
         let place = replica.shared.place(&self.destination(backend), service.response_head_max, time_max).await;
@@ -225,10 +222,15 @@ impl ProxyRequest<'_> {
 }
 
 /// Makes a replica's response ours. An upgrade is given only if it was asked for.
-fn pass_on(answer: UpstreamResponse, upgrading: Option<&RequestContext>, replica: &Rc<Replica>) -> Result<ProxyResponse, AttemptError> {
+fn pass_on(
+    answer: UpstreamResponse,
+    upgrading: Option<&RequestContext>,
+    replica: &Rc<Replica>,
+) -> Result<ProxyResponse, AttemptError> {
     match answer {
         UpstreamResponse::Switched(mut headers, stream, early) => {
-            let ours = upgrading.and_then(RequestContext::take_upgrade).ok_or(AttemptError::Fault(ResponseDefect::Switch))?;
+            let ours =
+                upgrading.and_then(RequestContext::take_upgrade).ok_or(AttemptError::Fault(ResponseDefect::Switch))?;
             let protocol = headers.remove(header::UPGRADE);
             strip(&mut headers);
             headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));

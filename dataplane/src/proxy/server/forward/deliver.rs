@@ -6,24 +6,22 @@
 use std::io;
 use std::rc::Rc;
 
-use orca_cluster::id::{NodeId, ReplicaId};
-use orca_cluster::route::Absence;
-use orca_cluster::traffic::ResponseDefect;
+use orca_model::id::{NodeId, ReplicaId};
+use orca_model::report::traffic::ResponseDefect;
+use orca_model::route::Absence;
 
 use super::attempt::AttemptError;
 use super::outgoing::OutgoingRequest;
-use super::ProxyResponse;
-use super::ProxyRequest;
-use crate::proxy::protocol::body::BodyError;
+use super::{ProxyRequest, ProxyResponse};
+use crate::mesh::RESTARTING;
 use crate::proxy::middleware::error_page::Refusal;
-use crate::proxy::routing::retry::Attempts;
 use crate::proxy::middleware::rules::ClientInfo;
 use crate::proxy::middleware::sticky::Affinity;
+use crate::proxy::protocol::body::BodyError;
+use crate::proxy::routing::retry::Attempts;
 use crate::proxy::routing::table::Service;
 use crate::proxy::upstream::target::Target;
-use crate::proxy::upstream::wasm::ModuleError;
-use crate::proxy::upstream::wasm::WhenBusy;
-use crate::mesh::RESTARTING;
+use crate::proxy::upstream::wasm::{ModuleError, WhenBusy};
 
 /// The replica and location of the last attempt.
 struct AttemptTarget {
@@ -108,7 +106,9 @@ impl ProxyRequest<'_> {
                     return Err(Refusal::Incomplete);
                 }
                 // As when a connection is refused: it has just been stopped.
-                Some((AttemptTarget { replica, .. }, AttemptError::Module(ModuleError::Unavailable))) if outgoing.is_repeatable => {
+                Some((AttemptTarget { replica, .. }, AttemptError::Module(ModuleError::Unavailable)))
+                    if outgoing.is_repeatable =>
+                {
                     attempts.avoid(replica);
                     is_last
                 }

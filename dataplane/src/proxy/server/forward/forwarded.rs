@@ -3,10 +3,7 @@
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::proxy::protocol::header::X_FORWARDED_FOR;
-use crate::proxy::protocol::header::X_FORWARDED_HOST;
-use crate::proxy::protocol::header::X_FORWARDED_PROTO;
-use crate::proxy::protocol::header::X_REQUEST_ID;
+use crate::proxy::protocol::header::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID};
 
 /// The headers that the proxy adds. They are merged into the header map only for a module; otherwise they are encoded
 /// directly.
@@ -38,7 +35,11 @@ impl ForwardedInfo {
     pub(super) fn by(headers: &HeaderMap) -> ForwardedInfo {
         let paths: Vec<&[u8]> = headers.get_all(&X_FORWARDED_FOR).iter().map(HeaderValue::as_bytes).collect();
         let proto = headers.get(&X_FORWARDED_PROTO).filter(|proto| matches!(proto.as_bytes(), b"http" | b"https"));
-        ForwardedInfo { path: paths.join(&b", "[..]), proto: proto.cloned(), host: headers.get(&X_FORWARDED_HOST).cloned() }
+        ForwardedInfo {
+            path: paths.join(&b", "[..]),
+            proto: proto.cloned(),
+            host: headers.get(&X_FORWARDED_HOST).cloned(),
+        }
     }
 
     /// The same with whoever told it at the end.

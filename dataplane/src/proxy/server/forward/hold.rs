@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::proxy::telemetry::metrics::HoldSlot;
-use crate::proxy::server::pacing::Paced;
+use crate::mesh::RESTART_WAIT_MAX;
 use crate::proxy::routing::table::Service;
 use crate::proxy::server::context::RequestContext;
-use crate::mesh::RESTART_WAIT_MAX;
+use crate::proxy::server::pacing::Paced;
+use crate::proxy::telemetry::metrics::HoldSlot;
 
 /// Between two rounds of trying a service's replicas: at first short beside the start of a process, then longer, since
 /// many may be waiting. Whichever gets through first wakes the others.

@@ -5,9 +5,8 @@ use std::rc::Rc;
 use http::{Method, Request};
 
 use super::forwarded::ProxyHeaders;
+use crate::proxy::middleware::rewrite::{Head, Rewrite};
 use crate::proxy::protocol::body::Body;
-use crate::proxy::middleware::rewrite::Head;
-use crate::proxy::middleware::rewrite::Rewrite;
 use crate::proxy::upstream::request::Upload;
 
 /// About what is read with a head, and holds the beginning of a body.

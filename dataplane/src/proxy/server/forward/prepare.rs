@@ -10,38 +10,27 @@ use http::uri::Authority;
 use http::{HeaderMap, Method, Request, Response, Uri, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
-use orca_cluster::id::ServiceName;
-use orca_cluster::path::{PathProblem, resolve, with_separators};
+use orca_model::id::ServiceName;
+use orca_model::network::path::{PathProblem, resolve, with_separators};
 
-use super::forwarded::ProxyHeaders;
-use super::forwarded::ForwardedInfo;
+use super::forwarded::{ForwardedInfo, ProxyHeaders};
 use super::outgoing::OutgoingRequest;
-use super::ProxyResponse;
-use super::ProxyRequest;
-use crate::proxy::protocol::header::Hop;
-use crate::proxy::protocol::header::X_FORWARDED_FOR;
-use crate::proxy::protocol::header::X_FORWARDED_HOST;
-use crate::proxy::protocol::header::X_FORWARDED_PROTO;
-use crate::proxy::protocol::header::X_REQUEST_ID;
-use crate::proxy::protocol::header::strip_request;
+use super::{ProxyRequest, ProxyResponse};
+use crate::proxy::middleware::error_page::Refusal;
+use crate::proxy::middleware::https;
+use crate::proxy::middleware::https::{Arrival, HttpsDecision, redirect};
+use crate::proxy::middleware::rewrite::Head;
+use crate::proxy::middleware::rules::ClientInfo;
 use crate::proxy::protocol::body::Body;
+use crate::proxy::protocol::grpc::Call;
+use crate::proxy::protocol::header::{
+    Hop, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID, strip_request,
+};
+use crate::proxy::protocol::uri::{escaped, in_origin_form, origin_form, split_query, with_path};
+use crate::proxy::routing::route::host_name;
+use crate::proxy::routing::table::Service;
 use crate::proxy::server::connection::Security;
 use crate::proxy::server::exchange::spoken_for;
-use crate::proxy::protocol::grpc::Call;
-use crate::proxy::middleware::https;
-use crate::proxy::middleware::https::Arrival;
-use crate::proxy::middleware::https::HttpsDecision;
-use crate::proxy::middleware::https::redirect;
-use crate::proxy::middleware::error_page::Refusal;
-use crate::proxy::middleware::rewrite::Head;
-use crate::proxy::routing::route::host_name;
-use crate::proxy::middleware::rules::ClientInfo;
-use crate::proxy::routing::table::Service;
-use crate::proxy::protocol::uri::escaped;
-use crate::proxy::protocol::uri::in_origin_form;
-use crate::proxy::protocol::uri::origin_form;
-use crate::proxy::protocol::uri::split_query;
-use crate::proxy::protocol::uri::with_path;
 
 impl ProxyRequest<'_> {
     pub(super) async fn go(&mut self, mut request: Request<Incoming>) -> Result<ProxyResponse, Refusal> {
@@ -196,7 +185,12 @@ impl ProxyRequest<'_> {
 
     /// A call by name goes through the proxy only to be counted. It keeps the target and the fields that it would have on a
     /// direct connection, and no rule applies to it.
-    async fn go_by_name(&mut self, callee: &ServiceName, parts: Parts, body: Incoming) -> Result<ProxyResponse, Refusal> {
+    async fn go_by_name(
+        &mut self,
+        callee: &ServiceName,
+        parts: Parts,
+        body: Incoming,
+    ) -> Result<ProxyResponse, Refusal> {
         self.exchange.named(self.id.to_str().unwrap_or_default(), None);
         let service = self.turn.worker().table().services.get(callee).cloned().ok_or(Refusal::NoRoute)?;
         self.exchange.routed(&service);

@@ -22,24 +22,19 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 
 use crate::config::Limits;
-use crate::proxy::telemetry::access_log::LogEntry;
-use crate::proxy::transport::side_channel::SideChannel;
-use crate::proxy::server::connection::Connection;
-use crate::proxy::server::connection::Security;
-use crate::proxy::telemetry::metrics::RequestSource;
+use crate::now;
+use crate::proxy::middleware::error_page;
 use crate::proxy::protocol::framing::Framing;
-use crate::proxy::server::h1_io::H1Io;
-use crate::proxy::server::h1_io::socket_of;
-use crate::proxy::transport::activity::TimeoutKind;
-use crate::proxy::transport::activity::ActivityTracker;
+use crate::proxy::server::connection::{Connection, Security};
+use crate::proxy::server::context::{ChannelKind, RequestChannel, RequestContext};
+use crate::proxy::server::forward;
+use crate::proxy::server::h1_io::{H1Io, socket_of};
+use crate::proxy::telemetry::access_log::LogEntry;
+use crate::proxy::telemetry::metrics::RequestSource;
+use crate::proxy::transport::activity::{ActivityTracker, TimeoutKind};
+use crate::proxy::transport::side_channel::SideChannel;
 use crate::proxy::transport::socket;
 use crate::proxy::transport::socket::Socket;
-use crate::proxy::server::context::RequestChannel;
-use crate::proxy::server::context::RequestContext;
-use crate::proxy::server::context::ChannelKind;
-use crate::proxy::server::forward;
-use crate::proxy::middleware::error_page;
-use crate::now;
 
 /// After an answer that ends a connection, what the client still sends is read and dropped for this long and this
 /// much: closing on unread bytes resets the connection, and the answer may be lost with it.
@@ -76,7 +71,8 @@ pub async fn serve(connection: Connection, stream: Socket, chooser: RequestSourc
     let aside = Arc::new(SideChannel::default());
     let framing = Framing::new(worker.bounds());
     let mut gate = H1Io::new(stream, framing, Arc::clone(&pulse), bypass.clone(), Arc::clone(&aside));
-    let carrier = Rc::new(RequestChannel::new(Rc::new(connection), Arc::clone(&pulse), bypass, ChannelKind::Http1(aside)));
+    let carrier =
+        Rc::new(RequestChannel::new(Rc::new(connection), Arc::clone(&pulse), bypass, ChannelKind::Http1(aside)));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let _watch = worker.watch(pulse, waker);
     let mut chooser = Some(chooser);

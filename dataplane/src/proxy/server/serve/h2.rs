@@ -32,21 +32,16 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::spawn_local;
 
 use crate::config::Limits;
-use crate::proxy::transport::side_channel::OutputProgress;
 use crate::proxy::protocol::body::BodyError;
 use crate::proxy::server::connection::Connection;
-use crate::proxy::telemetry::metrics::RequestSource;
+use crate::proxy::server::context::{ChannelKind, RequestChannel, RequestContext};
 use crate::proxy::server::exchange::CountedBody;
 use crate::proxy::server::forward;
+use crate::proxy::server::worker::{Permit, Watch, Worker};
+use crate::proxy::telemetry::metrics::RequestSource;
 use crate::proxy::transport::activity::ActivityTracker;
-use crate::proxy::transport::socket::End;
-use crate::proxy::transport::socket::Socket;
-use crate::proxy::server::context::RequestChannel;
-use crate::proxy::server::context::RequestContext;
-use crate::proxy::server::context::ChannelKind;
-use crate::proxy::server::worker::Permit;
-use crate::proxy::server::worker::Watch;
-use crate::proxy::server::worker::Worker;
+use crate::proxy::transport::side_channel::OutputProgress;
+use crate::proxy::transport::socket::{End, Socket};
 
 /// Requests at once on one connection: what browsers and load balancers expect, and no more than a page needs.
 const STREAMS_MAX: u32 = 128;

@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use orca_cluster::ask::cite::Claim;
-use orca_cluster::ask::{Cause, Confidence, Evidence, Kind};
+use orca_model::diagnosis::answer::{Cause, Claim, Confidence, Evidence, Kind};
 use orca_wire::message::client::Answered;
 
-use crate::output::Screen;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
 use crate::moment;
+use crate::output::Screen;
+use crate::output::text::{Text, TextStyle};
 
 /// An older time is told with its date.
 const TODAY: Duration = Duration::from_secs(12 * 60 * 60);
@@ -73,7 +71,9 @@ fn cause(number: usize, cause: &Cause) -> Vec<Text> {
             .and(TextStyle::Cyan, format!(" {}", numbers(&cause.evidence))),
     ];
     let fix = cause.fix.as_deref().filter(|fix| !fix.is_empty()).unwrap_or("none known");
-    lines.push(Text::of(ink, format!("   {}", cause.confidence)).and(TextStyle::Cyan, "  fix  ").and(TextStyle::Plain, fix));
+    lines.push(
+        Text::of(ink, format!("   {}", cause.confidence)).and(TextStyle::Cyan, "  fix  ").and(TextStyle::Plain, fix),
+    );
     lines
 }
 
@@ -98,12 +98,13 @@ fn numbers(numbers: &[u32]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use expect_test::expect;
+    use orca_model::diagnosis::answer::Answer;
+    use orca_model::time::Timestamp;
+    use orca_wire::message::client::Prose;
+
     use super::*;
     use crate::output::sample::{self, show};
-    use expect_test::expect;
-    use orca_cluster::ask::Answer;
-    use orca_cluster::time::Timestamp;
-    use orca_wire::message::client::Prose;
 
     fn sample_answer() -> Answer {
         let evidence = |number, kind, at, text: &str| Evidence {
@@ -144,7 +145,7 @@ mod tests {
         "#]]
         .assert_eq(&show(&answered(&screen, &full, true)));
         let claims =
-            orca_cluster::ask::cite::claims("The disk is full [1]. A gremlin did it.\n\nFree some space [2].", 2);
+            orca_diagnose::ask::cite::claims("The disk is full [1]. A gremlin did it.\n\nFree some space [2].", 2);
         full.prose = Some(Prose { model: "small".to_owned(), claims });
         expect![[r#"
             The disk is full. [1] A gremlin did it. [?]

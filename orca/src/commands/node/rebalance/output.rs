@@ -1,11 +1,9 @@
 //! The plan and the progress of `orca rebalance`.
 
-use orca_cluster::plan::rebalance::Rebalance;
-use orca_cluster::status::moves::{MoveState, MoveStatus};
+use orca_model::status::moves::{MoveState, MoveStatus};
+use orca_model::status::rebalance::Rebalance;
 
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::output::text::{Text, TextStyle, table};
 
 pub fn plan(plan: &Rebalance) -> Vec<Text> {
     let moves = plan.moves.iter().map(|one| {

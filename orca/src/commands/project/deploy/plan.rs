@@ -2,17 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::certificate::Untrusted;
-use orca_cluster::command::put::ServiceOutcome;
-use orca_cluster::human::{count, short_source};
-use orca_cluster::id::{Generation, Label, ServiceName};
-use orca_cluster::spec::{Allowance, Deploy, Service, Source, Strategy};
-use orca_cluster::state::RolloutFailure;
+use orca_model::certificate::Untrusted;
+use orca_model::command::put::ServiceOutcome;
+use orca_model::human::{count, short_source};
+use orca_model::id::{Generation, Label, ServiceName};
+use orca_model::spec::{Allowance, Deploy, Service, Source, Strategy};
+use orca_model::state::RolloutFailure;
 
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
+use crate::output::text::{Align, Text, TextStyle, table};
 
 /// What will happen to each service, and what its file says about it (nothing if it is being removed).
 pub type Changes<'a> = BTreeMap<&'a ServiceName, (&'a ServiceOutcome, Option<&'a Service>)>;
@@ -35,7 +32,8 @@ pub fn plan(generation: Generation, changes: &Changes<'_>, settings: &[String]) 
         head.push_str(&format!(", {} replaced{pace}", count(replicas, "replica")));
     }
     head.push_str(&format!(", {created} created, {removed} removed"));
-    let mut lines = vec![Text::of(TextStyle::Bold, "Plan").and(TextStyle::Plain, format!(" (index {generation}): {head}"))];
+    let mut lines =
+        vec![Text::of(TextStyle::Bold, "Plan").and(TextStyle::Plain, format!(" (index {generation}): {head}"))];
     let of_cluster = (!settings.is_empty()).then(|| {
         let name = Text::of(TextStyle::Yellow, "~ cluster.toml");
         vec![name, Text::plain(settings.join(", ")), Text::of(TextStyle::Dim, "cluster-wide settings")]
@@ -120,7 +118,10 @@ fn opened(changes: &Changes<'_>) -> Vec<Text> {
                     true => "all clients; use `from` to restrict access".to_owned(),
                     false => exposure.from.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
                 };
-                lines.push(Text::of(TextStyle::Yellow, format!("  {name} opens port {port} on every node, for {clients}")));
+                lines.push(Text::of(
+                    TextStyle::Yellow,
+                    format!("  {name} opens port {port} on every node, for {clients}"),
+                ));
             }
         }
     }
@@ -291,12 +292,12 @@ fn shorten(difference: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::output::sample::name;
-    use crate::output::sample::show;
-    use super::*;
     use expect_test::expect;
-    use orca_cluster::id::Revision;
-    use orca_cluster::spec::toml::{SourceFile, project};
+    use orca_config::toml::{SourceFile, project};
+    use orca_model::id::Revision;
+
+    use super::*;
+    use crate::output::sample::{name, show};
 
     #[test]
     fn a_difference_is_short_and_says_what_it_is_about() {

@@ -2,14 +2,12 @@
 
 use std::iter::successors;
 
-use orca_cluster::cron;
-use orca_cluster::id::ServiceName;
-use orca_cluster::spec::{Project, Settings};
-use orca_cluster::time::Timestamp;
+use orca_model::id::ServiceName;
+use orca_model::spec::{Project, Settings, cron};
+use orca_model::time::Timestamp;
 use serde::Serialize;
 
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
 
 /// Enough to show both the interval and an uneven step.
 const RUNS: usize = 3;
@@ -60,7 +58,7 @@ impl NextRuns {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
-    use orca_cluster::spec::toml::{SourceFile, project, settings};
+    use orca_config::toml::{SourceFile, project, settings};
 
     use super::*;
 

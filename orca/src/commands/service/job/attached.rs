@@ -5,18 +5,15 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use orca_cluster::id::{NodeId, ReplicaId};
-use orca_cluster::state::attempt::AttemptResult;
+use orca_model::id::{NodeId, ReplicaId};
+use orca_model::state::attempt::AttemptResult;
 use orca_wire::message::agent::{AttachOutput, LogLine, LogStream};
 use orca_wire::message::client::{Request, Resume};
 use orca_wire::stream::Item;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::run::AbandonReason;
-use super::run::AttemptOutcome;
-use super::run::POLL_INTERVAL;
-use super::run::Run;
+use super::run::{AbandonReason, AttemptOutcome, POLL_INTERVAL, Run};
 use crate::moment;
 
 /// How long the node keeps the output for a client that resumes.

@@ -2,19 +2,16 @@
 
 use std::time::Duration;
 
-use orca_cluster::id::ReplicaId;
-use orca_cluster::status::attempt::AttemptStatus;
-use orca_cluster::time::Timestamp;
+use orca_model::id::ReplicaId;
+use orca_model::status::attempt::AttemptStatus;
+use orca_model::time::Timestamp;
 use orca_wire::message::agent::{LogLine, LogStream};
 use orca_wire::message::client::{LogsQuery, Request};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::run::AttemptOutcome;
-use super::run::POLL_INTERVAL;
-use super::run::Run;
+use super::run::{AttemptOutcome, POLL_INTERVAL, Run};
 use crate::exit::{Exit, Failure};
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
 use crate::session::ResponseStream;
 
 /// As often its log is asked for after its end.

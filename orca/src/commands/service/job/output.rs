@@ -2,17 +2,13 @@
 
 use std::time::Duration;
 
-use orca_cluster::human::age;
-use orca_cluster::state::attempt::AttemptResult;
-use orca_cluster::state::attempt::AttemptPurpose;
-use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_model::human::age;
+use orca_model::state::attempt::{AttemptPurpose, AttemptResult};
+use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
 
-use crate::output::Screen;
-use crate::output::text::TextStyle;
-use crate::output::text::Align;
-use crate::output::text::Text;
-use crate::output::text::table;
 use crate::moment;
+use crate::output::Screen;
+use crate::output::text::{Align, Text, TextStyle, table};
 
 pub fn list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
     let head = ["JOB", "SCHEDULE", "NEXT", "LAST RUN"].map(|word| Text::of(TextStyle::Dim, word));

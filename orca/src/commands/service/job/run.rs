@@ -3,9 +3,9 @@
 use std::io;
 use std::time::Duration;
 
-use orca_cluster::id::ServiceName;
-use orca_cluster::state::attempt::AttemptResult;
-use orca_cluster::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_model::id::ServiceName;
+use orca_model::state::attempt::AttemptResult;
+use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
 use orca_wire::message::client::{Request, Response};
 use tokio::time::{Instant, sleep};
 

@@ -3,24 +3,18 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use orca_cluster::human::age;
-use orca_cluster::id::ServiceName;
-use orca_cluster::state::attempt::AttemptResult;
+use orca_model::human::age;
+use orca_model::id::ServiceName;
+use orca_model::state::attempt::AttemptResult;
 use orca_wire::message::client::Request;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
-use super::run::AbandonReason;
-use super::run::RunKind;
-use super::run::AttemptOutcome;
-use super::run::POLL_INTERVAL;
-use super::run::Run;
+use super::run::{AbandonReason, AttemptOutcome, POLL_INTERVAL, Run, RunKind};
 use super::{attached, logged};
-use crate::commands::wait::StopReason;
-use crate::commands::wait::WaitLimit;
+use crate::commands::wait::{StopReason, WaitLimit};
 use crate::exit::{Exit, Failure};
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
+use crate::output::text::{Text, TextStyle};
 
 /// For the request that stops an interrupted command; enough for a leader change.
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
@@ -94,7 +88,8 @@ impl Run<'_> {
         if self.output.json {
             let outcome = if exit_code == 0 { "done" } else { "failed" };
             let output_incomplete = loss.as_deref();
-            self.output.object("result", &RunResult { service, attempt, outcome, exit_code, result, output_incomplete });
+            self.output
+                .object("result", &RunResult { service, attempt, outcome, exit_code, result, output_incomplete });
             return Ok(ExitCode::from(exit_code));
         }
         match (result.exit_code(), loss) {

@@ -2,16 +2,13 @@
 
 use std::net::SocketAddr;
 
-use orca_cluster::event::Actor;
-use orca_cluster::event::Event;
-use orca_cluster::event::EventKind;
-use orca_cluster::id::{Label, ReplicaId};
+use orca_model::event::{Actor, Event, EventKind};
+use orca_model::id::{Label, ReplicaId};
 use orca_wire::message::agent::{LogLine, LogStream};
 
-use crate::output::Screen;
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
 use crate::moment;
+use crate::output::Screen;
+use crate::output::text::{Text, TextStyle};
 
 pub fn event(screen: &Screen, event: &Event) -> Text {
     let ink = match event.kind {
@@ -27,9 +24,11 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | EventKind::NodeCloned
         | EventKind::Refused => TextStyle::Red,
         EventKind::RolledBack | EventKind::ServiceRemoved | EventKind::ScheduleSkipped => TextStyle::Yellow,
-        EventKind::NodeAlive | EventKind::RolloutDone | EventKind::ServiceRecovered | EventKind::ReplicaRecovered | EventKind::RunDone => {
-            TextStyle::Green
-        }
+        EventKind::NodeAlive
+        | EventKind::RolloutDone
+        | EventKind::ServiceRecovered
+        | EventKind::ReplicaRecovered
+        | EventKind::RunDone => TextStyle::Green,
         EventKind::ClusterFounded
         | EventKind::NodeAdmitted
         | EventKind::NodeDrained
@@ -117,18 +116,17 @@ pub fn log(screen: &Screen, line: &LogLine, service: Option<&Label>, prefix: boo
 
 /// The same one for a replica's whole life.
 fn replica_ink(replica: ReplicaId) -> TextStyle {
-    const INKS: [TextStyle; 5] = [TextStyle::Cyan, TextStyle::Green, TextStyle::Yellow, TextStyle::Magenta, TextStyle::Blue];
+    const INKS: [TextStyle; 5] =
+        [TextStyle::Cyan, TextStyle::Green, TextStyle::Yellow, TextStyle::Magenta, TextStyle::Blue];
     INKS[usize::try_from(replica.0 % INKS.len() as u64).unwrap_or(0)]
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::output::sample::at;
-    use crate::output::sample::name;
-    use crate::output::sample::screen;
-    use crate::output::sample::show;
-    use super::*;
     use expect_test::expect;
+
+    use super::*;
+    use crate::output::sample::{at, name, screen, show};
 
     #[test]
     fn an_event_says_who_did_it_and_from_where() {

@@ -1,15 +1,12 @@
 //! The table of `orca volume ls`, and the progress of `orca volume move`.
 
-use orca_cluster::status::volume_list::{ListedCopy, ListedVolume, StoredAt};
-use orca_cluster::volume::{Location, VolumeStatus};
+use orca_model::status::volume::{ListedCopy, ListedVolume, StoredAt};
+use orca_model::volume::{Location, VolumeStatus};
 use serde::Serialize;
 
-use crate::output::text::TextStyle;
-use crate::output::text::Text;
-use crate::output::text::table;
-use crate::output::Screen;
-use crate::output::megabytes;
 use crate::moment;
+use crate::output::text::{Text, TextStyle, table};
+use crate::output::{Screen, megabytes};
 
 const BAR_WIDTH: u64 = 24;
 

@@ -1,0 +1,265 @@
+//! What decisions cost in the largest cluster Orca is meant for: 20 nodes, 500 services, 2,000 replicas. None of it is on
+//! the way of a request; it bounds how fast a cluster can change, and what its leader costs when nothing does.
+//!
+//! `cargo bench -p orca-bench --bench planning`. The goals: a plan in 50 ms, 5,000 commands a second.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::hint::black_box;
+use std::sync::Arc;
+use std::time::Duration;
+
+use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
+use orca_cluster::apply::Apply as _;
+use orca_cluster::leader::{Leader, LeaderAction};
+use orca_cluster::plan::{plan, route};
+use orca_cluster::view::View;
+use orca_config::toml::{SourceFile, project};
+use orca_diagnose::why::explain_failure;
+use orca_model::command::put::PutServices;
+use orca_model::command::step::Step;
+use orca_model::command::{Applied, Command, Entry, NewNode};
+use orca_model::event::Actor;
+use orca_model::id::{DesiredStateVersion, Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::report::replica::{Engine, HostFacts, Observed, Phase, ReplicaReport, ReplicaUsage};
+use orca_model::report::traffic::Traffic;
+use orca_model::resource::{Cpu, Memory};
+use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::state::{Availability, Placement, State};
+use orca_model::time::Timestamp;
+
+const NODES: u64 = 20;
+const PROJECTS: usize = 10;
+const SERVICES_PER_PROJECT: usize = 50;
+const REPLICAS: u32 = 4;
+const START: Timestamp = Timestamp(1_700_000_000_000);
+
+/// A leader, the state, and nodes that do at once what they are told.
+struct World {
+    state: State,
+    index: u64,
+    now: Timestamp,
+    leader: Leader,
+    goals: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
+    said: BTreeMap<NodeId, Observed>,
+}
+
+impl World {
+    /// All services serve, and nothing is left to do.
+    fn new() -> World {
+        let state = State::default();
+        let leader = Leader::new(1, Arc::new(state.clone()), START, explain_failure);
+        let (index, now, goals, said) = (0, START, BTreeMap::new(), BTreeMap::new());
+        let mut world = World { state, index, now, leader, goals, said };
+        for node in 1..=NODES {
+            let sealing_key = SealingPublicKey(Opaque(Vec::new()));
+            let address = format!("10.0.0.{node}:6880");
+            world.apply(Command::Admit(NewNode::server(format!("n{node}"), address, sealing_key)));
+        }
+        for number in 0..PROJECTS {
+            world.apply(Command::PutServices(put(number, REPLICAS)));
+        }
+        let expected = PROJECTS * SERVICES_PER_PROJECT;
+        while world.state.services.values().filter(|deployed| deployed.rollout.is_none()).count() < expected {
+            world.step();
+        }
+        // The receipts are completed ten seconds later.
+        for _ in 0..30 {
+            world.step();
+        }
+        assert_eq!(world.state.placements.len(), expected * REPLICAS as usize);
+        world
+    }
+
+    fn apply(&mut self, command: Command) -> Applied {
+        self.index += 1;
+        self.state.apply(self.index, Entry { at: self.now, actor: Actor::Orca, source: None, command })
+    }
+
+    /// A second passes: every node reports, and what the leader wants is done.
+    fn step(&mut self) {
+        self.now = self.now + Duration::from_secs(1);
+        self.leader.handle_state(Arc::new(self.state.clone()), self.now);
+        for node in (1..=NODES).map(NodeId) {
+            let report = self.report(node);
+            self.leader.handle_report(node, report, self.now);
+        }
+        while let Some(order) = self.leader.poll_order() {
+            match order {
+                LeaderAction::Propose(command) => {
+                    self.apply(command);
+                    self.leader.handle_state(Arc::new(self.state.clone()), self.now);
+                    self.leader.handle_proposed(self.now);
+                }
+                LeaderAction::SendGoal(node, goal) => drop(self.goals.insert(node, (goal.number, goal.generation))),
+            }
+        }
+    }
+
+    fn report(&mut self, node: NodeId) -> Observed {
+        let facts = HostFacts {
+            cpu: Cpu(64_000),
+            memory: Memory(256 << 30),
+            memory_available: Memory(256 << 30),
+            containers: Engine::Ready { version: "28".to_owned() },
+            ..HostFacts::default()
+        };
+        let here = self.state.placements.iter().filter(|(_, placement)| placement.node == node);
+        let replicas = here.map(|(id, placement)| (*id, Arc::new(ready(*id, placement)))).collect();
+        let traffic = Traffic { at: self.now, started: START, ..Traffic::default() };
+        let acknowledged = self.goals.get(&node).copied().unwrap_or_default();
+        let mut observed =
+            Observed { at: self.now, replicas, acknowledged, traffic, facts, volumes: Default::default() };
+        if let Some(before) = self.said.get(&node) {
+            observed.share(before);
+        }
+        self.said.insert(node, observed.clone());
+        observed
+    }
+}
+
+fn ready(id: ReplicaId, placement: &Placement) -> ReplicaReport {
+    ReplicaReport {
+        service: placement.service.clone(),
+        revision: placement.revision,
+        phase: Phase::Ready,
+        since: placement.since,
+        address: Some(([172, 18, (id.0 >> 8) as u8, id.0 as u8], 8080).into()),
+        digest: Some("sha256:1".to_owned()),
+        restarts: 0,
+        failures: 0,
+        last_exit: None,
+        trouble: None,
+        usage: ReplicaUsage::default(),
+        pulled: None,
+        pulling: None,
+        unasked: None,
+        ready_after_ms: Some(100),
+        on_trial: false,
+        runs: BTreeMap::new(),
+    }
+}
+
+fn put(number: usize, replicas: u32) -> PutServices {
+    let service = |index: usize| {
+        format!(
+            "[[service]]\nname = \"s{index}\"\nimage = \"app:1\"\nport = 8080\nreplicas = {replicas}\n\
+             domain = \"s{index}.p{number}.test\"\nroutes = [\"/*\"]\n[service.resources]\nmemory = \"256Mi\"\n\
+             [service.deploy]\nmax_surge = 4\n"
+        )
+    };
+    let name = Label::new(&format!("p{number}")).expect("a label");
+    let text = (0..SERVICES_PER_PROJECT).map(service).collect();
+    let read = project(&SourceFile { name: "service.toml".to_owned(), text }, &name).expect("it is valid");
+    PutServices {
+        project: read.name,
+        services: read.services,
+        prune: false,
+        replace: true,
+        if_generation: None,
+        settings: None,
+        recalls: true,
+        addresses: true,
+        images: BTreeMap::new(),
+        built: BTreeMap::new(),
+    }
+}
+
+fn planning(criterion: &mut Criterion) {
+    let world = World::new();
+    let mut group = criterion.benchmark_group("20 nodes, 500 services, 2000 replicas");
+    group.sample_size(20);
+    let recent = BTreeMap::new();
+    let look = |world: &World, state: &State, work: &mut dyn FnMut(View<'_>)| {
+        let (inventory, sent) = (world.leader.inventory(), world.leader.sent());
+        work(View { state, inventory, sent, recent: &recent, now: world.now });
+    };
+    look(&world, &world.state, &mut |view| {
+        let tables = route::tables(view);
+        group.bench_function("plan, nothing to do", |bencher| {
+            bencher.iter(|| plan(black_box(view), &tables, explain_failure))
+        });
+        group.bench_function("routing tables", |bencher| bencher.iter(|| route::tables(black_box(view))));
+    });
+    // Every replica of a node goes elsewhere.
+    let mut drained = world.state.clone();
+    let command = Command::SetNodeDuty { node: NodeId(7), duty: Availability::Drain };
+    drained.apply(world.index + 1, Entry { at: world.now, actor: Actor::Orca, source: None, command });
+    look(&world, &drained, &mut |view| {
+        let tables = route::tables(view);
+        group.bench_function("plan, a node is drained", |bencher| {
+            bencher.iter(|| plan(black_box(view), &tables, explain_failure))
+        });
+    });
+    // All that a leader does in a second in which nothing happens, and in one in which a replica changes its phase.
+    let world = RefCell::new(world);
+    for (name, phase) in [("a second at rest", Phase::Ready), ("a second with news", Phase::Unready)] {
+        let mut flip = false;
+        group.bench_function(name, |bencher| {
+            bencher.iter_batched(
+                || {
+                    let mut world = world.borrow_mut();
+                    world.now = world.now + Duration::from_secs(1);
+                    flip = !flip;
+                    let mut reports: Vec<_> = (1..=NODES).map(|id| (NodeId(id), world.report(NodeId(id)))).collect();
+                    let mut replicas = reports[0].1.replicas.values_mut().take(usize::from(flip));
+                    if let Some(replica) = replicas.next() {
+                        *replica = Arc::new(ReplicaReport { phase, ..(**replica).clone() });
+                    }
+                    (world.now, reports)
+                },
+                |(now, reports)| {
+                    let leader = &mut world.borrow_mut().leader;
+                    for (node, report) in reports {
+                        leader.handle_report(node, report, now);
+                    }
+                    while let Some(order) = leader.poll_order() {
+                        black_box(order);
+                    }
+                },
+                BatchSize::PerIteration,
+            );
+        });
+    }
+    group.finish();
+}
+
+fn applying(criterion: &mut Criterion) {
+    let world = World::new();
+    let mut group = criterion.benchmark_group("apply");
+    group.throughput(Throughput::Elements(1));
+    let service = |number: u64| -> ServiceName {
+        let (project, service) = (number as usize % PROJECTS, number as usize / PROJECTS % SERVICES_PER_PROJECT);
+        format!("p{project}/s{service}").parse().expect("a name")
+    };
+    // Someone reads each state, so that each command makes another one.
+    let (mut state, mut index) = (Arc::new(world.state.clone()), world.index);
+    group.bench_function("scale a service", |bencher| {
+        bencher.iter(|| {
+            index += 1;
+            let reader = Arc::clone(&state);
+            let command = Command::Scale { service: service(index), replicas: 1 + index as u32 % 7 };
+            let entry = Entry { at: world.now, actor: Actor::Orca, source: None, command };
+            let applied = Arc::make_mut(&mut state).apply(index, entry);
+            assert!(!matches!(applied, Applied::Refused(_)), "{applied:?}");
+            drop(reader);
+        });
+    });
+    let (mut state, mut index) = (Arc::new(world.state.clone()), world.index);
+    group.bench_function("note a replica's image", |bencher| {
+        bencher.iter(|| {
+            index += 1;
+            let reader = Arc::clone(&state);
+            let step = Step::Pin { service: service(index), revision: Revision(1), digest: format!("sha256:{index}") };
+            let command = Command::Adopt { parent: state.generation, steps: vec![step], announcements: Vec::new() };
+            let entry = Entry { at: world.now, actor: Actor::Orca, source: None, command };
+            let applied = Arc::make_mut(&mut state).apply(index, entry);
+            assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+            drop(reader);
+        });
+    });
+    group.finish();
+}
+
+criterion_group!(benches, planning, applying);
+criterion_main!(benches);

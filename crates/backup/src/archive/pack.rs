@@ -1,0 +1,97 @@
+//! Collects blobs into pack files and uploads them. One pack is uploaded while the next is filled.
+
+use std::collections::HashSet;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+
+use rustic_core::repofile::{BlobType, ConfigFile};
+use rustic_core::{FileType, Id, RusticResult};
+
+use crate::archive::index::{Blob, Extent, Pack};
+use crate::codec::{Encoder, hash, unencodable};
+use crate::store::Store;
+
+/// Limits the size of a pack's header and of its entry in the index.
+const BLOBS_MAX: usize = 10_000;
+/// Limits memory when another program has configured the repository for larger packs.
+const BYTES_MAX: usize = 16 << 20;
+
+/// Writes packs with blobs of one type.
+pub struct Packer {
+    store: Arc<dyn Store>,
+    kind: BlobType,
+    bytes_max: usize,
+    content: Vec<u8>,
+    blobs: Vec<Blob>,
+    /// Blobs that were added and are not in a returned pack yet.
+    pending: HashSet<Id>,
+    upload: Option<JoinHandle<RusticResult<Pack>>>,
+}
+
+impl Packer {
+    pub fn new(store: Arc<dyn Store>, kind: BlobType, config: &ConfigFile) -> Packer {
+        let bytes_max = (config.packsize(kind).0 as usize).min(BYTES_MAX);
+        Packer { store, kind, bytes_max, content: Vec::new(), blobs: Vec::new(), pending: HashSet::new(), upload: None }
+    }
+
+    pub fn contains(&self, id: &Id) -> bool {
+        self.pending.contains(id)
+    }
+
+    /// Returns the number of bytes that the blob takes in the pack.
+    pub fn add(&mut self, encoder: &mut Encoder, id: Id, blob: &[u8]) -> RusticResult<u32> {
+        let narrow = |length: usize| u32::try_from(length).map_err(unencodable);
+        let offset = narrow(self.content.len())?;
+        let is_compressed = encoder.encode_blob(blob, &mut self.content)?;
+        let length = narrow(self.content.len())? - offset;
+        let uncompressed_length = NonZeroU32::new(narrow(blob.len())?).filter(|_| is_compressed);
+        self.blobs.push(Blob { id, kind: self.kind, extent: Extent { offset, length, uncompressed_length } });
+        self.pending.insert(id);
+        Ok(length)
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.content.len() >= self.bytes_max || self.blobs.len() >= BLOBS_MAX
+    }
+
+    /// Waits for the running upload and returns its pack. Then starts to upload the current pack, unless it is empty.
+    pub fn rotate(&mut self, encoder: &Encoder) -> RusticResult<Option<Pack>> {
+        let join = |upload: JoinHandle<_>| upload.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let uploaded: Option<Pack> = self.upload.take().map(join).transpose()?;
+        for blob in uploaded.iter().flat_map(|pack| &pack.blobs) {
+            self.pending.remove(&blob.id);
+        }
+        if self.blobs.is_empty() {
+            return Ok(uploaded);
+        }
+        let (mut content, blobs) = (std::mem::take(&mut self.content), std::mem::take(&mut self.blobs));
+        let header = encoder.cipher().encrypt(&header(&blobs));
+        content.extend_from_slice(&header);
+        content.extend_from_slice(&u32::try_from(header.len()).map_err(unencodable)?.to_le_bytes());
+        let size = u32::try_from(content.len()).map_err(unencodable)?;
+        let store = self.store.clone();
+        self.upload = Some(thread::spawn(move || {
+            let id = hash(&content);
+            store.write_bytes(FileType::Pack, &id, false, content.into())?;
+            Ok(Pack { id, blobs, size })
+        }));
+        Ok(uploaded)
+    }
+}
+
+/// For each blob: its type, its length, its uncompressed length if it is compressed, and its ID.
+fn header(blobs: &[Blob]) -> Vec<u8> {
+    let mut header = Vec::new();
+    for Blob { id, kind, extent } in blobs {
+        header.push(u8::from(*kind == BlobType::Tree) + 2 * u8::from(extent.uncompressed_length.is_some()));
+        header.extend_from_slice(&extent.length.to_le_bytes());
+        if let Some(length) = extent.uncompressed_length {
+            header.extend_from_slice(&length.get().to_le_bytes());
+        }
+        // `Id` exposes its bytes only as hexadecimal digits.
+        let digit = |digit: u8| if digit <= b'9' { digit - b'0' } else { digit - b'a' + 10 };
+        header.extend(id.to_hex().as_bytes().chunks_exact(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])));
+    }
+    header
+}

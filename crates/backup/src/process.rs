@@ -1,0 +1,92 @@
+//! Starts the [worker](crate::work) process and reads its messages.
+
+use std::io;
+use std::path::Path;
+use std::process::Stdio;
+
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+
+use crate::{ARGUMENT, Job, WorkerInput, WorkerMessage};
+
+/// Threads on which a repository is read and written.
+const THREADS: &str = "2";
+/// Of what a process that died had to say.
+const WORDS_MAX: u64 = 4 << 10;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ProcessError {
+    #[error("cannot start the backup process")]
+    Start(#[source] io::Error),
+    #[error("the backup process exited unexpectedly{0}")]
+    Died(String),
+}
+
+/// A running job. Dropping it stops the worker.
+#[derive(Debug)]
+pub struct RunningJob {
+    child: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+    /// Held open: the process ends with it.
+    input: ChildStdin,
+}
+
+impl RunningJob {
+    /// `program` is one that calls [`work`](crate::work) when its argument is [`ARGUMENT`].
+    pub async fn start(program: &Path, job: &Job) -> Result<RunningJob, ProcessError> {
+        let mut command = Command::new(program);
+        command.arg(ARGUMENT).env_clear().env("RAYON_NUM_THREADS", THREADS);
+        // Where certificates of authorities are, if that was said.
+        for name in ["SSL_CERT_FILE", "SSL_CERT_DIR"] {
+            if let Some(value) = std::env::var_os(name) {
+                command.env(name, value);
+            }
+        }
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut child = command.spawn().map_err(ProcessError::Start)?;
+        let (mut to, from) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));
+        let mut line =
+            zeroize::Zeroizing::new(serde_json::to_vec(job).map_err(|error| ProcessError::Start(error.into()))?);
+        line.push(b'\n');
+        to.write_all(&line).await.map_err(ProcessError::Start)?;
+        to.flush().await.map_err(ProcessError::Start)?;
+        Ok(RunningJob { child, lines: BufReader::new(from).lines(), input: to })
+    }
+
+    /// More of the file that follows the job. A process that has failed does not take it; its outcome says why.
+    pub async fn feed(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.input.write_all(bytes).await
+    }
+
+    /// What it says next. [`WorkerMessage::Ended`] and [`WorkerMessage::Failed`] are the last. Nothing is lost when the wait is given up.
+    pub async fn next(&mut self) -> Result<WorkerMessage, ProcessError> {
+        match self.lines.next_line().await {
+            Ok(Some(line)) => serde_json::from_str(&line).map_err(|error| ProcessError::Died(format!(": {error}"))),
+            Ok(None) | Err(_) => Err(self.died().await),
+        }
+    }
+
+    /// If it has ended, it says so next.
+    pub async fn answer(&mut self, answer: &WorkerInput) {
+        let mut line = serde_json::to_vec(answer).unwrap_or_default();
+        line.push(b'\n');
+        let _ = self.input.write_all(&line).await;
+        let _ = self.input.flush().await;
+    }
+
+    async fn died(&mut self) -> ProcessError {
+        let mut words = Vec::new();
+        if let Some(stderr) = self.child.stderr.take() {
+            // What cannot be read was not said.
+            let _ = stderr.take(WORDS_MAX).read_to_end(&mut words).await;
+        }
+        let status = self.child.wait().await.map_or_else(|error| error.to_string(), |status| status.to_string());
+        let words = String::from_utf8_lossy(&words);
+        let words = words.trim();
+        ProcessError::Died(if words.is_empty() {
+            format!(", with {status}")
+        } else {
+            format!(", with {status}: {words}")
+        })
+    }
+}

@@ -1,0 +1,405 @@
+//! Repository operations. They block without a timeout and run on the library's own threads.
+
+use std::collections::HashSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
+use orca_model::resource::Memory;
+use orca_model::spec::backup::{Repository as Place, RetentionPolicy};
+use orca_model::time::Timestamp;
+use rustic_core::jiff::Zoned;
+use rustic_core::repofile::{MasterKey, Node, SnapshotFile};
+use rustic_core::{
+    CheckOptions, ConfigOptions, Credentials, DataId, FileType, IndexedFullStatus, KeepOptions, KeyOptions,
+    LocalDestination, LsOptions, OpenStatus, PruneOptions, Repository, RepositoryBackends, RepositoryOptions,
+    RestoreOptions, RusticError, RusticResult,
+};
+use tokio::runtime::Handle;
+
+use crate::chunker::SIZE_MIN;
+use crate::codec::{self, Cipher};
+use crate::lock::{Lock, LockError, Mode};
+use crate::progress::Bars;
+use crate::store::directory::Directory;
+use crate::store::s3::S3;
+use crate::store::{PARTS, Store, brief, millis, reserve, s3};
+use crate::tags::TAG;
+use crate::{Access, frozen};
+
+/// Packs of this size are held in memory, a few at a time. It is restic's own.
+const PACK_SIZE: &str = "16MiB";
+const TREE_PACK_SIZE: &str = "4MiB";
+/// Attempts to read all snapshots while other processes delete some.
+const LISTINGS_MAX: usize = 5;
+/// Limits the size of the message that names files with a wrong recorded size.
+const RESIZED_NAMED_MAX: usize = 100;
+
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error("{0}")]
+    Repository(String),
+    #[error(transparent)]
+    S3(#[from] s3::S3Error),
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error("there is no repository at {0}; the first backup creates it")]
+    Missing(Place),
+    #[error(
+        "there is no repository at {0} any more; check that its disk is mounted. To create a new repository there, \
+         deploy cluster.toml once without `[backup]`"
+    )]
+    Gone(Place),
+    #[error(
+        "there is no directory for the repository {0}; check that its disk is mounted, then create the parent \
+         directory"
+    )]
+    NoParent(Place),
+    #[error(
+        "the `config` file of the repository {0} is missing; restore it from a copy of the repository, or set \
+         another `repository`"
+    )]
+    NoConfig(Place),
+    #[error("the key does not open the repository {0}; set the repository's original key with `orca backup key --set`")]
+    Locked(Place),
+    #[error("{0}")]
+    Volume(String),
+    #[error(transparent)]
+    Capture(#[from] frozen::CaptureError),
+    #[error("there is no backup of {0}")]
+    NoSnapshot(VolumeName),
+    #[error("{volume} has no backup {id}")]
+    OtherSnapshot { volume: VolumeName, id: String },
+    #[error("restoring needs {needed} of free disk space and a reserve of {reserve}, but only {free} are free")]
+    Space { needed: Memory, reserve: Memory, free: Memory },
+    #[error("{text}: {source}", text = .path.display())]
+    File { path: PathBuf, source: std::io::Error },
+}
+
+impl From<Box<RusticError>> for BackupError {
+    fn from(error: Box<RusticError>) -> BackupError {
+        BackupError::Repository(brief(&error))
+    }
+}
+
+pub type Result<T> = std::result::Result<T, BackupError>;
+
+/// A repository that may or may not be there yet.
+pub struct RepositoryHandle {
+    access: Access,
+    store: Arc<dyn Store>,
+    repository: Repository<()>,
+}
+
+impl RepositoryHandle {
+    pub fn new(access: Access, bars: Bars, runtime: Handle) -> Result<RepositoryHandle> {
+        let store: Arc<dyn Store> = match &access.repository {
+            Place::Directory(path) => Arc::new(Directory { root: path.into() }),
+            Place::S3 { endpoint, bucket, prefix } => Arc::new(S3::new(&access, endpoint, bucket, prefix, runtime)?),
+        };
+        // A cache would keep the names of files on the node, and help little: each process reads the index once.
+        let options = RepositoryOptions::default().no_cache(true);
+        let backends = RepositoryBackends::new(store.clone(), None);
+        Ok(RepositoryHandle { repository: Repository::new_with_progress(&options, &backends, bars)?, store, access })
+    }
+
+    /// Fails if there should be one, or if there is a part of one: nobody may take that for a new one.
+    pub fn is_there(&self) -> Result<bool> {
+        if self.repository.config_id()?.is_some() {
+            return Ok(true);
+        }
+        let place = || self.access.repository.clone();
+        for tpe in PARTS {
+            if !self.store.list_with_size(tpe)?.is_empty() {
+                return Err(BackupError::NoConfig(place()));
+            }
+        }
+        if self.access.expected { Err(BackupError::Gone(place())) } else { Ok(false) }
+    }
+
+    fn credentials(&self) -> Credentials {
+        Credentials::password(self.access.password.expose())
+    }
+
+    pub fn open(self) -> Result<OpenRepository> {
+        let place = self.access.repository.clone();
+        if !self.is_there()? {
+            return Err(BackupError::Missing(place));
+        }
+        let credentials = self.credentials();
+        match self.repository.open(&credentials) {
+            Ok(repository) => Ok(OpenRepository { repository, store: self.store }),
+            Err(error) if error.is_incorrect_password() => Err(BackupError::Locked(place)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub fn open_or_make(self) -> Result<OpenRepository> {
+        if self.is_there()? {
+            return self.open();
+        }
+        if let Place::Directory(path) = &self.access.repository
+            && !Path::new(path).parent().is_some_and(Path::is_dir)
+        {
+            return Err(BackupError::NoParent(self.access.repository));
+        }
+        // Of a try that ended before there was a config: they open nothing, and would be taken for the new one.
+        for (id, _) in self.store.list_with_size(FileType::Key)? {
+            self.store.remove(FileType::Key, &id, false)?;
+        }
+        let mut config = ConfigOptions::default();
+        config.set_version = Some(2);
+        config.set_datapack_size = PACK_SIZE.parse().ok();
+        config.set_datapack_growfactor = Some(0);
+        config.set_treepack_size = TREE_PACK_SIZE.parse().ok();
+        config.set_treepack_growfactor = Some(0);
+        let key = MasterKey::new();
+        let key_file = codec::key_file(&key, self.access.password.expose())?;
+        self.store.write_bytes(FileType::Key, &codec::hash(&key_file), false, key_file.into())?;
+        let repository = self.repository.init(&Credentials::Masterkey(key), &KeyOptions::default(), &config)?;
+        Ok(OpenRepository { repository, store: self.store })
+    }
+}
+
+pub struct OpenRepository {
+    pub(crate) repository: Repository<OpenStatus>,
+    pub(crate) store: Arc<dyn Store>,
+}
+
+impl OpenRepository {
+    pub fn cipher(&self) -> Cipher {
+        Cipher::new(&self.repository.key())
+    }
+
+    pub fn lock(&self, mode: Mode) -> Result<Lock> {
+        Ok(Lock::acquire(self.store.clone(), self.cipher(), mode)?)
+    }
+
+    /// A shared lock, or none if the repository is read-only or full. A prune can then fail the read, but not falsify it.
+    pub fn lock_for_reading(&self) -> Result<Option<Lock>> {
+        match self.lock(Mode::Shared) {
+            Err(BackupError::Lock(LockError::Unwritable(_))) => Ok(None),
+            locked => locked.map(Some),
+        }
+    }
+
+    /// Includes those of other programs. A backup deletes the snapshot of its first pass under a shared lock, so a listed
+    /// snapshot may be gone when it is read.
+    pub fn all_snapshots(&self) -> Result<Vec<SnapshotFile>> {
+        let mut read = self.repository.get_all_snapshots();
+        for _ in 1..LISTINGS_MAX {
+            read = read.or_else(|_| self.repository.get_all_snapshots());
+        }
+        Ok(read?)
+    }
+
+    /// Those that Orca made, the oldest first.
+    pub fn list(&self) -> Result<Vec<Snapshot>> {
+        Ok(self.snapshots()?.iter().filter_map(known).collect())
+    }
+
+    fn snapshots(&self) -> Result<Vec<SnapshotFile>> {
+        let mut found = self.all_snapshots()?;
+        found.retain(|snapshot| known(snapshot).is_some());
+        found.sort_by(|one, other| one.time.cmp(&other.time));
+        Ok(found)
+    }
+
+    pub fn restore(self, volume: &VolumeName, id: Option<&str>, host: &str, into: &Path) -> Result<Snapshot> {
+        let _lock = self.lock_for_reading()?;
+        let of_volume = |snapshot: &SnapshotFile| known(snapshot).is_some_and(|known| known.volume == *volume);
+        let mut found = self.snapshots()?;
+        found.retain(of_volume);
+        let chosen = match id {
+            Some(id) => {
+                found.retain(|snapshot| snapshot.id.to_hex().as_str().starts_with(id));
+                let other = || BackupError::OtherSnapshot { volume: volume.clone(), id: id.to_owned() };
+                found.pop().filter(|_| found.is_empty()).ok_or_else(other)?
+            }
+            None => {
+                // Another cluster may have a newer one, of a volume that only has the same name.
+                let is_own = |snapshot: &SnapshotFile| snapshot.hostname == host;
+                if found.iter().any(is_own) {
+                    found.retain(is_own);
+                }
+                found.pop().ok_or_else(|| BackupError::NoSnapshot(volume.clone()))?
+            }
+        };
+        let mut snapshot = known(&chosen).ok_or_else(|| BackupError::NoSnapshot(volume.clone()))?;
+
+        let repository = self.repository.to_indexed()?;
+        // The parent, so that the volume's own directory gets its owner and mode back.
+        let parent = path_of(volume).parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
+        let node = repository.node_from_snapshot_and_path(&chosen, &parent)?;
+        let recorded = repository.ls(&node, &LsOptions::default())?;
+        snapshot.resized = resized_files(&repository, recorded.clone())?;
+        let files = recorded.map(|entry| {
+            let (path, mut node) = entry?;
+            node.meta.size = stored_size(&repository, &node)?;
+            Ok((path, node))
+        });
+        let file = |source| BackupError::File { path: into.to_owned(), source };
+        fs::create_dir(into).map_err(file)?;
+        let destination = LocalDestination::new(&into.to_string_lossy(), false, false)?;
+        let mut options = RestoreOptions::default().numeric_id(true);
+        // Holes stay holes. The library has no public name for this choice.
+        options.sparse = serde_json::from_str("\"ByContent\"").ok();
+        let plan = repository.prepare_restore(&options, files.clone(), &destination, false)?;
+        let disk = rustix::fs::statvfs(into).map_err(|error| file(error.into()))?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        let check = |needed: u64| check_space(needed, bytes(disk.f_bavail), bytes(disk.f_blocks));
+        // Counting the holes reads all trees again.
+        if check(plan.restore_size).is_err() {
+            check(plan.restore_size.saturating_sub(hole_bytes(files.clone())?))?;
+        }
+        repository.restore(plan, &options, files.clone(), &destination)?;
+        // Every byte is read back and compared with the hash that it is known by.
+        let options = options.verify_existing(true);
+        let plan = repository.prepare_restore(&options, files, &destination, true)?;
+        let differs = plan.stats.files.restore + plan.stats.files.modify + plan.stats.dirs.restore;
+        if plan.restore_size > 0 || differs > 0 {
+            return Err(BackupError::Volume(format!("{differs} restored files do not match the backup")));
+        }
+        let directory = fs::File::open(into).map_err(file)?;
+        rustix::fs::syncfs(&directory).map_err(|error| file(error.into()))?;
+        Ok(snapshot)
+    }
+
+    pub fn check(&self) -> Result<()> {
+        let _lock = self.lock_for_reading()?;
+        let found = self.repository.check(CheckOptions::default().read_data(true))?;
+        if found.is_ok().is_ok() {
+            return Ok(());
+        }
+        let texts: Vec<String> = found.0.iter().map(|(_, error)| error.to_string()).collect();
+        Err(BackupError::Repository(crate::store::finding(&texts)))
+    }
+
+    /// The newest of each volume, and of the cluster's state, stays in any case.
+    pub fn forget(&self, keep: RetentionPolicy, host: &str) -> Result<()> {
+        if keep.is_all() {
+            return Ok(());
+        }
+        let count = |count: u32| (count > 0).then(|| i32::try_from(count).unwrap_or(i32::MAX));
+        let mut options = KeepOptions::default();
+        options.keep_last = Some(count(keep.last).unwrap_or(1));
+        options.keep_daily = count(keep.daily);
+        options.keep_weekly = count(keep.weekly);
+        options.keep_monthly = count(keep.monthly);
+        options.keep_yearly = count(keep.yearly);
+        let mut by_path = std::collections::BTreeMap::<String, Vec<SnapshotFile>>::new();
+        // Other clusters that share the repository may have volumes of the same name.
+        let all = self.snapshots()?.into_iter().chain(self.states()?);
+        for snapshot in all.filter(|snapshot| snapshot.hostname == host) {
+            by_path.entry(snapshot.paths.to_string()).or_default().push(snapshot);
+        }
+        let mut old = Vec::new();
+        for snapshots in by_path.into_values() {
+            let judged = options.apply(snapshots, &Zoned::now())?;
+            old.extend(judged.into_iter().filter(|judged| !judged.keep).map(|judged| judged.snapshot.id));
+        }
+        let mut own = self.all_snapshots()?;
+        own.retain(|snapshot| snapshot.hostname == host);
+        let protected = orca_model::backup::set::protected(&Vec::from_iter(own.iter().filter_map(known)));
+        old.retain(|id| !protected.contains(id.to_hex().as_str()));
+        // A cluster runs one backup at a time, so these are from interrupted runs.
+        old.extend(own.iter().filter(|one| one.tags.contains(crate::tags::PARTIAL)).map(|one| one.id));
+        if old.is_empty() {
+            return Ok(());
+        }
+        let lock = self.lock(Mode::Exclusive)?;
+        let backends = RepositoryBackends::new(lock.guarded_store(), None);
+        let repository = Repository::new(&RepositoryOptions::default().no_cache(true), &backends)?;
+        let repository = repository.open(&Credentials::Masterkey(self.repository.key()))?;
+        repository.delete_snapshots(&old)?;
+        // Unused packs are deleted a day later: an earlier release of Orca may be writing a backup without a lock.
+        let options = PruneOptions::default();
+        let plan = repository.prune_plan(&options)?;
+        repository.prune(&options, plan)?;
+        Ok(())
+    }
+}
+
+/// The length of a file's stored content. Earlier releases recorded the size from before the file was read.
+fn stored_size(repository: &Repository<IndexedFullStatus>, node: &Node) -> RusticResult<u64> {
+    let Some(content) = node.content.as_ref().filter(|_| node.is_file()) else { return Ok(node.meta.size) };
+    content.iter().map(|id| Ok(u64::from(repository.get_index_entry(id)?.data_length()))).sum()
+}
+
+/// The files whose recorded size differs from their content, relative to the volume.
+fn resized_files(
+    repository: &Repository<IndexedFullStatus>,
+    entries: impl Iterator<Item = RusticResult<(PathBuf, Node)>>,
+) -> Result<Vec<String>> {
+    let (mut names, mut unnamed) = (Vec::new(), 0);
+    for entry in entries {
+        let (path, node) = entry?;
+        match stored_size(repository, &node)? == node.meta.size {
+            true => {}
+            false if names.len() == RESIZED_NAMED_MAX => unnamed += 1,
+            false => names.push(path.iter().skip(1).collect::<PathBuf>().display().to_string()),
+        }
+    }
+    names.extend((unnamed > 0).then(|| format!("and {unnamed} more")));
+    Ok(names)
+}
+
+/// The bytes that a restore leaves as holes, which take no disk space. Hard links count once.
+pub fn hole_bytes(entries: impl Iterator<Item = RusticResult<(PathBuf, Node)>>) -> Result<u64> {
+    let zeros = DataId::from(codec::hash(&vec![0; SIZE_MIN]));
+    let (mut linked, mut blobs) = (HashSet::new(), 0);
+    for entry in entries {
+        let (_, node) = entry?;
+        if node.meta.links <= 1 || linked.insert((node.meta.device_id, node.meta.inode)) {
+            blobs += node.content.iter().flatten().filter(|id| **id == zeros).count() as u64;
+        }
+    }
+    Ok(blobs * SIZE_MIN as u64)
+}
+
+fn check_space(needed: u64, free: u64, size: u64) -> Result<()> {
+    let reserve = reserve(size);
+    if needed.saturating_add(reserve) > free {
+        return Err(BackupError::Space { needed: Memory(needed), reserve: Memory(reserve), free: Memory(free) });
+    }
+    Ok(())
+}
+
+pub fn path_of(volume: &VolumeName) -> PathBuf {
+    Path::new("/").join(volume.project.hyphenated()).join(volume.volume.hyphenated())
+}
+
+/// What Orca knows of a snapshot, if it has made it.
+pub fn known(snapshot: &SnapshotFile) -> Option<Snapshot> {
+    if !snapshot.tags.contains(TAG) {
+        return None;
+    }
+    let path = snapshot.paths.to_string();
+    let summary = snapshot.summary.as_ref();
+    Some(Snapshot {
+        id: snapshot.id.to_hex().as_str().to_owned(),
+        volume: path.strip_prefix('/')?.parse().ok()?,
+        at: Timestamp(millis(&snapshot.time)),
+        bytes: summary.map_or(0, |summary| summary.total_bytes_processed),
+        added: summary.map_or(0, |summary| summary.data_added_packed),
+        resized: Vec::new(),
+        copied: CopyConsistency::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
+        why: None,
+        origin: Some(crate::tags::origin(snapshot)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_that_would_fill_the_disk_is_refused() {
+        const GIB: u64 = 1 << 30;
+        assert!(check_space(8 * GIB, 9 * GIB, 100 * GIB).is_ok());
+        let refused = check_space(9 * GIB, 9 * GIB, 100 * GIB).unwrap_err().to_string();
+        assert_eq!(refused, "restoring needs 9Gi of free disk space and a reserve of 1Gi, but only 9Gi are free");
+        assert!(check_space(95, 100, 100).is_ok() && check_space(96, 100, 100).is_err(), "a small disk");
+    }
+}

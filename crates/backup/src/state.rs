@@ -1,0 +1,161 @@
+//! Stores the cluster state as one file in a repository. The data is streamed through the worker's standard input and
+//! output, and is never written to the node's disk.
+
+use std::io::{self, Read, Write};
+use std::iter::{Once, once};
+use std::path::{Path, PathBuf};
+
+use orca_model::backup::state::{FILE, StateBackup};
+use orca_model::secret::Opaque;
+use orca_model::time::Timestamp;
+use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
+use rustic_core::{ReadSource, ReadSourceEntry, RusticResult, SnapshotOptions, jiff};
+
+use crate::WorkerMessage;
+use crate::progress::tell;
+use crate::repository::{BackupError, OpenRepository, Result};
+use crate::store::millis;
+use crate::tags::TAG;
+
+/// Tokens are in it, as hashes, and secrets, sealed.
+const MODE: u32 = 0o600;
+
+/// What follows the job on standard input.
+pub struct Input {
+    /// Bytes that have not come yet.
+    pub left: u64,
+}
+
+impl Read for Input {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let most = buffer.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
+        if most == 0 {
+            return Ok(0);
+        }
+        let read = io::stdin().lock().read(&mut buffer[..most])?;
+        if read == 0 {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the cluster state is truncated"));
+        }
+        self.left -= read as u64;
+        Ok(read)
+    }
+}
+
+/// Standard output, in the words of this process.
+pub struct Output;
+
+impl Write for Output {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        /// A line of these is about as long as a pipe is.
+        const BYTES_MAX: usize = 48 << 10;
+        let part = &bytes[..bytes.len().min(BYTES_MAX)];
+        tell(&WorkerMessage::Bytes(Opaque(part.to_vec())));
+        Ok(part.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// One file and nothing else.
+struct Source<R> {
+    node: Node,
+    reader: std::sync::Mutex<Option<R>>,
+}
+
+impl<R: Read + Send + 'static> ReadSource for Source<R> {
+    type Open = R;
+    type Iter = Once<RusticResult<ReadSourceEntry<R>>>;
+
+    fn size(&self) -> RusticResult<Option<u64>> {
+        Ok(Some(self.node.meta.size))
+    }
+
+    fn entries(&self) -> Self::Iter {
+        let open = self.reader.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+        once(Ok(ReadSourceEntry { path: path(), node: self.node.clone(), open }))
+    }
+}
+
+fn path() -> PathBuf {
+    Path::new("/").join(FILE)
+}
+
+impl OpenRepository {
+    /// `host` is the cluster's name, and `at` when its state was like this.
+    pub fn create_state(
+        self,
+        host: &str,
+        at: Timestamp,
+        bytes: u64,
+        reader: impl Read + Send + 'static,
+    ) -> Result<StateBackup> {
+        let time = jiff::Timestamp::from_millisecond(i64::try_from(at.0).unwrap_or(i64::MAX));
+        let time = time
+            .map_err(|error| BackupError::Volume(format!("the timestamp of the cluster state is invalid: {error}")))?;
+        let mut options = SnapshotOptions::default();
+        (options.host, options.command) = (Some(host.to_owned()), Some("orca backup create".to_owned()));
+        options.time = Some(time.to_zoned(jiff::tz::TimeZone::UTC));
+        let snapshot = options.add_tags(TAG)?.to_snapshot()?;
+        let meta = Metadata {
+            mode: Some(MODE),
+            mtime: Some(time),
+            atime: Some(time),
+            ctime: Some(time),
+            uid: Some(0),
+            gid: Some(0),
+            size: bytes,
+            links: 1,
+            ..Metadata::default()
+        };
+        let source = Source { node: Node::new_node(FILE.as_ref(), NodeType::File, meta), reader: Some(reader).into() };
+        let archiver = self.archiver()?;
+        let draft = archiver.write(&source, &path(), &path(), snapshot, None)?;
+        let arrived = draft.summary.total_bytes_processed;
+        if arrived != bytes {
+            return Err(BackupError::Volume(format!("received only {arrived} of {bytes} bytes of the cluster state")));
+        }
+        known_state(&archiver.commit(draft)?)
+            .ok_or_else(|| BackupError::Volume("the repository did not store the snapshot's name".to_owned()))
+    }
+
+    /// Writes the file of a backup, whose every piece is compared with the hash that it is known by.
+    pub fn read_state(self, id: &str, writer: &mut impl Write) -> Result<StateBackup> {
+        let _lock = self.lock_for_reading()?;
+        let mut found = self.states()?;
+        found.retain(|snapshot| snapshot.id.to_hex().as_str() == id);
+        let gone = || BackupError::Volume(format!("backup {id} of the cluster state no longer exists"));
+        let snapshot = found.pop().ok_or_else(gone)?;
+        let backup = known_state(&snapshot).ok_or_else(gone)?;
+        let repository = self.repository.to_indexed()?;
+        let node = repository.node_from_snapshot_and_path(&snapshot, &path().to_string_lossy())?;
+        repository.dump(&node, writer)?;
+        Ok(backup)
+    }
+
+    pub fn list_states(&self) -> Result<Vec<StateBackup>> {
+        Ok(self.states()?.iter().filter_map(known_state).collect())
+    }
+
+    pub fn states(&self) -> Result<Vec<SnapshotFile>> {
+        let mut found = self.all_snapshots()?;
+        found.retain(|snapshot| known_state(snapshot).is_some());
+        Ok(found)
+    }
+}
+
+/// What Orca knows of a snapshot, if it is one of a cluster's state.
+fn known_state(snapshot: &SnapshotFile) -> Option<StateBackup> {
+    if !snapshot.tags.contains(TAG) || snapshot.paths.to_string() != path().to_string_lossy() {
+        return None;
+    }
+    let summary = snapshot.summary.as_ref();
+    Some(StateBackup {
+        id: snapshot.id.to_hex().as_str().to_owned(),
+        cluster: snapshot.hostname.clone(),
+        at: Timestamp(millis(&snapshot.time)),
+        bytes: summary.map_or(0, |summary| summary.total_bytes_processed),
+        added: summary.map_or(0, |summary| summary.data_added_packed),
+    })
+}

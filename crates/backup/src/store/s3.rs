@@ -1,0 +1,300 @@
+//! A repository in an S3 bucket. Requests are signed by `rusty-s3` and sent by Orca's outbound HTTP client.
+//! [`rustic_core`] calls the backend from its own threads, each of which blocks until the response arrives.
+
+pub mod listing;
+pub mod retry;
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use hyper::header::{HeaderValue, RANGE};
+use hyper::{Method, Request, Response, StatusCode};
+use md5::{Digest as _, Md5};
+use orca_outbound as outbound;
+use outbound::{Client, Limits};
+use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
+use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
+use tokio::runtime::Handle;
+
+use self::retry::{Backoff, Failure};
+use crate::Access;
+use crate::store::{self, LOCKS, Store};
+
+/// How long a signed request may be under way before it is sent: clocks differ.
+const SIGNED_FOR: Duration = Duration::from_secs(15 * 60);
+/// A pack over a slow line.
+const ANSWER_MAX: Duration = Duration::from_secs(10 * 60);
+/// More than any file of a repository that we write; others write packs of up to 128 MiB.
+const BYTES_MAX: usize = 160 << 20;
+const CLIENTS: usize = 4;
+/// Buckets with Object Lock refuse uploads without a checksum. Unlike `x-amz-checksum-*`, every server supports this one.
+const CHECKSUM: &str = "content-md5";
+/// Of what a server says about an error.
+const WORDS_MAX: usize = 300;
+
+pub struct S3 {
+    bucket: Bucket,
+    credentials: Credentials,
+    /// With a slash after it, unless it is empty.
+    prefix: String,
+    runtime: Handle,
+    /// Each keeps a connection: several threads ask at once.
+    clients: [Client; CLIENTS],
+    turn: AtomicUsize,
+    has_responded: AtomicBool,
+    /// Set when a request has used up its retries, and cleared by a success. Cleaning up must not wait as long again.
+    is_failing: AtomicBool,
+    /// Waits between attempts.
+    pub pause: fn(Duration),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum S3Error {
+    #[error(transparent)]
+    Unanswered(#[from] outbound::RequestError),
+    #[error("the server responded with {status}{words}")]
+    Refused { status: StatusCode, code: String, words: String },
+    #[error("invalid response from the server: {0}")]
+    Unclear(String),
+    #[error("`{0}` is not the address of an S3 server")]
+    Address(String),
+}
+
+impl fmt::Debug for S3 {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("S3").field("bucket", &self.bucket.name()).field("prefix", &self.prefix).finish_non_exhaustive()
+    }
+}
+
+impl S3 {
+    pub fn new(access: &Access, endpoint: &str, bucket: &str, prefix: &str, runtime: Handle) -> Result<S3, S3Error> {
+        let address = || S3Error::Address(endpoint.to_owned());
+        let url = endpoint.parse().map_err(|_| address())?;
+        // Every server knows this style, Amazon's too.
+        let bucket = Bucket::new(url, UrlStyle::Path, bucket.to_owned(), access.region.clone());
+        Ok(S3 {
+            bucket: bucket.map_err(|_| address())?,
+            credentials: Credentials::new(access.access_key.expose(), access.secret_key.expose()),
+            prefix: if prefix.is_empty() { String::new() } else { format!("{prefix}/") },
+            runtime,
+            clients: std::array::from_fn(|_| Client::new(None)),
+            turn: AtomicUsize::new(0),
+            has_responded: AtomicBool::new(false),
+            is_failing: AtomicBool::new(false),
+            pause: std::thread::sleep,
+        })
+    }
+
+    fn key(&self, tpe: FileType, id: &Id) -> String {
+        format!("{}{}", self.prefix, store::path(tpe, id))
+    }
+
+    fn lock_key(&self, id: &Id) -> String {
+        format!("{}{}", self.prefix, store::lock_path(id))
+    }
+
+    /// Sends a request, and repeats it after transient errors. Each attempt is signed again.
+    fn ask(&self, request: impl Fn() -> Request<Bytes>) -> Result<Response<Bytes>, S3Error> {
+        let client = &self.clients[self.turn.fetch_add(1, Ordering::Relaxed) % CLIENTS];
+        let limits = Limits { within: ANSWER_MAX, bytes: BYTES_MAX };
+        let (mut backoff, mut first_failure) = (Backoff::default(), None);
+        loop {
+            let response = self.runtime.block_on(client.send(request(), limits));
+            self.has_responded.fetch_or(response.is_ok(), Ordering::Relaxed);
+            let fault = match response.map_err(S3Error::from).and_then(judged) {
+                Ok(response) => {
+                    self.is_failing.store(false, Ordering::Relaxed);
+                    return Ok(response);
+                }
+                Err(fault) => fault,
+            };
+            let failure = self.classify(&fault);
+            let elapsed = first_failure.get_or_insert_with(Instant::now).elapsed();
+            match backoff.next_pause(failure, elapsed, rand::random()) {
+                Some(pause) if !self.is_failing.load(Ordering::Relaxed) => (self.pause)(pause),
+                Some(_) | None => {
+                    self.is_failing.fetch_or(failure != Failure::Permanent, Ordering::Relaxed);
+                    return Err(fault);
+                }
+            }
+        }
+    }
+
+    fn classify(&self, fault: &S3Error) -> Failure {
+        match fault {
+            S3Error::Refused { status, code, .. } => Failure::of_response(*status, code),
+            S3Error::Unanswered(outbound::RequestError::Untrusted { .. } | outbound::RequestError::Address(_))
+            | S3Error::Unclear(_)
+            | S3Error::Address(_) => Failure::Permanent,
+            S3Error::Unanswered(outbound::RequestError::Unreachable { .. })
+                if !self.has_responded.load(Ordering::Relaxed) =>
+            {
+                Failure::Unreachable
+            }
+            S3Error::Unanswered(
+                outbound::RequestError::Unreachable { .. }
+                | outbound::RequestError::Late { .. }
+                | outbound::RequestError::Broken { .. },
+            ) => Failure::Transient,
+        }
+    }
+
+    fn list(&self, directory: &str) -> Result<Vec<(Id, u32)>, S3Error> {
+        let prefix = format!("{}{directory}/", self.prefix);
+        let (mut found, mut token) = (Vec::new(), None::<String>);
+        loop {
+            let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
+            action.with_prefix(prefix.as_str());
+            if let Some(token) = &token {
+                action.with_continuation_token(token.clone());
+            }
+            let answer = self.ask(|| request(Method::GET, &action, Bytes::new()))?;
+            let page = listing::parse(&String::from_utf8_lossy(answer.body())).map_err(S3Error::Unclear)?;
+            found.extend(page.files);
+            match page.continuation_token {
+                None => return Ok(found),
+                next if next == token => return Err(S3Error::Unclear("the listing repeats a page".to_owned())),
+                next => token = next,
+            }
+        }
+    }
+
+    /// The content of an object, or `None` if it does not exist.
+    fn get(&self, key: &str) -> Result<Option<Bytes>, S3Error> {
+        let action = self.bucket.get_object(Some(&self.credentials), key);
+        if_present(self.ask(|| request(Method::GET, &action, Bytes::new())).map(Response::into_body))
+    }
+
+    fn put(&self, key: &str, body: &Bytes) -> Result<(), S3Error> {
+        let checksum = BASE64_STANDARD.encode(Md5::digest(body));
+        let mut action = self.bucket.put_object(Some(&self.credentials), key);
+        action.headers_mut().insert(CHECKSUM, checksum.clone());
+        let written = self.ask(|| {
+            let mut request = request(Method::PUT, &action, body.clone());
+            request.headers_mut().insert(CHECKSUM, HeaderValue::from_str(&checksum).expect("Base64 is a valid value"));
+            request
+        });
+        written.map(drop)
+    }
+
+    /// Some servers respond with 404 if the object does not exist, as after an attempt whose response was lost.
+    fn delete(&self, key: &str) -> Result<(), S3Error> {
+        let action = self.bucket.delete_object(Some(&self.credentials), key);
+        if_present(self.ask(|| request(Method::DELETE, &action, Bytes::new()))).map(drop)
+    }
+
+    fn read(&self, tpe: FileType, id: &Id, range: Option<(u32, u32)>) -> Result<Bytes, S3Error> {
+        let key = self.key(tpe, id);
+        let action = self.bucket.get_object(Some(&self.credentials), &key);
+        let answer = self.ask(|| {
+            let mut request = request(Method::GET, &action, Bytes::new());
+            if let Some((offset, length)) = range {
+                let last = u64::from(offset) + u64::from(length).saturating_sub(1);
+                let range = HeaderValue::from_str(&format!("bytes={offset}-{last}"));
+                request.headers_mut().insert(RANGE, range.expect("digits are a value"));
+            }
+            request
+        })?;
+        let bytes = answer.into_body();
+        match range {
+            Some((_, length)) if bytes.len() != length as usize => {
+                Err(S3Error::Unclear(format!("received {} bytes instead of {length}", bytes.len())))
+            }
+            _ => Ok(bytes),
+        }
+    }
+}
+
+fn request<'a>(method: Method, action: &impl S3Action<'a>, body: Bytes) -> Request<Bytes> {
+    let uri = action.sign(SIGNED_FOR);
+    Request::builder().method(method).uri(uri.as_str()).body(body).expect("a URL is a URI")
+}
+
+fn if_present<T>(result: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(S3Error::Refused { status: StatusCode::NOT_FOUND, code, .. }) if code != "NoSuchBucket" => Ok(None),
+        Err(fault) => Err(fault),
+    }
+}
+
+fn judged(answer: Response<Bytes>) -> Result<Response<Bytes>, S3Error> {
+    let status = answer.status();
+    if status.is_success() {
+        return Ok(answer);
+    }
+    // `<Code>AccessDenied</Code><Message>…</Message>`
+    let text = String::from_utf8_lossy(answer.body());
+    let part = |name: &str| {
+        let from = text.split_once(&format!("<{name}>"))?.1;
+        Some(from.split_once('<')?.0.chars().take(WORDS_MAX).collect::<String>())
+    };
+    let words = [part("Code"), part("Message")].into_iter().flatten().fold(String::new(), |all, one| all + ": " + &one);
+    Err(S3Error::Refused { status, code: part("Code").unwrap_or_default(), words })
+}
+
+impl ReadBackend for S3 {
+    fn location(&self) -> String {
+        format!("s3:{}{}", self.bucket.base_url(), self.prefix)
+    }
+
+    fn list_with_size(&self, tpe: FileType) -> RusticResult<Vec<(Id, u32)>> {
+        let fault = |error| store::fault("listed", tpe.dirname(), error);
+        if tpe == FileType::Config {
+            let config = self.get(&self.key(tpe, &Id::default())).map_err(fault)?;
+            let size = config.map(|config| u32::try_from(config.len()).unwrap_or(u32::MAX));
+            return Ok(size.map(|size| (Id::default(), size)).into_iter().collect());
+        }
+        self.list(tpe.dirname()).map_err(fault)
+    }
+
+    fn read_full(&self, tpe: FileType, id: &Id) -> RusticResult<Bytes> {
+        self.read(tpe, id, None).map_err(|error| store::fault("read", &store::path(tpe, id), error))
+    }
+
+    fn read_partial(&self, tpe: FileType, id: &Id, _: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
+        self.read(tpe, id, Some((offset, length))).map_err(|error| store::fault("read", &store::path(tpe, id), error))
+    }
+
+    fn warmup_path(&self, tpe: FileType, id: &Id) -> String {
+        self.key(tpe, id)
+    }
+}
+
+impl WriteBackend for S3 {
+    fn write_bytes(&self, tpe: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
+        let body = match content.into_vec() {
+            mut one if one.len() == 1 => one.remove(0),
+            several => several.concat().into(),
+        };
+        self.put(&self.key(tpe, id), &body).map_err(|error| store::fault("written", &store::path(tpe, id), error))
+    }
+
+    fn remove(&self, tpe: FileType, id: &Id, _: bool) -> RusticResult<()> {
+        self.delete(&self.key(tpe, id)).map_err(|error| store::fault("removed", &store::path(tpe, id), error))
+    }
+}
+
+impl Store for S3 {
+    fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>> {
+        self.list(LOCKS).map_err(|error| store::fault("listed", LOCKS, error))
+    }
+
+    fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>> {
+        self.get(&self.lock_key(id)).map_err(|error| store::fault("read", &store::lock_path(id), error))
+    }
+
+    fn write_lock(&self, id: &Id, content: Bytes) -> RusticResult<()> {
+        self.put(&self.lock_key(id), &content).map_err(|error| store::fault("written", &store::lock_path(id), error))
+    }
+
+    fn remove_lock(&self, id: &Id) -> RusticResult<()> {
+        self.delete(&self.lock_key(id)).map_err(|error| store::fault("removed", &store::lock_path(id), error))
+    }
+}
+
+#[cfg(test)]
+mod tests;

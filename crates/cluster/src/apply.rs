@@ -1,0 +1,185 @@
+//! Commands: the entries of the Raft log, and the only way to change [`State`]. `apply` reads no clock, is atomic, and
+//! gives the same result on every server. An invalid command changes nothing and results in [`Applied::Refused`], which
+//! is also the same on every server.
+
+pub mod adopt;
+mod backup;
+mod certificate;
+pub mod host;
+mod job;
+pub mod limited;
+pub mod node;
+pub mod preview;
+pub mod put;
+mod rebalance;
+mod record;
+mod secret;
+pub mod secret_warning;
+pub mod service;
+#[cfg(test)]
+mod tests;
+mod token;
+mod version;
+pub mod volume;
+pub mod warning;
+mod webhook;
+
+use orca_model::command::{Announcement, Applied, BootstrapConfig, Command, Detail, Entry, Refusal};
+use orca_model::event;
+use orca_model::event::{Actor, DeliveryCursors, Event, EventKind};
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::spec::{Settings, change};
+use orca_model::state::{Cluster, DataKey, Removal, State};
+use orca_model::time::Timestamp;
+
+use crate::notify;
+
+/// One command's work on the state: collects the events it causes.
+pub(crate) struct Change<'a> {
+    pub state: &'a mut State,
+    pub index: u64,
+    pub at: Timestamp,
+    pub actor: Actor,
+    pub source: Option<String>,
+    events: u32,
+}
+
+/// Adds `apply` to the model's [`State`].
+pub trait Apply {
+    /// Applies the entry at this index of the log.
+    fn apply(&mut self, index: u64, entry: Entry) -> Applied;
+}
+
+impl Apply for State {
+    fn apply(&mut self, index: u64, entry: Entry) -> Applied {
+        let Entry { at, actor, source, command } = entry;
+        let mut change = Change { state: self, index, at, actor, source, events: 0 };
+        let result = change.carry_out(command);
+        match result {
+            Ok(Some(detail)) => {
+                self.generation.0 += 1;
+                Applied::Done { generation: self.generation, detail }
+            }
+            Ok(None) => Applied::Unchanged { generation: self.generation },
+            Err(refusal) => Applied::Refused(refusal),
+        }
+    }
+}
+
+impl Change<'_> {
+    /// What changed, or [`None`] if it was so before. An `Err` has changed nothing.
+    fn carry_out(&mut self, command: Command) -> Result<Option<Detail>, Refusal> {
+        match command {
+            Command::Found(founding) => self.found(*founding),
+            Command::Admit(node) => self.admit(node),
+            Command::CreateJoinToken { id, token } => self.create_join_token(id, token),
+            Command::SetNodeDuty { node, duty } => self.set_node_duty(node, duty),
+            Command::RemoveNode { node } => self.remove_node(node),
+            Command::MoveNode { node, address } => self.move_node(node, address),
+            Command::Rebalance { parent, targets } => self.rebalance(parent, targets),
+            Command::SetSettings(settings) => self.set_settings(*settings),
+            Command::PutServices(put) => self.put_project(put),
+            Command::Scale { service, replicas } => self.scale(&service, replicas),
+            Command::Stop { service } => self.request_stopped(&service, true),
+            Command::Start { service } => self.request_stopped(&service, false),
+            Command::Restart { service, pull } => self.restart(&service, pull),
+            Command::Remove { service, volumes } => self.remove(&service, Removal { volumes, hands_over: false }),
+            Command::RunOnce { service, command } => self.run_once(&service, command, false),
+            Command::RunAttached { service, command } => self.run_once(&service, command, true),
+            Command::StopAttempt { service, attempt } => self.stop_attempt(&service, attempt),
+            Command::Promote { service } => self.promote(&service),
+            Command::Rollback { service, to } => self.rollback(&service, to),
+            Command::Adopt { parent, steps, announcements } => self.adopt(parent, steps, announcements),
+            Command::AddDataKey(key) => self.add_data_key(key),
+            Command::NewDataKey { key, rotates } => self.new_data_key(key, rotates),
+            Command::SetSecret { name, version, value } => self.set_secret(name, version, value),
+            Command::RemoveSecret { name, if_unused } => self.remove_secret(name, if_unused),
+            Command::RotateDataKey { key, values } => self.rotate(key, values),
+            Command::ResealSecrets { key, values } => self.reseal(&key, values),
+            Command::FinishRotation { key } => self.finish_rotation(&key),
+            Command::CreateToken { id, token } => self.create_token(id, token),
+            Command::RevokeToken { id } => self.revoke(&id),
+            Command::Certificate(update) => self.update_certificates(*update),
+            Command::Webhook(update) => self.update_webhooks(*update),
+            Command::PutPreview(preview) => self.put_preview(*preview),
+            Command::RemovePreview { project } => self.remove_preview(&project),
+            Command::Backup(update) => self.update_backups(*update),
+            Command::Volume(update) => self.update_volumes(update),
+            Command::Announce(announcements) => self.announce(announcements),
+            Command::Notified(progress) => Ok(self.notified(progress)),
+            Command::RaiseVersion { parent, to } => self.raise_version(parent, to),
+            Command::Limited { limits, command } => self.carry_out_within(&limits, *command),
+        }
+    }
+
+    fn found(&mut self, founding: BootstrapConfig) -> Result<Option<Detail>, Refusal> {
+        if self.state.cluster.is_some() {
+            return Err(Refusal::Founded);
+        }
+        let BootstrapConfig { id, name, ca_certificate, ca_key, root, data_key, token, node, version } = founding;
+        self.state.version = version;
+        self.say(EventKind::ClusterFounded, None, format!("cluster {name} bootstrapped"));
+        self.state.cluster = Some(Cluster { id, name, founded: self.wall(), ca_certificate, ca_key, root });
+        // One use: the CA's key.
+        self.state.data_keys.insert(data_key.id.clone(), DataKey { key: data_key, uses: 1, rotating: false });
+        self.state.tokens.insert(token.0, token.1);
+        self.admit(node)
+    }
+
+    pub(super) fn set_settings(&mut self, settings: Settings) -> Result<Option<Detail>, Refusal> {
+        if self.state.settings == settings {
+            return Ok(None);
+        }
+        let differences = change::settings(&self.state.settings, &settings);
+        let before = std::mem::replace(&mut self.state.settings, settings);
+        self.reconsider_certificates(&before);
+        self.reschedule_backups(&before);
+        self.forget_repositories(&before);
+        notify::follow(&mut self.state.notified, &self.state.settings, self.index);
+        self.say(EventKind::SettingsChanged, None, format!("cluster settings changed: {}", differences.join(", ")));
+        Ok(Some(Detail::None))
+    }
+
+    fn notified(&mut self, progress: DeliveryCursors) -> Option<Detail> {
+        let mut detail = None;
+        for (key, index) in progress {
+            // One that was removed meanwhile stays away.
+            if let Some(before) = self.state.notified.get_mut(&key).filter(|before| **before < index) {
+                *before = index;
+                detail = Some(Detail::None);
+            }
+        }
+        detail
+    }
+
+    /// The time that people are told; what has a length counts from [`Change::at`].
+    pub(crate) fn wall(&self) -> Timestamp {
+        Timestamp(self.at.0.saturating_add_signed(self.state.clock_ahead))
+    }
+
+    fn announce(&mut self, announcements: Vec<Announcement>) -> Result<Option<Detail>, Refusal> {
+        for Announcement { kind, service, replica, text } in announcements {
+            self.say_of(kind, service.as_ref(), replica, text);
+        }
+        Ok(Some(Detail::None))
+    }
+
+    pub(crate) fn say(&mut self, kind: EventKind, service: Option<&ServiceName>, text: String) {
+        self.say_of(kind, service, None, text);
+    }
+
+    fn say_of(&mut self, kind: EventKind, service: Option<&ServiceName>, replica: Option<ReplicaId>, text: String) {
+        let event = Event {
+            index: (self.index, self.events),
+            at: self.wall(),
+            actor: self.actor.clone(),
+            source: self.source.clone(),
+            kind,
+            service: service.cloned(),
+            replica,
+            text,
+        };
+        self.events += 1;
+        event::keep(&mut self.state.events, event);
+    }
+}

@@ -1,0 +1,488 @@
+//! Applies the leader's plans. Each step fully specifies its change, so this module makes no decisions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use orca_model::command::step::Step;
+use orca_model::command::{Announcement, Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::human::count;
+use orca_model::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::report::traffic::TrafficBaseline;
+use orca_model::route::RouteKey;
+use orca_model::state::{
+    Baseline, Deployed, Direction, LastRun, Outcome, Placement, PlacementState, Receipt, Rollout, RolloutFailure, Run,
+    RunOutcome, ScheduleRecord, Trial, Window,
+};
+use orca_model::time::Timestamp;
+
+use super::Change;
+
+/// Receipts kept for each service.
+const RECEIPTS_KEPT: usize = 50;
+/// How often to report a schedule whose outcome does not change.
+const ALIKE_TOLD_EVERY: Duration = Duration::from_secs(60 * 60);
+
+impl Change<'_> {
+    pub(super) fn adopt(
+        &mut self,
+        parent: Generation,
+        steps: Vec<Step>,
+        announcements: Vec<Announcement>,
+    ) -> Result<Option<Detail>, Refusal> {
+        if parent != self.state.generation {
+            return Err(Refusal::Moved { planned: parent, now: self.state.generation });
+        }
+        for step in steps {
+            let named = cfg!(debug_assertions).then(|| step.clone());
+            let taken = self.take(step);
+            debug_assert!(taken.is_some(), "this step names what its parent does not have: {named:?}");
+        }
+        self.announce(announcements)
+    }
+
+    /// Nothing if what the step names is not there, which is a bug of whoever made the plan: then nothing has changed.
+    fn take(&mut self, step: Step) -> Option<()> {
+        match step {
+            Step::Place { service, node } => self.place(&service, node, PlacementState::Serve),
+            Step::Prepare { service, node } => self.place(&service, node, PlacementState::Prepare),
+            Step::PlaceSettled { service, node } => self.place_settled(&service, node),
+            Step::Start { replica } => self.start(replica),
+            Step::Erase { service, node } => self.erase(&service, node),
+            Step::Volume { volume, step } => self.take_volume_step(&volume, step),
+            Step::Drain { replica } => self.drain(replica),
+            Step::Stop { replica, erase } => self.stop(replica, erase),
+            Step::Cut { replica, connections } => self.cut(replica, connections),
+            Step::StartMove { service, replica } => self.start_move(&service, replica),
+            Step::EndMove { service, replica, failure } => self.end_move(&service, replica, failure),
+            Step::Forget { replica } => self.forget(replica),
+            Step::Begin { service, baseline } => self.begin_from(&service, baseline),
+            Step::Pin { service, revision, digest } => self.pin(&service, revision, &digest),
+            Step::Try { service, trial } => self.try_out(&service, trial),
+            Step::Promote { service, because } => self.promote_because(&service, &because),
+            Step::GiveUp { service, failure, receipt } => self.give_up(&service, failure, receipt),
+            Step::Settle { service, receipt } => self.settle(&service, *receipt),
+            Step::Complete { service, revision, after } => self.complete(&service, revision, after),
+            Step::Recover { service } => self.recover(&service),
+            Step::Down { service } => self.note_down(&service, true),
+            Step::Up { service } => self.note_down(&service, false),
+            Step::Schedule { service, next } => self.schedule(&service, next),
+            Step::Reset { service, cron, next } => self.reset(&service, &cron, next),
+            Step::Run { service, cron, due, replica, next } => self.run(&service, &cron, Run { due, replica }, next),
+            Step::Ran { service, cron, due, ending } => self.ran(&service, &cron, due, ending),
+            Step::Skip { service, cron, due, reason, next } => self.skip(&service, &cron, due, reason, next),
+            Step::AddAttempt { service, purpose, tries } => self.add_attempt(&service, purpose, tries),
+            Step::RunDue { service, cron, due, next } => self.run_due(&service, &cron, due, next),
+            Step::PlaceAttempt { service, number, node } => self.place_attempt(&service, number, node),
+            Step::CancelAttempt { service, number, cancelled } => self.cancel_attempt(&service, number, cancelled),
+            Step::EndAttempt { service, number, result } => self.end_attempt(&service, number, result),
+            Step::Clock { ahead, set } => self.clock(ahead, set),
+            Step::Route { route, service } => self.route(route, service),
+            Step::Delete { service } => self.delete(&service),
+            Step::AnnouncePreview { project } => self.announce_preview(&project),
+            Step::EndPreview { project } => self.end_preview(&project),
+            Step::ForgetPreview { project } => self.forget_preview(&project),
+            Step::Bury { node } => self.bury(node),
+            Step::Revive { node } => self.revive(node),
+            Step::Remove { node } => self.remove_node(node).ok().map(|_| ()),
+        }
+    }
+
+    fn place(&mut self, service: &ServiceName, node: NodeId, state: PlacementState) -> Option<()> {
+        let deployed = self.deployed(service)?;
+        let revision = deployed.template();
+        if deployed.spec().keeps_data() {
+            deployed.home = Some(node);
+        }
+        self.assign_volumes(service, revision, node);
+        self.place_revision(service, revision, node, state);
+        Some(())
+    }
+
+    /// The planner asks for this only if the revision writes to no volume.
+    fn place_settled(&mut self, service: &ServiceName, node: NodeId) -> Option<()> {
+        let revision = self.state.services.get(service)?.settled_record()?.template;
+        self.place_revision(service, revision, node, PlacementState::Serve);
+        Some(())
+    }
+
+    fn place_revision(&mut self, service: &ServiceName, revision: Revision, node: NodeId, state: PlacementState) {
+        let replica = self.new_replica(service, revision, node, state);
+        let name = self.state.node_name(node);
+        self.say(EventKind::RolloutStep, Some(service), format!("{replica} ({revision}) placed on {name}"));
+    }
+
+    fn start(&mut self, replica: ReplicaId) -> Option<()> {
+        let placement = self.state.placements.get_mut(&replica)?;
+        placement.state = PlacementState::Serve;
+        // Its time to get ready counts from here.
+        placement.since = self.at;
+        let (service, revision) = (placement.service.clone(), placement.revision);
+        self.say(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is starting"));
+        Some(())
+    }
+
+    fn erase(&mut self, service: &ServiceName, node: NodeId) -> Option<()> {
+        let deployed = self.deployed(service)?;
+        deployed.home = None;
+        let revision = deployed.template();
+        let replica = self.new_replica(service, revision, node, PlacementState::Stop { erase: true });
+        let name = self.state.node_name(node);
+        self.say(
+            EventKind::RolloutStep,
+            Some(service),
+            format!("{replica} is erasing the service's volumes on {name}"),
+        );
+        Some(())
+    }
+
+    pub(super) fn new_replica(
+        &mut self,
+        service: &ServiceName,
+        revision: Revision,
+        node: NodeId,
+        state: PlacementState,
+    ) -> ReplicaId {
+        self.note_placement_during_move(service);
+        self.state.replicas_made += 1;
+        let replica = ReplicaId(self.state.replicas_made);
+        let placement = Placement { service: service.clone(), revision, node, since: self.at, state };
+        self.state.placements.insert(replica, placement);
+        replica
+    }
+
+    fn drain(&mut self, replica: ReplicaId) -> Option<()> {
+        let has_exclusive_data = self.state.has_exclusive_data(&self.state.placements.get(&replica)?.service);
+        let placement = self.state.placements.get_mut(&replica)?;
+        let deployed = self.state.services.get_mut(&placement.service)?;
+        // The generation this command leads to: tables made from it no longer name the replica.
+        let since = Generation(self.state.generation.0 + 1);
+        placement.state = PlacementState::Drain { since, at: self.at };
+        let (service, revision) = (placement.service.clone(), placement.revision);
+        let template = deployed.template();
+        let is_swapped = deployed.spec().is_swapped() || has_exclusive_data;
+        if let Some(rollout) = deployed.rollout.as_mut().filter(|_| is_swapped && revision != template) {
+            rollout.left = rollout.left.or(Some(self.at));
+        }
+        if let Some(rollout) = &mut deployed.rollout
+            && revision != template
+            && rollout.direction == Direction::Forward
+        {
+            rollout.replaced += 1;
+        }
+        self.say(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is draining"));
+        Some(())
+    }
+
+    fn stop(&mut self, replica: ReplicaId, erase: bool) -> Option<()> {
+        let placement = self.state.placements.get_mut(&replica)?;
+        let deployed = self.state.services.get_mut(&placement.service)?;
+        placement.state = PlacementState::Stop { erase };
+        if erase && deployed.home == Some(placement.node) {
+            deployed.home = None;
+        }
+        Some(())
+    }
+
+    fn cut(&mut self, replica: ReplicaId, connections: u32) -> Option<()> {
+        let service = self.state.placements.get(&replica)?.service.clone();
+        if let Some(rollout) = self.rollout(&service) {
+            rollout.cut = rollout.cut.saturating_add(connections.into());
+        }
+        let text = format!("{replica} is stopped with {}", count(connections, "open connection"));
+        self.say(EventKind::RolloutStep, Some(&service), text);
+        Some(())
+    }
+
+    fn forget(&mut self, replica: ReplicaId) -> Option<()> {
+        let placement = self.state.placements.remove(&replica)?;
+        self.say(EventKind::RolloutStep, Some(&placement.service), format!("{replica} was removed"));
+        Some(())
+    }
+
+    fn begin_from(&mut self, service: &ServiceName, baseline: Baseline) -> Option<()> {
+        let rollout = self.rollout(service)?;
+        if rollout.baseline.replace(baseline).is_some() {
+            return Some(());
+        }
+        let text = match rollout.from {
+            Some(from) => format!("rollout from {from} to {} started", rollout.to),
+            None => format!("rollout of {} started", rollout.to),
+        };
+        self.say(EventKind::RolloutStarted, Some(service), text);
+        Some(())
+    }
+
+    fn pin(&mut self, service: &ServiceName, revision: Revision, digest: &str) -> Option<()> {
+        let deployed = self.deployed(service)?;
+        for record in deployed.revisions.values_mut().filter(|record| record.template == revision) {
+            record.digest = Some(digest.to_owned());
+        }
+        Some(())
+    }
+
+    fn try_out(&mut self, service: &ServiceName, trial: Trial) -> Option<()> {
+        self.rollout(service)?.trial = Some(trial);
+        Some(())
+    }
+
+    fn promote_because(&mut self, service: &ServiceName, because: &str) -> Option<()> {
+        let text = format!("{} promoted: {because}", self.rollout(service)?.to);
+        self.set_promoted(service);
+        self.say(EventKind::Promoted, Some(service), text);
+        Some(())
+    }
+
+    fn give_up(&mut self, service: &ServiceName, failure: RolloutFailure, receipt: Option<Box<Receipt>>) -> Option<()> {
+        let deployed = self.deployed(service)?;
+        let target = deployed.target;
+        let text = match receipt {
+            Some(receipt) => {
+                deployed.rollout = None;
+                keep_receipt(deployed, *receipt);
+                self.forget_old_revisions(service);
+                format!("{target} did not become ready: {}", failure.cause)
+            }
+            None => {
+                let text = format!("{target} was abandoned: {}", failure.cause);
+                self.turn_back(service, failure);
+                text
+            }
+        };
+        self.say(EventKind::RolloutFailed, Some(service), text);
+        Some(())
+    }
+
+    fn settle(&mut self, service: &ServiceName, receipt: Receipt) -> Option<()> {
+        let deployed = self.deployed(service)?;
+        deployed.rollout = None;
+        let (revision, target) = (receipt.revision, deployed.target);
+        let (kind, text) = match receipt.outcome {
+            // What no replica has shown to get ready is nothing to return to: it is judged when it starts.
+            Outcome::Done if deployed.wanted() == 0 && !deployed.is_proven() && deployed.spec().job.is_none() => {
+                (EventKind::RolloutDone, format!("{revision} will run at the next start"))
+            }
+            Outcome::Done => {
+                deployed.settled = Some(revision);
+                let does = if deployed.spec().job.is_some() { "will be used for the next run" } else { "is serving" };
+                (EventKind::RolloutDone, format!("{revision} {does}"))
+            }
+            Outcome::RolledBack => (EventKind::RolledBack, format!("{target} is serving again instead of {revision}")),
+            Outcome::Failed => {
+                let text = format!("the rollback from {revision} failed: {target} did not become ready");
+                (EventKind::RolloutFailed, text)
+            }
+        };
+        keep_receipt(deployed, receipt);
+        self.forget_old_revisions(service);
+        self.say(kind, Some(service), text);
+        Some(())
+    }
+
+    fn complete(&mut self, service: &ServiceName, revision: Revision, after: Window) -> Option<()> {
+        let receipt = self.deployed(service)?.receipts.iter_mut().rev().find(|receipt| receipt.revision == revision)?;
+        receipt.after = Some(after);
+        receipt.tally = TrafficBaseline::default();
+        Some(())
+    }
+
+    fn recover(&mut self, service: &ServiceName) -> Option<()> {
+        let deployed = self.deployed(service)?;
+        deployed.settled = Some(deployed.target);
+        self.say(EventKind::ReplicaRecovered, Some(service), "became ready after its rollout failed".to_owned());
+        Some(())
+    }
+
+    fn note_down(&mut self, service: &ServiceName, down: bool) -> Option<()> {
+        self.deployed(service)?.down = down;
+        let (kind, text) = match down {
+            true => (EventKind::ServiceDown, "no replica has been ready for a minute"),
+            false => (EventKind::ServiceRecovered, "a replica has been ready again for a minute"),
+        };
+        self.say(kind, Some(service), text.to_owned());
+        Some(())
+    }
+
+    fn schedule(&mut self, service: &ServiceName, next: BTreeMap<String, Option<Timestamp>>) -> Option<()> {
+        let deployed = self.deployed(service)?;
+        deployed.schedules.retain(|cron, record| next.contains_key(cron) || record.run.is_some());
+        for (cron, record) in &mut deployed.schedules {
+            if !next.contains_key(cron) {
+                record.next = None;
+            }
+        }
+        for (cron, next) in next {
+            let record = deployed.schedules.entry(cron).or_default();
+            record.next = record.next.or(next);
+        }
+        Some(())
+    }
+
+    fn clock(&mut self, ahead: i64, set: Option<(Timestamp, Timestamp)>) -> Option<()> {
+        self.state.clock_ahead = ahead;
+        if let Some((from, to)) = set {
+            let way = if to > from { "forward" } else { "back" };
+            let text = format!(
+                "the clock of this server was set {way}, from {} to {}; deadlines are not affected",
+                from.to_minute(),
+                to.to_minute()
+            );
+            self.say(EventKind::ClockSet, None, text);
+        }
+        Some(())
+    }
+
+    fn reset(&mut self, service: &ServiceName, cron: &str, next: Timestamp) -> Option<()> {
+        let record = self.schedule_record(service, cron)?;
+        record.decided = record.decided.max(record.next);
+        record.next = Some(next);
+        let text = format!("`{cron}`: the clock was set back; the next run is due at {}", next.to_minute());
+        self.say(EventKind::ScheduleSkipped, Some(service), text);
+        Some(())
+    }
+
+    fn run(&mut self, service: &ServiceName, cron: &str, run: Run, next: Option<Timestamp>) -> Option<()> {
+        let record = self.schedule_record(service, cron)?;
+        record.next = next;
+        record.run = Some(run);
+        Some(())
+    }
+
+    fn ran(&mut self, service: &ServiceName, cron: &str, due: Timestamp, ending: RunOutcome) -> Option<()> {
+        let replica = self.schedule_record(service, cron)?.run.take().map(|run| run.replica);
+        self.ended(service, cron, LastRun { due, replica, ending })
+    }
+
+    fn skip(
+        &mut self,
+        service: &ServiceName,
+        cron: &str,
+        due: Timestamp,
+        reason: String,
+        next: Option<Timestamp>,
+    ) -> Option<()> {
+        self.schedule_record(service, cron)?.next = next;
+        self.ended(service, cron, LastRun { due, replica: None, ending: RunOutcome::Skipped { reason } })
+    }
+
+    /// Remembers how a run ended and tells of it. What ends each time as it did the time before is told once in a while
+    /// only, so that a job of every minute does not push all else out of the history.
+    fn ended(&mut self, service: &ServiceName, cron: &str, last: LastRun) -> Option<()> {
+        let at = self.at;
+        let record = self.schedule_record(service, cron)?;
+        let way = |ending: &RunOutcome| std::mem::discriminant(ending);
+        let alike = record.last.as_ref().is_some_and(|before| way(&before.ending) == way(&last.ending));
+        let LastRun { due, replica, ending } = &last;
+        let on = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
+        let (kind, what) = match ending {
+            RunOutcome::Done => (EventKind::ScheduleRan, format!("ran{on}")),
+            RunOutcome::Failed { reason } => (EventKind::ScheduleFailed, format!("failed{on}: {reason}")),
+            RunOutcome::Skipped { reason } => (EventKind::ScheduleSkipped, format!("skipped: {reason}")),
+            RunOutcome::Unknown { reason } => {
+                (EventKind::ScheduleFailed, format!("may have started{on}; its result is unknown: {reason}"))
+            }
+        };
+        let mut text = format!("`{cron}` due at {}: {what}", due.to_minute());
+        record.last = Some(last);
+        if alike && at.since(record.told) < ALIKE_TOLD_EVERY {
+            record.untold += 1;
+            return Some(());
+        }
+        record.told = at;
+        match std::mem::take(&mut record.untold) {
+            0 => {}
+            untold if alike => text.push_str(&format!(" ({untold} earlier runs had the same result)")),
+            untold => text.push_str(&format!(" ({untold} earlier runs had a different result)")),
+        }
+        self.say(kind, Some(service), text);
+        Some(())
+    }
+
+    fn route(&mut self, route: RouteKey, service: Option<ServiceName>) -> Option<()> {
+        let before = match &service {
+            Some(to) => self.state.routes.insert(route.clone(), to.clone()),
+            // Its holder may just have been deleted, and with it what it held.
+            None => self.state.routes.remove(&route),
+        };
+        if let (Some(from), Some(to)) = (before, service) {
+            self.say(
+                EventKind::RolloutStep,
+                Some(&to),
+                format!("{} now routes to this service instead of {from}", route.0),
+            );
+        }
+        Some(())
+    }
+
+    fn delete(&mut self, service: &ServiceName) -> Option<()> {
+        // Erased volumes have no home any more.
+        let deployed = self.state.services.get(service)?;
+        let is_erased = self.state.has_volume_records() && deployed.removal.is_some_and(|removal| removal.volumes);
+        if deployed.home.is_some() && !is_erased {
+            self.state.kept_volumes.insert(service.project.clone());
+        }
+        self.state.services.remove(service).then_some(())?;
+        self.state.routes.retain(|_, holder| holder != service);
+        self.say(EventKind::ServiceRemoved, Some(service), "gone".to_owned());
+        Some(())
+    }
+
+    fn bury(&mut self, node: NodeId) -> Option<()> {
+        let record = self.state.nodes.get_mut(&node)?;
+        record.dead = true;
+        let text = format!("{} is unreachable; its replicas are being rescheduled", record.name);
+        self.say(EventKind::NodeDead, None, text);
+        Some(())
+    }
+
+    fn revive(&mut self, node: NodeId) -> Option<()> {
+        let record = self.state.nodes.get_mut(&node)?;
+        record.dead = false;
+        let text = format!("{} is reachable again", record.name);
+        self.say(EventKind::NodeAlive, None, text);
+        Some(())
+    }
+
+    fn deployed(&mut self, service: &ServiceName) -> Option<&mut Deployed> {
+        self.state.services.get_mut(service)
+    }
+
+    fn rollout(&mut self, service: &ServiceName) -> Option<&mut Rollout> {
+        self.deployed(service)?.rollout.as_mut()
+    }
+
+    fn schedule_record(&mut self, service: &ServiceName, cron: &str) -> Option<&mut ScheduleRecord> {
+        self.deployed(service)?.schedules.get_mut(cron)
+    }
+}
+
+fn keep_receipt(deployed: &mut Deployed, receipt: Receipt) {
+    if deployed.receipts.len() == RECEIPTS_KEPT {
+        deployed.receipts.pop_front();
+    }
+    deployed.receipts.push_back(receipt);
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::command::{Applied, Command};
+    use orca_model::spec::{Host, Route};
+    use orca_model::state::State;
+
+    use super::*;
+    use crate::apply::service::tests::apply;
+
+    #[test]
+    fn a_route_that_changes_hands_is_told_of_as_it_is_written() {
+        let mut state = State::default();
+        let route = RouteKey(Route { host: Host::Any, path: "/x".to_owned() });
+        for service in ["shop/old", "shop/new"] {
+            let steps = vec![Step::Route { route: route.clone(), service: Some(service.parse().unwrap()) }];
+            let parent = state.generation;
+            let applied = apply(&mut state, Command::Adopt { parent, steps, announcements: Vec::new() });
+            assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+        }
+        let told: Vec<&str> = state.events.iter().map(|event| event.text.as_str()).collect();
+        assert_eq!(told, ["/x/* now routes to this service instead of shop/old"]);
+    }
+}

@@ -1,0 +1,337 @@
+//! Records the results of backup operations.
+
+use orca_model::backup::{BackupFailure, BackupUpdate, Drill, Schedulable, Snapshot, WHY_LENGTH_MAX};
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::spec::Settings;
+
+use super::Change;
+
+const STATE: &str = "the cluster state";
+
+fn drilled(what: &str, drill: &Drill) -> (EventKind, String) {
+    match drill {
+        Drill { why: Some(why), .. } => {
+            (EventKind::BackupFailed, format!("the backup of {what} cannot be restored: {why}"))
+        }
+        Drill { snapshot, took_ms, .. } => {
+            let made = snapshot.as_ref().map_or_else(String::new, |(_, at)| at.to_minute());
+            let secs = took_ms.div_ceil(1000);
+            (EventKind::BackupDrilled, format!("{what} is restorable as of {made}; restoring took {secs} s"))
+        }
+    }
+}
+
+impl Change<'_> {
+    pub(super) fn update_backups(&mut self, update: BackupUpdate) -> Result<Option<Detail>, Refusal> {
+        let now = self.wall();
+        let has_records = self.state.has_volume_records();
+        let backups = &mut self.state.backups;
+        match update {
+            BackupUpdate::Written { node, repository } => _ = backups.written.insert(node, repository),
+            BackupUpdate::Stopping(services) => backups.stopped = services,
+            BackupUpdate::Resume => self.resume_restored(),
+            BackupUpdate::Key(key) => backups.key = Some(key),
+            BackupUpdate::Begin { what, at } => _ = backups.begun.insert(what, at),
+            BackupUpdate::Made(mut snapshot) => {
+                snapshot.why = snapshot.why.map(|why| why.chars().take(WHY_LENGTH_MAX).collect());
+                let text = format!("{} backed up as {}, {}", snapshot.volume, snapshot.short_id(), snapshot.manner());
+                let record = backups.volumes.entry(snapshot.volume.clone()).or_default();
+                (record.last, record.failure, record.lost) = (Some(snapshot), None, false);
+                self.say(EventKind::BackupMade, None, text);
+            }
+            BackupUpdate::Failed { volume, why } => {
+                let why: String = why.chars().take(WHY_LENGTH_MAX).collect();
+                let text = format!("{volume} was not backed up: {why}");
+                backups.volumes.entry(volume).or_default().failure = Some(BackupFailure { at: now, why });
+                self.say(EventKind::BackupFailed, None, text);
+            }
+            BackupUpdate::Drilled { volume, mut drill } => {
+                if let Some(why) = &mut drill.why {
+                    *why = why.chars().take(WHY_LENGTH_MAX).collect();
+                }
+                let (kind, text) = drilled(&volume.to_string(), &drill);
+                backups.volumes.entry(volume).or_default().drill = Some(drill);
+                self.say(kind, None, text);
+            }
+            BackupUpdate::Restored { service, snapshots } => {
+                let of = |snapshot: &Snapshot| format!("{} of {}", snapshot.volume, snapshot.at.to_minute());
+                let restored: Vec<String> = snapshots.iter().map(of).collect();
+                for snapshot in &snapshots {
+                    if let Some(record) = backups.volumes.get_mut(&snapshot.volume) {
+                        // Else people would go on restoring it, over what was written since.
+                        if std::mem::take(&mut record.lost) || has_records {
+                            record.failure = None;
+                        }
+                    }
+                }
+                self.say(EventKind::BackupRestored, Some(&service), format!("restored {}", restored.join(", ")));
+            }
+            BackupUpdate::StateMade(made) => {
+                let text = format!("{STATE} backed up as {}", made.short_id());
+                (backups.state.last, backups.state.failure) = (Some(made), None);
+                self.say(EventKind::BackupMade, None, text);
+            }
+            BackupUpdate::StateFailed { why } => {
+                let why: String = why.chars().take(WHY_LENGTH_MAX).collect();
+                let text = format!("{STATE} was not backed up: {why}");
+                backups.state.failure = Some(BackupFailure { at: now, why });
+                self.say(EventKind::BackupFailed, None, text);
+            }
+            BackupUpdate::StateDrilled(mut drill) => {
+                if let Some(why) = &mut drill.why {
+                    *why = why.chars().take(WHY_LENGTH_MAX).collect();
+                }
+                let (kind, text) = drilled(STATE, &drill);
+                backups.state.drill = Some(drill);
+                self.say(kind, None, text);
+            }
+        }
+        Ok(Some(Detail::None))
+    }
+
+    /// Starts what a restore has stopped that nobody carries on.
+    fn resume_restored(&mut self) {
+        for service in std::mem::take(&mut self.state.backups.stopped) {
+            // One that is removed meanwhile, or was not stopped yet, stays as it is.
+            if let Ok(Some(_)) = self.set_stopped(&service, false) {
+                let text = "the server that coordinated the restore of its volumes was lost, so the service was \
+                            restarted; if it still has the old data, repeat the restore";
+                self.say(EventKind::BackupFailed, Some(&service), text.to_owned());
+            }
+        }
+    }
+
+    /// Another setting, or none for a while, begins anew: nobody expects a repository then.
+    pub(super) fn forget_repositories(&mut self, before: &Settings) {
+        let repository = |settings: &Settings| settings.backup.as_ref().map(|backup| backup.repository.clone());
+        if repository(before) != repository(&self.state.settings) {
+            self.state.backups.written.clear();
+        }
+    }
+
+    /// A schedule counts from when it was set: nothing was due before.
+    pub(super) fn reschedule_backups(&mut self, before: &Settings) {
+        let schedules = |settings: &Settings| {
+            let backup = settings.backup.as_ref();
+            [backup.and_then(|backup| backup.schedule.clone()), backup.and_then(|backup| backup.drill.clone())]
+        };
+        let (old, new) = (schedules(before), schedules(&self.state.settings));
+        let now = self.wall();
+        for (at, what) in [Schedulable::Backup, Schedulable::Drill].into_iter().enumerate() {
+            if old[at] != new[at] {
+                match &new[at] {
+                    Some(_) => _ = self.state.backups.begun.insert(what, now),
+                    None => _ = self.state.backups.begun.remove(&what),
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use orca_model::backup::state::StateBackup;
+    use orca_model::backup::{BackupUpdate, Backups, CopyConsistency, Snapshot};
+    use orca_model::command::{Applied, Command, Entry};
+    use orca_model::event::{Actor, EventKind};
+    use orca_model::id::{NodeId, ServiceName};
+    use orca_model::spec::backup::Repository;
+    use orca_model::spec::{BackupSettings, Settings};
+    use orca_model::state::State;
+    use orca_model::time::Timestamp;
+
+    use super::*;
+    use crate::apply::Apply as _;
+    use crate::apply::service::tests::{deploy, deployed, web};
+
+    const HOUR: Duration = Duration::from_secs(3600);
+    /// 2026-01-01T00:00:00Z.
+    const START: Timestamp = Timestamp(1_767_225_600_000);
+
+    fn apply(state: &mut State, at: Timestamp, command: Command) {
+        let entry = Entry { at, actor: Actor::Orca, source: None, command };
+        let index = state.generation.0 + 1;
+        assert!(matches!(state.apply(index, entry), Applied::Done { .. }));
+    }
+
+    fn update(state: &mut State, at: Timestamp, update: BackupUpdate) {
+        apply(state, at, Command::Backup(Box::new(update)));
+    }
+
+    fn settings(schedule: &str) -> Settings {
+        let backup = BackupSettings {
+            repository: "/mnt/backups".parse().unwrap(),
+            region: None,
+            access_key: None,
+            secret_key: None,
+            schedule: Some(schedule.to_owned()),
+            drill: None,
+            keep: Default::default(),
+            exclude: Vec::new(),
+            pause: None,
+        };
+        Settings { backup: Some(backup), ..Settings::default() }
+    }
+
+    #[test]
+    fn a_backup_is_due_once_at_its_time_and_made_up_for_when_it_was_missed() {
+        let mut state = State::default();
+        assert_eq!((state.due_backup(START), state.next_backup(START)), (None, None));
+        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
+        assert_eq!(state.due_backup(START + 2 * HOUR), None);
+        assert_eq!(state.next_backup(START), Some(START + 3 * HOUR));
+        // Three days without a leader.
+        let late = START + 76 * HOUR;
+        assert_eq!(state.due_backup(late), Some(Schedulable::Backup));
+        update(&mut state, late, BackupUpdate::Begin { what: Schedulable::Backup, at: late });
+        assert_eq!(state.due_backup(late), None);
+        assert_eq!(state.next_backup(late), Some(START + 99 * HOUR));
+        // Another schedule begins anew, and a clock that is set back silences nothing.
+        apply(&mut state, late, Command::SetSettings(Box::new(settings("0 4 * * *"))));
+        assert_eq!(state.next_backup(late), Some(START + 100 * HOUR));
+        assert_eq!(state.next_backup(START), Some(START + 4 * HOUR));
+    }
+
+    #[test]
+    fn a_failed_scheduled_run_is_retried_at_growing_intervals_until_it_succeeds() {
+        let mut state = State::default();
+        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
+        let run = START + 3 * HOUR;
+        update(&mut state, run, BackupUpdate::Begin { what: Schedulable::Backup, at: run });
+        assert_eq!(state.backup_retry(), None);
+        for (failed, due) in [(1, 31), (31, 62), (600, 1_200), (36_000, 50_400)] {
+            let [failed, due] = [failed, due].map(|secs| run + Duration::from_secs(secs));
+            update(&mut state, failed, BackupUpdate::StateFailed { why: "no space".to_owned() });
+            assert_eq!(state.backup_retry(), Some(due));
+        }
+        let made = StateBackup { id: "01".to_owned(), cluster: "prod".to_owned(), at: run, bytes: 1, added: 1 };
+        update(&mut state, run + 14 * HOUR, BackupUpdate::StateMade(made));
+        assert_eq!(state.backup_retry(), None);
+    }
+
+    #[test]
+    fn a_retry_tolerates_clock_drift_and_needs_a_schedule() {
+        let mut state = State::default();
+        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
+        let failed = START + 3 * HOUR;
+        let begin = BackupUpdate::Begin { what: Schedulable::Backup, at: failed + Duration::from_secs(2) };
+        update(&mut state, failed, BackupUpdate::StateFailed { why: "connection refused".to_owned() });
+        update(&mut state, failed, begin.clone());
+        assert_eq!(state.backup_retry(), Some(failed + Duration::from_secs(30)));
+        apply(&mut state, failed, Command::SetSettings(Box::default()));
+        update(&mut state, failed, begin);
+        assert_eq!(state.backup_retry(), None);
+    }
+
+    #[test]
+    fn what_has_been_due_for_longest_comes_first() {
+        let mut state = State::default();
+        let mut both = settings("0 * * * *");
+        both.backup.as_mut().unwrap().drill = Some("30 1 * * *".to_owned());
+        apply(&mut state, START, Command::SetSettings(Box::new(both)));
+        assert_eq!(state.due_backup(START + 2 * HOUR), Some(Schedulable::Backup));
+        // That took an hour and a half, and the next one is due again.
+        update(&mut state, START, BackupUpdate::Begin { what: Schedulable::Backup, at: START + 2 * HOUR });
+        assert_eq!(state.due_backup(START + 4 * HOUR), Some(Schedulable::Drill));
+    }
+
+    #[test]
+    fn a_repository_is_expected_where_one_was_written_until_another_is_set() {
+        let mut state = State::default();
+        let repository = |text: &str| text.parse::<Repository>().unwrap();
+        let (disk, bucket) = (repository("/mnt/backups"), repository("s3:https://s3.example.com/orca"));
+        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
+        assert!(!state.backups.expects(NodeId(1), &disk));
+        update(&mut state, START, BackupUpdate::Written { node: NodeId(1), repository: disk.clone() });
+        assert!(state.backups.expects(NodeId(1), &disk));
+        assert!(!state.backups.expects(NodeId(2), &disk), "each node has its own directory");
+        apply(&mut state, START, Command::SetSettings(Box::new(settings("0 4 * * *"))));
+        assert!(state.backups.expects(NodeId(1), &disk));
+        apply(&mut state, START, Command::SetSettings(Box::default()));
+        assert!(!state.backups.expects(NodeId(1), &disk));
+        update(&mut state, START, BackupUpdate::Written { node: NodeId(1), repository: bucket.clone() });
+        assert!(state.backups.expects(NodeId(2), &bucket), "all nodes see one bucket");
+    }
+
+    #[test]
+    fn what_a_lost_restore_has_stopped_starts_again() {
+        let mut state = State::default();
+        deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
+        let gone: ServiceName = "shop/gone".parse().unwrap();
+        update(&mut state, START, BackupUpdate::Stopping([web(), gone].into()));
+        apply(&mut state, START, Command::Stop { service: web() });
+        update(&mut state, START, BackupUpdate::Resume);
+        assert!(!deployed(&mut state).stopped && state.backups.stopped.is_empty());
+        let texts: Vec<&str> = state.events.iter().rev().take(2).map(|event| event.text.as_str()).collect();
+        assert!(texts[0].contains("repeat the restore") && texts[1] == "started", "{texts:?}");
+
+        // Once the restore has ended, a service that is stopped is meant to be.
+        update(&mut state, START, BackupUpdate::Stopping([web()].into()));
+        update(&mut state, START, BackupUpdate::Stopping(Default::default()));
+        apply(&mut state, START, Command::Stop { service: web() });
+        update(&mut state, START, BackupUpdate::Resume);
+        assert!(deployed(&mut state).stopped);
+    }
+
+    #[test]
+    fn a_failure_shows_until_the_next_backup_and_a_failed_drill_until_the_next_drill() {
+        let mut state = State::default();
+        let volume: orca_model::backup::VolumeName = "shop/data".parse().unwrap();
+        let why = "x".repeat(2 * WHY_LENGTH_MAX);
+        update(&mut state, START, BackupUpdate::Failed { volume: volume.clone(), why });
+        assert_eq!(state.backups.volumes[&volume].trouble().map(str::len), Some(WHY_LENGTH_MAX));
+        let made = Snapshot {
+            id: "0123456789abcdef".to_owned(),
+            volume: volume.clone(),
+            at: START,
+            bytes: 1,
+            added: 1,
+            resized: Vec::new(),
+            copied: CopyConsistency::InUse,
+            why: None,
+            origin: None,
+        };
+        update(&mut state, START, BackupUpdate::Made(made.clone()));
+        assert_eq!(state.backups.volumes[&volume].trouble(), None);
+        let drill = Drill { at: START, snapshot: None, took_ms: 5, why: Some("broken".to_owned()) };
+        update(&mut state, START, BackupUpdate::Drilled { volume: volume.clone(), drill });
+        update(&mut state, START, BackupUpdate::Made(made.clone()));
+        assert_eq!(state.backups.volumes[&volume].trouble(), Some("broken"));
+        let drill = Drill { at: START, snapshot: Some((made.id, START)), took_ms: 1_500, why: None };
+        update(&mut state, START, BackupUpdate::Drilled { volume: volume.clone(), drill });
+        assert_eq!(state.backups.volumes[&volume].trouble(), None);
+        let last = state.events.back().unwrap();
+        assert_eq!(last.kind, EventKind::BackupDrilled);
+        assert_eq!(last.text, "shop/data is restorable as of 2026-01-01 00:00 UTC; restoring took 2 s");
+    }
+    #[test]
+    fn the_clusters_own_state_is_recorded_like_a_volume() {
+        let mut state = State::default();
+        update(&mut state, START, BackupUpdate::StateFailed { why: "no space".to_owned() });
+        assert_eq!(state.backups.state.trouble(), Some("no space"));
+        let made = StateBackup {
+            id: "0123456789abcdef".to_owned(),
+            cluster: "prod".to_owned(),
+            at: START,
+            bytes: 1,
+            added: 1,
+        };
+        update(&mut state, START, BackupUpdate::StateMade(made.clone()));
+        assert_eq!(state.backups.state.trouble(), None);
+        let drill = Drill { at: START, snapshot: Some((made.id, START)), took_ms: 10, why: None };
+        update(&mut state, START, BackupUpdate::StateDrilled(drill));
+        let last = state.events.back().unwrap();
+        assert_eq!(last.text, "the cluster state is restorable as of 2026-01-01 00:00 UTC; restoring took 1 s");
+    }
+
+    #[test]
+    fn what_an_earlier_version_stored_is_read() {
+        let stored = r#"{"begun":{"backup":5},"volumes":{"shop/data":{"failure":{"at":5,"why":"no"}}}}"#;
+        let read: Backups = serde_json::from_str(stored).unwrap();
+        assert!(read.state.is_empty());
+        assert_eq!(serde_json::to_string(&read).unwrap(), stored);
+    }
+}

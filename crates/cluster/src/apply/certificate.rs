@@ -1,0 +1,217 @@
+//! Records the progress of certificate orders.
+
+use orca_model::certificate::{
+    CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX, CertificateFailure, CertificateUpdate, DETAIL_LENGTH_MAX, FAILURES_KEPT,
+    HostCertificate, Order, Problem,
+};
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::id::Generation;
+use orca_model::spec::Settings;
+use orca_model::time::Timestamp;
+
+use super::Change;
+
+impl Change<'_> {
+    pub(super) fn update_certificates(&mut self, update: CertificateUpdate) -> Result<Option<Detail>, Refusal> {
+        let now = self.wall();
+        // What this very change makes of the state: the first that has the challenge.
+        let generation = Generation(self.state.generation.0 + 1);
+        let certificates = &mut self.state.certificates;
+        match update {
+            CertificateUpdate::Own(own) => certificates.own = Some(own),
+            CertificateUpdate::Account(account) => certificates.account = Some(account),
+            CertificateUpdate::Begin { host } => {
+                let record = certificates.hosts.entry(host).or_default();
+                (record.order, record.asked) = (Some(Order { begun: now, challenge: None }), false);
+            }
+            CertificateUpdate::Show { host, challenge }
+                if challenge.token.len() + challenge.authorization.len() > CHALLENGE_BYTES_MAX =>
+            {
+                self.fail_certificate(host, too_large(now, "the certificate authority's challenge"));
+            }
+            CertificateUpdate::Show { host, challenge } => {
+                let order = certificates.hosts.get_mut(&host).and_then(|record| record.order.as_mut());
+                order.ok_or(Refusal::NoOrder { host })?.challenge = Some((challenge, generation));
+            }
+            CertificateUpdate::Issue { host, issued } if issued.chain.len() > CHAIN_BYTES_MAX => {
+                self.fail_certificate(host, too_large(now, "the certificate"));
+            }
+            CertificateUpdate::Issue { host, issued } => {
+                let text = format!(
+                    "certificate for {host} issued by {}, valid until {}",
+                    issued.issuer,
+                    issued.not_after.to_minute()
+                );
+                certificates.hosts.insert(host, HostCertificate { issued: Some(issued), ..HostCertificate::default() });
+                self.say(EventKind::CertificateIssued, None, text);
+            }
+            CertificateUpdate::RenewAt { host, at } => {
+                let record = certificates.hosts.get_mut(&host);
+                let Some(issued) =
+                    record.and_then(|record| record.issued.as_mut()).filter(|issued| issued.renew_at != at)
+                else {
+                    return Ok(None);
+                };
+                issued.renew_at = at;
+            }
+            CertificateUpdate::Fail { host, failure } => self.fail_certificate(host, failure),
+            // One that has no record has never failed, and waits for nothing.
+            CertificateUpdate::Retry { host } => match certificates.hosts.get_mut(&host) {
+                Some(record) if !record.asked => record.asked = true,
+                Some(_) | None => return Ok(None),
+            },
+            CertificateUpdate::Forget { host } => {
+                if certificates.hosts.remove(&host).is_none() {
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(Some(Detail::None))
+    }
+    fn fail_certificate(&mut self, host: String, mut failure: CertificateFailure) {
+        failure.detail = failure.detail.chars().take(DETAIL_LENGTH_MAX).collect();
+        let record = self.state.certificates.hosts.entry(host.clone()).or_default();
+        record.order = None;
+        let CertificateFailure { problem, detail, .. } = &failure;
+        let text = format!("no certificate for {host}: {problem}: {detail}");
+        // That a leader ended is news of its own, and the order begins again at once.
+        let is_news = *problem != Problem::Interrupted;
+        record.failures.push_back(failure);
+        while record.failures.len() > FAILURES_KEPT {
+            record.failures.pop_front();
+        }
+        if is_news {
+            self.say(EventKind::CertificateFailed, None, text);
+        }
+    }
+
+    /// Other settings may have mended what was wrong: nobody should wait for a pause to end that has lost its reason.
+    pub(super) fn reconsider_certificates(&mut self, before: &Settings) {
+        let settings = &self.state.settings;
+        let is_other_authority = before.acme_directory() != settings.acme_directory();
+        if !is_other_authority && before.acme_email == settings.acme_email {
+            return;
+        }
+        for record in self.state.certificates.hosts.values_mut() {
+            if is_other_authority {
+                // Its limits are its own.
+                record.failures.clear();
+            }
+            // A certificate that is good needs no order for it.
+            record.asked |= !record.failures.is_empty();
+        }
+    }
+}
+
+fn too_large(at: Timestamp, what: &str) -> CertificateFailure {
+    let detail = format!("{what} exceeds the size limit");
+    CertificateFailure { at, problem: Problem::Other, detail, retry_at: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::certificate::{Challenge, Issued};
+    use orca_model::command::{Applied, Command, Entry};
+    use orca_model::event::Actor;
+    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedValue};
+    use orca_model::state::State;
+
+    use super::*;
+    use crate::apply::Apply as _;
+
+    const HOST: &str = "shop.example.com";
+
+    #[derive(Default)]
+    struct World(State);
+
+    impl World {
+        fn apply(&mut self, command: Command) -> Applied {
+            let index = self.0.generation.0 + 1;
+            self.0.apply(index, Entry { at: Timestamp(index), actor: Actor::Orca, source: None, command })
+        }
+
+        fn update(&mut self, update: CertificateUpdate) -> Applied {
+            self.apply(Command::Certificate(Box::new(update)))
+        }
+
+        fn fail(&mut self, problem: Problem, detail: &str) {
+            let failure = CertificateFailure { at: Timestamp(1), problem, detail: detail.to_owned(), retry_at: None };
+            self.update(CertificateUpdate::Fail { host: HOST.to_owned(), failure });
+        }
+
+        fn record(&self) -> &HostCertificate {
+            &self.0.certificates.hosts[HOST]
+        }
+    }
+
+    fn issued(chain: &str) -> CertificateUpdate {
+        let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+        let issued = Issued {
+            chain: chain.to_owned(),
+            key: SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value },
+            directory: Settings::ACME_DIRECTORY.to_owned(),
+            issuer: "R11".to_owned(),
+            not_before: Timestamp(1),
+            not_after: Timestamp(9),
+            renew_at: Timestamp(6),
+        };
+        CertificateUpdate::Issue { host: HOST.to_owned(), issued }
+    }
+
+    #[test]
+    fn a_challenge_is_shown_from_the_generation_that_has_it() {
+        let mut world = World::default();
+        let challenge = Challenge { token: "t".to_owned(), authorization: "t.k".to_owned() };
+        let show = CertificateUpdate::Show { host: HOST.to_owned(), challenge: challenge.clone() };
+        assert!(matches!(world.update(show.clone()), Applied::Refused(Refusal::NoOrder { .. })));
+        world.update(CertificateUpdate::Begin { host: HOST.to_owned() });
+        let Applied::Done { generation, .. } = world.update(show) else { panic!("it is refused") };
+        assert_eq!(world.record().order.as_ref().unwrap().challenge, Some((challenge, generation)));
+        world.update(issued("PEM"));
+        assert_eq!((world.record().order.clone(), world.record().failures.len()), (None, 0));
+    }
+
+    #[test]
+    fn no_authority_can_make_a_record_grow() {
+        let mut world = World::default();
+        for _ in 0..2 * FAILURES_KEPT {
+            world.fail(Problem::Other, &"ü".repeat(100_000));
+        }
+        assert_eq!(world.record().failures.len(), FAILURES_KEPT);
+        assert!(world.record().failures.iter().all(|failure| failure.detail.chars().count() == DETAIL_LENGTH_MAX));
+        world.update(CertificateUpdate::Begin { host: HOST.to_owned() });
+        let challenge = Challenge { token: "t".repeat(CHALLENGE_BYTES_MAX), authorization: "k".to_owned() };
+        world.update(CertificateUpdate::Show { host: HOST.to_owned(), challenge });
+        world.update(issued(&"x".repeat(CHAIN_BYTES_MAX + 1)));
+        assert_eq!((&world.record().order, &world.record().issued), (&None, &None));
+    }
+
+    #[test]
+    fn other_settings_let_what_failed_be_tried_again_and_leave_what_is_good() {
+        let mut world = World::default();
+        let settings = |email: &str, directory: Option<&str>| {
+            let (acme_email, acme_directory) = (Some(email.to_owned()), directory.map(str::to_owned));
+            Command::SetSettings(Box::new(Settings { acme_email, acme_directory, ..Settings::default() }))
+        };
+        world.apply(settings("a@example.com", None));
+        world.fail(Problem::Rejected, "that address is no good");
+        world.apply(settings("b@example.com", None));
+        assert!(world.record().asked);
+        world.apply(settings("b@example.com", Some("https://ca.example.com/dir")));
+        assert!(world.record().failures.is_empty());
+        world.update(issued("PEM"));
+        world.apply(settings("c@example.com", Some("https://ca.example.com/dir")));
+        assert!(!world.record().asked);
+    }
+
+    #[test]
+    fn asking_again_for_a_host_that_nobody_knows_makes_no_record() {
+        let mut world = World::default();
+        let retry = CertificateUpdate::Retry { host: HOST.to_owned() };
+        assert!(matches!(world.update(retry.clone()), Applied::Unchanged { .. }));
+        world.fail(Problem::Dns, "");
+        assert!(matches!(world.update(retry.clone()), Applied::Done { .. }));
+        assert!(matches!(world.update(retry), Applied::Unchanged { .. }));
+    }
+}

@@ -1,0 +1,123 @@
+//! Determines which project owns a host. Comparing routes is not enough, because the proxy uses only the most specific
+//! host that matches a request. A name below another project's wildcard, or a longer path on its host, would take
+//! requests from that project.
+
+use orca_model::command::Refusal;
+use orca_model::id::ServiceName;
+use orca_model::spec::{Host, Service};
+use orca_model::state::{Deployed, State};
+
+/// Whether a service may have its hosts, as one that only its project is answerable for: none that belongs to a service
+/// of another project. Routes that the project has already stay as they are.
+pub fn check(state: &State, service: &ServiceName, spec: &Service) -> Result<(), Refusal> {
+    // A preview and its original belong to the same people.
+    let ours = |name: &ServiceName| state.owner(&name.project) == state.owner(&service.project);
+    let there = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+    for route in &spec.routes {
+        if there().any(|(name, deployed)| ours(name) && deployed.spec().routes.contains(route)) {
+            continue;
+        }
+        // A service that answers there would see the tokens of the API's clients.
+        if matches!(&route.host, Host::Exact(name) if Some(name) == state.settings.domain.as_ref()) {
+            let (service, host) = (service.clone(), Box::new(route.host.clone()));
+            return Err(Refusal::HostOfCluster { service, host });
+        }
+        for held in covering(&route.host) {
+            let mut holders = there().filter(|(_, deployed)| has(deployed, &held)).map(|(name, _)| name).peekable();
+            if holders.peek().is_none() {
+                continue;
+            }
+            if let Some(owner) = holders.find(|name| !ours(name)) {
+                let (host, held) = (Box::new(route.host.clone()), Box::new(held));
+                let (service, owner) = (service.clone(), owner.clone());
+                return Err(Refusal::HostTaken { service, host, owner, held });
+            }
+            // Its requests are the project's own now, whoever has a wildcard above.
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The hosts that requests to this one go to, the one the proxy prefers first. What has no name is nobody's but whose
+/// has no name either.
+fn covering(host: &Host) -> Vec<Host> {
+    let (mut hosts, mut rest) = match host {
+        Host::Exact(name) | Host::Wildcard(name) => (vec![host.clone()], name.as_str()),
+        Host::Any => return vec![Host::Any],
+    };
+    while let Some((_, parent)) = rest.split_once('.') {
+        hosts.push(Host::Wildcard(parent.to_owned()));
+        rest = parent;
+    }
+    hosts
+}
+
+/// Whether requests to this host are the service's: now, or again if its rollout fails.
+fn has(deployed: &Deployed, host: &Host) -> bool {
+    deployed.records_at_stake().any(|record| record.spec.routes.iter().any(|route| route.host == *host))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::apply::put::tests::put;
+    use crate::apply::put::{CallerScope, preview};
+    use crate::apply::service::tests::{deploy, web};
+
+    #[test]
+    fn the_host_of_the_api_is_no_projects() {
+        let mut state = State::default();
+        state.settings.domain = Some("orca.test".to_owned());
+        let text = "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"orca.test\"\n";
+        let refused = preview(&state, &put("blog", text), CallerScope::Project);
+        assert!(matches!(refused, Err(Refusal::HostOfCluster { .. })), "{refused:?}");
+        assert!(preview(&state, &put("blog", text), CallerScope::Cluster).is_ok());
+    }
+
+    #[test]
+    fn whoever_is_limited_to_a_project_takes_no_host_of_another() {
+        let text = |domain: &str, route: &str| {
+            format!(
+                "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"{domain}\"\n\
+                 routes = [\"{route}\"]\n"
+            )
+        };
+        let mut state = State::default();
+        deploy(&mut state, "shop", &text("*.a.test", "/*"));
+        deploy(&mut state, "blog", &text("blog.test", "/*"));
+        let asked = |project: &str, domain: &str, route: &str| put(project, &text(domain, route));
+        for (domain, route, taken) in [
+            ("www.a.test", "/x", true),
+            ("*.a.test", "/x", true),
+            ("*.b.a.test", "/*", true),
+            ("a.test", "/*", false),
+            ("blog.test", "/x", false),
+            ("www.blog.test", "/*", false),
+        ] {
+            let put = asked("blog", domain, route);
+            let refused = matches!(
+                preview(&state, &put, CallerScope::Project),
+                Err(Refusal::HostTaken { owner, .. }) if owner == web()
+            );
+            assert_eq!(refused, taken, "{domain}{route}");
+            assert!(preview(&state, &put, CallerScope::Cluster).is_ok(), "{domain}{route}");
+        }
+        assert!(preview(&state, &asked("shop", "www.a.test", "/*"), CallerScope::Project).is_ok(), "its own");
+        // A longer path of what has no name takes requests from it just so; a name of one's own does not.
+        let nameless = |route: &str| {
+            format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\nroutes = [\"{route}\"]\n")
+        };
+        deploy(&mut state, "hello", &nameless("/*"));
+        let refused = preview(&state, &put("blog", &nameless("/login/*")), CallerScope::Project).unwrap_err();
+        assert_eq!(
+            refused.to_string(),
+            "blog/web has no domain, and hello/web already serves requests to any host; a token limited to blog \
+             cannot claim them: give blog/web a domain"
+        );
+        assert!(preview(&state, &asked("blog", "login.test", "/*"), CallerScope::Project).is_ok());
+        // What somebody who may has given the project stays its own, and no more than that.
+        deploy(&mut state, "blog", &text("www.a.test", "/blog"));
+        assert!(preview(&state, &asked("blog", "www.a.test", "/blog"), CallerScope::Project).is_ok());
+    }
+}

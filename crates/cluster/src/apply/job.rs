@@ -1,0 +1,165 @@
+//! Commands and planner steps for one-off attempts. An attempt is marked `ended` only when its container is known to
+//! have stopped, so it is always safe to start the next attempt after that.
+
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::state::PlacementState;
+use orca_model::state::attempt::{Attempt, AttemptEnd, AttemptPurpose, AttemptResult, Cancelled};
+use orca_model::time::Timestamp;
+
+use super::Change;
+use crate::attempts::is_busy;
+
+/// Attempts of one service that may wait or run at the same time: more are a mistake in somebody's loop.
+const GOING_MAX: usize = 20;
+
+impl Change<'_> {
+    /// A job, now; or this command, in a container of its own with the image and the settings of the service.
+    pub(super) fn run_once(
+        &mut self,
+        name: &ServiceName,
+        command: Vec<String>,
+        attached: bool,
+    ) -> Result<Option<Detail>, Refusal> {
+        let at = self.at;
+        let deployed = self.present(name)?;
+        let cannot = |reason: String| Err(Refusal::CannotRun { service: name.clone(), reason });
+        let is_job = deployed.spec().job.is_some();
+        if deployed.spec().is_module() {
+            return cannot("it is a Wasm module and cannot run commands".to_owned());
+        }
+        if !is_job && command.is_empty() {
+            return cannot(format!(
+                "it is a service, not a job; to run a command with its image: orca run {name} -- CMD"
+            ));
+        }
+        if is_job && deployed.stopped {
+            return cannot(format!("it is stopped; start it first: orca start {name}"));
+        }
+        if is_job && let Some(going) = deployed.attempts.going().next() {
+            return cannot(format!("attempt {} is still active; follow it: orca job logs {name}", going.number));
+        }
+        if is_job && is_busy(deployed) {
+            return cannot("its last run failed and is about to be retried".to_owned());
+        }
+        let is_contended = !is_job && deployed.spec().is_exclusive() && deployed.wanted() > 0;
+        let has_host_port = deployed.spec().host.network && deployed.spec().port.is_some();
+        // Only a client that attaches shows the notice about omitted volumes.
+        if is_contended && (has_host_port || !attached) {
+            let why = "its replica has a volume or a host port that two containers cannot use at the same time";
+            return cannot(format!("{why}; run the command in it: orca exec {name} -- CMD"));
+        }
+        if deployed.attempts.going().count() >= GOING_MAX {
+            return cannot(format!("{GOING_MAX} one-off commands are still active, which is the limit"));
+        }
+        // What is being tried out may never serve.
+        let settled = deployed.settled_record().filter(|_| !is_job).map(|record| record.template);
+        let template = settled.unwrap_or_else(|| deployed.template());
+        let purpose =
+            if command.is_empty() { AttemptPurpose::Job { due: None } } else { AttemptPurpose::Command { command } };
+        let what = match &purpose {
+            AttemptPurpose::Job { .. } => "run requested".to_owned(),
+            AttemptPurpose::Release | AttemptPurpose::Command { .. } => "command requested".to_owned(),
+        };
+        let spec = deployed.revisions.get(&template).map_or(deployed.spec(), |record| &record.spec);
+        let omitted_volumes = spec.written_volumes().filter(|_| is_contended && attached).cloned().collect();
+        let attempt = deployed.attempts.add(purpose, template, 1, at);
+        attempt.attached = attached;
+        attempt.omitted_volumes = omitted_volumes;
+        let number = attempt.number;
+        self.say(EventKind::RunAsked, Some(name), format!("{what} as attempt {number}"));
+        Ok(Some(Detail::Attempt(number)))
+    }
+
+    pub(super) fn stop_attempt(&mut self, name: &ServiceName, number: u64) -> Result<Option<Detail>, Refusal> {
+        let attempt = self.present(name)?.attempts.get(number);
+        let is_going = attempt.is_some_and(|attempt| attempt.ended.is_none() && attempt.cancelled.is_none());
+        if !is_going {
+            return Ok(None);
+        }
+        let reason = format!("{} asked for it", self.actor);
+        self.cancel_attempt(name, number, Cancelled::Because { reason });
+        Ok(Some(Detail::None))
+    }
+
+    pub(super) fn add_attempt(&mut self, name: &ServiceName, purpose: AttemptPurpose, tries: u32) -> Option<()> {
+        let at = self.at;
+        let deployed = self.state.services.get_mut(name)?;
+        let template = deployed.template();
+        // The client follows a run to its last try.
+        let is_retry = tries > 1 && matches!(purpose, AttemptPurpose::Job { .. });
+        let attached = is_retry && deployed.attempts.last_run().is_some_and(|last| last.attached);
+        deployed.attempts.add(purpose, template, tries, at).attached = attached;
+        Some(())
+    }
+
+    /// The schedule of a job: this due time is decided, and the next one is known.
+    pub(super) fn run_due(
+        &mut self,
+        name: &ServiceName,
+        cron: &str,
+        due: Timestamp,
+        next: Option<Timestamp>,
+    ) -> Option<()> {
+        self.state.services.get_mut(name)?.schedules.get_mut(cron)?.next = next;
+        self.add_attempt(name, AttemptPurpose::Job { due: Some(due) }, 1)
+    }
+
+    pub(super) fn place_attempt(&mut self, name: &ServiceName, number: u64, node: NodeId) -> Option<()> {
+        let deployed = self.state.services.get_mut(name)?;
+        let revision = deployed.attempts.get(number).filter(|attempt| attempt.replica.is_none())?.revision;
+        if deployed.revisions.get(&revision)?.spec.keeps_data() {
+            deployed.home = Some(node);
+        }
+        self.assign_volumes(name, revision, node);
+        let replica = self.new_replica(name, revision, node, PlacementState::Once { stop: false });
+        self.state.services.get_mut(name)?.attempts.get_mut(number)?.replica = Some(replica);
+        let node = self.state.node_name(node);
+        let what = self.what(name, number)?;
+        self.say(EventKind::RunStarted, Some(name), format!("{what} is running as {replica} on {node}"));
+        Some(())
+    }
+
+    /// It is to stop. Its end is known when its node says so.
+    pub(super) fn cancel_attempt(&mut self, name: &ServiceName, number: u64, cancelled: Cancelled) -> Option<()> {
+        let attempt = self.state.services.get_mut(name)?.attempts.get_mut(number)?;
+        attempt.cancelled = Some(cancelled.clone());
+        match attempt.replica {
+            Some(replica) => {
+                self.state.placements.get_mut(&replica)?.state = PlacementState::Once { stop: true };
+                Some(())
+            }
+            None => self.end_attempt(name, number, AttemptResult::Cancelled(cancelled)),
+        }
+    }
+
+    pub(super) fn end_attempt(&mut self, name: &ServiceName, number: u64, result: AttemptResult) -> Option<()> {
+        let at = self.at;
+        let deployed = self.state.services.get_mut(name)?;
+        let attempt = deployed.attempts.get_mut(number).filter(|attempt| attempt.ended.is_none())?;
+        let text = result.to_string();
+        attempt.ended = Some(AttemptEnd { at, result });
+        let attempt = attempt.clone();
+        if attempt.has_succeeded() {
+            match attempt.purpose {
+                AttemptPurpose::Release => deployed.revisions.get_mut(&attempt.revision)?.unreleased = false,
+                AttemptPurpose::Job { .. } => deployed.attempts.completed = Some(attempt.revision),
+                AttemptPurpose::Command { .. } => {}
+            }
+        }
+        // Its container is taken away like any other; it does not run any more.
+        if let Some(placement) = attempt.replica.and_then(|replica| self.state.placements.get_mut(&replica)) {
+            placement.state = PlacementState::Stop { erase: false };
+        }
+        let what = self.what(name, number)?;
+        let kind = if attempt.has_succeeded() { EventKind::RunDone } else { EventKind::RunFailed };
+        self.say(kind, Some(name), format!("{what} {text}"));
+        Some(())
+    }
+
+    /// `attempt 7`, `the release command of v3 (attempt 8)`.
+    fn what(&self, name: &ServiceName, number: u64) -> Option<String> {
+        self.state.services.get(name)?.attempts.get(number).map(Attempt::in_words)
+    }
+}

@@ -1,0 +1,44 @@
+//! Enforces limits on commands: which commands are subject to them, and the checks during `apply` and before a
+//! proposal.
+
+use orca_model::command::{Applied, Command, Detail, Entry, Refusal};
+use orca_model::event::Actor;
+use orca_model::limit::Limits;
+use orca_model::state::State;
+use orca_model::time::Timestamp;
+
+use super::Change;
+use crate::apply::Apply as _;
+
+impl Change<'_> {
+    /// On a copy, which takes the place of the state if it is within the limits.
+    pub(super) fn carry_out_within(&mut self, limits: &Limits, command: Command) -> Result<Option<Detail>, Refusal> {
+        let mut tried = self.state.clone();
+        let mut change = Change {
+            state: &mut tried,
+            index: self.index,
+            at: self.at,
+            actor: self.actor.clone(),
+            source: self.source.clone(),
+            events: self.events,
+        };
+        let detail = change.carry_out(command)?;
+        let events = change.events;
+        crate::limit::check(limits, self.state, &tried).map_err(Refusal::TooMuch)?;
+        (*self.state, self.events) = (tried, events);
+        Ok(detail)
+    }
+}
+
+/// What people's change would be refused for, if it is more than may be; tried on a copy.
+pub fn exceeded_limit(limits: &Limits, state: &State, command: &Command) -> Option<Refusal> {
+    let command = limits.hold(command.clone());
+    if !matches!(command, Command::Limited { .. }) {
+        return None;
+    }
+    let entry = Entry { at: Timestamp::default(), actor: Actor::Orca, source: None, command };
+    match state.clone().apply(0, entry) {
+        Applied::Refused(refusal) => Some(refusal),
+        Applied::Done { .. } | Applied::Unchanged { .. } => None,
+    }
+}

@@ -1,0 +1,169 @@
+//! Commands about nodes and join tokens.
+
+use std::collections::BTreeMap;
+
+use orca_model::command::{Detail, NewNode, Refusal};
+use orca_model::event::EventKind;
+use orca_model::id::NodeId;
+use orca_model::secret::TokenId;
+use orca_model::state::{Availability, JoinToken, Node, NodeRole, State};
+use orca_model::time::Timestamp;
+
+use super::Change;
+
+impl Change<'_> {
+    pub(super) fn admit(&mut self, node: NewNode) -> Result<Option<Detail>, Refusal> {
+        let id = NodeId(self.index);
+        let NewNode { name, address, sealing_key, role, token, root } = node;
+        if let Some(token) = &token {
+            let now = self.wall();
+            let record = self.state.join_tokens.get(token).ok_or_else(|| Refusal::NoToken(token.clone()))?;
+            if let Some(by) = record.used {
+                // It asks again because the answer was lost.
+                return match self.state.nodes.get(&by) {
+                    Some(known) if known.sealing_key == sealing_key => Ok(Some(Detail::Node(by))),
+                    Some(_) | None => Err(Refusal::JoinTokenUsed { by: self.state.node_name(by) }),
+                };
+            }
+            if now >= record.expires {
+                return Err(Refusal::JoinTokenExpired);
+            }
+        }
+        if self.state.nodes.values().any(|node| node.name == name) {
+            return Err(Refusal::NodeNameTaken { name });
+        }
+        if token.is_some() {
+            // Those of a cluster that had one node until now may have none.
+            self.state.allocate_addresses();
+        }
+        if let Some(record) = token.and_then(|token| self.state.join_tokens.get_mut(&token)) {
+            record.used = Some(id);
+        }
+        self.say(EventKind::NodeAdmitted, None, format!("node {name} admitted to the cluster"));
+        let (admitted, dead, duty) = (self.wall(), false, Availability::Serve);
+        self.state.nodes.insert(id, Node { name, address, sealing_key, admitted, dead, role, duty, root });
+        Ok(Some(Detail::Node(id)))
+    }
+
+    pub(super) fn create_join_token(&mut self, id: TokenId, token: JoinToken) -> Result<Option<Detail>, Refusal> {
+        let now = self.wall();
+        self.state.join_tokens.retain(|_, token| now < token.expires);
+        self.say(EventKind::TokenCreated, None, format!("join token {id} created"));
+        self.state.join_tokens.insert(id, token);
+        Ok(Some(Detail::None))
+    }
+
+    pub(super) fn set_node_duty(&mut self, id: NodeId, duty: Availability) -> Result<Option<Detail>, Refusal> {
+        let stays = |(other, node): (&NodeId, &Node)| {
+            *other != id && node.role == NodeRole::Server && node.duty != Availability::Leave
+        };
+        let is_last = !self.state.nodes.iter().any(stays);
+        let node = self.state.nodes.get_mut(&id).ok_or(Refusal::NoNode(id))?;
+        if node.duty == duty {
+            return Ok(None);
+        }
+        if duty == Availability::Leave && node.role == NodeRole::Server && is_last {
+            return Err(Refusal::LastServer(node.name.clone()));
+        }
+        node.duty = duty;
+        let name = node.name.clone();
+        let text = match duty {
+            Availability::Serve => format!("node {name} accepts replicas again"),
+            Availability::Drain => format!("node {name} is being drained"),
+            Availability::Leave => format!("node {name} is being drained and will then be removed"),
+        };
+        self.say(EventKind::NodeDrained, None, text);
+        Ok(Some(Detail::None))
+    }
+
+    pub(crate) fn remove_node(&mut self, id: NodeId) -> Result<Option<Detail>, Refusal> {
+        let node = self.state.nodes.get(&id).ok_or(Refusal::NoNode(id))?;
+        let name = node.name.clone();
+        let is_server = |node: &Node| node.role == NodeRole::Server;
+        if is_server(node) && self.state.nodes.values().filter(|node| is_server(node)).count() == 1 {
+            return Err(Refusal::LastServer(name));
+        }
+        let here: Vec<_> = self.state.placements.iter().filter(|(_, p)| p.node == id).map(|(id, _)| *id).collect();
+        for replica in here {
+            self.state.placements.remove(&replica);
+        }
+        self.state.nodes.remove(&id);
+        self.state.lose_volume_records(|node| node == id);
+        self.say(EventKind::NodeRemoved, None, format!("node {name} removed"));
+        Ok(Some(Detail::None))
+    }
+
+    pub(super) fn move_node(&mut self, id: NodeId, address: String) -> Result<Option<Detail>, Refusal> {
+        let node = self.state.nodes.get_mut(&id).ok_or(Refusal::NoNode(id))?;
+        if node.address == address {
+            return Ok(None);
+        }
+        node.address = address;
+        Ok(Some(Detail::None))
+    }
+}
+
+/// Leaves this server alone with everything: the others of a restored cluster have to join again. What they ran is
+/// placed anew.
+pub fn bootstrap_again(state: &mut State, id: NodeId, node: NewNode, now: Timestamp) {
+    let NewNode { name, address, sealing_key, role, token: _, root } = node;
+    let (dead, duty) = (false, Availability::Serve);
+    let node = Node { name, address, sealing_key, admitted: now, dead, role, duty, root };
+    state.nodes = BTreeMap::from([(id, node)]);
+    state.placements = orca_model::state::Placements::default();
+    state.join_tokens = BTreeMap::new();
+    state.moves.clear();
+    state.unpin_local_images();
+    // A version 1 state has no volume records, without which services would start empty.
+    super::version::raise_to_newest(state);
+    state.lose_volumes(now);
+    // All of it is in the repository that is set now, which this node has to find there.
+    let written = state.backups.written.pop_first();
+    state.backups.written = written.map(|(_, repository)| (id, repository)).into_iter().collect();
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::backup::{BackupUpdate, CopyConsistency, Snapshot};
+    use orca_model::command::Command;
+    use orca_model::id::ServiceName;
+    use orca_model::secret::{Opaque, SealingPublicKey};
+    use orca_model::volume::VolumeStatus;
+
+    use super::*;
+    use crate::apply::service::tests::{apply, deploy};
+    use crate::plan::backup::without_data;
+
+    const DB: &str =
+        "[[service]]\nname = \"db\"\nimage = \"db:1\"\n[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
+
+    #[test]
+    fn a_restored_cluster_marks_its_volumes_lost_until_they_are_restored() {
+        let mut state = State::default();
+        deploy(&mut state, "shop", DB);
+        let db: ServiceName = "shop/db".parse().unwrap();
+        state.services.get_mut(&db).unwrap().home = Some(NodeId(7));
+        let made = Snapshot {
+            id: "0123456789abcdef".to_owned(),
+            volume: "shop/data".parse().unwrap(),
+            at: Timestamp(1),
+            bytes: 1,
+            added: 1,
+            resized: Vec::new(),
+            copied: CopyConsistency::AtRest,
+            why: None,
+            origin: None,
+        };
+        apply(&mut state, Command::Backup(Box::new(BackupUpdate::Made(made.clone()))));
+        assert_eq!(without_data(&state), []);
+
+        let node = NewNode::server("n1", "", SealingPublicKey(Opaque(vec![])));
+        bootstrap_again(&mut state, NodeId(9), node, Timestamp(2));
+        let (_, record) = state.unavailable_volume(&db, state.services[&db].spec()).expect("the service waits");
+        assert_eq!(record.status, VolumeStatus::Lost, "also from a version 1 state");
+        assert_eq!(without_data(&state), std::slice::from_ref(&db));
+        let restored = BackupUpdate::Restored { service: db, snapshots: vec![made] };
+        apply(&mut state, Command::Backup(Box::new(restored)));
+        assert_eq!(without_data(&state), []);
+    }
+}

@@ -1,0 +1,276 @@
+//! Commands about preview environments. Users create, update and remove them; the leader removes them when they expire.
+
+use std::time::Duration;
+
+use orca_model::command::put::{PutPreview, PutServices, ServiceOutcome};
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::id::{Label, ServiceName};
+use orca_model::state::Removal;
+use orca_model::state::preview::PreviewError;
+use orca_model::version::ClusterVersion;
+
+use super::Change;
+use crate::preview::Preview;
+
+/// Bounds the state of a cluster that creates a preview for every pull request. The oldest entry is dropped.
+const ENDED_PREVIEWS_MAX: usize = 2_000;
+
+/// With all that is in them.
+const WITH_VOLUMES: Removal = Removal { volumes: true, hands_over: false };
+
+impl Change<'_> {
+    pub(super) fn put_preview(&mut self, preview: PutPreview) -> Result<Option<Detail>, Refusal> {
+        // A refusal of the services must also undo the secrets and their events.
+        let before = (!preview.secrets.is_empty()).then(|| self.state.clone());
+        let result = self.link_and_put(preview);
+        if let Some(before) = before.filter(|_| result.is_err()) {
+            *self.state = before;
+        }
+        result
+    }
+
+    /// Repeats the check of the API, since a preview can be created between that check and this entry.
+    pub(super) fn put_project(&mut self, put: PutServices) -> Result<Option<Detail>, Refusal> {
+        if self.state.version >= ClusterVersion::V2 {
+            self.state.check_not_preview(&put.project, false).map_err(Refusal::Preview)?;
+        }
+        self.put_services(put)
+    }
+
+    fn link_and_put(&mut self, preview: PutPreview) -> Result<Option<Detail>, Refusal> {
+        let PutPreview { name, from, lifetime, limit, put, secrets } = preview;
+        let project = put.project.clone();
+        self.state.can_preview(&project, &from, limit).map_err(Refusal::Preview)?;
+        for (name, value) in secrets {
+            self.set_secret(name, value.version, value)?;
+        }
+        let text = format!("{project}, a preview of {from}, is kept for {}", Span(lifetime));
+        let preview = Preview { name, from, since: self.at, lifetime, announced: false };
+        // First the link: the services need the original's secrets.
+        let before = self.state.previews.insert(project.clone(), preview);
+        let detail = match self.put_services(put) {
+            Ok(detail) => detail.unwrap_or(Detail::None),
+            Err(refusal) => {
+                match before {
+                    Some(before) => self.state.previews.insert(project, before),
+                    None => self.state.previews.remove(&project),
+                };
+                return Err(refusal);
+            }
+        };
+        if let Detail::Put(outcome) = &detail {
+            let removed = outcome.services.iter().filter(|(_, what)| matches!(what, ServiceOutcome::Removed));
+            for (name, _) in removed {
+                self.remove(name, WITH_VOLUMES)?;
+            }
+        }
+        self.say(EventKind::PreviewCreated, None, text);
+        Ok(Some(detail))
+    }
+
+    /// It goes with its volumes. The leader forgets it when its last service is gone.
+    pub(super) fn remove_preview(&mut self, project: &Label) -> Result<Option<Detail>, Refusal> {
+        if !self.state.previews.contains_key(project) {
+            return Err(Refusal::Preview(PreviewError::Absent(project.clone())));
+        }
+        let services = self
+            .state
+            .services
+            .iter()
+            .filter(|(name, deployed)| name.project == *project && deployed.removal != Some(WITH_VOLUMES));
+        let services: Vec<ServiceName> = services.map(|(name, _)| name.clone()).collect();
+        for name in &services {
+            self.remove(name, WITH_VOLUMES)?;
+        }
+        Ok((!services.is_empty()).then_some(Detail::None))
+    }
+
+    pub(super) fn announce_preview(&mut self, project: &Label) -> Option<()> {
+        let at = self.at;
+        let preview = self.state.previews.get_mut(project)?;
+        preview.announced = true;
+        let left = Span(preview.ends().since(at));
+        let again = format!("orca env create {} --from {}", preview.name, preview.from);
+        let text = format!("{project} will be removed in {left}, with its volumes; to keep it: {again}");
+        self.say(EventKind::PreviewEnds, None, text);
+        Some(())
+    }
+
+    pub(super) fn end_preview(&mut self, project: &Label) -> Option<()> {
+        let lifetime = Span(self.state.previews.get(project)?.lifetime);
+        self.say(
+            EventKind::PreviewEnds,
+            None,
+            format!("{project} is being removed: its lifetime of {lifetime} has expired"),
+        );
+        self.remove_preview(project).ok().map(|_| ())
+    }
+
+    /// With the secrets that were set for it alone.
+    pub(super) fn forget_preview(&mut self, project: &Label) -> Option<()> {
+        self.state.previews.remove(project)?;
+        self.state.secrets.retain(|name, _| name.project() != Some(project));
+        if self.state.version >= ClusterVersion::V2 {
+            let now = self.wall();
+            self.state.backups.volumes.retain(|volume, _| volume.project != *project);
+            let ended = &mut self.state.ended_previews;
+            ended.insert(project.clone(), now);
+            if ended.len() > ENDED_PREVIEWS_MAX {
+                let oldest = ended.values().min().copied();
+                ended.retain(|_, at| Some(*at) > oldest);
+            }
+        }
+        self.say(EventKind::PreviewRemoved, None, format!("{project} was removed"));
+        Some(())
+    }
+}
+
+/// A length of time in its largest unit.
+struct Span(Duration);
+
+impl std::fmt::Display for Span {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let secs = self.0.as_secs();
+        match secs {
+            172_800.. => write!(f, "{} days", secs / 86_400),
+            7_200.. => write!(f, "{} hours", secs / 3_600),
+            120.. => write!(f, "{} minutes", secs / 60),
+            _ => write!(f, "{secs} seconds"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use orca_model::command::step::Step;
+    use orca_model::command::{Applied, Command};
+    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealedValue, SecretName};
+    use orca_model::state::State;
+    use orca_model::time::Timestamp;
+
+    use super::*;
+    use crate::apply::put::tests::put;
+    use crate::apply::service::tests::{apply, deploy};
+
+    const TEXT: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\nenv = { KEY = \"${secrets.KEY}\" }\n";
+
+    fn label(text: &str) -> Label {
+        Label::new(text).unwrap()
+    }
+
+    fn preview(name: &str, from: &str, limit: u64) -> Command {
+        let put = PutServices { prune: true, ..put(&format!("{from}-{name}"), TEXT) };
+        let (name, from) = (label(name), label(from));
+        Command::PutPreview(Box::new(PutPreview {
+            name,
+            from,
+            lifetime: Duration::from_secs(60),
+            limit,
+            put,
+            secrets: BTreeMap::new(),
+        }))
+    }
+
+    fn set_secret(state: &mut State, name: &str) {
+        let name: SecretName = name.parse().unwrap();
+        let key = DataKeyId { scope: name.scope(), version: 1 };
+        let ciphertext = || Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![1]) };
+        let made = SealedDataKey { id: key.clone(), root: 1, created: Timestamp(1), key: ciphertext() };
+        apply(state, Command::AddDataKey(made));
+        let value = SealedValue { key, version: 1, value: ciphertext() };
+        let applied = apply(state, Command::SetSecret { name, version: 1, value });
+        assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+    }
+
+    fn shop() -> State {
+        let mut state = State::default();
+        set_secret(&mut state, "shop/KEY");
+        deploy(&mut state, "shop", TEXT);
+        state
+    }
+
+    fn refused(applied: &Applied) -> String {
+        match applied {
+            Applied::Refused(refusal) => refusal.to_string(),
+            Applied::Done { .. } | Applied::Unchanged { .. } => panic!("not refused: {applied:?}"),
+        }
+    }
+
+    #[test]
+    fn only_a_preview_reads_the_secrets_of_another_project_and_only_of_its_original() {
+        let mut state = shop();
+        // The same services without the link.
+        let other = apply(&mut state, Command::PutServices(put("shop-pr-1", TEXT)));
+        assert!(refused(&other).contains("needs secret KEY"), "{other:?}");
+        assert!(matches!(apply(&mut state, preview("pr-1", "shop", 5)), Applied::Done { .. }));
+        let (name, _) = state.secret(&label("shop-pr-1"), "KEY").unwrap();
+        assert_eq!(name.to_string(), "shop/KEY");
+        assert_eq!(state.owner(&label("shop-pr-1")), &label("shop"));
+        // One that was set for it alone goes first.
+        set_secret(&mut state, "shop-pr-1/KEY");
+        assert_eq!(state.secret(&label("shop-pr-1"), "KEY").unwrap().0.to_string(), "shop-pr-1/KEY");
+        assert_eq!(state.secret(&label("shop"), "KEY").unwrap().0.to_string(), "shop/KEY");
+        let steps = vec![Step::ForgetPreview { project: label("shop-pr-1") }];
+        let parent = state.generation;
+        apply(&mut state, Command::Adopt { parent, steps, announcements: Vec::new() });
+        assert!(state.secret(&label("shop-pr-1"), "KEY").is_none(), "the link ends with the preview");
+    }
+
+    #[test]
+    fn a_refused_preview_leaves_nothing_behind() {
+        let mut state = State::default();
+        deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
+        let missing = apply(&mut state, preview("pr-1", "shop", 5));
+        assert!(refused(&missing).contains("needs secret KEY"), "{missing:?}");
+        assert!(state.previews.is_empty());
+        let mut state = shop();
+        assert!(matches!(apply(&mut state, preview("pr-1", "shop", 1)), Applied::Done { .. }));
+        let more = apply(&mut state, preview("pr-2", "shop", 1));
+        assert!(refused(&more).contains("shop has 1 previews"), "{more:?}");
+        // Its project alone is no ticket to the secrets in it.
+        set_secret(&mut state, "shop-pr-3/KEY");
+        let taken = apply(&mut state, preview("pr-3", "shop", 5));
+        assert!(refused(&taken).contains("already exists"), "{taken:?}");
+    }
+
+    #[test]
+    fn a_preview_into_which_an_earlier_release_deployed_a_project_becomes_permanent() {
+        let mut state = shop();
+        for name in ["pr-1", "pr-2"] {
+            apply(&mut state, preview(name, "shop", 5));
+        }
+        let ledger = |image: &str| format!("[[service]]\nname = \"ledger\"\nimage = \"{image}\"\n");
+        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger("a")), Applied::Done { .. }));
+        let permanent = |state: &State| ["shop-pr-1", "shop-pr-2"].map(|it| state.is_permanent_preview(&label(it)));
+        assert_eq!(permanent(&state), [true, false]);
+
+        let parent = state.generation;
+        apply(&mut state, Command::RaiseVersion { parent, to: ClusterVersion::V2 });
+        state.events.clear();
+        assert_eq!(permanent(&state), [true, false]);
+        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger("b")), Applied::Done { .. }));
+        assert!(refused(&deploy(&mut state, "shop-pr-2", &ledger("b"))).contains("is a preview of shop"));
+    }
+
+    #[test]
+    fn the_same_again_only_renews_its_time() {
+        let mut state = shop();
+        apply(&mut state, preview("pr-1", "shop", 1));
+        let (first, services) = (state.previews[&label("shop-pr-1")].since, state.services.clone());
+        assert!(matches!(apply(&mut state, preview("pr-1", "shop", 1)), Applied::Done { detail: Detail::None, .. }));
+        assert!(state.previews[&label("shop-pr-1")].since > first);
+        assert_eq!(state.services, services);
+        assert!(matches!(
+            apply(&mut state, Command::RemovePreview { project: label("shop-pr-1") }),
+            Applied::Done { .. }
+        ));
+        let removal = state.services[&"shop-pr-1/web".parse().unwrap()].removal;
+        assert_eq!(removal, Some(WITH_VOLUMES));
+        assert!(state.services[&"shop/web".parse().unwrap()].removal.is_none());
+        let again = apply(&mut state, Command::RemovePreview { project: label("shop") });
+        assert!(refused(&again).contains("no preview shop"), "{again:?}");
+    }
+}

@@ -1,0 +1,73 @@
+//! Storing a confirmed rebalance, and the leader's steps that carry out its moves.
+
+use std::collections::BTreeMap;
+
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::human::count;
+use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
+use orca_model::state::PlacementState;
+use orca_model::state::moves::{Move, MovePhase};
+
+use super::Change;
+
+impl Change<'_> {
+    /// Changes nothing while an earlier rebalance has open moves.
+    pub(super) fn rebalance(
+        &mut self,
+        parent: Generation,
+        targets: BTreeMap<ReplicaId, NodeId>,
+    ) -> Result<Option<Detail>, Refusal> {
+        if parent != self.state.generation {
+            return Err(Refusal::Moved { planned: parent, now: self.state.generation });
+        }
+        let mut moves: BTreeMap<ServiceName, Vec<Move>> = BTreeMap::new();
+        for (replica, to) in targets {
+            let Some(placement) = self.state.placements.get(&replica) else { continue };
+            let one = Move { replica, from: placement.node, to, phase: MovePhase::Pending };
+            moves.entry(placement.service.clone()).or_default().push(one);
+        }
+        if moves.is_empty() || self.state.moves.values().flatten().any(Move::is_open) {
+            return Ok(None);
+        }
+        let replicas = count(moves.values().flatten().count() as u64, "replica");
+        let services = count(moves.len() as u64, "service");
+        self.state.moves = moves;
+        self.say(EventKind::Rebalanced, None, format!("rebalance started: moving {replicas} of {services}"));
+        Ok(Some(Detail::None))
+    }
+
+    pub(super) fn start_move(&mut self, service: &ServiceName, replica: ReplicaId) -> Option<()> {
+        let revision = self.state.placements.get(&replica)?.revision;
+        let to = self.move_of(service, replica)?.to;
+        let successor = self.new_replica(service, revision, to, PlacementState::Serve);
+        self.move_of(service, replica)?.phase = MovePhase::Starting { successor };
+        let text = format!("{successor} ({revision}) placed on {} to replace {replica}", self.state.node_name(to));
+        self.say(EventKind::RolloutStep, Some(service), text);
+        Some(())
+    }
+
+    pub(super) fn end_move(
+        &mut self,
+        service: &ServiceName,
+        replica: ReplicaId,
+        failure: Option<String>,
+    ) -> Option<()> {
+        let Move { from, to, phase, .. } = self.move_of(service, replica)?.clone();
+        let route = format!("from {} to {}", self.state.node_name(from), self.state.node_name(to));
+        let (text, phase) = match (failure, phase) {
+            (Some(reason), _) => (format!("{replica} was not moved {route}: {reason}"), MovePhase::Failed { reason }),
+            (None, MovePhase::Starting { successor }) => {
+                (format!("{replica} moved {route}, as {successor}"), MovePhase::Done { successor })
+            }
+            (None, MovePhase::Pending | MovePhase::Done { .. } | MovePhase::Failed { .. }) => return None,
+        };
+        self.move_of(service, replica)?.phase = phase;
+        self.say(EventKind::Rebalanced, Some(service), text);
+        Some(())
+    }
+
+    fn move_of(&mut self, service: &ServiceName, replica: ReplicaId) -> Option<&mut Move> {
+        self.state.moves.get_mut(service)?.iter_mut().find(|one| one.replica == replica)
+    }
+}

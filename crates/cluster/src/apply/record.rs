@@ -1,0 +1,170 @@
+//! The lifecycle of volume records: creation when a replica is placed, the leader's steps, and the loss of a node.
+
+use orca_model::backup::VolumeName;
+use orca_model::event::EventKind;
+use orca_model::id::{NodeId, Revision, ServiceName};
+use orca_model::state::State;
+use orca_model::volume::step::VolumeStep;
+use orca_model::volume::{Location, REPLACED_KEPT, RetainedCopy, RetainedReason, VolumeKind, VolumeStatus};
+
+use super::Change;
+
+/// The migration to version 2: a record for each named volume of a service that has a home.
+pub(super) fn adopt_homes(state: &mut State) {
+    let mut adopted = Vec::new();
+    for (name, deployed) in &state.services {
+        let Some(node) = deployed.home else { continue };
+        for volume in deployed.records_at_stake().flat_map(|record| record.spec.written_volumes()) {
+            // A revision that has never become ready may not have created its volume.
+            let settled = deployed.settled_record();
+            let status = match settled.is_some_and(|record| record.spec.written_volumes().any(|own| own == volume)) {
+                _ if !state.nodes.contains_key(&node) => VolumeStatus::Lost,
+                true => VolumeStatus::Ready,
+                false => VolumeStatus::New,
+            };
+            let created = deployed.revisions.values().next().map(|record| record.at).unwrap_or_default();
+            adopted.push((VolumeName::of(name, volume), node, status, created));
+        }
+    }
+    for (volume, node, status, created) in adopted {
+        if state.volumes.get(&volume).is_none_or(|record| record.status == VolumeStatus::New) {
+            state.put_volume(&volume, (node, Location::named(&volume)), VolumeKind::Named, status, created);
+        }
+    }
+}
+
+impl Change<'_> {
+    /// Assigns the named volumes that a new container writes to, and that do not exist yet, to its node.
+    pub(super) fn assign_volumes(&mut self, service: &ServiceName, revision: Revision, node: NodeId) {
+        let record = self.state.services.get(service).and_then(|deployed| deployed.revisions.get(&revision));
+        let Some(record) = record.filter(|_| self.state.has_volume_records()) else { return };
+        let written = record.spec.written_volumes().map(|volume| VolumeName::of(service, volume));
+        let new: Vec<_> = written.filter(|volume| self.state.current_volume(volume).is_none()).collect();
+        let now = self.wall();
+        for volume in new {
+            let plain = Location::named(&volume);
+            let is_taken = self.state.volumes.get(&volume).is_some_and(|record| record.has_copy(node, &plain));
+            let location = match plain {
+                Location::Docker(name) if is_taken => {
+                    Location::Docker(format!("{name}.{}", self.state.volumes_created + 1))
+                }
+                plain => plain,
+            };
+            self.state.put_volume(&volume, (node, location), VolumeKind::Named, VolumeStatus::New, now);
+        }
+        if self.state.is_pinned(service) {
+            self.state.services.get_mut(service).expect("it was looked up above").home = Some(node);
+        }
+    }
+
+    pub(super) fn take_volume_step(&mut self, name: &VolumeName, step: VolumeStep) -> Option<()> {
+        match step {
+            VolumeStep::Adopt { kind, node, location } => self.adopt_volume(name, kind, node, location),
+            VolumeStep::Retain { kind, node, location, reason } => {
+                if !self.state.volumes.contains_key(name) {
+                    let now = self.wall();
+                    self.state.put_volume(name, (node, location.clone()), kind, VolumeStatus::Absent, now);
+                }
+                self.retain_copy(name, node, location, reason)?;
+            }
+            VolumeStep::Found => {
+                let record = self.state.volumes.get_mut(name)?;
+                if std::mem::replace(&mut record.status, VolumeStatus::Ready) == VolumeStatus::Missing {
+                    self.announce_volume(EventKind::VolumeAdopted, name, format!("volume {name} exists again"));
+                }
+            }
+            VolumeStep::Missing => {
+                let record = self.state.volumes.get_mut(name)?;
+                record.status = VolumeStatus::Missing;
+                let (node, location) = (record.node, record.location.clone());
+                let text = format!("volume {name} is missing: {} has no {location}", self.state.node_name(node));
+                self.announce_volume(EventKind::VolumeMissing, name, text);
+            }
+            VolumeStep::Release => {
+                let record = self.state.volumes.get_mut(name)?;
+                record.status = VolumeStatus::Absent;
+                let (node, location) = (record.node, record.location.clone());
+                self.retain_copy(name, node, location, RetainedReason::Replaced)?;
+            }
+            VolumeStep::Forget => self.state.volumes.get_mut(name)?.status = VolumeStatus::Absent,
+            VolumeStep::Delete => {
+                let record = self.state.volumes.get_mut(name)?;
+                if record.status != VolumeStatus::Absent {
+                    record.status = VolumeStatus::Deleting;
+                }
+                record.retained.iter_mut().for_each(|copy| copy.deleting = true);
+            }
+            VolumeStep::Expire { node, location } => {
+                let retained = &mut self.state.volumes.get_mut(name)?.retained;
+                retained.iter_mut().find(|copy| copy.node == node && copy.location == location)?.deleting = true;
+                let node = self.state.node_name(node);
+                let text = format!("a retained copy of volume {name} has expired and is deleted: {location} on {node}");
+                self.announce_volume(EventKind::VolumeRemoved, name, text);
+            }
+            VolumeStep::ForgetCopy { node, location } => {
+                self.state
+                    .volumes
+                    .get_mut(name)?
+                    .retained
+                    .retain(|copy| copy.node != node || copy.location != location);
+            }
+        }
+        if self.state.volumes.get(name).is_some_and(|it| it.status == VolumeStatus::Absent && it.retained.is_empty()) {
+            self.state.volumes.remove(name);
+        }
+        self.state.update_homes();
+        Some(())
+    }
+
+    fn adopt_volume(&mut self, name: &VolumeName, kind: VolumeKind, node: NodeId, location: Location) {
+        let on = self.state.node_name(node);
+        let (event, text) = match kind.undo_hint() {
+            Some(hint) => {
+                let path = kind.path().unwrap_or_default();
+                let text = format!(
+                    "{path} holds data ({location}) and is now volume {name}: the service stays on {on}, and its replica \
+                     stops before the next one starts; {hint}"
+                );
+                (EventKind::VolumePinned, text)
+            }
+            None => (EventKind::VolumeAdopted, format!("volume {name} was found on {on} ({location})")),
+        };
+        let now = self.wall();
+        self.state.put_volume(name, (node, location), kind, VolumeStatus::Ready, now);
+        self.announce_volume(event, name, text);
+    }
+
+    fn retain_copy(
+        &mut self,
+        name: &VolumeName,
+        node: NodeId,
+        location: Location,
+        reason: RetainedReason,
+    ) -> Option<()> {
+        let since = self.wall();
+        let expires = (reason == RetainedReason::Replaced).then(|| since + REPLACED_KEPT);
+        let place = format!("{location} on {}", self.state.node_name(node));
+        let record = self.state.volumes.get_mut(name)?;
+        let text = match expires {
+            Some(expires) => format!(
+                "the data of a replaced replica at {} is kept until {} and then deleted: {place}, a copy of volume \
+                 {name}",
+                record.kind.path().unwrap_or_default(),
+                expires.to_minute()
+            ),
+            None => format!("another copy of volume {name} was found and is kept unused: {place}"),
+        };
+        let generation = record.generation;
+        record.retained.push(RetainedCopy { node, location, generation, reason, since, expires, deleting: false });
+        self.announce_volume(EventKind::VolumeRetained, name, text);
+        Some(())
+    }
+
+    /// The event belongs to the volume's service, so that tokens of its project see it.
+    fn announce_volume(&mut self, kind: EventKind, name: &VolumeName, text: String) {
+        let owner = self.state.volumes.get(name).and_then(|record| record.kind.service());
+        let owner = owner.map(|service| ServiceName::new(name.project.clone(), service.clone()));
+        let service = owner.or_else(|| self.state.services_using(name).pop_first());
+        self.say(kind, service.as_ref(), text);
+    }
+}

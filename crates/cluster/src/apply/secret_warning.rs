@@ -1,0 +1,136 @@
+//! Warnings of a plan about secrets. They name a secret and never contain a part of its value.
+
+use std::collections::BTreeSet;
+
+use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
+use orca_model::secret::SecretName;
+use orca_model::spec::template::UrlPart;
+use orca_model::state::State;
+
+/// Secrets whose values change the meaning of a URL. The caller has the keys: `is_invalid` tests the value that a name has
+/// in the project.
+pub fn of_urls(put: &PutServices, is_invalid: impl Fn(&str, UrlPart) -> bool) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    for (label, spec) in &put.services {
+        for template in spec.templates() {
+            for (name, _) in template.unencoded_in_urls().into_iter().filter(|(name, part)| is_invalid(name, *part)) {
+                warnings.insert(format!(
+                    "{}/{label} uses secret {name} in a URL, and its value has characters that must be encoded there; \
+                     write ${{secrets.{name}|urlencode}}",
+                    put.project
+                ));
+            }
+        }
+    }
+    warnings
+}
+
+/// Services that run with an outdated secret, and whose replicas this deploy does not replace.
+pub fn of_outdated(state: &State, outcome: &PutOutcome) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (service, change) in &outcome.services {
+        let keeps_replicas = match change {
+            ServiceOutcome::Unchanged { .. } => true,
+            ServiceOutcome::Changed { replaces, .. } => !replaces,
+            ServiceOutcome::Created { .. } | ServiceOutcome::Removed => false,
+        };
+        let outdated = state.outdated_secrets(service);
+        if keeps_replicas && !outdated.is_empty() {
+            let names = outdated.iter().map(SecretName::name).collect::<Vec<_>>().join(", ");
+            warnings
+                .push(format!("{service} runs with an outdated value of secret {names}; run `orca restart {service}`"));
+        }
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::command::Command;
+    use orca_model::command::requirement::spec::service;
+    use orca_model::id::{NodeId, ReplicaId, Revision};
+    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealedValue};
+    use orca_model::state::{Placement, PlacementState};
+    use orca_model::time::Timestamp;
+    use orca_model::version::ClusterVersion;
+
+    use super::*;
+    use crate::apply::put::tests::put;
+    use crate::apply::put::{CallerScope, preview};
+    use crate::apply::service::tests::{apply, deploy, settle, web};
+
+    const WEB: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
+
+    #[test]
+    fn a_value_that_breaks_a_url_is_reported_wherever_the_url_is() {
+        for key in [
+            "env.DB = \"URL\"",
+            "command = [\"run\", \"--db=URL\"]",
+            "liveness.exec = [\"check\", \"URL\"]",
+            "file = [{ path = \"/etc/db\", content = \"db: URL\" }]",
+        ] {
+            let with = |url: &str| put("shop", &format!("{WEB}{}\n", key.replace("URL", url)));
+            let warnings = |put: &PutServices, value: &str| of_urls(put, |_, part| !part.accepts(value.as_bytes()));
+            let version = |put: &PutServices| service(put.services.values().next().unwrap()).version;
+
+            let plain = with("postgres://app:${secrets.PW}@db/app");
+            let expected = "shop/web uses secret PW in a URL, and its value has characters that must be encoded there; \
+                            write ${secrets.PW|urlencode}";
+            assert_eq!(Vec::from_iter(warnings(&plain, "a/b")), [expected], "{key}");
+            assert!(warnings(&plain, "ab").is_empty(), "{key}");
+            let encoded = with("postgres://app:${secrets.PW|urlencode}@db/app");
+            assert!(warnings(&encoded, "a/b").is_empty(), "{key}");
+            assert_eq!((version(&plain), version(&encoded)), (ClusterVersion::V1, ClusterVersion::V2), "{key}");
+        }
+    }
+
+    fn set(state: &mut State, name: &str) {
+        let name: SecretName = name.parse().unwrap();
+        let bytes = || Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+        let id = DataKeyId { scope: name.scope(), version: 1 };
+        let key = SealedDataKey { id: id.clone(), root: 1, created: Timestamp(1), key: bytes() };
+        apply(state, Command::AddDataKey(key));
+        let version = state.secrets.get(&name).map_or(0, |record| record.version) + 1;
+        apply(state, Command::SetSecret { name, version, value: SealedValue { key: id, version, value: bytes() } });
+    }
+
+    /// Puts replica `number` into this state, as of now.
+    fn place(state: &mut State, number: u64, to: PlacementState) {
+        state.replicas_made = state.replicas_made.max(number);
+        let since = Timestamp(state.generation.0);
+        let placement = Placement { service: web(), revision: Revision(1), node: NodeId(1), since, state: to };
+        state.placements.insert(ReplicaId(number), placement);
+    }
+
+    #[test]
+    fn a_secret_is_outdated_until_the_replicas_from_before_it_are_replaced() {
+        let text = format!("{WEB}env.A = \"${{secrets.KEY}}\"\nliveness.exec = [\"check\", \"${{secrets.PROBE}}\"]\n");
+        let warnings = |state: &State, text: &str| {
+            of_outdated(state, &preview(state, &put("shop", text), CallerScope::Cluster).unwrap())
+        };
+        for version in [ClusterVersion::V1, ClusterVersion::V2] {
+            // A new value, and a project's secret in place of the global one.
+            for changed in ["KEY", "shop/KEY"] {
+                let mut state = State { version, ..State::default() };
+                set(&mut state, "KEY");
+                set(&mut state, "PROBE");
+                deploy(&mut state, "shop", &text);
+                settle(&mut state);
+                place(&mut state, 1, PlacementState::Serve);
+                set(&mut state, "PROBE");
+                assert!(warnings(&state, &text).is_empty());
+
+                set(&mut state, changed);
+                place(&mut state, 2, PlacementState::Serve);
+                let expected = "shop/web runs with an outdated value of secret KEY; run `orca restart shop/web`";
+                assert_eq!(warnings(&state, &text), [expected]);
+                assert!(warnings(&state, &text.replace("web:1", "web:2")).is_empty(), "the deploy replaces them");
+                let is_stored = serde_json::to_string(&state).unwrap().contains("last_replica");
+                assert_eq!(is_stored, version == ClusterVersion::V2);
+
+                place(&mut state, 1, PlacementState::Stop { erase: false });
+                assert!(warnings(&state, &text).is_empty());
+            }
+        }
+    }
+}

@@ -1,0 +1,523 @@
+//! Commands about one service. Except for removal, each creates a revision or changes the rollout of the newest one.
+
+use std::collections::BTreeMap;
+
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::id::{Revision, ServiceName};
+use orca_model::spec::{Service, Strategy, VolumeSource, check};
+use orca_model::state::{
+    Deployed, Direction, PlacementState, REVISIONS_KEPT, Removal, RevisionRecord, Rollout, RolloutFailure, State,
+};
+use orca_model::version::ClusterVersion;
+
+use super::Change;
+
+impl Change<'_> {
+    pub(super) fn scale(&mut self, name: &ServiceName, replicas: u32) -> Result<Option<Detail>, Refusal> {
+        let scaled = self.state.version >= ClusterVersion::V2;
+        let deployed = self.present(name)?;
+        let record = deployed.target_record();
+        let before = record.spec.replicas;
+        if before == replicas {
+            return Ok(None);
+        }
+        let mut spec = record.spec.clone();
+        spec.replicas = replicas;
+        if let Some(reason) = cannot_scale(&spec) {
+            return Err(Refusal::CannotScale { service: name.clone(), replicas, reason });
+        }
+        let record = RevisionRecord { spec, note: format!("scale to {replicas}"), scaled, ..record.clone() };
+        let revision = self.revise(name, record);
+        if scaled {
+            self.scale_settled(name, replicas);
+        }
+        self.say(EventKind::Scaled, Some(name), format!("scaled from {before} to {replicas} replicas"));
+        Ok(Some(Detail::Revision(revision)))
+    }
+
+    /// The settled revision serves until other replicas have replaced it, and again if they fail, so it gets the count too.
+    /// If only the count changes, it keeps its own: a count that cannot be reached is rolled back.
+    fn scale_settled(&mut self, name: &ServiceName, replicas: u32) {
+        let Some(deployed) = self.state.services.get_mut(name).filter(|deployed| !deployed.is_proven()) else { return };
+        if let Some(record) = deployed.settled.and_then(|settled| deployed.revisions.get_mut(&settled)) {
+            keep_count(record, replicas);
+        }
+    }
+
+    pub(super) fn set_stopped(&mut self, name: &ServiceName, stopped: bool) -> Result<Option<Detail>, Refusal> {
+        let (at, from_zero) = (self.at, self.starts_from_zero(name));
+        let deployed = self.present(name)?;
+        if deployed.stopped == stopped {
+            return Ok(None);
+        }
+        deployed.stopped = stopped;
+        // Whoever stops it knows, and has to hear of it if it does not come back.
+        deployed.down &= !stopped;
+        let (target, proven) = (deployed.target, deployed.is_proven());
+        match &mut deployed.rollout {
+            Some(rollout) if !stopped && rollout.direction == Direction::Forward => {
+                (rollout.started, rollout.from_zero) = (at, from_zero);
+            }
+            // Deployed while it was stopped: now it can be seen whether it gets ready.
+            None if !stopped && !proven => self.begin(name, target),
+            Some(_) | None => {}
+        }
+        match stopped {
+            true => self.say(EventKind::Stopped, Some(name), "stopped".to_owned()),
+            false => self.say(EventKind::Started, Some(name), "started".to_owned()),
+        }
+        Ok(Some(Detail::None))
+    }
+
+    pub(super) fn restart(&mut self, name: &ServiceName, pull: bool) -> Result<Option<Detail>, Refusal> {
+        let records_promotions = self.state.version >= ClusterVersion::V2;
+        let deployed = self.present(name)?;
+        if let Some(rollout) = &deployed.rollout {
+            return Err(busy(name, rollout));
+        }
+        let record = deployed.target_record();
+        // A canary that was stopped before its promotion.
+        let stays_canary = records_promotions
+            && deployed.settled.is_some()
+            && !deployed.is_proven()
+            && deployed.is_unpromoted_canary(record);
+        let record = RevisionRecord {
+            template: next_revision(deployed),
+            awaits: if deployed.is_proven() { BTreeMap::new() } else { record.awaits.clone() },
+            promoted: false,
+            digest: if pull { None } else { record.digest.clone() },
+            pull,
+            note: if pull { "redeploy" } else { "restart" }.to_owned(),
+            // The image may be another; a restart is of what has been released.
+            unreleased: record.spec.release.is_some() && (pull || deployed.is_unreleased()),
+            ..record.clone()
+        };
+        let revision = self.revise(name, record);
+        if !stays_canary {
+            self.set_promoted(name);
+        }
+        let what = if pull { "redeployed" } else { "restarted" };
+        self.say(EventKind::Restarted, Some(name), format!("{what} as {revision}"));
+        Ok(Some(Detail::Revision(revision)))
+    }
+
+    pub(super) fn remove(&mut self, name: &ServiceName, removal: Removal) -> Result<Option<Detail>, Refusal> {
+        let deployed = self.state.services.get_mut(name).ok_or_else(|| Refusal::NoService(name.clone()))?;
+        if deployed.removal == Some(removal) {
+            return Ok(None);
+        }
+        deployed.removal = Some(removal);
+        deployed.rollout = None;
+        let text = if removal.volumes { "removed, with its volumes" } else { "removed" };
+        self.say(EventKind::ServiceRemoved, Some(name), text.to_owned());
+        Ok(Some(Detail::None))
+    }
+
+    pub(super) fn promote(&mut self, name: &ServiceName) -> Result<Option<Detail>, Refusal> {
+        let deployed = self.present(name)?;
+        let canary = matches!(deployed.spec().deploy.strategy, Strategy::Canary { .. });
+        match &deployed.rollout {
+            Some(rollout) if canary && rollout.direction == Direction::Forward && !rollout.promoted => {
+                let to = rollout.to;
+                self.set_promoted(name);
+                self.say(EventKind::Promoted, Some(name), format!("{to} promoted"));
+                Ok(Some(Detail::None))
+            }
+            _ => Err(Refusal::NothingToPromote(name.clone())),
+        }
+    }
+
+    pub(super) fn rollback(&mut self, name: &ServiceName, to: Option<Revision>) -> Result<Option<Detail>, Refusal> {
+        let version = self.state.version;
+        let deployed = self.present(name)?;
+        // While a rollout runs, going back means to where it came from, whose replicas are still there.
+        if let (Some(rollout), None) = (&deployed.rollout, to) {
+            let to = rollout.to;
+            if deployed.settled.is_none() {
+                return Err(Refusal::NothingBefore(name.clone()));
+            }
+            if rollout.direction != Direction::Forward {
+                return Ok(None);
+            }
+            let why = RolloutFailure {
+                cause: format!("{} asked for a rollback", self.actor),
+                evidence: Vec::new(),
+                fix: None,
+                asked: true,
+            };
+            self.turn_back(name, why);
+            self.say(EventKind::RolledBack, Some(name), format!("rollout of {to} cancelled"));
+            return Ok(Some(Detail::None));
+        }
+        // An entry names no revision if there is none to return to, if the rollout has finished since it was proposed, or if
+        // an earlier release wrote it.
+        let previous = || if version >= ClusterVersion::V2 { deployed.previous() } else { previous_template(deployed) };
+        let to = to.or_else(previous).ok_or_else(|| Refusal::NothingBefore(name.clone()))?;
+        let Some(record) = deployed.revisions.get(&to) else {
+            return Err(Refusal::NoRevision { service: name.clone(), revision: to });
+        };
+        if deployed.target == to {
+            return Ok(None);
+        }
+        // What has never been released is not, because it is asked for once more.
+        let unreleased = deployed.revisions.get(&record.template).is_some_and(|template| template.unreleased);
+        // Its replicas may be there still, and do: nothing is restarted then.
+        let next = next_revision(deployed);
+        let mut record = record.clone();
+        // Naming a revision that differs only in its count undoes the `scale`.
+        let target = deployed.target_record();
+        let count = (target.scaled && !record.has_configuration_of(target)).then_some(target.spec.replicas);
+        if let Some(replicas) = count {
+            keep_count(&mut record, replicas);
+        }
+        let there = self
+            .state
+            .placements_of(name)
+            .any(|(_, placement)| placement.revision == record.template && placement.state == PlacementState::Serve);
+        let record = RevisionRecord {
+            template: if there { record.template } else { next },
+            unreleased,
+            pull: false,
+            awaits: BTreeMap::new(),
+            note: format!("rollback to {to}"),
+            ..record.clone()
+        };
+        let claimed = self.state.claimed_routes();
+        let mut routes = record.spec.routes.iter();
+        if let Some((route, owner)) =
+            routes.find_map(|route| Some((route.clone(), claimed.owner(route, name)?.clone())))
+        {
+            return Err(Refusal::RouteTaken { service: name.clone(), route, owner });
+        }
+        let mut ports = record.spec.expose.keys();
+        if let Some((port, owner)) = ports.find_map(|port| Some((*port, self.state.exposes(*port, name)?.clone()))) {
+            return Err(Refusal::PortTaken { service: name.clone(), port, owner });
+        }
+        let revision = self.revise(name, record);
+        if let Some(replicas) = count {
+            self.scale_settled(name, replicas);
+        }
+        self.set_promoted(name);
+        self.say(EventKind::RolledBack, Some(name), format!("rolled back to {to}, as {revision}"));
+        Ok(Some(Detail::Revision(revision)))
+    }
+
+    /// The target replaces all replicas without a canary phase, or without the rest of it.
+    pub(super) fn set_promoted(&mut self, name: &ServiceName) {
+        let is_recorded = self.state.version >= ClusterVersion::V2;
+        let Some(deployed) = self.state.services.get_mut(name) else { return };
+        let template = deployed.template();
+        if let Some(rollout) = &mut deployed.rollout {
+            rollout.promoted = true;
+        }
+        if let Some(record) = deployed.revisions.get_mut(&template) {
+            record.promoted = is_recorded;
+        }
+    }
+
+    /// A service that exists and is not going.
+    pub(super) fn present(&mut self, name: &ServiceName) -> Result<&mut Deployed, Refusal> {
+        let deployed = self.state.services.get_mut(name).ok_or_else(|| Refusal::NoService(name.clone()))?;
+        match deployed.removal {
+            Some(_) => Err(Refusal::Removing(name.clone())),
+            None => Ok(deployed),
+        }
+    }
+
+    /// Makes this the service's newest revision and its target, and starts the rollout to it.
+    pub(super) fn revise(&mut self, name: &ServiceName, record: RevisionRecord) -> Revision {
+        let record = RevisionRecord { at: self.wall(), by: self.actor.clone(), ..record };
+        let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
+        let revision = next_revision(deployed);
+        let same = record.template == deployed.template();
+        deployed.revisions.insert(revision, record);
+        deployed.target = revision;
+        match &mut deployed.rollout {
+            // The same replicas, on their way already: now it is the way to this revision.
+            Some(rollout) if same && rollout.direction == Direction::Forward => rollout.to = revision,
+            Some(_) | None => self.begin(name, revision),
+        }
+        self.forget_old_revisions(name);
+        revision
+    }
+
+    /// Starts the rollout of the target, in place of any that runs.
+    pub(super) fn begin(&mut self, name: &ServiceName, to: Revision) {
+        let (at, from_zero) = (self.at, self.starts_from_zero(name));
+        let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
+        let (from, promoted) = (deployed.settled, deployed.is_promoted(deployed.template()));
+        deployed.rollout = Some(Rollout {
+            to,
+            from,
+            started: at,
+            direction: Direction::Forward,
+            promoted,
+            from_zero,
+            baseline: None,
+            replaced: 0,
+            cut: 0,
+            left: None,
+            trial: None,
+        });
+    }
+
+    /// See [`Rollout::from_zero`].
+    fn starts_from_zero(&self, name: &ServiceName) -> bool {
+        self.state.version >= ClusterVersion::V2
+            && self.state.placements_of(name).all(|(_, placement)| placement.state != PlacementState::Serve)
+    }
+
+    /// Makes the settled revision the target again.
+    pub(super) fn turn_back(&mut self, name: &ServiceName, why: RolloutFailure) {
+        let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
+        if let (Some(settled), Some(rollout)) = (deployed.settled, &mut deployed.rollout) {
+            rollout.direction = Direction::Back { why };
+            deployed.target = settled;
+        }
+    }
+
+    pub(super) fn forget_old_revisions(&mut self, service: &ServiceName) {
+        let in_use: Vec<_> = self.state.placements_of(service).map(|(_, placement)| placement.revision).collect();
+        let Some(deployed) = self.state.services.get_mut(service) else { return };
+        let rollout = deployed.rollout.as_ref();
+        let rolling: Vec<_> = rollout.iter().flat_map(|rollout| [Some(rollout.to), rollout.from]).flatten().collect();
+        let newest: Vec<_> = deployed.revisions.keys().rev().take(REVISIONS_KEPT).copied().collect();
+        let roots = newest.iter().chain(&in_use).chain(&rolling).chain([&deployed.target]).chain(&deployed.settled);
+        let kept: std::collections::BTreeSet<_> = roots
+            .filter_map(|revision| Some([*revision, deployed.revisions.get(revision)?.template]))
+            .flatten()
+            .collect();
+        deployed.revisions.retain(|revision, _| kept.contains(revision));
+    }
+}
+
+pub(super) fn busy(name: &ServiceName, rollout: &Rollout) -> Refusal {
+    Refusal::Busy { service: name.clone(), to: rollout.to, since: rollout.started }
+}
+
+pub(super) fn next_revision(deployed: &Deployed) -> Revision {
+    let last = deployed.revisions.keys().next_back().copied().unwrap_or_default();
+    Revision(last.0 + 1)
+}
+
+/// Whether this many replicas may be asked of a service, by the rules of this version. Asked before it is proposed.
+pub fn check_scale(state: &State, service: &ServiceName, replicas: u32) -> Result<(), Refusal> {
+    // Whether it is there is for the command to say.
+    let Some(deployed) = state.services.get(service) else { return Ok(()) };
+    let spec = Service { replicas, ..deployed.spec().clone() };
+    match check::service(&spec).into_iter().next() {
+        Some(fault) => Err(Refusal::CannotScale { service: service.clone(), replicas, reason: fault.message }),
+        None => Ok(()),
+    }
+}
+
+/// Whether what this revision refers to is there still, by the rules of this version: nothing is stopped for what could
+/// not be started. Asked before it is proposed.
+pub fn check_rollback(state: &State, service: &ServiceName, to: Option<Revision>) -> Result<(), Refusal> {
+    // Whether they are there is for the command to say.
+    let deployed = state.services.get(service);
+    if to.is_none()
+        && deployed.is_some_and(|it| it.rollout.is_none() && it.removal.is_none() && it.previous().is_none())
+    {
+        return Err(Refusal::NothingBefore(service.clone()));
+    }
+    let Some(record) = deployed.zip(to).and_then(|(deployed, to)| deployed.revisions.get(&to)) else { return Ok(()) };
+    let is_missing = |secret: &&str| state.secret(&service.project, secret).is_none();
+    let missing = record.spec.secrets().into_iter().filter(is_missing);
+    let missing: Vec<_> = missing.map(|secret| (service.clone(), secret.to_owned())).collect();
+    if missing.is_empty() { Ok(()) } else { Err(Refusal::SecretsMissing { missing }) }
+}
+
+/// What entries have been refused for since the first version, and are for ever: these rules do not follow those of
+/// [`check`], or a log would mean another thing after an update.
+fn cannot_scale(spec: &Service) -> Option<String> {
+    if spec.job.is_some() {
+        return Some("a job has no replicas".to_owned());
+    }
+    const REPLICAS_MAX: u32 = 500;
+    let replicas = spec.replicas;
+    if replicas > REPLICAS_MAX {
+        return Some(format!("a service can have at most {REPLICAS_MAX} replicas, not {replicas}"));
+    }
+    let written = spec.volumes.iter().find_map(|volume| match &volume.source {
+        VolumeSource::Named(name) if !volume.read_only => Some(name),
+        VolumeSource::Named(_) | VolumeSource::Host(_) => None,
+    });
+    let volume = written.filter(|_| replicas > 1)?;
+    Some(format!("{replicas} replicas cannot all use the volume `{volume}`"))
+}
+
+/// Gives a revision the count that `orca scale` set, unless it cannot run that many replicas.
+fn keep_count(record: &mut RevisionRecord, replicas: u32) {
+    let spec = Service { replicas, ..record.spec.clone() };
+    if cannot_scale(&spec).is_none() {
+        (record.spec, record.scaled) = (spec, true);
+    }
+}
+
+/// The newest revision before the target that other replicas than the target's were made from, and that has served.
+fn previous_template(deployed: &Deployed) -> Option<Revision> {
+    let template = deployed.template();
+    deployed
+        .revisions
+        .range(..deployed.target)
+        .rev()
+        .find(|(revision, record)| record.template != template && has_served(deployed, **revision))
+        .map(|(revision, _)| *revision)
+}
+
+fn has_served(deployed: &Deployed, revision: Revision) -> bool {
+    deployed.has_settled(revision) || deployed.is_done(revision)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use orca_model::command::{Applied, Command, Entry};
+    use orca_model::event::Actor;
+    use orca_model::spec::Source;
+    use orca_model::state::{Outcome, Receipt};
+    use orca_model::time::Timestamp;
+
+    use super::*;
+    use crate::apply::Apply as _;
+    use crate::apply::put::tests::put;
+
+    pub(crate) fn deploy(state: &mut State, project: &str, text: &str) -> Applied {
+        apply(state, Command::PutServices(put(project, text)))
+    }
+
+    pub(in crate::apply) fn apply(state: &mut State, command: Command) -> Applied {
+        let index = state.generation.0 + 1;
+        state.apply(index, Entry { at: Timestamp(index), actor: Actor::Orca, source: None, command })
+    }
+
+    pub(in crate::apply) fn web() -> ServiceName {
+        "shop/web".parse().unwrap()
+    }
+
+    pub(in crate::apply) fn deployed(state: &mut State) -> &mut Deployed {
+        state.services.get_mut(&web()).unwrap()
+    }
+
+    /// The rollout of what is wanted ends well.
+    pub(in crate::apply) fn settle(state: &mut State) {
+        let deployed = deployed(state);
+        (deployed.rollout, deployed.settled) = (None, Some(deployed.target));
+    }
+
+    #[test]
+    fn rollback_goes_to_the_revision_before_whatever_changed_but_not_to_another_number_of_the_same() {
+        let text = |image: u32, path: &str, replicas: u32| {
+            format!(
+                "[[service]]\nname = \"web\"\nimage = \"web:{image}\"\nport = 80\nreplicas = {replicas}\n\
+                 domain = \"a.test\"\nroutes = [\"{path}\"]\n"
+            )
+        };
+        let mut state = State::default();
+        for (image, path, replicas) in [(1, "/*", 1), (2, "/*", 1), (2, "/x", 1), (2, "/x", 3)] {
+            deploy(&mut state, "shop", &text(image, path, replicas));
+            settle(&mut state);
+            let revision = deployed(&mut state).target;
+            deployed(&mut state).receipts.push_back(served(revision));
+        }
+        assert_eq!(deployed(&mut state).previous(), Some(Revision(2)), "only the route is another");
+        apply(&mut state, Command::Rollback { service: web(), to: Some(Revision(2)) });
+        let target = deployed(&mut state).target_record().clone();
+        assert_eq!((target.spec.routes.first().unwrap().path.as_str(), target.spec.replicas), ("/", 1));
+    }
+
+    #[test]
+    fn a_redeploy_is_another_configuration_only_if_the_image_has_changed() {
+        for (pulled, expected) in [("sha256:2", Revision(1)), ("sha256:3", Revision(2))] {
+            let mut state = State::default();
+            let mut finish = |command: Command, digest: &str| {
+                apply(&mut state, command);
+                settle(&mut state);
+                let deployed = deployed(&mut state);
+                deployed.revisions.get_mut(&deployed.target).unwrap().digest = Some(digest.to_owned());
+                deployed.receipts.push_back(served(deployed.target));
+                deployed.rollback_target()
+            };
+            for tag in 1..=2 {
+                let text = format!("[[service]]\nname = \"web\"\nimage = \"web:{tag}\"\n");
+                finish(Command::PutServices(put("shop", &text)), &format!("sha256:{tag}"));
+            }
+            assert_eq!(finish(Command::Restart { service: web(), pull: true }, pulled), Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_cluster_of_any_version_refuses_a_rollback_to_the_same_configuration() {
+        for version in [ClusterVersion::V1, ClusterVersion::V2] {
+            let mut state = State { version, ..State::default() };
+            deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
+            settle(&mut state);
+            deployed(&mut state).receipts.push_back(served(Revision(1)));
+            apply(&mut state, Command::Restart { service: web(), pull: false });
+            settle(&mut state);
+            assert_eq!(check_rollback(&state, &web(), None), Err(Refusal::NothingBefore(web())));
+        }
+    }
+
+    #[test]
+    fn a_rollback_keeps_the_scaled_count_unless_the_cluster_or_the_revision_cannot() {
+        const VOLUME: &str = "volume = [{ name = \"data\", path = \"/data\" }]\n";
+        for (version, keys, expected) in
+            [(ClusterVersion::V2, "", 3), (ClusterVersion::V2, VOLUME, 1), (ClusterVersion::V1, "", 1)]
+        {
+            let mut state = State { version, ..State::default() };
+            deploy(&mut state, "shop", &format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\n{keys}"));
+            settle(&mut state);
+            deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:2\"\n");
+            apply(&mut state, Command::Scale { service: web(), replicas: 3 });
+            apply(&mut state, Command::Rollback { service: web(), to: None });
+            assert_eq!((deployed(&mut state).target, deployed(&mut state).wanted()), (Revision(1), expected));
+        }
+    }
+
+    #[test]
+    fn nothing_goes_back_to_what_a_missing_secret_keeps_from_starting() {
+        let mut state = State::default();
+        deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
+        let first = deployed(&mut state).target;
+        let spec = &mut deployed(&mut state).revisions.get_mut(&first).unwrap().spec;
+        spec.env.insert("KEY".to_owned(), "${secrets.KEY}".parse().unwrap());
+        deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:2\"\n");
+        let refused = check_rollback(&state, &web(), Some(first)).unwrap_err();
+        assert!(refused.to_string().contains("shop/web needs secret KEY, which is not set"), "{refused}");
+        for to in [None, Some(deployed(&mut state).target), Some(Revision(9))] {
+            assert_eq!(check_rollback(&state, &web(), to), Ok(()));
+        }
+    }
+
+    fn served(revision: Revision) -> Receipt {
+        Receipt {
+            revision,
+            from: None,
+            outcome: Outcome::Done,
+            started: Timestamp(1),
+            ended: Timestamp(2),
+            replaced: 0,
+            before: Default::default(),
+            during: Default::default(),
+            after: None,
+            failure: None,
+            gap_ms: None,
+            tally: Default::default(),
+        }
+    }
+
+    #[test]
+    fn what_scale_is_refused_for_when_it_is_applied_is_what_it_always_was() {
+        let mut state = State::default();
+        deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
+        // A rule of a later version, which does not let this through any more.
+        let target = deployed(&mut state).target;
+        deployed(&mut state).revisions.get_mut(&target).unwrap().spec.source = Source::Image("NOT/an image".to_owned());
+        let scale = |replicas| Command::Scale { service: web(), replicas };
+        assert!(matches!(check_scale(&state, &web(), 2), Err(Refusal::CannotScale { .. })));
+        assert!(matches!(apply(&mut state, scale(2)), Applied::Done { .. }));
+        assert!(matches!(apply(&mut state, scale(501)), Applied::Refused(Refusal::CannotScale { .. })));
+    }
+}

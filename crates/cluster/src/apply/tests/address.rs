@@ -1,0 +1,63 @@
+//! Allocation of virtual addresses.
+
+use orca_model::command::put::PutServices;
+use orca_model::command::{Command, Entry};
+use orca_model::event::Actor;
+use orca_model::time::Timestamp;
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use crate::apply::Apply as _;
+use crate::apply::put::tests::put;
+
+fn deploy(state: &mut State, index: u64, names: &BTreeSet<u8>, addresses: bool) {
+    let services = names.iter().map(|name| format!("[[service]]\nname = \"s{name}\"\nimage = \"a\"\nreplicas = 0\n"));
+    let put = PutServices { prune: true, addresses, ..put("shop", &services.collect::<String>()) };
+    state
+        .apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::PutServices(put) });
+    // What is removed goes when the leader has seen its replicas go.
+    let gone = state.services.iter().filter(|(_, deployed)| deployed.removal.is_some());
+    for name in gone.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+        state.services.remove(&name);
+    }
+}
+
+fn indices(state: &State) -> Vec<(String, Option<u32>)> {
+    state.services.iter().map(|(name, deployed)| (name.service.to_string(), deployed.address_index)).collect()
+}
+
+proptest! {
+    #[test]
+    fn addresses_are_unique_low_and_kept(deploys in vec(prop::collection::btree_set(0..20u8, 1..10), 1..10)) {
+        let mut state = State::default();
+        for (index, names) in (1..).zip(&deploys) {
+            let before = indices(&state);
+            deploy(&mut state, index, names, true);
+            let after = indices(&state);
+            let given: BTreeSet<u32> = after.iter().filter_map(|(_, index)| *index).collect();
+            prop_assert_eq!(given.len(), names.len());
+            let most = deploys.iter().map(BTreeSet::len).max().unwrap_or_default();
+            // Those that leave keep theirs until they are gone.
+            prop_assert!(given.iter().all(|index| (FIRST..FIRST + 2 * most as u32).contains(index)), "{:?}", given);
+            let is_kept = |(name, index): &(String, Option<u32>)| {
+                after.iter().find(|(other, _)| name == other).is_none_or(|(_, now)| now == index)
+            };
+            prop_assert!(before.iter().all(is_kept));
+        }
+    }
+}
+
+#[test]
+fn entries_of_before_give_no_addresses_and_the_next_deploy_does() {
+    let mut state = State::default();
+    deploy(&mut state, 1, &[3, 2].into(), false);
+    assert_eq!(indices(&state), [("s2".to_owned(), None), ("s3".to_owned(), None)]);
+    deploy(&mut state, 2, &[1, 2, 3].into(), true);
+    let given: Vec<_> = indices(&state).into_iter().map(|(_, index)| index.unwrap()).collect();
+    assert_eq!(given, [FIRST, FIRST + 1, FIRST + 2]);
+}
+
+use std::collections::BTreeSet;
+
+use orca_model::network::FIRST;
+use orca_model::state::State;

@@ -1,0 +1,37 @@
+//! Commands about tokens.
+
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::secret::{TokenId, shown_name};
+use orca_model::state::{Role, Token};
+
+use super::Change;
+
+impl Change<'_> {
+    pub(super) fn create_token(&mut self, id: TokenId, token: Token) -> Result<Option<Detail>, Refusal> {
+        let whose = shown_name(&token.name, id.as_str());
+        let text = format!("token {id} created for {whose} ({:?})", token.role).to_lowercase();
+        self.say(EventKind::TokenCreated, None, text);
+        self.state.tokens.insert(id, token);
+        Ok(Some(Detail::None))
+    }
+
+    pub(super) fn revoke(&mut self, id: &TokenId) -> Result<Option<Detail>, Refusal> {
+        if self.state.join_tokens.remove(id).is_some() {
+            self.say(EventKind::TokenRevoked, None, format!("join token {id} revoked"));
+            return Ok(Some(Detail::None));
+        }
+        let Some(token) = self.state.tokens.get(id) else {
+            return Err(Refusal::NoToken(id.clone()));
+        };
+        let is_lasting_admin = |t: &Token| t.role == Role::Admin && t.project.is_none() && t.expires.is_none();
+        let admins = self.state.tokens.values().filter(|t| is_lasting_admin(t)).count();
+        if is_lasting_admin(token) && admins == 1 {
+            return Err(Refusal::LastAdmin);
+        }
+        let name = shown_name(&token.name, id.as_str());
+        self.state.tokens.remove(id);
+        self.say(EventKind::TokenRevoked, None, format!("token {id} of {name} revoked"));
+        Ok(Some(Detail::None))
+    }
+}

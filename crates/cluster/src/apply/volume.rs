@@ -1,0 +1,103 @@
+//! Commands that change which copy of a volume is the current one.
+//!
+//! A copy becomes the current one in a single log entry ([`VolumeUpdate::Switch`]), so a crash at any other moment leaves the
+//! previous copy authoritative.
+
+mod deletion;
+mod moving;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::backup::VolumeName;
+use orca_model::command::volume::{NewCopy, VolumeRefusal, VolumeUpdate};
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::id::NodeId;
+use orca_model::time::Timestamp;
+use orca_model::volume::{RetainedCopy, RetainedReason, VolumeStatus};
+
+use super::Change;
+
+impl Change<'_> {
+    pub(super) fn update_volumes(&mut self, update: VolumeUpdate) -> Result<Option<Detail>, Refusal> {
+        match update {
+            VolumeUpdate::Switch { node, copies, reason, expires } => {
+                self.switch_volumes(node, copies, reason, expires)?
+            }
+            VolumeUpdate::Delete(deletion) => self.delete_volume_copies(deletion)?,
+            VolumeUpdate::BeginMove { id, to, destinations } => self.begin_volume_move(id, to, destinations)?,
+            VolumeUpdate::StopForMove { id } => self.stop_for_volume_move(id)?,
+            VolumeUpdate::FinishMove { id } => self.finish_volume_move(id)?,
+            VolumeUpdate::AbortMove { id, why } => return Ok(self.abort_volume_move(id, &why).then_some(Detail::None)),
+            VolumeUpdate::ForgetMove { id } => {
+                let is_active = self.state.active_move().is_some();
+                return Ok(self.state.volume_move.take_if(|ended| ended.id == id && !is_active).map(|_| Detail::None));
+            }
+        }
+        Ok(Some(Detail::None))
+    }
+
+    fn switch_volumes(
+        &mut self,
+        node: NodeId,
+        copies: BTreeMap<VolumeName, NewCopy>,
+        reason: RetainedReason,
+        expires: Option<Timestamp>,
+    ) -> Result<(), Refusal> {
+        if !self.state.nodes.contains_key(&node) {
+            return Err(Refusal::NoNode(node));
+        }
+        let (mut users, mut abandoned) = (BTreeSet::new(), Vec::new());
+        for (volume, copy) in &copies {
+            let record = self.state.volumes.get(volume).ok_or_else(|| VolumeRefusal::NoVolume(volume.clone()))?;
+            if record.generation != copy.generation || record.status == VolumeStatus::Deleting {
+                return Err(VolumeRefusal::Changed(volume.clone()).into());
+            }
+            for service in self.state.services_using(volume) {
+                for (replica, placement) in self.state.placements_of(&service).filter(|(_, p)| p.node != node) {
+                    if self.state.nodes.get(&placement.node).is_some_and(|other| !other.dead) {
+                        return Err(VolumeRefusal::InUse { volume: volume.clone(), service: service.clone() }.into());
+                    }
+                    abandoned.push(replica);
+                }
+                users.insert(service);
+            }
+        }
+
+        for replica in abandoned {
+            self.state.placements.remove(&replica);
+        }
+        for service in users {
+            if let Some(deployed) = self.state.services.get_mut(&service)
+                && (deployed.home.is_some() || deployed.spec().keeps_data())
+            {
+                deployed.home = Some(node);
+            }
+        }
+        let since = self.wall();
+        for (volume, NewCopy { generation, location, previous }) in copies {
+            let record = self.state.volumes.get_mut(&volume).expect("it was looked up above");
+            let from = std::mem::replace(&mut record.node, node);
+            let recorded = std::mem::replace(&mut record.location, location);
+            if record.status != VolumeStatus::Missing {
+                let location = previous.unwrap_or(recorded);
+                record.retained.retain(|copy| (copy.node, &copy.location) != (from, &location));
+                let copy = RetainedCopy { node: from, location, generation, reason, since, expires, deleting: false };
+                record.retained.push(copy);
+            }
+            // An entry for the current copy would let its deletion or expiry destroy the data.
+            record.retained.retain(|copy| (copy.node, &copy.location) != (node, &record.location));
+            record.generation += 1;
+            record.status = VolumeStatus::Ready;
+            if from != node {
+                let (from, to) = (self.state.node_name(from), self.state.node_name(node));
+                let text =
+                    format!("volume {volume} is now on {to} instead of {from}, as generation {}", generation + 1);
+                self.say(EventKind::VolumeMoved, None, text);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,147 @@
+//! The steps of a volume move. Each one checks, in its place in the log, that the copy can still be complete.
+
+use std::collections::BTreeMap;
+
+use orca_model::backup::{VolumeName, WHY_LENGTH_MAX};
+use orca_model::command::volume::{NewCopy, VolumeRefusal};
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::state::volume_move::{Destination, VolumeGroup, VolumeMove, VolumeMovePhase};
+use orca_model::volume::{RetainedCopy, RetainedReason, VolumeStatus};
+
+use crate::apply::Change;
+
+impl Change<'_> {
+    pub(super) fn begin_volume_move(
+        &mut self,
+        id: u64,
+        to: NodeId,
+        destinations: BTreeMap<VolumeName, Destination>,
+    ) -> Result<(), Refusal> {
+        if self.state.active_move().is_some() {
+            return Err(VolumeRefusal::MoveInProgress.into());
+        }
+        if !self.state.nodes.contains_key(&to) {
+            return Err(Refusal::NoNode(to));
+        }
+        for (volume, Destination { generation, location }) in &destinations {
+            let record = self.state.volumes.get(volume).ok_or_else(|| VolumeRefusal::NoVolume(volume.clone()))?;
+            let is_taken = record.retained.iter().any(|copy| copy.node == to && copy.location == *location);
+            if record.generation != *generation || record.status != VolumeStatus::Ready || record.node == to || is_taken
+            {
+                return Err(VolumeRefusal::Changed(volume.clone()).into());
+            }
+        }
+        let (phase, stopped, interrupted_by) = (VolumeMovePhase::Copying, self.state.restarting_after_move(), None);
+        self.state.volume_move = Some(VolumeMove { id, to, destinations, phase, stopped, interrupted_by });
+        Ok(())
+    }
+
+    pub(super) fn stop_for_volume_move(&mut self, id: u64) -> Result<(), Refusal> {
+        let (mut current, group) = self.checked_move(id, VolumeMovePhase::Copying)?;
+        for service in group.services {
+            // A service that is stopped already stays stopped, and one that is being removed stops anyway.
+            if let Ok(Some(_)) = self.set_stopped(&service, true) {
+                current.stopped.insert(service);
+            }
+        }
+        self.state.volume_move = Some(VolumeMove { phase: VolumeMovePhase::FinalCopy, ..current });
+        Ok(())
+    }
+
+    pub(super) fn finish_volume_move(&mut self, id: u64) -> Result<(), Refusal> {
+        let (current, _) = self.checked_move(id, VolumeMovePhase::FinalCopy)?;
+        if let Some(service) = current.interrupted_by {
+            return Err(VolumeRefusal::Interrupted(service).into());
+        }
+        let mut copies = BTreeMap::new();
+        for (volume, Destination { generation, location }) in current.destinations {
+            let is_placed = |service: &ServiceName| self.state.placements_of(service).next().is_some();
+            if let Some(service) = self.state.services_using(&volume).into_iter().find(is_placed) {
+                return Err(VolumeRefusal::InUse { volume, service }.into());
+            }
+            copies.insert(volume, NewCopy { generation, location, previous: None });
+        }
+        self.switch_volumes(current.to, copies, RetainedReason::Superseded, None)?;
+        self.end_volume_move();
+        Ok(())
+    }
+
+    /// Whether there was such a move.
+    pub(super) fn abort_volume_move(&mut self, id: u64, why: &str) -> bool {
+        let Some(current) = self.state.active_move().filter(|current| current.id == id).cloned() else { return false };
+        let (node, since) = (current.to, self.wall());
+        for (volume, Destination { generation, location }) in current.destinations.clone() {
+            let Some(record) = self.state.volumes.get_mut(&volume) else { continue };
+            if (record.node, &record.location) != (node, &location) {
+                let (reason, expires, deleting) = (RetainedReason::Incomplete, None, true);
+                record.retained.retain(|copy| (copy.node, &copy.location) != (node, &location));
+                record.retained.push(RetainedCopy { node, location, generation, reason, since, expires, deleting });
+            }
+        }
+        let volumes: Vec<String> = current.destinations.keys().map(ToString::to_string).collect();
+        let why: String = why.chars().take(WHY_LENGTH_MAX).collect();
+        let text = format!("cannot move {} to {}: {why}", volumes.join(", "), self.state.node_name(current.to));
+        self.say(EventKind::VolumeMoveFailed, None, text);
+        self.end_volume_move();
+        true
+    }
+
+    fn end_volume_move(&mut self) {
+        let Some(current) = self.state.volume_move.take() else { return };
+        for service in &current.stopped {
+            // It is refused only for a service that was removed meanwhile.
+            let _ = self.set_stopped(service, false);
+        }
+        self.state.volume_move = Some(VolumeMove { phase: VolumeMovePhase::Ended, ..current });
+    }
+
+    /// The move, if it is in this phase and still covers exactly the current data of its services.
+    fn checked_move(&self, id: u64, phase: VolumeMovePhase) -> Result<(VolumeMove, VolumeGroup), VolumeRefusal> {
+        let current = self.state.volume_move.as_ref().filter(|current| current.id == id && current.phase == phase);
+        let current = current.ok_or(VolumeRefusal::MoveEnded)?;
+        for (volume, Destination { generation, .. }) in &current.destinations {
+            let record = self.state.volumes.get(volume);
+            let is_unchanged =
+                record.is_some_and(|it| it.generation == *generation && it.status == VolumeStatus::Ready);
+            if !is_unchanged {
+                return Err(VolumeRefusal::Changed(volume.clone()));
+            }
+        }
+        let group = self.state.volume_group(current.destinations.keys());
+        match group.volumes.iter().find(|volume| !current.destinations.contains_key(volume)) {
+            Some(volume) => Err(VolumeRefusal::Added(volume.clone())),
+            None => Ok((current.clone(), group)),
+        }
+    }
+
+    /// A user starts or stops a service. During the final copy a start is refused, and a stop outlasts the move.
+    pub(in crate::apply) fn request_stopped(
+        &mut self,
+        service: &ServiceName,
+        stopped: bool,
+    ) -> Result<Option<Detail>, Refusal> {
+        if !stopped && self.is_in_final_copy(service) {
+            return Err(VolumeRefusal::StoppedForMove(service.clone()).into());
+        }
+        let changed = self.set_stopped(service, stopped)?;
+        let current = self.state.volume_move.as_mut().filter(|_| stopped);
+        Ok(changed.or(current.is_some_and(|current| current.stopped.remove(service)).then_some(Detail::None)))
+    }
+
+    /// A replica or a one-off command of this service was placed.
+    pub(in crate::apply) fn note_placement_during_move(&mut self, service: &ServiceName) {
+        if self.is_in_final_copy(service)
+            && let Some(current) = &mut self.state.volume_move
+        {
+            current.interrupted_by.get_or_insert_with(|| service.clone());
+        }
+    }
+
+    fn is_in_final_copy(&self, service: &ServiceName) -> bool {
+        let current = self.state.volume_move.as_ref().filter(|current| current.phase == VolumeMovePhase::FinalCopy);
+        let is_used = |volume: &VolumeName| self.state.services_using(volume).contains(service);
+        current.is_some_and(|current| current.destinations.keys().any(is_used))
+    }
+}

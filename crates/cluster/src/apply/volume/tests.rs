@@ -1,0 +1,199 @@
+use orca_model::command::step::Step;
+use orca_model::command::volume::Deletion;
+use orca_model::command::{Applied, Command, Entry, NewNode};
+use orca_model::event::Actor;
+use orca_model::id::ServiceName;
+use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::state::State;
+use orca_model::state::volume_move::Destination;
+use orca_model::version::ClusterVersion;
+use orca_model::volume::{Location, VolumeId, VolumeKind, VolumeRecord};
+
+use super::*;
+use crate::apply::Apply as _;
+use crate::apply::service::tests::deploy;
+
+const FILE: &str = r#"
+[[service]]
+name = "db"
+image = "db:1"
+volume = [{ name = "data", path = "/data" }]
+[[service]]
+name = "report"
+image = "report:1"
+volume = [{ name = "data", path = "/data", read_only = true }]
+"#;
+
+struct Moving {
+    state: State,
+    from: NodeId,
+    to: NodeId,
+}
+
+fn data() -> VolumeName {
+    "shop/data".parse().unwrap()
+}
+
+fn db() -> ServiceName {
+    "shop/db".parse().unwrap()
+}
+
+fn apply(state: &mut State, command: Command) -> Result<(), String> {
+    let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command };
+    match state.apply(state.generation.0 + 1, entry) {
+        Applied::Refused(refusal) => Err(refusal.to_string()),
+        Applied::Done { .. } | Applied::Unchanged { .. } => Ok(()),
+    }
+}
+
+impl Moving {
+    /// A move whose services are stopped for the final copy.
+    fn new() -> Moving {
+        let mut state = State { version: ClusterVersion::V2, ..State::default() };
+        for name in ["a", "b"] {
+            apply(&mut state, Command::Admit(NewNode::server(name, "", SealingPublicKey(Opaque(vec![]))))).unwrap();
+        }
+        deploy(&mut state, "shop", FILE);
+        let (from, to, location) = (NodeId(1), NodeId(2), Location::named(&data()));
+        let record = VolumeRecord {
+            id: VolumeId(1),
+            kind: VolumeKind::Named,
+            node: from,
+            location: location.clone(),
+            generation: 1,
+            status: VolumeStatus::Ready,
+            created: Timestamp(0),
+            retained: Vec::new(),
+        };
+        state.volumes.insert(data(), record);
+        let mut moving = Moving { state, from, to };
+        let destinations = [(data(), Destination { generation: 1, location })].into();
+        moving.update(VolumeUpdate::BeginMove { id: 7, to, destinations }).unwrap();
+        moving.update(VolumeUpdate::StopForMove { id: 7 }).unwrap();
+        assert_eq!(moving.stopped(), [true, true]);
+        moving
+    }
+
+    fn update(&mut self, update: VolumeUpdate) -> Result<(), String> {
+        apply(&mut self.state, Command::Volume(update))
+    }
+
+    fn step(&mut self, step: Step) {
+        let adopt = Command::Adopt { parent: self.state.generation, steps: vec![step], announcements: Vec::new() };
+        apply(&mut self.state, adopt).unwrap();
+    }
+
+    fn stopped(&self) -> Vec<bool> {
+        self.state.services.values().map(|deployed| deployed.stopped).collect()
+    }
+
+    /// The node and generation of the current copy, and the one retained copy.
+    fn copies(&self) -> (NodeId, u32, (NodeId, RetainedReason, bool)) {
+        let record = &self.state.volumes[&data()];
+        let [copy] = &record.retained[..] else { panic!("{record:?}") };
+        (record.node, record.generation, (copy.node, copy.reason, copy.deleting))
+    }
+}
+
+#[test]
+fn a_start_during_the_final_copy_is_refused_and_a_stop_outlasts_the_move() {
+    let mut moving = Moving::new();
+    assert!(apply(&mut moving.state, Command::Start { service: db() }).unwrap_err().contains("starts automatically"));
+    apply(&mut moving.state, Command::Stop { service: "shop/report".parse().unwrap() }).unwrap();
+    moving.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
+    assert_eq!(moving.stopped(), [false, true]);
+    // The leader may not have learned that the switch was committed.
+    moving.update(VolumeUpdate::AbortMove { id: 7, why: "timeout".to_owned() }).unwrap();
+    assert_eq!(moving.copies(), (moving.to, 2, (moving.from, RetainedReason::Superseded, false)));
+}
+
+#[test]
+fn a_container_that_came_and_went_during_the_final_copy_prevents_the_switch() {
+    let mut moving = Moving::new();
+    moving.step(Step::Place { service: db(), node: moving.from });
+    moving.step(Step::Forget { replica: orca_model::id::ReplicaId(moving.state.replicas_made) });
+    assert!(moving.update(VolumeUpdate::FinishMove { id: 7 }).unwrap_err().contains("during the final copy"));
+}
+
+#[test]
+fn an_aborted_move_starts_the_services_on_the_old_copy_and_cannot_be_finished_later() {
+    let mut moving = Moving::new();
+    moving.update(VolumeUpdate::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
+    assert_eq!(moving.update(VolumeUpdate::FinishMove { id: 7 }), Err("the move was cancelled".to_owned()));
+    assert_eq!(moving.stopped(), [false, false]);
+    assert_eq!(moving.copies(), (moving.from, 1, (moving.to, RetainedReason::Incomplete, true)));
+}
+
+#[test]
+fn a_volume_in_use_is_removed_only_if_it_has_no_data_and_is_as_the_user_saw_it() {
+    let mut moving = Moving::new();
+    let delete = |generation, status| {
+        VolumeUpdate::Delete(Deletion {
+            volume: data(),
+            id: VolumeId(1),
+            generation,
+            current: Some(status),
+            copies: Vec::new(),
+        })
+    };
+    moving.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
+    assert!(moving.update(delete(2, VolumeStatus::Ready)).unwrap_err().contains("in use by shop/db"));
+    assert!(moving.update(delete(2, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
+    moving.state.volumes.get_mut(&data()).unwrap().status = VolumeStatus::Missing;
+    assert!(moving.update(delete(1, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
+    moving.update(delete(2, VolumeStatus::Missing)).unwrap();
+    assert_eq!(moving.state.volumes[&data()].status, VolumeStatus::Deleting);
+    assert_eq!(moving.copies().2, (moving.from, RetainedReason::Superseded, false), "it may be the only data left");
+}
+
+#[test]
+fn a_service_counts_as_restarting_until_it_has_a_new_replica_even_if_another_move_begins() {
+    let mut moving = Moving::new();
+    moving.step(Step::Place { service: db(), node: moving.from });
+    moving.step(Step::Drain { replica: orca_model::id::ReplicaId(moving.state.replicas_made) });
+    moving.update(VolumeUpdate::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
+    let report: ServiceName = "shop/report".parse().unwrap();
+    moving.step(Step::Place { service: report.clone(), node: moving.from });
+    assert_eq!(moving.state.restarting_after_move(), BTreeSet::from([db()]), "its old replica is still stopping");
+
+    let destinations = [(data(), Destination { generation: 1, location: Location::Docker("other".to_owned()) })].into();
+    moving.update(VolumeUpdate::BeginMove { id: 8, to: moving.to, destinations }).unwrap();
+    assert!(moving.state.is_stopped_for_move(&db()) && !moving.state.is_stopped_for_move(&report));
+}
+
+#[test]
+fn a_hidden_image_volume_and_a_shared_host_directory_are_not_in_use() {
+    let mut moving = Moving::new();
+    let file = r#"
+[[service]]
+name = "web"
+image = "web:1"
+shared_paths = ["/shared"]
+volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path = "/own" }, { name = "new", path = "/hidden" }]
+"#;
+    deploy(&mut moving.state, "blog", file);
+    let web: ServiceName = "blog/web".parse().unwrap();
+    let template = moving.state.volumes[&data()].clone();
+    for (path, host, is_used) in [
+        ("/shared", Some("/srv/shared"), false),
+        ("/own", Some("/srv/own"), true),
+        ("/hidden", None, false),
+        ("/visible", None, true),
+    ] {
+        let (service, path) = (web.service.clone(), path.to_owned());
+        let (volume, location, kind) = match host {
+            Some(host) => {
+                (VolumeName::of_host(&web, host), Location::Host(host.to_owned()), VolumeKind::Host { service, path })
+            }
+            None => {
+                (VolumeName::of_image(&web, &path), Location::Docker(path.clone()), VolumeKind::Image { service, path })
+            }
+        };
+        moving.state.volumes.insert(volume.clone(), VolumeRecord { kind, location, ..template.clone() });
+        let moves_along = moving.state.volume_group([&volume]).services.contains(&web);
+        assert_eq!(moves_along, is_used || host.is_none(), "{volume}");
+        let current = Some(VolumeStatus::Ready);
+        let deletion = Deletion { volume: volume.clone(), id: template.id, generation: 1, current, copies: Vec::new() };
+        assert_eq!(moving.update(VolumeUpdate::Delete(deletion)).is_err(), is_used, "{volume}");
+    }
+}

@@ -1,0 +1,238 @@
+//! Warnings of a plan about changes that are valid, but usually mistakes that put data at risk: a service that starts on an
+//! empty volume because something was renamed, and settings that turn off backups or notifications.
+
+pub mod ineffective;
+
+use std::collections::BTreeSet;
+
+use orca_model::backup::VolumeName;
+use orca_model::command::put::PutServices;
+use orca_model::id::{Label, ServiceName};
+use orca_model::spec::{Service, Settings, Volume, VolumeSource};
+use orca_model::state::State;
+use orca_model::volume::scan::{Content, DataPath};
+use orca_model::volume::{Location, VolumeKind};
+
+use super::put::CallerScope;
+use crate::view::View;
+
+/// `is_complete` says that `put` has all services of the project's files, so that an absent service may have been renamed.
+pub fn of_services(state: &State, put: &PutServices, reach: CallerScope, is_complete: bool) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (label, spec) in &put.services {
+        let name = ServiceName::new(put.project.clone(), label.clone());
+        match state.services.get(&name).filter(|deployed| deployed.removal.is_none()) {
+            Some(deployed) => warnings.extend(changed_mounts(state, &name, deployed.spec(), spec)),
+            None if is_complete => warnings.extend(renamed_service(state, put, &name, spec)),
+            None => {}
+        }
+        warnings.extend(covered_image_volumes(state, &name, spec));
+    }
+    // The names of other projects are not disclosed to a caller who is limited to one.
+    if reach == CallerScope::Cluster {
+        warnings.extend(renamed_project(state, put));
+    }
+    warnings
+}
+
+/// Services with several replicas and data that Orca neither pins nor gives to the next replica.
+pub fn of_replicas(view: View<'_>, put: &PutServices) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (label, spec) in put.services.iter().filter(|(_, spec)| spec.replicas > 1) {
+        let name = ServiceName::new(put.project.clone(), label.clone());
+        let mut reported = Vec::new();
+        for (id, placement) in view.state.placements_of(&name) {
+            if let Some(seen) = view.inventory.observed(placement.node) {
+                reported.extend(seen.volumes.paths_of(id));
+            }
+        }
+        warnings.extend(unprotected_paths(&name, spec, &reported));
+    }
+    warnings
+}
+
+fn unprotected_paths(name: &ServiceName, spec: &Service, reported: &[(&String, &DataPath)]) -> Vec<String> {
+    let is_declared =
+        |path: &str| spec.container.shared_paths.contains(path) || spec.container.ephemeral_paths.contains(path);
+    let of_images = reported.iter().filter(|(path, found)| {
+        let is_mounted = spec.volumes.iter().any(|volume| volume.path == **path);
+        matches!(found.location, Location::Docker(_)) && found.content == Content::Data && !is_mounted
+    });
+    let of_images: BTreeSet<&String> = of_images.map(|(path, _)| *path).filter(|path| !is_declared(path)).collect();
+    let of_images = of_images.into_iter().map(|path| {
+        format!(
+            "{name} has several replicas, so each new one starts with an empty {path}, and the replaced data is deleted \
+             after 7 days; use one replica, or list the path in `ephemeral_paths`"
+        )
+    });
+    let of_hosts = writable(spec).filter(|volume| !is_declared(&volume.path)).filter_map(|volume| {
+        let VolumeSource::Host(host) = &volume.source else { return None };
+        // Before the first report, only the name can tell a socket or a device.
+        let is_special = host.ends_with(".sock")
+            || host.starts_with("/dev/")
+            || reported.iter().any(|(path, found)| **path == volume.path && found.content == Content::NotDirectory);
+        (!is_special).then(|| {
+            format!(
+                "{name} has several replicas, which write to {host} concurrently and see different files on each \
+                 node; use one replica, or list {} in `shared_paths`",
+                volume.path
+            )
+        })
+    });
+    of_images.chain(of_hosts).collect()
+}
+
+pub fn of_settings(old: &Settings, new: &Settings) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut warn = |is_due: bool, text: &str| warnings.extend(is_due.then(|| format!("cluster.toml {text}")));
+    match (&old.backup, &new.backup) {
+        (Some(_), None) => warn(true, "turns off backups: it has no [backup] table, and replaces all current settings"),
+        (Some(old), Some(new)) => {
+            warn(
+                old.schedule.is_some() && new.schedule.is_none(),
+                "turns off scheduled backups: `schedule` is missing",
+            );
+            warn(old.drill.is_some() && new.drill.is_none(), "turns off scheduled restore tests: `drill` is missing");
+            let text = format!("changes the backup repository: existing backups stay in {}", old.repository);
+            warn(old.repository != new.repository, &text);
+        }
+        (None, _) => {}
+    }
+    let events = |settings: &Settings| settings.notify.iter().flat_map(|notify| notify.events.clone()).collect();
+    let (before, after): (BTreeSet<_>, BTreeSet<_>) = (events(old), events(new));
+    if new.notify.is_empty() {
+        let text = "turns off notifications: it has no [[notify]] table, and replaces all current settings";
+        warn(!old.notify.is_empty(), text);
+    } else {
+        let dropped: Vec<String> = before.difference(&after).map(ToString::to_string).collect();
+        warn(!dropped.is_empty(), &format!("turns off notifications of {}", dropped.join(", ")));
+        warn(new.notify.len() < old.notify.len(), "removes a notification receiver");
+    }
+    warnings
+}
+
+/// Paths of an existing service that no longer lead to the data they had.
+fn changed_mounts(state: &State, name: &ServiceName, old: &Service, new: &Service) -> Vec<String> {
+    let had_data = |volume: &&Volume| match &volume.source {
+        VolumeSource::Named(label) => exists(state, &name.project, label),
+        VolumeSource::Host(_) => true,
+    };
+    let changed = |was: &Volume| {
+        let (path, source) = (&was.path, describe(&was.source));
+        let Some(now) = new.volumes.iter().find(|now| now.path == *path) else {
+            return Some(format!("{name} starts without its data at {path}: {source} is no longer mounted there"));
+        };
+        let result = match &now.source {
+            same if *same == was.source => return None,
+            VolumeSource::Named(label) if !exists(state, &name.project, label) => "which is new and starts empty",
+            VolumeSource::Named(_) | VolumeSource::Host(_) => "and no files are copied to it",
+        };
+        Some(format!("{name} mounts {} at {path}, {result}; its data stays in {source}", describe(&now.source)))
+    };
+    writable(old).filter(had_data).filter_map(changed).collect()
+}
+
+/// Mounts that hide the data in a `VOLUME` of the image for the first time.
+fn covered_image_volumes(state: &State, name: &ServiceName, new: &Service) -> Vec<String> {
+    let current = state.services.get(name).map(|deployed| deployed.spec().volumes.as_slice()).unwrap_or_default();
+    let covered = |(volume, service, path): (&VolumeName, &Label, &String)| {
+        let is_there = |mount: &&Volume| mount.path.trim_end_matches('/') == path.trim_end_matches('/');
+        let mount = new.volumes.iter().find(is_there).filter(|_| *service == name.service)?;
+        let source = describe(&mount.source);
+        let text =
+            format!("{name} mounts {source} at {path}, and no files are copied to it; its data stays in {volume}");
+        current.iter().find(is_there).is_none().then_some(text)
+    };
+    image_volumes(state, &name.project).filter_map(covered).collect()
+}
+
+/// A new service, in a project with data that none of the services in its files uses.
+fn renamed_service(state: &State, put: &PutServices, name: &ServiceName, spec: &Service) -> Option<String> {
+    let has_new_volume = new_volumes(state, &name.project, spec).next().is_some();
+    let is_used = |label: &Label| put.services.values().any(|spec| spec.named_volumes().any(|used| used == label));
+    let named = named_volumes(state).into_iter();
+    let named = named.filter(|it| has_new_volume && it.project == name.project && !is_used(&it.volume));
+    // The volumes of an image are unknown until it runs, so a service is recognized by its image.
+    let is_same_image = |service: &Label| {
+        let former = state.services.get(&ServiceName::new(name.project.clone(), service.clone()));
+        former.is_none_or(|former| former.spec().source == spec.source)
+    };
+    let of_images = image_volumes(state, &name.project)
+        .filter(|(_, service, _)| !put.services.contains_key(*service) && is_same_image(service));
+    let unused: Vec<String> = named.chain(of_images.map(|(it, ..)| it.clone())).map(|it| it.to_string()).collect();
+    (!unused.is_empty()).then(|| {
+        format!(
+            "{name} is new and starts empty, while no service in the files uses the data in {}; if you renamed a \
+             service or a volume, restore the previous name",
+            unused.join(", ")
+        )
+    })
+}
+
+/// A new project with the volumes or stateful services of another. Its name defaults to that of its directory.
+fn renamed_project(state: &State, put: &PutServices) -> Option<String> {
+    let (project, named) = (&put.project, named_volumes(state));
+    if state.services.keys().any(|name| name.project == *project) {
+        return None;
+    }
+    let fresh: BTreeSet<&Label> = put.services.values().flat_map(|spec| new_volumes(state, project, spec)).collect();
+    let of_images = state.volumes.iter().filter(
+        |(_, record)| matches!(&record.kind, VolumeKind::Image { service, .. } if put.services.contains_key(service)),
+    );
+    let similar = named.iter().filter(|it| fresh.contains(&it.volume)).chain(of_images.map(|(it, _)| it));
+    let is_candidate = |it: &&VolumeName| it.project != *project && !state.previews.contains_key(&it.project);
+    // A project that was removed is the likelier original than one that still runs.
+    let is_running = |it: &&VolumeName| state.services.keys().any(|name| name.project == it.project);
+    let volume = similar.filter(is_candidate).min_by_key(is_running)?;
+    let other = &volume.project;
+    Some(format!(
+        "project {project} is new and its volumes start empty, while {volume} has data; if you renamed the project or \
+         its directory, set `project = \"{other}\"` in service.toml"
+    ))
+}
+
+fn exists(state: &State, project: &Label, volume: &Label) -> bool {
+    state.volume_home(project, volume).is_some()
+}
+
+fn writable(spec: &Service) -> impl Iterator<Item = &Volume> {
+    spec.volumes.iter().filter(|volume| !volume.read_only)
+}
+
+fn new_volumes<'a>(state: &'a State, project: &'a Label, spec: &'a Service) -> impl Iterator<Item = &'a Label> {
+    spec.named_volumes().filter(move |label| !exists(state, project, label))
+}
+
+/// All named volumes that exist, including those without a record in a cluster of version 1.
+fn named_volumes(state: &State) -> BTreeSet<VolumeName> {
+    let recorded = state.volumes.iter().filter(|(_, record)| record.kind == VolumeKind::Named);
+    let placed = state.services.iter().filter(|(_, deployed)| deployed.home.is_some());
+    let declared = placed.flat_map(|(name, deployed)| {
+        deployed
+            .spec()
+            .named_volumes()
+            .map(|volume| VolumeName { project: name.project.clone(), volume: volume.clone() })
+    });
+    recorded.map(|(name, _)| name.clone()).chain(declared).collect()
+}
+
+/// The image volumes of a project, each with its service and path.
+fn image_volumes<'a>(
+    state: &'a State,
+    project: &'a Label,
+) -> impl Iterator<Item = (&'a VolumeName, &'a Label, &'a String)> {
+    state.volumes.iter().filter_map(move |(name, record)| match &record.kind {
+        VolumeKind::Image { service, path } if name.project == *project => Some((name, service, path)),
+        VolumeKind::Image { .. } | VolumeKind::Named | VolumeKind::Host { .. } => None,
+    })
+}
+
+fn describe(source: &VolumeSource) -> String {
+    match source {
+        VolumeSource::Named(label) => format!("volume {label}"),
+        VolumeSource::Host(path) => format!("host path {path}"),
+    }
+}
+
+#[cfg(test)]
+mod tests;

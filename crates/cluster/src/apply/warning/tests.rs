@@ -1,0 +1,127 @@
+use expect_test::expect;
+use orca_config::toml::{SourceFile, settings};
+use orca_model::id::NodeId;
+use orca_model::time::Timestamp;
+use orca_model::volume::{Location, VolumeId, VolumeRecord, VolumeStatus};
+
+use super::*;
+use crate::apply::put::tests::put;
+use crate::apply::service::tests::deploy;
+
+fn service(name: &str, volume: &str) -> String {
+    format!("[[service]]\nname = \"{name}\"\nimage = \"postgres:17\"\nvolume = [{volume}]\n")
+}
+
+fn named(volume: &str) -> String {
+    format!("{{ name = \"{volume}\", path = \"/data\" }}")
+}
+
+/// `shop/db` has been placed with this volume.
+fn running(volume: &str) -> State {
+    let mut state = State::default();
+    deploy(&mut state, "shop", &service("db", volume));
+    state.services.get_mut(&"shop/db".parse().unwrap()).unwrap().home = Some(NodeId(1));
+    state
+}
+
+fn warned(state: &State, project: &str, text: &str) -> String {
+    of_services(state, &put(project, text), CallerScope::Cluster, true).join("\n")
+}
+
+#[test]
+fn a_renamed_volume_service_or_project_is_reported_with_the_place_of_the_data() {
+    let state = running(&named("data"));
+    expect!["shop/db mounts volume pg at /data, which is new and starts empty; its data stays in volume data"]
+        .assert_eq(&warned(&state, "shop", &service("db", &named("pg"))));
+    expect!["shop/db starts without its data at /data: volume data is no longer mounted there"].assert_eq(&warned(
+        &state,
+        "shop",
+        &service("db", ""),
+    ));
+    assert!(warned(&state, "shop", &service("pg", &named("pg"))).contains("uses the data in shop/data"));
+    assert!(warned(&state, "shop-2", &service("db", &named("data"))).contains("set `project = \"shop\"`"));
+}
+
+#[test]
+fn a_changed_host_directory_is_reported() {
+    let host = |path: &str| format!("{{ host = \"{path}\", path = \"/data\" }}");
+    let (old, new) = (put("shop", &service("db", &host("/opt/a"))), put("shop", &service("db", &host("/opt/b"))));
+    let spec = |put: &PutServices| put.services.values().next().unwrap().clone();
+    let warnings = changed_mounts(&State::default(), &"shop/db".parse().unwrap(), &spec(&old), &spec(&new));
+    expect![
+        "shop/db mounts host path /opt/b at /data, and no files are copied to it; its data stays in host path /opt/a"
+    ]
+    .assert_eq(&warnings.join("\n"));
+}
+
+#[test]
+fn data_in_an_image_volume_is_reported_when_it_is_covered_or_its_service_is_renamed() {
+    let mut state = running("");
+    let record = VolumeRecord {
+        id: VolumeId(1),
+        kind: VolumeKind::Image { service: "db".parse().unwrap(), path: "/data".to_owned() },
+        node: NodeId(1),
+        location: Location::Docker("0123".to_owned()),
+        generation: 1,
+        status: VolumeStatus::Ready,
+        created: Timestamp(1),
+        retained: Vec::new(),
+    };
+    state.volumes.insert("shop/db-data".parse().unwrap(), record);
+    assert_eq!(warned(&state, "shop", &service("db", "")), "");
+    for (project, text) in
+        [("shop", service("db", &named("pg"))), ("shop", service("pg", "")), ("new", service("db", ""))]
+    {
+        assert!(warned(&state, project, &text).contains("shop/db-data"), "{project}: {text}");
+    }
+}
+
+#[test]
+fn changes_that_keep_the_data_cause_no_warning() {
+    let state = running(&named("data"));
+    let db = service("db", &named("data"));
+    for text in [db.clone(), service("pg", &named("data")), db.clone() + &service("cache", &named("cache"))] {
+        assert_eq!(warned(&state, "shop", &text), "", "{text}");
+    }
+    assert_eq!(warned(&state, "blog", &service("db", &named("posts"))), "");
+    let picked = put("shop", &service("cache", &named("cache")));
+    assert!(of_services(&state, &picked, CallerScope::Cluster, false).is_empty(), "the files may still have `db`");
+    assert!(
+        of_services(&state, &put("blog", &db), CallerScope::Project, true).is_empty(),
+        "other projects stay hidden"
+    );
+}
+
+#[test]
+fn settings_that_turn_off_backups_or_notifications_are_reported() {
+    let read = |text: &str| settings(&SourceFile { name: "cluster.toml".to_owned(), text: text.to_owned() }).unwrap();
+    let (backup, schedule) = ("[backup]\nrepository = \"/mnt/a\"\n", "schedule = \"0 3 * * *\"\n");
+    let notify = |events: &str| format!("[[notify]]\nwebhook = \"https://a.test\"\nevents = [{events}]\n");
+    let all = read(&format!("{backup}{schedule}{}", notify("\"node_dead\", \"backup_failed\"")));
+    assert!(of_settings(&all, &all).is_empty() && of_settings(&read(""), &all).is_empty());
+    expect![[r#"
+        cluster.toml turns off backups: it has no [backup] table, and replaces all current settings
+        cluster.toml turns off notifications: it has no [[notify]] table, and replaces all current settings"#]]
+    .assert_eq(&of_settings(&all, &read("")).join("\n"));
+    let fewer = of_settings(&all, &read(&format!("{}{}", backup.replace("/a", "/b"), notify("\"node_dead\""))));
+    expect![[r#"
+        cluster.toml turns off scheduled backups: `schedule` is missing
+        cluster.toml changes the backup repository: existing backups stay in /mnt/a
+        cluster.toml turns off notifications of backup-failed"#]]
+    .assert_eq(&fewer.join("\n"));
+}
+
+#[test]
+fn several_replicas_with_undeclared_data_are_reported() {
+    let found = |content| DataPath { location: Location::Docker("0123".to_owned()), content };
+    let (path, name) = ("/cache".to_owned(), "shop/db".parse().unwrap());
+    let warned = |volume: &str, more: &str, content| {
+        let put = put("shop", &format!("{}replicas = 2\n{more}", service("db", volume)));
+        unprotected_paths(&name, put.services.values().next().unwrap(), &[(&path, &found(content))]).join("\n")
+    };
+    let host = "{ host = \"/opt/a\", path = \"/data\" }";
+    assert!(warned("", "", Content::Data).contains("an empty /cache"));
+    assert!(warned(host, "", Content::Empty).contains("list /data in `shared_paths`"));
+    assert_eq!(warned("{ host = \"/run/a.sock\", path = \"/a\" }", "", Content::Empty), "");
+    assert_eq!(warned(host, "shared_paths = [\"/data\"]\nephemeral_paths = [\"/cache\"]", Content::Data), "");
+}

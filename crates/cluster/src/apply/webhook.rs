@@ -1,0 +1,107 @@
+//! Commands about webhooks.
+
+use orca_model::command::{Detail, Refusal};
+use orca_model::event::EventKind;
+use orca_model::secret::TokenId;
+use orca_model::time::Timestamp;
+use orca_model::webhook::{
+    Handled, POLLED, Pending, Polled, Progress, PushOutcome, WEBHOOKS_MAX, Webhook, WebhookTarget, WebhookUpdate,
+};
+
+use super::Change;
+
+impl Change<'_> {
+    pub(super) fn update_webhooks(&mut self, update: WebhookUpdate) -> Result<Option<Detail>, Refusal> {
+        match update {
+            WebhookUpdate::Add { id, webhook } => self.add_webhook(id, *webhook),
+            WebhookUpdate::Remove { id } => {
+                let webhook = self.state.webhooks.hooks.remove(&id).ok_or(Refusal::NoWebhook(id.to_string()))?;
+                self.say(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
+                Ok(Some(Detail::None))
+            }
+            WebhookUpdate::Take { id, delivery, mut push } => {
+                let at = self.at;
+                // Beside a commit from the future, all that follow would be older.
+                push.commit.at = push.commit.at.min(self.wall());
+                let webhook = self.webhook(&id)?;
+                // Of two that came at the same time, the second finds what the first has left.
+                if webhook.judge(delivery.as_deref(), &push).is_err() {
+                    return Ok(None);
+                }
+                webhook.progress.take(delivery, push, at);
+                Ok(Some(Detail::None))
+            }
+            WebhookUpdate::Ask { id } => {
+                let since = self.at;
+                let progress = match &id {
+                    Some(id) => &mut self.webhook(id)?.progress,
+                    None => self.polled().ok_or_else(|| Refusal::NoWebhook(POLLED.to_owned()))?,
+                };
+                progress.pending = Some(Pending { since, commit: None });
+                Ok(Some(Detail::None))
+            }
+            WebhookUpdate::Finish { id, since, handled } => self.finish_push(id.as_ref(), since, handled),
+        }
+    }
+
+    fn webhook(&mut self, id: &TokenId) -> Result<&mut Webhook, Refusal> {
+        self.state.webhooks.hooks.get_mut(id).ok_or_else(|| Refusal::NoWebhook(id.to_string()))
+    }
+
+    /// Begins anew where `[gitops]` names another repository than before, or other files of it.
+    fn polled(&mut self) -> Option<&mut Progress> {
+        let named = Polled::anew(self.state.settings.gitops.as_ref()?)?;
+        let polled = &mut self.state.webhooks.polled;
+        if !polled.as_ref().is_some_and(|polled| polled.is_same(&named)) {
+            *polled = Some(named);
+        }
+        polled.as_mut().map(|polled| &mut polled.progress)
+    }
+
+    fn add_webhook(&mut self, id: TokenId, webhook: Webhook) -> Result<Option<Detail>, Refusal> {
+        let hooks = &self.state.webhooks.hooks;
+        if hooks.values().any(|other| other.name == webhook.name) || hooks.contains_key(&id) {
+            return Err(Refusal::WebhookTaken(webhook.name));
+        }
+        if hooks.len() >= WEBHOOKS_MAX {
+            return Err(Refusal::TooManyWebhooks);
+        }
+        if let Some(key) = self.state.data_keys.get_mut(&webhook.secret.key) {
+            key.uses += 1;
+        }
+        let what = match &webhook.target {
+            WebhookTarget::Infra { .. } => "deploys its projects".to_owned(),
+            WebhookTarget::Redeploy(service) => format!("redeploys {service}"),
+        };
+        let text = format!("webhook {} created: a push to {} of {} {what}", webhook.name, webhook.branch, webhook.repo);
+        self.say(EventKind::WebhookCreated, None, text);
+        self.state.webhooks.hooks.insert(id, webhook);
+        Ok(Some(Detail::None))
+    }
+
+    fn finish_push(
+        &mut self,
+        id: Option<&TokenId>,
+        since: Option<Timestamp>,
+        handled: Handled,
+    ) -> Result<Option<Detail>, Refusal> {
+        let handled = Handled { at: self.wall(), ..handled };
+        let text = handled.outcome.clone();
+        let kind = if handled.ending == PushOutcome::Failed { EventKind::PushFailed } else { EventKind::Pushed };
+        let (progress, name): (&mut Progress, String) = match id {
+            // It may have been removed meanwhile.
+            Some(id) => match self.state.webhooks.hooks.get_mut(id) {
+                Some(webhook) => (&mut webhook.progress, webhook.name.clone()),
+                None => return Ok(None),
+            },
+            None => match self.polled() {
+                Some(progress) => (progress, POLLED.to_owned()),
+                None => return Ok(None),
+            },
+        };
+        if progress.finish(since, handled) {
+            self.say(kind, None, format!("{name}: {text}"));
+        }
+        Ok(Some(Detail::None))
+    }
+}

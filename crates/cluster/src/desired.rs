@@ -1,0 +1,156 @@
+//! Computes the desired state of a replica from the cluster state.
+
+#[cfg(test)]
+mod delta_tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use orca_model::desired::{Container, DesiredModule, DesiredPhase, DesiredReplica, Workload};
+use orca_model::id::{Revision, ServiceName};
+use orca_model::secret::SecretName;
+use orca_model::spec::container::PullPolicy;
+use orca_model::spec::{Check, Probe, Service, Source, Transport};
+use orca_model::state::RevisionRecord;
+use orca_model::time::Timestamp;
+
+/// One replica as its node needs it: what never changes in its life, and what newer revisions may change.
+/// `means` says which secret a name in a template stands for; `runs` are those it was given.
+pub(crate) fn replica_goal(
+    service: &ServiceName,
+    revision: Revision,
+    duty: DesiredPhase,
+    template: &RevisionRecord,
+    newest: &RevisionRecord,
+    means: impl Fn(&str) -> Option<SecretName>,
+    runs: BTreeMap<String, Timestamp>,
+) -> DesiredReplica {
+    let spec = &template.spec;
+    let named = spec.secrets().into_iter().chain(newest.spec.probe_secrets());
+    let secrets = named.filter_map(|name| Some((name.to_owned(), means(name)?))).collect();
+    let probe = |probe: &Option<Probe>| probe.as_ref().map(|probe| as_asked(probe, &newest.spec));
+    DesiredReplica {
+        service: service.clone(),
+        revision,
+        duty,
+        attach_timeout: None,
+        workload: workload(spec, template),
+        port: spec.listens_on().map(|(port, _)| port),
+        datagrams: matches!(spec.listens_on(), Some((_, Transport::Udp))),
+        env: spec.env.clone(),
+        secrets,
+        resources: spec.resources,
+        liveness: probe(&newest.spec.liveness),
+        readiness: probe(&newest.spec.readiness),
+        runs,
+        deploy: newest.spec.deploy.clone(),
+    }
+}
+
+/// The same of an attempt: nothing asks it anything and nobody reaches it, whatever its service is otherwise.
+pub(crate) fn attempt_goal(goal: DesiredReplica, command: Option<&[String]>) -> DesiredReplica {
+    let mut workload = goal.workload;
+    if let (Workload::Container(container), Some(command)) = (&mut workload, command) {
+        container.command = command.to_vec();
+    }
+    let (port, datagrams, liveness, readiness) = (None, false, None, None);
+    DesiredReplica { workload, port, datagrams, liveness, readiness, runs: BTreeMap::new(), ..goal }
+}
+
+/// How long a container waits for its client: long enough for a leader change. The wait counts towards a job's timeout, so
+/// it leaves half of that to a job whose client has gone.
+pub(crate) fn attach_timeout(spec: &Service) -> Duration {
+    const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
+    spec.job.as_ref().map_or(ATTACH_TIMEOUT, |job| ATTACH_TIMEOUT.min(job.timeout / 2))
+}
+
+/// A probe as the proxy would ask: in the protocol that the replicas speak, and naming the host which clients name, if it
+/// was not told another. Many frameworks refuse what they do not know.
+fn as_asked(probe: &Probe, spec: &Service) -> Probe {
+    let mut probe = probe.clone();
+    if let Check::Http(_) = probe.check {
+        probe.http.protocol = spec.edge.protocol;
+        probe.http.host = probe.http.host.or_else(|| spec.probe_host().map(str::to_owned));
+    }
+    probe
+}
+
+pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
+    match &spec.source {
+        Source::Image(image) => Workload::Container(Container {
+            image: image.clone(),
+            digest: record.digest.clone(),
+            pull: (record.pull || spec.container.pull_policy == PullPolicy::Always) && record.digest.is_none(),
+            registry: spec.registry.clone(),
+            command: spec.command.clone(),
+            secrets_as: spec.secrets_as,
+            volumes: spec.volumes.clone(),
+            mounts: BTreeMap::new(),
+            host: spec.host,
+            init: spec.init,
+            options: Box::new(spec.container.clone()),
+        }),
+        Source::Module(module) => Workload::Module(DesiredModule {
+            path: module.path.clone(),
+            digest: module.digest.clone().unwrap_or_default(),
+            limits: spec.limits.clone(),
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use orca_config::toml::{SourceFile, project};
+    use orca_model::event::Actor;
+    use orca_model::id::Label;
+    use orca_model::spec::Protocol;
+
+    use super::*;
+
+    pub fn record(text: &str) -> RevisionRecord {
+        let text = format!("[[service]]\nname = \"web\"\nimage = \"a\"\nport = 80\n{text}");
+        let file = SourceFile { name: "service.toml".to_owned(), text };
+        let spec = project(&file, &Label::new("shop").unwrap()).unwrap().services.into_values().next().unwrap();
+        RevisionRecord {
+            spec,
+            template: Revision(1),
+            digest: None,
+            built_on: BTreeSet::new(),
+            pull: false,
+            at: Timestamp(1),
+            by: Actor::Orca,
+            note: String::new(),
+            unreleased: false,
+            awaits: Default::default(),
+            scaled: false,
+            promoted: false,
+        }
+    }
+
+    #[test]
+    fn probes_are_those_of_now_with_their_host_and_their_secrets() {
+        let made_from = record("domain = \"old.test\"\ncommand = [\"a\", \"${secrets.A}\"]\n");
+        let newest = record(
+            "domains = [\"new.test\", \"also.test\"]\nliveness.exec = [\"check\", \"${secrets.B}\"]\nreadiness.path = \"/\"\n",
+        );
+        let service: ServiceName = "shop/web".parse().unwrap();
+        let means = |name: &str| name.parse().ok();
+        let goal = |newest: &RevisionRecord| {
+            replica_goal(&service, Revision(1), DesiredPhase::Run, &made_from, newest, means, BTreeMap::new())
+        };
+        let DesiredReplica { readiness, secrets, .. } = goal(&newest);
+        assert_eq!(readiness.unwrap().http.host.as_deref(), Some("new.test"));
+        assert_eq!(secrets.keys().collect::<Vec<_>>(), ["A", "B"]);
+        assert_eq!(goal(&newest).replica_secrets(), BTreeSet::from([&secrets["A"]]), "only the probe uses B");
+        // What was asked for is asked, and without a domain it is the address.
+        let own = record("domain = \"new.test\"\nreadiness = { path = \"/\", host = \"own.test\" }\n");
+        assert_eq!(goal(&own).readiness.unwrap().http.host.as_deref(), Some("own.test"));
+        assert_eq!(goal(&record("readiness.path = \"/\"\n")).readiness.unwrap().http.host, None);
+        assert_eq!(goal(&record("domain = \"a.test\"\nreadiness.tcp = true\n")).readiness.unwrap().http.host, None);
+        let mut h2c = record("readiness.path = \"/\"\n");
+        h2c.spec.edge.protocol = Protocol::H2c;
+        assert_eq!(goal(&h2c).readiness.unwrap().http.protocol, Protocol::H2c);
+    }
+}

@@ -1,0 +1,134 @@
+//! Deltas between desired states.
+
+use std::time::Duration;
+
+use orca_model::desired::DesiredPhase;
+use orca_model::id::Revision;
+use orca_model::route::Absence;
+use orca_model::secret::Opaque;
+use orca_model::spec::{Exposure, Transport};
+use proptest::collection::btree_map;
+use proptest::prelude::*;
+
+use super::tests::record;
+use crate::desired::replica_goal;
+
+fn part(revision: u64) -> Arc<DesiredReplica> {
+    let (service, record) = ("app/web".parse().unwrap(), record(""));
+    let part =
+        replica_goal(&service, Revision(revision), DesiredPhase::Run, &record, &record, |_| None, BTreeMap::new());
+    Arc::new(part)
+}
+
+fn upstream(seconds: u64) -> Upstream {
+    Upstream {
+        backends: vec![],
+        absence: Absence::Starting,
+        response_timeout: Duration::from_secs(seconds),
+        response_head_max: None,
+        measured: false,
+        rewrites: Default::default(),
+        edge: Default::default(),
+        secrets: Default::default(),
+        module: true,
+        hold: None,
+        leaving: BTreeMap::new(),
+        endpoint: Default::default(),
+    }
+}
+
+fn goal() -> impl Strategy<Value = DesiredState> {
+    let name = |service: u8| -> ServiceName { format!("app/s{service}").parse().unwrap() };
+    let small = || btree_map(0..5u8, 0..3u8, 0..5);
+    (any::<(u64, u64, u64)>(), small(), small(), small(), small()).prop_map(
+        move |((count, generation, tables), replicas, routes, services, secrets)| DesiredState {
+            number: DesiredStateVersion { term: 1, count },
+            generation: Generation(generation),
+            volumes: DesiredVolumes { rescan: [(ReplicaId(tables), Revision(1))].into(), copies: Vec::new() },
+            replicas: replicas.into_iter().map(|(id, at)| (ReplicaId(id.into()), part(at.into()))).collect(),
+            tables: Tables {
+                number: DesiredStateVersion { term: 1, count: tables },
+                generation: Generation(tables),
+                routes: (routes.into_iter())
+                    .map(|(path, service)| (RouteKey::try_from(format!("a.test/{path}")).unwrap(), name(service)))
+                    .collect(),
+                services: services
+                    .into_iter()
+                    .map(|(at, seconds)| (name(at), Arc::new(upstream(seconds.into()))))
+                    .collect(),
+                certificates: Certificates {
+                    chains: secrets.iter().map(|(at, value)| (format!("{at}.test"), value.to_string())).collect(),
+                    ..Certificates::default()
+                },
+                neighbours: (secrets.iter())
+                    .map(|(id, port)| (NodeId(u64::from(*id)), ([10, 0, 0, *id], u16::from(*port)).into()))
+                    .collect(),
+                service_cidr: Ipv4Net::new([10, (tables % 3) as u8, 0, 0].into(), 16).ok(),
+                xdp: XdpMode::ALL[secrets.len() % 3],
+                exposed: (secrets.iter())
+                    .filter_map(|(at, value)| {
+                        let exposure = Exposure {
+                            to: u16::from(*value).try_into().ok()?,
+                            from: [].into(),
+                            proxy_protocol: false,
+                            limits: Default::default(),
+                        };
+                        let port = ExposedPort { number: u16::from(*at).try_into().ok()?, transport: Transport::Udp };
+                        Some((port, Exposed::new(name(*at), exposure)))
+                    })
+                    .collect(),
+            },
+            keys: (secrets.iter())
+                .map(|(at, value)| (KeyName::Host(format!("{at}.test")), Sealed(Opaque(vec![*value]))))
+                .collect(),
+            forwarding: LogDestinations { node: format!("n{}", generation % 3), ..LogDestinations::default() },
+            allow_outbound: (0..generation % 3).map(|at| format!("10.{at}.0.0/16").parse().unwrap()).collect(),
+            secrets: (secrets.into_iter())
+                .map(|(at, value)| (format!("S{at}").parse().unwrap(), Sealed(Opaque(vec![value]))))
+                .collect(),
+        },
+    )
+}
+
+proptest! {
+    #[test]
+    fn a_goal_and_what_changed_after_it_are_the_next_goal(before in goal(), after in goal()) {
+        let sent = serde_json::to_string(&DesiredStateDelta::between(&before, &after)).unwrap();
+        let changes: DesiredStateDelta = serde_json::from_str(&sent).unwrap();
+        let mut goal = before;
+        prop_assert!(changes.apply_to(&mut goal));
+        prop_assert_eq!(goal, after);
+    }
+
+    #[test]
+    fn changes_of_another_goal_change_nothing(before in goal(), after in goal(), other in goal()) {
+        prop_assume!(other.number != before.number);
+        let mut goal = other.clone();
+        prop_assert!(!DesiredStateDelta::between(&before, &after).apply_to(&mut goal));
+        prop_assert_eq!(goal, other);
+    }
+}
+
+#[test]
+fn one_replica_among_hundreds_is_told_in_a_few_hundred_bytes() {
+    let replicas = (1..=500).map(|id| (ReplicaId(id), part(1))).collect();
+    let before = DesiredState { replicas, ..DesiredState::default() };
+    let mut after = DesiredState { number: DesiredStateVersion { term: 1, count: 1 }, ..before.clone() };
+    after.replicas.insert(ReplicaId(501), part(2));
+    let told = serde_json::to_string(&DesiredStateDelta::between(&before, &after)).unwrap();
+    assert!(told.len() < 2_000, "{}", told.len());
+}
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ipnet::Ipv4Net;
+use orca_model::certificate::KeyName;
+use orca_model::desired::delta::DesiredStateDelta;
+use orca_model::desired::{DesiredReplica, DesiredState, LogDestinations};
+use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
+use orca_model::network::xdp::XdpMode;
+use orca_model::route::{Certificates, Exposed, RouteKey, Tables, Upstream};
+use orca_model::secret::Sealed;
+use orca_model::spec::ExposedPort;
+use orca_model::volume::scan::DesiredVolumes;

@@ -1,0 +1,852 @@
+//! The leader's state machine for one term. It is created with the current state and an empty inventory when leadership
+//! is confirmed, and dropped when leadership is lost, so no data carries over between terms.
+//!
+//! Its inputs are new states, reports, heartbeats, proposal results and timeouts. Its outputs are [`LeaderAction`]s. It sends
+//! no desired state and proposes nothing until every node has reported or timed out, because until then a healthy
+//! replica is indistinguishable from a missing one.
+//!
+//! Inputs are only recorded. Planning runs once when the output is polled, however many inputs have arrived.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_model::backup::VolumeName;
+use orca_model::command::{Announcement, Command};
+use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, LogDestinations, Workload, copies_on};
+use orca_model::event;
+use orca_model::event::{Event, EventKind};
+use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
+use orca_model::report::replica::{CRASH_LOOP_AFTER, Observed, Phase, ReplicaReport, share};
+use orca_model::report::waiting::Waiting;
+use orca_model::route::{Tables, Upstream};
+use orca_model::secret::SecretName;
+use orca_model::spec::VolumeSource;
+use orca_model::state::attempt::AttemptPurpose;
+use orca_model::state::{Deployed, Placement, PlacementState, RevisionRecord, State, Window};
+use orca_model::time::Timestamp;
+use orca_model::volume::VolumeRecord;
+use orca_model::volume::scan::DesiredVolumes;
+
+use crate::desired::{attach_timeout, attempt_goal, replica_goal};
+use crate::inventory::{Inventory, Restart};
+use crate::plan::cause::Explain;
+use crate::plan::outage::Outages;
+use crate::plan::{cron, job, plan, preview, rollout, route, version, volume};
+use crate::view::View;
+
+/// How far back `before` in a receipt looks.
+const RECENT: Duration = Duration::from_secs(60);
+/// One sample of the counters for each of these.
+const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+/// A report in which nothing is new makes it decide only so often, if nothing is under way.
+const DECIDE_EVERY: Duration = Duration::from_secs(5);
+/// Newest events among which a proposal's own are found once it is applied: more than people cause meanwhile.
+const EVENTS_LOOKED_AT: usize = 200;
+/// Announced by one proposal at most, so that it finds its own again; the rest is for the next ones.
+const ANNOUNCED_AT_ONCE: usize = EVENTS_LOOKED_AT / 2;
+/// Restarts of one replica after which its exits are announced once a minute only.
+const EXITS_ANNOUNCED: u32 = 10;
+
+#[derive(Debug)]
+pub struct Leader {
+    term: u64,
+    state: Arc<State>,
+    explain: Explain,
+    inventory: Inventory,
+    /// Counts the goals of this term.
+    goals_sent: u64,
+    goals: BTreeMap<NodeId, DesiredState>,
+    /// What the last tables said of each service.
+    upstreams: BTreeMap<ServiceName, Arc<Upstream>>,
+    /// What each replica's part of its goal was made from when it was last made.
+    parts: BTreeMap<ReplicaId, Part>,
+    /// The secrets that were there then: which of them a name means depends on that.
+    secrets_there: BTreeSet<SecretName>,
+    /// The volume records at that time.
+    volumes_there: BTreeMap<VolumeName, VolumeRecord>,
+    sent: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
+    /// The secrets that each node was last sent, by their versions: a goal may be the same but for what they say.
+    secrets_sent: BTreeMap<NodeId, BTreeMap<SecretName, u32>>,
+    /// Each node was heard, or had the time to be. It stays so: a node that joins later has no replicas yet.
+    informed: bool,
+    /// It was told something that may change what it decides, at this time, and has not decided since.
+    due: Option<Timestamp>,
+    /// A proposal is under way; its outcome must be known before the next.
+    proposing: bool,
+    samples: VecDeque<Sample>,
+    /// Each service's traffic from the oldest sample until the last decision, or the last report that counted something.
+    recent: Arc<BTreeMap<ServiceName, Window>>,
+    decided: Timestamp,
+    waiting: BTreeMap<ServiceName, Vec<Waiting>>,
+    outages: Outages,
+    announced: BTreeMap<ReplicaId, Announced>,
+    /// What the proposal under way announces, and what had been announced before it.
+    announcing: Option<(Vec<Announcement>, BTreeMap<ReplicaId, Announced>)>,
+    orders: VecDeque<LeaderAction>,
+}
+
+/// A replica's part of its node's goal, and what it was made from.
+#[derive(Debug)]
+struct Part {
+    deployed: Arc<Deployed>,
+    placement: Placement,
+    goal: Arc<DesiredReplica>,
+}
+
+/// What the proxies had counted at one moment.
+#[derive(Debug)]
+struct Sample {
+    at: Timestamp,
+    nodes: BTreeMap<NodeId, Arc<Observed>>,
+}
+
+/// What was last said about a replica.
+#[derive(Debug, Clone, Default)]
+struct Announced {
+    exit: Option<Timestamp>,
+    troubled: bool,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum LeaderAction {
+    Propose(Command),
+    /// The secrets of the goal are left for whoever has the vault.
+    SendGoal(NodeId, Box<DesiredState>),
+}
+
+impl Leader {
+    pub fn new(term: u64, state: Arc<State>, now: Timestamp, explain: Explain) -> Leader {
+        Leader {
+            term,
+            explain,
+            state,
+            inventory: Inventory::new(now),
+            goals_sent: 0,
+            goals: BTreeMap::new(),
+            upstreams: BTreeMap::new(),
+            parts: BTreeMap::new(),
+            secrets_there: BTreeSet::new(),
+            volumes_there: BTreeMap::new(),
+            sent: BTreeMap::new(),
+            secrets_sent: BTreeMap::new(),
+            informed: false,
+            due: None,
+            proposing: false,
+            samples: VecDeque::new(),
+            recent: Arc::default(),
+            decided: Timestamp::default(),
+            waiting: BTreeMap::new(),
+            outages: Outages::default(),
+            announced: BTreeMap::new(),
+            announcing: None,
+            orders: VecDeque::new(),
+        }
+    }
+
+    /// Goals of this term have been sent by another leader than this: it goes on behind their numbers.
+    pub fn number_goals_from(&mut self, count: u64) {
+        self.goals_sent = self.goals_sent.max(count);
+    }
+
+    /// The clock of this machine shows `wall` now: whoever drives this says so before anything else it has to say.
+    pub fn handle_clock(&mut self, wall: Timestamp, now: Timestamp) {
+        self.inventory.read_clock(wall, now);
+    }
+
+    pub fn handle_state(&mut self, state: Arc<State>, now: Timestamp) {
+        // One that it has seen comes again with the end of the proposal that led to it.
+        if !Arc::ptr_eq(&state, &self.state) {
+            let joined = state.nodes.keys().filter(|node| !self.state.nodes.contains_key(node));
+            joined.for_each(|node| self.inventory.note_contact(*node, now));
+            self.state = state;
+            self.due = Some(now);
+        }
+    }
+
+    /// This node's agent was in touch at that time: it follows this server, or has said that it is there without a report.
+    /// A new leader is told so of each node before anything else, and need not wait to see who is silent.
+    pub fn handle_contact(&mut self, node: NodeId, at: Timestamp) {
+        if !self.state.nodes.contains_key(&node) {
+            return;
+        }
+        if self.inventory.is_silent(node, at) {
+            self.due = self.due.max(Some(at));
+        }
+        self.inventory.note_contact(node, at);
+    }
+
+    /// Exactly these nodes have announced a restart and have not connected again since.
+    pub fn handle_restarts(&mut self, restarts: BTreeMap<NodeId, Restart>) {
+        self.inventory.note_restarts(restarts);
+    }
+
+    /// These servers vote. One that leaves is not removed before it has no vote any more.
+    pub fn handle_voters(&mut self, voters: BTreeSet<NodeId>, now: Timestamp) {
+        if self.inventory.note_voters(voters) {
+            self.due = Some(now);
+        }
+    }
+
+    /// A report came in. The first one on a connection makes the node's goal be sent again.
+    pub fn handle_report(&mut self, node: NodeId, observed: Observed, now: Timestamp) {
+        if !self.state.nodes.contains_key(&node) {
+            return;
+        }
+        let observed = self.inventory.in_our_time(node, observed, now);
+        let before = self.inventory.observed(node).filter(|_| !self.inventory.is_silent(node, now));
+        let is_news = before.is_none_or(|before| observed.is_news(before));
+        let has_counted = before.is_none_or(|before| observed.traffic.services != before.traffic.services);
+        self.inventory.record(node, observed, now);
+        let is_sampled = self.sample(now);
+        if is_news || !self.is_at_rest(now) || now.since(self.decided) >= DECIDE_EVERY {
+            self.due = Some(now);
+        } else if has_counted || is_sampled {
+            self.recent = Arc::new(self.measure_recent());
+        }
+    }
+
+    /// Whether nothing is under way that depends on time, on counters or on what is in flight. A node that was given up may
+    /// stay away for days; when it is heard, that is news.
+    fn is_at_rest(&self, now: Timestamp) -> bool {
+        let State { services, placements, nodes, .. } = &*self.state;
+        let is_there = |node| self.goals.contains_key(node) && !self.inventory.is_silent(*node, now);
+        !self.proposing
+            && self.waiting.is_empty()
+            && nodes.iter().all(|(id, node)| node.dead || is_there(id))
+            && placements.values().all(|placement| placement.state == PlacementState::Serve)
+            && services.values().all(|deployed| {
+                let is_complete = deployed.receipts.back().is_none_or(|receipt| receipt.after.is_some());
+                is_complete && deployed.rollout.is_none() && deployed.removal.is_none()
+            })
+    }
+
+    /// A node has connected (again): what it was sent before may not have arrived.
+    pub fn handle_connected(&mut self, node: NodeId) {
+        self.goals.remove(&node);
+        self.inventory.note_session(node);
+    }
+
+    /// The last proposal was applied, refused or lost. If it was applied, the state that has it was handed in
+    /// before.
+    pub fn handle_proposed(&mut self, now: Timestamp) {
+        self.proposing = false;
+        // What was refused or lost is still to be told.
+        if let Some((announcements, before)) = self.announcing.take()
+            && !announcements.iter().all(|announcement| self.is_told(announcement))
+        {
+            self.announced = before;
+        }
+        self.due = Some(now);
+    }
+
+    pub fn handle_timeout(&mut self, now: Timestamp) {
+        self.sample(now);
+        self.due = Some(now);
+    }
+
+    pub fn poll_order(&mut self) -> Option<LeaderAction> {
+        if let Some(now) = self.due.take() {
+            self.decide(now);
+        }
+        self.orders.pop_front()
+    }
+
+    /// When [`handle_timeout`](Leader::handle_timeout) should be called next, and why.
+    pub fn poll_timeout(&self, now: Timestamp) -> Option<(Timestamp, &'static str)> {
+        let recent = BTreeMap::new();
+        let view = self.view(&recent, now);
+        let living = self.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id);
+        [
+            self.due.map(|at| (at, "a decision is pending")),
+            self.inventory.deadline(living, now).map(|at| (at, "a node's heartbeat times out")),
+            rollout::deadline(view),
+            cron::deadline(view),
+            job::deadline(view),
+            preview::deadline(view),
+            version::deadline(view),
+            self.outages.deadline(now),
+        ]
+        .into_iter()
+        .flatten()
+        .min_by_key(|(at, _)| *at)
+    }
+
+    pub fn state(&self) -> &Arc<State> {
+        &self.state
+    }
+
+    pub fn inventory(&self) -> &Inventory {
+        &self.inventory
+    }
+
+    /// What each service that is not as asked waits for, as of the last decision.
+    pub fn waiting(&self) -> &BTreeMap<ServiceName, Vec<Waiting>> {
+        &self.waiting
+    }
+
+    /// The goals last sent, for whoever checks invariants.
+    pub fn goals(&self) -> &BTreeMap<NodeId, DesiredState> {
+        &self.goals
+    }
+
+    pub fn sent(&self) -> &BTreeMap<NodeId, (DesiredStateVersion, Generation)> {
+        &self.sent
+    }
+
+    fn view<'a>(&'a self, recent: &'a BTreeMap<ServiceName, Window>, now: Timestamp) -> View<'a> {
+        View { state: &self.state, inventory: &self.inventory, sent: &self.sent, recent, now }
+    }
+
+    fn decide(&mut self, now: Timestamp) {
+        if !self.is_informed(now) {
+            return;
+        }
+        self.decided = now;
+        let mut tables = route::tables(self.view(&BTreeMap::new(), now));
+        // What is the same as before is seen to be so at a glance, by every node's goal.
+        share(&mut tables.services, &self.upstreams);
+        self.upstreams.clone_from(&tables.services);
+        self.send_goals(&tables, now);
+        self.note_drains(now);
+        if self.proposing {
+            // What to propose next is not asked before it is known what came of this.
+            return;
+        }
+        if let Some(to) = version::next(self.view(&self.recent, now)) {
+            self.proposing = true;
+            self.orders.push_back(LeaderAction::Propose(Command::RaiseVersion { parent: self.state.generation, to }));
+            return;
+        }
+        self.recent = Arc::new(self.measure_recent());
+        let made = plan(self.view(&self.recent, now), &tables, self.explain);
+        if !made.is_partial {
+            self.waiting = made.waiting;
+        }
+        let mut outages = std::mem::take(&mut self.outages);
+        // First: the plan may delete a service.
+        let mut steps = outages.next(self.view(&self.recent, now));
+        self.outages = outages;
+        steps.extend(made.steps);
+        let before = self.announced.clone();
+        let announcements = self.announcements(now);
+        if !announcements.is_empty() {
+            self.announcing = Some((announcements.clone(), before));
+        }
+        let command = match (steps.is_empty(), announcements.is_empty()) {
+            (true, true) => return,
+            (true, false) => Command::Announce(announcements),
+            (false, _) => Command::Adopt { parent: made.parent, steps, announcements },
+        };
+        self.proposing = true;
+        self.orders.push_back(LeaderAction::Propose(command));
+    }
+
+    fn is_informed(&mut self, now: Timestamp) -> bool {
+        self.informed = self.informed || self.view(&BTreeMap::new(), now).is_informed();
+        self.informed
+    }
+
+    /// Every heard node whose goal is another than it was sent gets the new one.
+    fn send_goals(&mut self, tables: &Tables, now: Timestamp) {
+        let mut changed = Vec::new();
+        self.make_parts();
+        for node in self.state.nodes.keys() {
+            if self.inventory.heard(*node).is_none() {
+                continue;
+            }
+            let replicas = self.replica_goals(*node);
+            let tables = route::tables_of(self.view(&BTreeMap::new(), now), tables, *node);
+            let forwarding = LogDestinations::of(&self.state, *node);
+            let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
+            let volumes = DesiredVolumes { copies: copies_on(&self.state, *node), rescan };
+            let allow_outbound = self.state.settings.allow_outbound.clone();
+            let goal =
+                DesiredState { replicas, tables, forwarding, allow_outbound, volumes, ..DesiredState::default() };
+            let secrets = self.secret_versions(&goal);
+            let same = self.goals.get(node).is_some_and(|last| {
+                last.replicas == goal.replicas
+                    && last.tables.is_same(&goal.tables)
+                    && last.forwarding == goal.forwarding
+                    && last.allow_outbound == goal.allow_outbound
+                    && last.volumes == goal.volumes
+                    && self.secrets_sent.get(node) == Some(&secrets)
+                    && !self.owes_acknowledgement(*node)
+            });
+            if !same {
+                changed.push((*node, goal, secrets));
+            }
+        }
+        for (node, mut goal, secrets) in changed {
+            self.goals_sent += 1;
+            goal.number = DesiredStateVersion { term: self.term, count: self.goals_sent };
+            goal.generation = self.state.generation;
+            goal.tables.number = goal.number;
+            goal.tables.generation = goal.generation;
+            self.sent.insert(node, (goal.number, goal.generation));
+            self.secrets_sent.insert(node, secrets);
+            self.goals.insert(node, goal.clone());
+            self.orders.push_back(LeaderAction::SendGoal(node, Box::new(goal)));
+        }
+    }
+
+    /// The secrets that a goal refers to. Sealing one anew leaves its version.
+    fn secret_versions(&self, goal: &DesiredState) -> BTreeMap<SecretName, u32> {
+        goal.secret_names()
+            .into_iter()
+            .filter_map(|name| Some((name.clone(), self.state.secrets.get(name)?.version)))
+            .collect()
+    }
+
+    /// Whether a replica waits for this node to acknowledge a generation that its last goal was not made from: the
+    /// tables may be the same, but only an acknowledgement of this generation says so.
+    fn owes_acknowledgement(&self, node: NodeId) -> bool {
+        let Some((_, sent)) = self.sent.get(&node) else { return true };
+        self.state.placements.values().any(|placement| match placement.state {
+            PlacementState::Drain { since, .. } => since > *sent,
+            PlacementState::Serve
+            | PlacementState::Prepare
+            | PlacementState::Stop { .. }
+            | PlacementState::Once { .. } => false,
+        })
+    }
+
+    /// The drain time of a replica counts from when the proxies have let go of it, not from when that was decided.
+    fn note_drains(&mut self, now: Timestamp) {
+        let recent = BTreeMap::new();
+        let view = self.view(&recent, now);
+        let drains = self.state.placements.iter().filter_map(|(id, placement)| match placement.state {
+            PlacementState::Drain { since, .. } => Some((*id, since)),
+            PlacementState::Serve
+            | PlacementState::Prepare
+            | PlacementState::Stop { .. }
+            | PlacementState::Once { .. } => None,
+        });
+        let unrouted = drains.filter(|(_, since)| view.acknowledged_by_heard(*since)).map(|(id, _)| id).collect();
+        self.inventory.note_unrouted(&unrouted, now);
+    }
+
+    fn replica_goals(&self, node: NodeId) -> BTreeMap<ReplicaId, Arc<DesiredReplica>> {
+        let here = self.parts.iter().filter(|(_, part)| part.placement.node == node);
+        here.map(|(id, part)| (*id, Arc::clone(&part.goal))).collect()
+    }
+
+    /// Every replica's part of a goal. A part whose service and placement are as they were is not made again: most states
+    /// differ from the one before in one service.
+    fn make_parts(&mut self) {
+        let mut before = std::mem::take(&mut self.parts);
+        if !self.state.secrets.keys().eq(&self.secrets_there) {
+            before.clear();
+            self.secrets_there = self.state.secrets.keys().cloned().collect();
+        }
+        let volumes_changed = self.state.volumes != self.volumes_there;
+        if volumes_changed {
+            self.volumes_there.clone_from(&self.state.volumes);
+        }
+        for (id, placement) in &self.state.placements {
+            let Some(deployed) = self.state.services.shared(&placement.service) else { continue };
+            let before = before.remove(id);
+            let is_same = |part: &Part| Arc::ptr_eq(&part.deployed, deployed) && part.placement == *placement;
+            if !volumes_changed && before.as_ref().is_some_and(is_same) {
+                self.parts.extend(before.map(|part| (*id, part)));
+                continue;
+            }
+            let Some(template) = deployed.revisions.get(&placement.revision) else { continue };
+            let newest = deployed.record_for(placement.revision).unwrap_or(template);
+            let made = self.replica_goal(*id, deployed, placement, template, newest);
+            let goal = before.map(|part| part.goal).filter(|goal| **goal == made).unwrap_or_else(|| Arc::new(made));
+            self.parts.insert(*id, Part { deployed: Arc::clone(deployed), placement: placement.clone(), goal });
+        }
+    }
+
+    fn replica_goal(
+        &self,
+        id: ReplicaId,
+        deployed: &Deployed,
+        placement: &Placement,
+        template: &RevisionRecord,
+        newest: &RevisionRecord,
+    ) -> DesiredReplica {
+        let duty = match placement.state {
+            PlacementState::Serve | PlacementState::Drain { .. } => DesiredPhase::Run,
+            PlacementState::Prepare => DesiredPhase::Prepare,
+            PlacementState::Once { stop: false } => DesiredPhase::Once,
+            PlacementState::Stop { erase: false } | PlacementState::Once { stop: true } => DesiredPhase::Stop,
+            PlacementState::Stop { erase: true } => DesiredPhase::StopAndErase,
+        };
+        let means = |name: &str| self.state.secret(&placement.service.project, name).map(|(full, _)| full);
+        // Also of a schedule that is not wanted any more: what was begun is followed to its end, and not forgotten and
+        // begun again should it be wanted once more.
+        let given = deployed.schedules.iter().filter_map(|(cron, record)| Some((cron, record.run?)));
+        let runs = given.filter(|(_, run)| run.replica == id).map(|(cron, run)| (cron.clone(), run.due)).collect();
+        let mut goal = replica_goal(&placement.service, placement.revision, duty, template, newest, means, runs);
+        if let (DesiredPhase::StopAndErase, Workload::Container(container)) = (duty, &mut goal.workload) {
+            container.volumes.retain(|volume| match &volume.source {
+                // A volume with a record is deleted through its record.
+                VolumeSource::Named(name) => {
+                    !self.state.is_volume_shared(&placement.service, name)
+                        && !self.state.volumes.contains_key(&VolumeName::of(&placement.service, name))
+                }
+                VolumeSource::Host(_) => true,
+            });
+        }
+        let attempt = deployed.attempts.of(id);
+        let purpose = attempt.map(|attempt| &attempt.purpose);
+        goal.attach_timeout = attempt.filter(|attempt| attempt.attached).map(|_| attach_timeout(&template.spec));
+        if let Workload::Container(container) = &mut goal.workload {
+            if let Some(attempt) = attempt {
+                container.omit_volumes(&attempt.omitted_volumes);
+            }
+            container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
+            let is_command = matches!(purpose, Some(AttemptPurpose::Command { .. })) && deployed.spec().job.is_none();
+            container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
+        }
+        match purpose {
+            None => goal,
+            Some(AttemptPurpose::Job { .. }) => attempt_goal(goal, None),
+            Some(AttemptPurpose::Command { command }) => attempt_goal(goal, Some(command)),
+            Some(AttemptPurpose::Release) => {
+                let release = template.spec.release.as_ref();
+                attempt_goal(goal, release.map(|release| release.command.as_slice()))
+            }
+        }
+    }
+
+    /// Keeps the last minute of counters, from when every node was heard: of a proxy that is heard later nobody knows how
+    /// much of what it has counted is new.
+    /// True if there is a new one.
+    fn sample(&mut self, now: Timestamp) -> bool {
+        let early = self.samples.back().is_some_and(|sample| now.since(sample.at) < SAMPLE_EVERY);
+        if early || !self.is_informed(now) {
+            return false;
+        }
+        let at = self.view(&BTreeMap::new(), now).counted_at();
+        let nodes = self.inventory.reports().map(|(node, seen)| (node, Arc::clone(seen))).collect();
+        self.samples.push_back(Sample { at, nodes });
+        while self.samples.len() > 1 && self.samples.get(1).is_some_and(|sample| now.since(sample.at) >= RECENT) {
+            self.samples.pop_front();
+        }
+        true
+    }
+
+    /// Each service's traffic in the last minute.
+    pub fn recent(&self) -> &Arc<BTreeMap<ServiceName, Window>> {
+        &self.recent
+    }
+
+    /// From the oldest sample kept until now.
+    fn measure_recent(&self) -> BTreeMap<ServiceName, Window> {
+        let Some(Sample { at: from, nodes }) = self.samples.front() else { return BTreeMap::new() };
+        let recent = BTreeMap::new();
+        let view = self.view(&recent, *from);
+        let to = view.counted_at();
+        let windows = self.state.services.keys().map(|name| {
+            let counted = view.counted_since_reports(name, nodes, *from);
+            (name.clone(), Window::between(*from, to, &counted))
+        });
+        windows.collect()
+    }
+
+    /// Whether this is among the newest events.
+    fn is_told(&self, announcement: &Announcement) -> bool {
+        let newest = self.state.events.iter().rev().take(EVENTS_LOOKED_AT);
+        newest.into_iter().any(|event| {
+            let Announcement { kind, service, replica, text } = announcement;
+            event.kind == *kind && event.service == *service && event.replica == *replica && event.text == *text
+        })
+    }
+
+    /// What an earlier leader has said about a replica.
+    fn told_before(&self, replica: ReplicaId) -> Announced {
+        let events = &self.state.events;
+        let told = events.iter().rev().find(|e| e.kind == EventKind::ReplicaExited && e.replica == Some(replica));
+        // What is older than that was told, and has been forgotten.
+        // An event tells the time by the wall clock, an exit by the steady one.
+        let steady = |event: &Event| self.inventory.clock().when(event.at);
+        let exit = told.map(|event| steady(event)).or_else(|| event::complete_since(events));
+        Announced { exit, troubled: false }
+    }
+
+    /// What happened to replicas since it was last told, as much of it as one proposal tells.
+    fn announcements(&mut self, now: Timestamp) -> Vec<Announcement> {
+        let mut announcements = Vec::new();
+        let mut announced = std::mem::take(&mut self.announced);
+        announced.retain(|replica, _| self.state.placements.contains_key(replica));
+        for (id, placement) in &self.state.placements {
+            // A replica may have two things to tell.
+            if announcements.len() + 2 > ANNOUNCED_AT_ONCE {
+                break;
+            }
+            // How an attempt ends is an event of its own.
+            if matches!(placement.state, PlacementState::Once { .. }) {
+                continue;
+            }
+            let Some(report) = self.inventory.replica(placement.node, *id) else { continue };
+            let last = announced.entry(*id).or_insert_with(|| self.told_before(*id));
+            announce(*id, report, last, now, &mut announcements);
+        }
+        self.announced = announced;
+        announcements
+    }
+}
+
+fn announce(
+    id: ReplicaId,
+    report: &ReplicaReport,
+    last: &mut Announced,
+    now: Timestamp,
+    announcements: &mut Vec<Announcement>,
+) {
+    let mut say = |kind, text| {
+        let service = Some(report.service.clone());
+        announcements.push(Announcement { kind, service, replica: Some(id), text });
+    };
+    if let Some(exit) = &report.last_exit
+        && last.exit.is_none_or(|at| exit.at > at)
+        && report.phase != Phase::Stopping
+        && report.phase != Phase::Gone
+    {
+        let often = report.restarts > EXITS_ANNOUNCED;
+        let lately = last.exit.is_some_and(|at| now.since(at) < Duration::from_secs(60));
+        if !(often && lately) {
+            last.exit = Some(exit.at);
+            let how =
+                if exit.out_of_memory { ", out of memory".to_owned() } else { format!(" with code {}", exit.code) };
+            let times = match report.failures {
+                failures if failures >= CRASH_LOOP_AFTER => format!(", crash-looping ({failures} times)"),
+                _ => String::new(),
+            };
+            say(
+                EventKind::ReplicaExited,
+                format!("{id} exited{how} after {:.1} s{times}", exit.after_ms as f64 / 1000.0),
+            );
+        }
+    }
+    let troubled = report.phase != Phase::Ready && report.trouble.is_some() && report.failures >= CRASH_LOOP_AFTER;
+    if last.troubled && report.phase == Phase::Ready {
+        last.troubled = false;
+        say(EventKind::ReplicaRecovered, format!("{id} is ready again"));
+    }
+    last.troubled |= troubled;
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::command::{Applied, Entry, NewNode};
+    use orca_model::event::Actor;
+    use orca_model::id::Revision;
+    use orca_model::report::replica::{Exit, ExitReason, ReplicaUsage};
+    use orca_model::report::traffic::{Counters, ServiceTraffic, Traffic};
+    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SealingPublicKey};
+    use orca_model::state::{Run, ScheduleRecord};
+
+    use super::*;
+    use crate::apply::Apply as _;
+    use crate::apply::put::tests::put;
+
+    const NODE: NodeId = NodeId(1);
+
+    struct World {
+        state: State,
+        index: u64,
+        now: Timestamp,
+    }
+
+    impl World {
+        /// `shop` with these services, on one node.
+        fn new(services: &str) -> World {
+            let mut world = World { state: State::default(), index: 0, now: Timestamp(1_000_000) };
+            let sealing_key = SealingPublicKey(Opaque(vec![]));
+            let node = NewNode::server("one", "one:1", sealing_key);
+            world.apply(Command::Admit(node));
+            let id = DataKeyId { scope: Scope::Global, version: 1 };
+            let key = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+            let key = SealedDataKey { id, root: 1, created: Timestamp(1), key };
+            world.apply(Command::NewDataKey { key, rotates: false });
+            world.set_secret(1);
+            world.apply(Command::PutServices(put("shop", services)));
+            world
+        }
+
+        fn apply(&mut self, command: Command) {
+            self.index += 1;
+            let entry = Entry { at: self.now, actor: Actor::Orca, source: None, command };
+            let applied = self.state.apply(self.index, entry);
+            assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+        }
+
+        fn set_secret(&mut self, version: u32) {
+            let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+            let key = DataKeyId { scope: Scope::Global, version: 1 };
+            let value = SealedValue { key, version, value };
+            self.apply(Command::SetSecret { name: "KEY".parse().unwrap(), version, value });
+        }
+
+        /// A replica of `shop/web`, whatever a plan would say.
+        fn place(&mut self) -> ReplicaId {
+            self.state.replicas_made += 1;
+            let id = ReplicaId(self.state.replicas_made);
+            let (service, revision) = ("shop/web".parse().unwrap(), Revision(1));
+            let state = PlacementState::Serve;
+            self.state.placements.insert(id, Placement { service, revision, node: NODE, since: self.now, state });
+            id
+        }
+
+        fn leader(&self) -> Leader {
+            Leader::new(1, Arc::new(self.state.clone()), self.now, crate::plan::cause::explain_by_debug)
+        }
+    }
+
+    fn goals(leader: &mut Leader) -> Vec<DesiredState> {
+        let orders = std::iter::from_fn(|| leader.poll_order());
+        let goals = orders.filter_map(|order| match order {
+            LeaderAction::SendGoal(_, goal) => Some(*goal),
+            LeaderAction::Propose(_) => None,
+        });
+        goals.collect()
+    }
+
+    #[test]
+    fn more_exits_than_one_proposal_tells_are_told_by_several_and_each_once() {
+        const COUNT: usize = 3 * EVENTS_LOOKED_AT;
+        let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nreplicas = 500\n");
+        let replicas: Vec<ReplicaId> = (0..COUNT).map(|_| world.place()).collect();
+        let exit = Exit {
+            at: world.now,
+            code: 1,
+            out_of_memory: false,
+            after_ms: 1_000,
+            last_lines: vec![],
+            ending: ExitReason::default(),
+        };
+        let report = ReplicaReport {
+            restarts: 1,
+            failures: 1,
+            last_exit: Some(exit),
+            ..ReplicaReport::bare("shop/web".parse().unwrap(), Revision(1), Phase::Starting, world.now)
+        };
+        let report = Arc::new(report);
+        let replicas = replicas.into_iter().map(|id| (id, Arc::clone(&report))).collect();
+        let mut leader = world.leader();
+        let now = world.now;
+        leader.handle_report(NODE, Observed { at: now, replicas, ..Observed::default() }, now);
+        let mut told = Vec::new();
+        for _ in 0..COUNT {
+            let Some(order) = leader.poll_order() else { break };
+            let LeaderAction::Propose(command) = order else { continue };
+            let (Command::Announce(announcements) | Command::Adopt { announcements, .. }) = &command else { panic!() };
+            told.extend(announcements.iter().map(|announcement| announcement.text.clone()));
+            world.apply(command);
+            leader.handle_state(Arc::new(world.state.clone()), now);
+            leader.handle_proposed(now);
+        }
+        let distinct: BTreeSet<_> = told.iter().collect();
+        assert_eq!((told.len(), distinct.len()), (COUNT, COUNT));
+        let announces = std::iter::from_fn(|| leader.poll_order()).any(|order| match order {
+            LeaderAction::Propose(Command::Announce(announcements) | Command::Adopt { announcements, .. }) => {
+                !announcements.is_empty()
+            }
+            LeaderAction::Propose(_) | LeaderAction::SendGoal(..) => false,
+        });
+        assert!(!announces, "all of it is told");
+    }
+
+    #[test]
+    fn a_new_value_of_a_secret_is_sent_and_changes_no_replica() {
+        let text = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n[service.env]\nKEY = \"${secrets.KEY}\"\n";
+        let mut world = World::new(text);
+        world.place();
+        let mut leader = world.leader();
+        let now = world.now;
+        let heard = || Observed { at: now, ..Observed::default() };
+        leader.handle_report(NODE, heard(), now);
+        let first = goals(&mut leader).pop().unwrap();
+        leader.handle_report(NODE, heard(), now);
+        assert_eq!(goals(&mut leader), []);
+        world.set_secret(2);
+        leader.handle_state(Arc::new(world.state.clone()), now);
+        let sent = goals(&mut leader);
+        let [second] = sent.as_slice() else { panic!("{} goals", sent.len()) };
+        assert!(second.number > first.number && second.replicas == first.replicas);
+    }
+
+    fn report(phase: Phase, memory: u64) -> ReplicaReport {
+        ReplicaReport {
+            address: Some("172.18.0.2:8080".parse().unwrap()),
+            usage: ReplicaUsage { memory: orca_model::resource::Memory(memory), ..ReplicaUsage::default() },
+            ..ReplicaReport::bare("shop/web".parse().unwrap(), Revision(1), phase, Timestamp(1_000_000))
+        }
+    }
+
+    #[test]
+    fn at_rest_a_report_without_news_decides_nothing_and_one_with_news_does_at_once() {
+        let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\n");
+        let id = world.place();
+        let web = world.state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
+        (web.rollout, web.settled) = (None, Some(Revision(1)));
+        web.revisions.get_mut(&Revision(1)).unwrap().digest = Some("sha256:1".to_owned());
+        let mut leader = world.leader();
+        let start = world.now;
+        let hear = |leader: &mut Leader, millis: u64, report: ReplicaReport| {
+            let at = start + Duration::from_millis(millis);
+            let seen = Observed { at, replicas: BTreeMap::from([(id, Arc::new(report))]), ..Observed::default() };
+            leader.handle_report(NODE, seen, at);
+            leader.poll_order();
+            leader.decided == at
+        };
+        assert!(hear(&mut leader, 0, report(Phase::Ready, 1)), "the first is news");
+        assert!(!hear(&mut leader, 1_000, report(Phase::Ready, 2)));
+        assert!(hear(&mut leader, 2_000, report(Phase::Unready, 2)));
+        // Something is amiss, so that every report may count.
+        assert!(hear(&mut leader, 3_000, report(Phase::Unready, 2)));
+        assert!(hear(&mut leader, 4_000, report(Phase::Ready, 2)));
+        assert!(!hear(&mut leader, 5_000, report(Phase::Ready, 2)));
+        assert!(hear(&mut leader, 9_000, report(Phase::Ready, 2)), "now and then it looks all the same");
+        assert!(!hear(&mut leader, 9_500, report(Phase::Ready, 2)));
+        assert!(hear(&mut leader, 17_000, report(Phase::Ready, 2)), "a node that was silent reports again");
+        leader.handle_connected(NODE);
+        assert!(hear(&mut leader, 17_500, report(Phase::Ready, 2)), "it is to be sent its goal");
+    }
+
+    #[test]
+    fn a_receipt_counts_nothing_from_before_its_rollout_once_proxies_were_heard_after_that() {
+        let web: ServiceName = "shop/web".parse().unwrap();
+        let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\n");
+        let begin = world.now;
+        let mut leader = world.leader();
+        let mut hear = |at: Timestamp, requests: u64, phase: Phase| {
+            let counters = Counters { requests, ..Counters::default() };
+            let counted = ServiceTraffic { revisions: [(Revision(1), counters)].into(), ..ServiceTraffic::default() };
+            let traffic = Traffic { at, services: [(web.clone(), Arc::new(counted))].into(), ..Traffic::default() };
+            let replicas = world.state.placements.keys().map(|id| (*id, Arc::new(report(phase, 1)))).collect();
+            leader.handle_report(NODE, Observed { at, replicas, traffic, ..Observed::default() }, at);
+            while let Some(order) = leader.poll_order() {
+                let LeaderAction::Propose(command) = order else { continue };
+                world.apply(command);
+                leader.handle_state(Arc::new(world.state.clone()), at);
+                leader.handle_proposed(at);
+            }
+            let rollout = world.state.services[&web].rollout.clone().unwrap();
+            let baseline = rollout.baseline.unwrap();
+            (world.state.placements.len(), baseline.at, baseline.tally.0[&NODE].counted.requests)
+        };
+        let before = begin - Duration::from_millis(800);
+        assert_eq!(hear(before, 100, Phase::Ready), (1, before, 100), "it does not wait for better counts");
+        let after = begin + Duration::from_millis(20);
+        assert_eq!(hear(after, 180, Phase::Pulling), (1, after, 180));
+        assert_eq!(hear(begin + Duration::from_millis(500), 230, Phase::Starting), (1, after, 180), "once is enough");
+    }
+
+    #[test]
+    fn a_run_is_the_replicas_until_it_is_over_also_of_a_schedule_that_was_taken_out() {
+        let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
+        let (r1, due) = (world.place(), world.now);
+        let record = ScheduleRecord { run: Some(Run { due, replica: r1 }), ..ScheduleRecord::default() };
+        let web = world.state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
+        web.schedules.insert("0 10 * * *".to_owned(), record);
+        let mut leader = world.leader();
+        leader.handle_report(NODE, Observed { at: due, ..Observed::default() }, due);
+        let goal = goals(&mut leader).pop().unwrap();
+        assert_eq!(goal.replicas[&r1].runs, BTreeMap::from([("0 10 * * *".to_owned(), due)]));
+    }
+}

@@ -1,0 +1,150 @@
+//! An upper bound on the serialized size of a desired state, computed from the replicas and routes of every service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::time::Duration;
+
+use orca_model::certificate::{CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX};
+use orca_model::desired::{DesiredPhase, Workload};
+use orca_model::id::{ReplicaId, Revision, ServiceName};
+use orca_model::resource::Memory;
+use orca_model::route::{Absence, Backend, Endpoint, Exposed, Reach, Rewrite, RouteKey, Upstream};
+use orca_model::secret::SecretName;
+use orca_model::spec::{Protocol, Route};
+use orca_model::state::{Deployed, PlacementState, RevisionRecord, State};
+use orca_model::time::Timestamp;
+
+use super::json_bytes;
+use crate::desired::replica_goal;
+use crate::plan::certificate::wanted;
+
+/// The most that the replicas of all services, and the tables, take in one goal.
+pub(super) fn goal_bytes(state: &State) -> u64 {
+    let mut replicas: BTreeMap<&ServiceName, Replicas> = BTreeMap::new();
+    for placement in state.placements.values() {
+        let Replicas { serving, leaving } = replicas.entry(&placement.service).or_default();
+        let counts = match placement.state {
+            PlacementState::Serve | PlacementState::Prepare => serving,
+            PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::Once { .. } => leaving,
+        };
+        *counts.entry(placement.revision).or_default() += 1;
+    }
+    let mut held: BTreeMap<&ServiceName, BTreeSet<&Route>> = BTreeMap::new();
+    for (route, holder) in &state.routes {
+        held.entry(holder).or_default().insert(&route.0);
+    }
+    let services = state.services.iter().map(|(name, deployed)| {
+        let replicas = replicas.remove(name).unwrap_or_default();
+        service_bytes(name, deployed, replicas, held.remove(name).unwrap_or_default())
+    });
+    services.sum::<u64>() + certificate_bytes(state)
+}
+
+/// The most that one host's certificate takes besides its chain: the ends of its lines, which JSON writes in two characters,
+/// its key, the host's name with each of them, and what proves that the host is ours while the next one is ordered.
+const HOST_BYTES: u64 = (2 << 10) + CHALLENGE_BYTES_MAX as u64;
+
+/// Of the hosts that have a certificate, and of those that are to get one.
+fn certificate_bytes(state: &State) -> u64 {
+    let known = state.certificates.hosts.keys().map(String::as_str);
+    let hosts: BTreeSet<&str> = wanted(state).into_iter().chain(known).collect();
+    hosts.len() as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
+}
+
+/// How many replicas a service has of each template.
+#[derive(Debug, Default)]
+struct Replicas {
+    serving: BTreeMap<Revision, u64>,
+    leaving: BTreeMap<Revision, u64>,
+}
+
+/// The most that one service takes in a goal: its rows in the tables, all replicas it has and may yet get. Those of
+/// what is wanted and of what a failed rollout returns to are counted in full, whether they are there or not, so that
+/// no step of a rollout, no restart of a stopped service and no rollback by ourselves goes past what was accepted.
+fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, held: BTreeSet<&Route>) -> u64 {
+    let target = deployed.target_record();
+    let kept: Vec<&RevisionRecord> = [Some(target), deployed.settled_record()].into_iter().flatten().collect();
+    let Replicas { mut serving, leaving } = replicas;
+    for record in &kept {
+        let count = serving.entry(record.template).or_default();
+        // What runs once comes on top.
+        let once = record.spec.release.is_some() || record.spec.job.is_some();
+        *count = (*count).max(u64::from(record.spec.replicas) + u64::from(once));
+    }
+    let mut bytes = 0;
+    for (template, count) in serving.iter().chain(&leaving) {
+        bytes += count * replica_bytes(name, deployed, *template, &kept);
+    }
+    // Also those that it only answers until another service is ready to.
+    let routes: BTreeSet<_> = kept.iter().flat_map(|record| &record.spec.routes).chain(held).collect();
+    let routes = routes.into_iter().map(|route| json_bytes(&(RouteKey(route.clone()), name)));
+    // The target's keys are listed too when a failed rollout returns to the settled revision.
+    let rewrite = |template: &Revision| {
+        let spec = &deployed.record_for(*template)?.spec;
+        let all = kept.iter().filter_map(|record| Rewrite::between(spec, &record.spec));
+        Some((*template, all.max_by_key(json_bytes)?))
+    };
+    let upstream = Upstream {
+        backends: vec![],
+        absence: Absence::ScaledToZero,
+        response_timeout: Duration::MAX,
+        module: false,
+        hold: Some(Duration::MAX),
+        // Whoever leaves is counted as if it were in the tables, which takes more.
+        leaving: BTreeMap::from([(ReplicaId(u64::MAX), Duration::MAX)]),
+        endpoint: Endpoint { address: Some(Ipv4Addr::BROADCAST), port: Some(u16::MAX), internal: true },
+        response_head_max: Some(Memory(u64::MAX)),
+        measured: target.spec.deploy.auto_promote.is_some(),
+        edge: target.spec.edge.clone(),
+        rewrites: serving.keys().filter_map(rewrite).collect(),
+        secrets: target
+            .spec
+            .edge
+            .secrets()
+            .filter_map(|secret| Some((secret.to_owned(), means(name, secret)?)))
+            .collect(),
+    };
+    let exposed = kept.iter().flat_map(|record| &record.spec.expose);
+    let exposed = exposed.map(|(port, exposure)| json_bytes(&(port, Exposed::new(name.clone(), exposure.clone()))));
+    bytes + routes.sum::<u64>() + exposed.sum::<u64>() + json_bytes(&(name, upstream))
+}
+
+/// Secrets that are global today may be the project's own tomorrow: that is the longer name.
+fn means(service: &ServiceName, secret: &str) -> Option<SecretName> {
+    SecretName::new(Some(service.project.clone()), secret).ok()
+}
+
+/// The most that one replica of a template takes, with its row in the tables.
+fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, kept: &[&RevisionRecord]) -> u64 {
+    let Some(made_from) = deployed.revisions.get(&template) else { return 0 };
+    let means = |secret: &str| means(name, secret);
+    let goal_bytes = |newest: &RevisionRecord| {
+        let revision = Revision(u64::MAX);
+        // It may be the one that has all the runs, those of schedules that were taken out included.
+        let wanted = newest.spec.schedules.iter().map(|schedule| &schedule.cron);
+        let crons = wanted.chain(deployed.schedules.keys());
+        let runs = crons.map(|cron| (cron.clone(), Timestamp(u64::MAX))).collect();
+        let mut goal = replica_goal(name, revision, DesiredPhase::StopAndErase, made_from, newest, means, runs);
+        if let Workload::Container(container) = &mut goal.workload {
+            // Found out by the first replica.
+            container.digest = Some(format!("sha256:{}", "0".repeat(64)));
+            container.pull = false;
+        }
+        json_bytes(&(ReplicaId(u64::MAX), goal))
+    };
+    // Which of these holds changes with the rollout; for a template of neither it is the newest that has it.
+    let of_template = |record: &&RevisionRecord| record.template == template;
+    let goal = kept.iter().copied().filter(of_template).map(goal_bytes).max();
+    let goal = goal.or_else(|| deployed.revisions.values().rev().find(of_template).map(goal_bytes));
+    let goal = goal.unwrap_or_else(|| goal_bytes(made_from));
+    let address = SocketAddrV6::new(Ipv6Addr::from([0xff; 16]), u16::MAX, 0, u32::MAX);
+    let backend = Backend {
+        replica: ReplicaId(u64::MAX),
+        revision: Revision(u64::MAX),
+        reach: Reach::Here(SocketAddr::V6(address)),
+        weight: u16::MAX,
+        protocol: Protocol::H2c,
+    };
+    // In a map its number has quotes around it; in a list a comma follows.
+    goal + json_bytes(&backend) + 4
+}

@@ -1,0 +1,349 @@
+//! Selects the events for each external receiver and tracks their delivery. The leader sends them and stores its
+//! progress in the state, from which the next leader resumes. Delivery is at least once: an event may be repeated after
+//! a change of leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_model::event::{DeliveryCursors, Event, EventKind};
+use orca_model::human::grouped;
+use orca_model::id::NodeId;
+use orca_model::report::log_export::{ExportResult, ExportStatus, pause};
+use orca_model::spec::observability::Collector;
+use orca_model::spec::{Notify, Settings};
+use orca_model::state::State;
+use orca_model::time::Timestamp;
+
+use crate::inventory::Inventory;
+
+/// Events in one request to a collector. Others get each event by itself.
+pub const BATCH_MAX: usize = 200;
+
+/// A receiver of the second kind also gets the first. [`Notify::EVENTS`] cannot have these kinds: the list is stored with each
+/// receiver, also by earlier releases and in clusters of version 1.
+const IMPLIED: [(EventKind, EventKind); 4] = [
+    (EventKind::BackupWarning, EventKind::BackupFailed),
+    (EventKind::VolumeMissing, EventKind::ServiceDown),
+    (EventKind::VolumeMoveFailed, EventKind::RolloutFailed),
+    (EventKind::NodeCloned, EventKind::NodeDead),
+];
+
+/// A receiver of events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NotificationTarget<'a> {
+    Notify(&'a Notify),
+    /// It gets all of them.
+    Collector(Collector, &'a str),
+}
+
+impl NotificationTarget<'_> {
+    pub fn key(&self) -> String {
+        match self {
+            NotificationTarget::Notify(notify) => notify.to.key(),
+            NotificationTarget::Collector(Collector::Otlp, address) => format!("otlp {address}"),
+            NotificationTarget::Collector(Collector::Loki, address) => format!("loki {address}"),
+        }
+    }
+
+    fn wants(&self, event: &Event) -> bool {
+        match self {
+            NotificationTarget::Notify(notify) => {
+                let is_implied =
+                    |(kind, by): &(EventKind, EventKind)| *kind == event.kind && notify.events.contains(by);
+                notify.events.contains(&event.kind) || IMPLIED.iter().any(is_implied)
+            }
+            NotificationTarget::Collector(..) => true,
+        }
+    }
+
+    fn at_once(&self) -> usize {
+        match self {
+            NotificationTarget::Notify(_) => 1,
+            NotificationTarget::Collector(..) => BATCH_MAX,
+        }
+    }
+}
+
+/// For people.
+impl fmt::Display for NotificationTarget<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            NotificationTarget::Notify(notify) => notify.to.fmt(f),
+            NotificationTarget::Collector(_, address) => f.write_str(address),
+        }
+    }
+}
+
+pub fn targets(settings: &Settings) -> impl Iterator<Item = NotificationTarget<'_>> {
+    let collectors = settings.observability.iter().flat_map(|observability| observability.collectors());
+    let collectors = collectors.map(|(collector, address)| NotificationTarget::Collector(collector, address));
+    settings.notify.iter().map(NotificationTarget::Notify).chain(collectors)
+}
+
+/// After so many failures in a row people are told.
+const FAILURES_TOLD: u32 = 3;
+/// What cannot be sent for so long is no news any more.
+const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The leader's delivery state for one receiver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Delivery {
+    /// It is done with everything up to this.
+    done: (u64, u32),
+    sending: Option<(u64, u32)>,
+    failures: u32,
+    again: Timestamp,
+    is_told: bool,
+    /// There was nothing to send when it was last asked.
+    is_idle: bool,
+}
+
+impl Delivery {
+    pub fn after(done: (u64, u32)) -> Delivery {
+        Delivery { done, sending: None, failures: 0, again: Timestamp::default(), is_told: false, is_idle: false }
+    }
+
+    pub fn done(&self) -> (u64, u32) {
+        self.done
+    }
+
+    /// What to send now, oldest first. [`handle_answer`](Delivery::handle_answer) must follow if it is anything.
+    pub fn poll(
+        &mut self,
+        state: &State,
+        target: NotificationTarget<'_>,
+        now: Timestamp,
+        wall: Timestamp,
+    ) -> Vec<Arc<Event>> {
+        if self.sending.is_some() || now < self.again {
+            return Vec::new();
+        }
+        // Events are in the order of their indices.
+        let begin = state.events.partition_point(|event| event.index <= self.done);
+        let newer = state.events.range(begin..).filter(|event| target.wants(event) && wall.since(event.at) < AGE_MAX);
+        let events: Vec<_> = newer.take(target.at_once()).cloned().collect();
+        self.sending = events.last().map(|event| event.index);
+        self.is_idle = events.is_empty();
+        events
+    }
+
+    /// When to ask again although nothing has happened. Without an event to send, only a new one is a reason.
+    pub fn poll_timeout(&self) -> Option<Timestamp> {
+        (self.sending.is_none() && self.failures > 0 && !self.is_idle).then_some(self.again)
+    }
+
+    /// Whether people are to be told that it fails: once, until it works again.
+    #[must_use]
+    pub fn handle_answer(&mut self, answer: ExportResult, now: Timestamp) -> bool {
+        let Some(sent) = self.sending.take() else { return false };
+        let after = match answer {
+            ExportResult::Accepted { rejected } => {
+                // Of several behind one target, some may not have it: that is told as a failure is, and not sent again.
+                let is_told = rejected > 0;
+                let is_news = is_told && !self.is_told;
+                *self = Delivery { is_told, ..Delivery::after(sent) };
+                return is_news;
+            }
+            // The next one may be right; and if none is, that was said.
+            ExportResult::Refused => {
+                self.done = sent;
+                self.failures = self.failures.max(FAILURES_TOLD - 1);
+                None
+            }
+            ExportResult::Later { after } => after,
+        };
+        self.failures = self.failures.saturating_add(1);
+        self.again = now + pause(self.failures, after);
+        let is_news = self.failures >= FAILURES_TOLD && !self.is_told;
+        self.is_told |= is_news;
+        is_news
+    }
+}
+
+/// Those that are new get what happens after `now`, which is the index of the entry that names them.
+pub(crate) fn follow(progress: &mut DeliveryCursors, settings: &Settings, now: u64) {
+    let keys: BTreeSet<String> = targets(settings).map(|target| target.key()).collect();
+    progress.retain(|key, _| keys.contains(key));
+    for key in keys {
+        progress.entry(key).or_insert((now, u32::MAX));
+    }
+}
+
+/// Between two events about the same collector.
+const LOSS_TOLD_EVERY: Duration = Duration::from_secs(600);
+
+/// The losses of log lines that have been reported in events.
+#[derive(Debug, Default)]
+pub struct Losses(BTreeMap<(NodeId, String), ReportedLoss>);
+
+#[derive(Debug)]
+struct ReportedLoss {
+    lost: u64,
+    again: Timestamp,
+}
+
+impl Losses {
+    /// What is new, once a collector answers again: while it is away, the number grows.
+    pub fn news(&mut self, state: &State, inventory: &Inventory, now: Timestamp) -> Vec<String> {
+        let mut news = Vec::new();
+        for (node, seen) in inventory.all() {
+            for ExportStatus { to, lost, fault, .. } in &seen.facts.forwarded {
+                // What a new leader finds was told by the one before.
+                let new = || ReportedLoss { lost: *lost, again: now };
+                let told = self.0.entry((node, to.clone())).or_insert_with(new);
+                // Its process was started anew.
+                told.lost = told.lost.min(*lost);
+                if *lost > told.lost && fault.is_none() && now >= told.again {
+                    let (count, name) = (grouped(lost - told.lost), state.node_name(node));
+                    news.push(format!(
+                        "{count} log lines of {name} were lost: {to} was unreachable, was too slow or rejected them"
+                    ));
+                    *told = ReportedLoss { lost: *lost, again: now + LOSS_TOLD_EVERY };
+                }
+            }
+        }
+        news
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_config::toml::{SourceFile, settings};
+    use orca_model::command::{Announcement, Command, Entry};
+    use orca_model::event::{Actor, EventKind};
+    use orca_model::report::replica::{HostFacts, Observed};
+
+    use super::*;
+    use crate::apply::Apply as _;
+
+    const NOW: Timestamp = Timestamp(1_000_000);
+
+    fn apply(state: &mut State, index: u64, command: Command) {
+        state.apply(index, Entry { at: NOW, actor: Actor::Orca, source: None, command });
+    }
+
+    fn happen(state: &mut State, index: u64, kind: EventKind) {
+        let announcement = Announcement { kind, service: None, replica: None, text: format!("{index}") };
+        apply(state, index, Command::Announce(vec![announcement]));
+    }
+
+    fn set(state: &mut State, index: u64, text: &str) {
+        let file = SourceFile { name: "cluster.toml".to_owned(), text: text.to_owned() };
+        apply(state, index, Command::SetSettings(Box::new(settings(&file).unwrap())));
+    }
+
+    #[test]
+    fn each_gets_what_it_asked_for_from_then_on_whoever_leads() {
+        let mut state = State::default();
+        happen(&mut state, 1, EventKind::NodeDead);
+        let hook = "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n";
+        set(&mut state, 2, hook);
+        happen(&mut state, 3, EventKind::NodeDead);
+        happen(&mut state, 4, EventKind::NodeAlive);
+        happen(&mut state, 5, EventKind::NodeDead);
+        let texts = |events: Vec<Arc<Event>>| events.iter().map(|event| event.text.clone()).collect::<Vec<_>>();
+        let next = |state: &State, delivery: &mut Delivery, now| {
+            let target = targets(&state.settings).next().unwrap();
+            texts(delivery.poll(state, target, now, NOW))
+        };
+        let key = "https://a.test/x";
+        let mut delivery = Delivery::after(state.notified[key]);
+        assert_eq!(next(&state, &mut delivery, NOW), ["3"]);
+        assert!(next(&state, &mut delivery, NOW).is_empty(), "one at a time");
+        assert!(!delivery.handle_answer(ExportResult::Accepted { rejected: 0 }, NOW));
+        apply(&mut state, 6, Command::Notified([(key.to_owned(), delivery.done())].into()));
+        // Another leader goes on there. Other events leave how far it is.
+        set(&mut state, 7, &hook.replace("\"node_dead\"", "\"node_dead\", \"settings_changed\""));
+        let mut delivery = Delivery::after(state.notified[key]);
+        let told: Vec<bool> = (0..4)
+            .map(|_| {
+                let now = delivery.poll_timeout().unwrap_or(NOW);
+                assert_eq!(next(&state, &mut delivery, now), ["5"]);
+                delivery.handle_answer(ExportResult::Later { after: None }, now)
+            })
+            .collect();
+        assert_eq!(told, [false, false, true, false]);
+        let now = delivery.poll_timeout().unwrap();
+        assert_eq!(next(&state, &mut delivery, now), ["5"]);
+        assert!(!delivery.handle_answer(ExportResult::Refused, now), "it was told");
+        let now = delivery.poll_timeout().unwrap();
+        assert_eq!(next(&state, &mut delivery, now).len(), 1, "the next one has its chance");
+        // What is removed and set again begins anew.
+        set(&mut state, 8, "");
+        assert!(state.notified.is_empty());
+        apply(&mut state, 9, Command::Notified([(key.to_owned(), (9, 0))].into()));
+        assert!(state.notified.is_empty());
+        set(&mut state, 10, hook);
+        assert!(next(&state, &mut Delivery::after(state.notified[key]), NOW).is_empty());
+    }
+
+    #[test]
+    fn the_default_events_include_threats_to_data() {
+        let delivered = |events: &str, kind| {
+            let mut state = State::default();
+            set(&mut state, 1, &format!("[[notify]]\nwebhook = \"https://a.test/x\"\n{events}"));
+            happen(&mut state, 2, kind);
+            let target = targets(&state.settings).next().unwrap();
+            Delivery::after(state.notified["https://a.test/x"]).poll(&state, target, NOW, NOW).len()
+        };
+        for kind in
+            [EventKind::BackupWarning, EventKind::VolumeMissing, EventKind::VolumeMoveFailed, EventKind::NodeCloned]
+        {
+            assert_eq!((delivered("", kind), delivered("events = [\"deployed\"]\n", kind)), (1, 0), "{kind}");
+        }
+        assert_eq!(delivered("", EventKind::VolumeMoved), 0);
+    }
+
+    #[test]
+    fn what_is_taken_in_part_is_told_once_and_not_sent_again() {
+        let mut state = State::default();
+        set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
+        let mut delivery = Delivery::after(state.notified["https://a.test/x"]);
+        let told = [1, 1, 0, 1].into_iter().zip(2..).map(|(rejected, index)| {
+            happen(&mut state, index, EventKind::NodeDead);
+            assert_eq!(delivery.poll(&state, targets(&state.settings).next().unwrap(), NOW, NOW).len(), 1);
+            delivery.handle_answer(ExportResult::Accepted { rejected }, NOW)
+        });
+        assert_eq!(told.collect::<Vec<_>>(), [true, false, false, true]);
+    }
+
+    #[test]
+    fn after_a_refusal_a_target_without_events_is_left_alone_until_there_is_one() {
+        let mut state = State::default();
+        set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
+        happen(&mut state, 2, EventKind::NodeDead);
+        let mut delivery = Delivery::after(state.notified["https://a.test/x"]);
+        let next = |state: &State, delivery: &mut Delivery, now| {
+            delivery.poll(state, targets(&state.settings).next().unwrap(), now, NOW).len()
+        };
+        assert_eq!(next(&state, &mut delivery, NOW), 1);
+        assert!(delivery.handle_answer(ExportResult::Refused, NOW));
+        let again = delivery.poll_timeout().unwrap();
+        assert_eq!((next(&state, &mut delivery, again), delivery.poll_timeout()), (0, None));
+        happen(&mut state, 3, EventKind::NodeDead);
+        assert_eq!(next(&state, &mut delivery, again), 1);
+    }
+
+    #[test]
+    fn lost_lines_are_told_when_the_collector_is_back_and_not_all_the_time() {
+        let (state, mut inventory, mut losses) = (State::default(), Inventory::new(NOW), Losses::default());
+        let mut news = |lost: u64, fault: Option<&str>, minute: u64| {
+            let now = NOW + Duration::from_secs(60 * minute);
+            let forwarded =
+                ExportStatus { to: "x".to_owned(), lost, fault: fault.map(str::to_owned), ..Default::default() };
+            let facts = HostFacts { forwarded: vec![forwarded], ..HostFacts::default() };
+            inventory.record(NodeId(1), Observed { at: now, facts, ..Observed::default() }, now);
+            let news = losses.news(&state, &inventory, now).into_iter();
+            news.map(|one| one.split(' ').next().unwrap().to_owned()).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(news(5, None, 0), "", "the leader before has told it");
+        assert_eq!(news(900, Some("away"), 1), "");
+        assert_eq!(news(1_005, None, 2), "1,000");
+        assert_eq!(news(1_006, None, 3), "");
+        assert_eq!(news(1_007, None, 12), "2");
+        assert_eq!(news(0, None, 13), "");
+        assert_eq!(news(3, None, 30), "3", "it was started anew");
+    }
+}

@@ -1,0 +1,102 @@
+//! The planner: it computes the next changes from the replicated state and the latest reports. A [`Plan`] names its
+//! parent, the generation that it was computed from, and is refused if that is no longer current. Applying a plan
+//! requires no decisions. The plan is recomputed after every report, so a change of leader loses no progress.
+
+pub mod backup;
+pub mod cause;
+pub mod certificate;
+pub mod cron;
+pub mod job;
+mod next;
+pub mod outage;
+pub mod preview;
+pub mod rebalance;
+pub mod rollout;
+pub mod route;
+pub mod schedule;
+pub mod version;
+pub mod volume;
+pub mod volume_move;
+pub mod voters;
+pub mod webhook;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use orca_model::command::step::Step;
+use orca_model::id::{Generation, ReplicaId, ServiceName};
+use orca_model::report::waiting::Waiting;
+use orca_model::route::Tables;
+use orca_model::time::SET_MIN;
+
+use self::cause::Explain;
+use crate::view::View;
+
+/// The next changes, and the reason why each unfinished service is waiting.
+#[derive(Debug, Clone, Default)]
+pub struct Plan {
+    pub parent: Generation,
+    pub steps: Vec<Step>,
+    pub waiting: BTreeMap<ServiceName, Vec<Waiting>>,
+    /// Services were not planned, so `waiting` says nothing about them.
+    pub is_partial: bool,
+}
+
+pub fn plan(view: View<'_>, tables: &Tables, explain: Explain) -> Plan {
+    let mut plan = Plan { parent: view.state.generation, ..Plan::default() };
+    plan.nodes(view);
+    if !plan.steps.is_empty() {
+        // What a node's fate means for services is for the next plan, made from the state that has it.
+        return plan;
+    }
+    plan.clock(view);
+    let mut volume_steps = volume::next(view);
+    if !volume_steps.is_empty() {
+        plan.steps.append(&mut volume_steps);
+        plan.is_partial = true;
+        return plan;
+    }
+    let mut room = schedule::Capacity::new(view);
+    for (name, deployed) in &view.state.services {
+        let mut next = rollout::next(view, name, deployed, tables, &mut room, explain);
+        let drained = |step: &Step| if let Step::Drain { replica } = step { Some(*replica) } else { None };
+        let leaving: BTreeSet<ReplicaId> = next.steps.iter().filter_map(drained).collect();
+        // How its runs ended is told of a service before it is deleted.
+        plan.steps.append(&mut cron::next(view, name, deployed, &leaving, explain));
+        let mut once = job::next(view, name, deployed, &mut room, explain);
+        plan.steps.append(&mut once.steps);
+        plan.steps.append(&mut next.steps);
+        next.waiting.append(&mut once.waiting);
+        if !next.waiting.is_empty() {
+            plan.waiting.insert(name.clone(), next.waiting);
+        }
+    }
+    plan.steps.append(&mut route::next(view, tables));
+    // Last: what is removed has no rollout any more that a step could be about.
+    plan.steps.append(&mut preview::next(view));
+    plan
+}
+
+impl Plan {
+    fn clock(&mut self, view: View<'_>) {
+        let clock = view.inventory.clock();
+        if Duration::from_millis(clock.ahead().abs_diff(view.state.clock_ahead)) >= SET_MIN {
+            self.steps.push(Step::Clock { ahead: clock.ahead(), set: clock.set() });
+        }
+    }
+
+    fn nodes(&mut self, view: View<'_>) {
+        for (id, node) in &view.state.nodes {
+            let is_heard = view.inventory.heard(*id).is_some() && !view.inventory.is_silent(*id, view.now);
+            if node.dead && is_heard {
+                self.steps.push(Step::Revive { node: *id });
+            }
+            if !node.dead && view.is_lost(*id) {
+                self.steps.push(Step::Bury { node: *id });
+            }
+        }
+        // One at a time: the last server stays, whatever was asked of it.
+        let leaving = view.state.nodes.keys().find(|node| view.may_go(**node));
+        self.steps.extend(leaving.map(|node| Step::Remove { node: *node }));
+    }
+}

@@ -1,0 +1,162 @@
+//! Which backups are due, which node reads which volumes, and which services must stop for a restore.
+
+pub mod restore;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use orca_model::backup::{CopyConsistency, VolumeName};
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::report::replica::Phase;
+use orca_model::spec::BackupSettings;
+use orca_model::state::{PlacementState, State};
+use orca_model::volume::VolumeStatus;
+
+use crate::view::View;
+
+/// The volumes of one service and of those that share a volume with it, which are copied at one instant.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Batch {
+    pub service: ServiceName,
+    pub node: NodeId,
+    pub volumes: BTreeSet<VolumeName>,
+    pub copied: CopyConsistency,
+    pub before: Vec<PreBackupCommand>,
+    pub pause: Duration,
+}
+
+/// A command that runs before the volumes are read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PreBackupCommand {
+    pub service: ServiceName,
+    /// Absent if no replica is running.
+    pub replica: Option<ReplicaId>,
+    pub command: Vec<String>,
+}
+
+/// Why a service cannot be backed up or restored.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BackupObstacle {
+    #[error("there is no service {0}")]
+    NoService(ServiceName),
+    #[error("{0} has no volume with backups enabled")]
+    NoVolume(ServiceName),
+    #[error("{0} has never run, so its volumes do not exist yet")]
+    NoHome(ServiceName),
+    #[error("{0} is being rolled out")]
+    Busy(ServiceName),
+    #[error("the node with the volumes of {0} is no longer in the cluster")]
+    NoNode(ServiceName),
+    #[error("{0} cannot be restored on another node, because it has no record yet or is excluded from backups")]
+    Immovable(VolumeName),
+    #[error("{0} would stay on its node, and it belongs to a service that shares a volume with this one")]
+    Shared(VolumeName),
+}
+
+/// The volumes to back up that exist or have existed, and their node.
+fn placed(state: &State, name: &ServiceName) -> Option<(NodeId, BTreeSet<VolumeName>)> {
+    let has_run = state.placements_of(name).next().is_some();
+    let is_new = |volume: &VolumeName| state.volumes.get(volume).is_some_and(|one| one.status == VolumeStatus::New);
+    let home = |volume: &VolumeName| state.volume_home(&volume.project, &volume.volume);
+    let mut volumes = state.backed_up_volumes(name);
+    volumes.retain(|volume| home(volume).is_some() && (has_run || !is_new(volume)));
+    let node = home(volumes.iter().min_by_key(|volume| state.backup_hindrance(volume).is_some())?)?;
+    Some((node, volumes))
+}
+
+/// The batches of all services, or the one that has this service's volumes.
+pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>, BackupObstacle> {
+    let state = view.state;
+    if let Some(name) = only {
+        state.services.get(name).ok_or_else(|| BackupObstacle::NoService(name.clone()))?;
+        if state.backed_up_volumes(name).is_empty() {
+            return Err(BackupObstacle::NoVolume(name.clone()));
+        }
+        placed(state, name).ok_or_else(|| BackupObstacle::NoHome(name.clone()))?;
+    }
+    // An agent of a version 1 cluster runs only one command for each batch.
+    let merges = state.has_volume_records();
+    let is_wanted = |name: &ServiceName| only.is_none_or(|only| only == name);
+    let mut services: Vec<_> = state.services.iter().filter(|(name, _)| merges || is_wanted(name)).collect();
+    services.retain(|(name, deployed)| deployed.removal.is_none() || only == Some(*name));
+    services.sort_by_key(|(_, deployed)| deployed.spec().before_backup().is_none());
+    let mut groups: Vec<(Vec<&ServiceName>, NodeId, BTreeSet<VolumeName>)> = Vec::new();
+    for (name, deployed) in services {
+        let Some((node, mut volumes)) = placed(state, name) else { continue };
+        let mut names = vec![name];
+        if merges {
+            let (sharing, others): (Vec<_>, _) = groups.into_iter().partition(|group| !group.2.is_disjoint(&volumes));
+            groups = others;
+            for (more_names, _, more_volumes) in sharing {
+                names.extend(more_names);
+                volumes.extend(more_volumes);
+            }
+        } else if deployed.spec().before_backup().is_none() {
+            volumes.retain(|volume| groups.iter().all(|group| !group.2.contains(volume)));
+        }
+        names.sort();
+        groups.push((names, node, volumes));
+    }
+    groups.retain(|(names, _, volumes)| !volumes.is_empty() && names.iter().any(|name| is_wanted(name)));
+    let mut batches: Vec<_> =
+        groups.into_iter().map(|(names, node, volumes)| batch(view, &names, node, volumes)).collect();
+    batches.sort_by(|one, other| (one.node, &one.service).cmp(&(other.node, &other.service)));
+    Ok(batches)
+}
+
+/// Services that have a volume whose data was lost with all nodes and is not restored yet.
+pub fn without_data(state: &State) -> Vec<ServiceName> {
+    let is_lost = |volume: VolumeName| state.backups.volumes.get(&volume).is_some_and(|record| record.lost);
+    let found = state.services.iter().filter(|(name, _)| state.volumes_of(name).into_iter().any(is_lost));
+    found.map(|(name, _)| name.clone()).collect()
+}
+
+/// Removes volumes from their batches, and returns them with their services.
+pub fn leave_out(batches: &mut Vec<Batch>, is_left: impl Fn(&VolumeName) -> bool) -> Vec<(ServiceName, VolumeName)> {
+    let mut left = Vec::new();
+    for batch in batches.iter_mut() {
+        let (gone, there): (BTreeSet<_>, _) = std::mem::take(&mut batch.volumes).into_iter().partition(&is_left);
+        batch.volumes = there;
+        left.extend(gone.into_iter().map(|volume| (batch.service.clone(), volume)));
+    }
+    batches.retain(|batch| !batch.volumes.is_empty());
+    left
+}
+
+fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: BTreeSet<VolumeName>) -> Batch {
+    let state = view.state;
+    let members = || names.iter().filter_map(|name| Some((*name, state.services.get(name)?)));
+    let pause = members().filter_map(|(_, deployed)| deployed.spec().backup.as_ref()?.pause).min();
+    let pause = pause.or(state.settings.backup.as_ref().and_then(|all| all.pause)).unwrap_or(BackupSettings::PAUSE);
+    let service = names[0].clone();
+    if is_free(state, &volumes) {
+        return Batch { service, node, volumes, copied: CopyConsistency::AtRest, before: Vec::new(), pause };
+    }
+    let before = members().filter(|(_, deployed)| !deployed.stopped).filter_map(|(name, deployed)| {
+        let command = deployed.spec().before_backup()?.to_vec();
+        Some(PreBackupCommand { service: name.clone(), replica: running(view, name, node), command })
+    });
+    let before: Vec<_> = before.collect();
+    let copied = if before.is_empty() { CopyConsistency::InUse } else { CopyConsistency::Prepared };
+    Batch { service, node, volumes, copied, before, pause }
+}
+
+/// A running replica on this node, a ready one if possible.
+fn running(view: View<'_>, name: &ServiceName, node: NodeId) -> Option<ReplicaId> {
+    let placed = view.state.placements_of(name);
+    let serving = placed.filter(|(_, placement)| placement.state == PlacementState::Serve && placement.node == node);
+    let running = serving.filter_map(|(id, _)| {
+        let phase = view.inventory.replica(node, id)?.phase;
+        matches!(phase, Phase::Starting | Phase::Ready | Phase::Unready).then_some((phase != Phase::Ready, id))
+    });
+    running.min().map(|(_, id)| id)
+}
+
+/// Whether no container has any of these volumes, or will have.
+pub fn is_free(state: &State, volumes: &BTreeSet<VolumeName>) -> bool {
+    users(state, volumes).iter().all(|name| state.placements_of(name).next().is_none())
+}
+
+fn users(state: &State, volumes: &BTreeSet<VolumeName>) -> BTreeSet<ServiceName> {
+    volumes.iter().flat_map(|volume| state.services_using(volume)).collect()
+}

@@ -1,0 +1,249 @@
+//! The node and the volumes of a restore, the services that it stops, and the check container of a drill.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use orca_model::backup::set::{SnapshotQuery, Unavailable};
+use orca_model::backup::{Snapshot, VolumeName, set};
+use orca_model::desired::Workload;
+use orca_model::desired::drill::Check;
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::spec::Preparation;
+use orca_model::state::State;
+use orca_model::state::backups::declared_name;
+use orca_model::volume::VolumeStatus;
+
+use super::{BackupObstacle, users};
+use crate::desired::workload;
+
+/// How long the data that a restore replaces is kept.
+pub const RESTORED_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Restore {
+    pub node: NodeId,
+    pub volumes: BTreeSet<VolumeName>,
+    /// The volumes that have no data on `node`.
+    pub required: BTreeSet<VolumeName>,
+}
+
+/// Plans the restore of a service on `node`. The default is the node of its volumes, or the only possible one if that is gone.
+pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<Restore, BackupObstacle> {
+    let deployed = state.services.get(name).ok_or_else(|| BackupObstacle::NoService(name.clone()))?;
+    let mut volumes = state.backed_up_volumes(name);
+    if volumes.is_empty() {
+        return Err(BackupObstacle::NoVolume(name.clone()));
+    }
+    let home = |volume: &VolumeName| state.volume_home(&volume.project, &volume.volume);
+    volumes.retain(|volume| home(volume).is_some());
+    if volumes.is_empty() {
+        return Err(BackupObstacle::NoHome(name.clone()));
+    }
+    let pinned = deployed.spec().placement.node.as_ref().map(ToString::to_string);
+    let is_possible = |id: &NodeId| pinned.as_ref().is_none_or(|pinned| *pinned == state.node_name(*id));
+    let possible: Vec<NodeId> = state.nodes.keys().copied().filter(is_possible).collect();
+    let only = if let [only] = possible[..] { Some(only) } else { None };
+    let node = node.or_else(|| volumes.iter().filter_map(home).find(|home| state.nodes.contains_key(home))).or(only);
+    let node = node.ok_or_else(|| BackupObstacle::NoNode(name.clone()))?;
+
+    let is_elsewhere = |volume: &VolumeName| home(volume).is_some_and(|home| home != node);
+    let is_movable = |volume: &VolumeName| volumes.contains(volume) && state.volumes.contains_key(volume);
+    // A volume that is lost anyway does not prevent the restore of the others.
+    let stays =
+        |volume: &VolumeName| is_elsewhere(volume) && !is_movable(volume) && state.backup_hindrance(volume).is_none();
+    if let Some(volume) = state.volumes_of(name).into_iter().find(stays) {
+        return Err(BackupObstacle::Immovable(volume));
+    }
+    // A service whose volumes are on two nodes can run on neither.
+    let shared = state.volume_group(&volumes).volumes.into_iter().find(stays);
+    if let Some(volume) = shared.filter(|_| volumes.iter().any(is_elsewhere)) {
+        return Err(BackupObstacle::Shared(volume));
+    }
+    let is_gone = |volume: &VolumeName| {
+        let status = state.volumes.get(volume).map(|record| record.status);
+        is_elsewhere(volume) || matches!(status, Some(VolumeStatus::Missing | VolumeStatus::Lost))
+    };
+    let required = volumes.iter().filter(|volume| is_gone(volume)).cloned().collect();
+    Ok(Restore { node, volumes, required })
+}
+
+impl Restore {
+    /// The services to stop and start again.
+    pub fn stops(&self, state: &State) -> Result<Vec<ServiceName>, BackupObstacle> {
+        let mut stops = Vec::new();
+        for name in users(state, &self.volumes) {
+            let Some(deployed) = state.services.get(&name) else { continue };
+            // A rollout that waits for a volume cannot finish before the restore.
+            if deployed.rollout.is_some() && self.required.is_empty() {
+                return Err(BackupObstacle::Busy(name));
+            }
+            if !deployed.stopped && deployed.removal.is_none() {
+                stops.push(name);
+            }
+        }
+        Ok(stops)
+    }
+
+    /// Warnings for a restore of the newest backups. `all` is the content of the node's repository, which lacks the backups of
+    /// other nodes if each has its own directory, and those from before a change of `repository`.
+    pub fn newer_elsewhere(&self, state: &State, all: &[Snapshot]) -> Vec<String> {
+        let recorded = self.volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
+        let absent = recorded.filter(|last| !all.iter().any(|one| one.volume == last.volume && one.at >= last.at));
+        let warnings = absent.map(|last| {
+            format!(
+                "the newest backup of {} is {}, taken {}, but the repository on {} does not have it; an older one is \
+                 used",
+                last.volume,
+                last.short_id(),
+                last.at.to_minute(),
+                state.node_name(self.node)
+            )
+        });
+        warnings.collect()
+    }
+
+    /// Whether the volumes can be replaced. Replicas on another node that is dead are given up.
+    pub fn is_free(&self, state: &State) -> bool {
+        let is_given_up = |node: NodeId| node != self.node && state.nodes.get(&node).is_none_or(|node| node.dead);
+        let is_stopped =
+            |name: &ServiceName| state.placements_of(name).all(|(_, placement)| is_given_up(placement.node));
+        users(state, &self.volumes).iter().all(is_stopped)
+    }
+}
+
+/// The IDs of the snapshots that a drill restores. Those of an earlier project of the same name are left out, because a check
+/// command could print their data.
+pub fn drill_snapshots(
+    state: &State,
+    mut all: Vec<Snapshot>,
+    volumes: &BTreeSet<VolumeName>,
+    cluster: &str,
+) -> Result<BTreeMap<VolumeName, String>, Unavailable> {
+    all.retain(|one| state.is_own_backup(one));
+    let required: BTreeSet<_> =
+        all.iter().map(|one| &one.volume).filter(|one| volumes.contains(*one)).cloned().collect();
+    let selection = set::select(&all, SnapshotQuery { volumes, required: &required, id: None, cluster })?;
+    Ok(selection.snapshots.into_iter().map(|one| (one.volume, one.id)).collect())
+}
+
+/// The check of a service that has a `check` command.
+pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
+    let deployed = state.services.get(name)?;
+    let spec = deployed.spec();
+    let backup = spec.backup.as_ref().filter(|backup| !backup.check.is_empty())?;
+    let Workload::Container(container) = workload(spec, deployed.target_record()) else { return None };
+    let declared = spec.volumes.iter().map(|volume| (volume.path.clone(), declared_name(name, &volume.source)));
+    let detected = state.detected_volumes(name, spec);
+    let detected = detected.filter_map(|(volume, record)| Some((record.kind.path()?.to_owned(), volume.clone())));
+    let env = spec.env.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.resolve(|_| None).ok()?)));
+    Some(Check {
+        command: backup.check.clone(),
+        timeout: backup.check_timeout.unwrap_or(Preparation::CHECK_TIMEOUT),
+        container,
+        env: env.collect(),
+        resources: spec.resources,
+        mounts: declared.chain(detected).collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::backup::CopyConsistency;
+    use orca_model::command::{Command, Entry, NewNode};
+    use orca_model::event::Actor;
+    use orca_model::secret::{Opaque, SealingPublicKey};
+    use orca_model::time::Timestamp;
+    use orca_model::version::ClusterVersion;
+    use orca_model::volume::{Location, VolumeId, VolumeKind, VolumeRecord};
+
+    use super::*;
+    use crate::apply::Apply as _;
+    use crate::apply::service::tests::deploy;
+
+    const FILE: &str = r#"
+[[service]]
+name = "db"
+image = "db:1"
+volume = [{ name = "data", path = "/data" }]
+[[service]]
+name = "report"
+image = "report:1"
+volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", path = "/out" }]
+"#;
+
+    /// Two nodes, of which the first has all volumes.
+    fn two_nodes() -> State {
+        let mut state = State { version: ClusterVersion::V2, ..State::default() };
+        for (index, name) in [(1, "a"), (2, "b")] {
+            let command = Command::Admit(NewNode::server(name, "", SealingPublicKey(Opaque(vec![]))));
+            let _applied = state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+        }
+        deploy(&mut state, "shop", FILE);
+        for (id, name) in [(1, "data"), (2, "out")] {
+            let record = VolumeRecord {
+                id: VolumeId(id),
+                kind: VolumeKind::Named,
+                node: NodeId(1),
+                location: Location::named(&volume(name)),
+                generation: 1,
+                status: VolumeStatus::Ready,
+                created: Timestamp(0),
+                retained: Vec::new(),
+            };
+            state.volumes.insert(volume(name), record);
+        }
+        state
+    }
+
+    fn db() -> ServiceName {
+        "shop/db".parse().unwrap()
+    }
+
+    fn volume(name: &str) -> VolumeName {
+        format!("shop/{name}").parse().unwrap()
+    }
+
+    fn snapshot(name: &str, at: u64) -> Snapshot {
+        Snapshot {
+            id: format!("{name}{at}"),
+            volume: volume(name),
+            at: Timestamp(at),
+            bytes: 1,
+            added: 1,
+            resized: Vec::new(),
+            copied: CopyConsistency::Frozen,
+            why: None,
+            origin: None,
+        }
+    }
+
+    #[test]
+    fn a_restore_warns_if_the_repository_of_its_node_lacks_the_newest_backup() {
+        let mut state = two_nodes();
+        state.backups.volumes.entry(volume("data")).or_default().last = Some(snapshot("data", 5));
+        let restore = plan(&state, &db(), None).unwrap();
+        assert_eq!(restore.newer_elsewhere(&state, &[snapshot("data", 1), snapshot("data", 5)]), Vec::<String>::new());
+        let warnings = restore.newer_elsewhere(&state, &[snapshot("data", 1), snapshot("out", 5)]);
+        assert!(warnings.concat().starts_with("the newest backup of shop/data is data5"), "{warnings:?}");
+    }
+
+    #[test]
+    fn a_forced_restore_does_not_separate_the_volumes_of_another_service() {
+        let mut state = two_nodes();
+        assert_eq!(plan(&state, &db(), None).unwrap().required, BTreeSet::new());
+        assert_eq!(plan(&state, &db(), Some(NodeId(2))), Err(BackupObstacle::Shared(volume("out"))));
+        state.volumes.get_mut(&volume("out")).unwrap().status = VolumeStatus::Lost;
+        let restore = plan(&state, &db(), Some(NodeId(2))).unwrap();
+        assert_eq!((restore.node, restore.required), (NodeId(2), BTreeSet::from([volume("data")])));
+    }
+
+    #[test]
+    fn a_drill_does_not_restore_the_backups_of_an_earlier_project_of_the_same_name() {
+        let volumes = BTreeSet::from([volume("data")]);
+        let drilled = |state: &State| drill_snapshots(state, vec![snapshot("data", 1)], &volumes, "prod");
+        let mut state = State::default();
+        assert_eq!(drilled(&state), Ok(BTreeMap::from([(volume("data"), "data1".to_owned())])));
+        state.ended_previews.insert(volume("data").project, Timestamp(2));
+        assert_eq!(drilled(&state), Err(Unavailable::NoBackup(volume("data"))));
+    }
+}

@@ -1,0 +1,301 @@
+//! Plans one-off attempts from request to completion, and decides when a job runs. [`attempt`](orca_model::state::attempt)
+//! describes the invariants.
+//!
+//! The state of an attempt on an unreachable node is unknown, so no replacement starts until the node returns or an
+//! operator removes it. A cancelled attempt counts as running until its node reports that it has stopped.
+//!
+//! A job runs on its schedule (`plan/cron.rs`), on request, and when a service depends on it and it has not run since
+//! its last change. A failed run is retried with a growing delay, up to the job's retry limit.
+
+use std::time::Duration;
+
+use orca_model::command::step::Step;
+use orca_model::desired::RUN_WITHIN;
+use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::report::replica::{Exit, Phase, ReplicaError, ReplicaReport};
+use orca_model::report::waiting::Waiting;
+use orca_model::spec::{Condition, Job, Release, Service};
+use orca_model::state::attempt::{Attempt, AttemptPurpose, AttemptResult, Cancelled};
+use orca_model::state::{Deployed, Direction, Placement, PlacementState};
+use orca_model::time::Timestamp;
+
+use super::cause::{Explain, FailureCause};
+use super::next::{Next, ready_from};
+use super::schedule::Capacity;
+use super::volume::is_unscanned;
+use crate::attempts::next_try;
+use crate::view::View;
+
+/// What is to be done next about what runs once of this service.
+pub fn next<'a>(
+    view: View<'a>,
+    name: &'a ServiceName,
+    deployed: &'a Deployed,
+    room: &mut Capacity<'a>,
+    explain: Explain,
+) -> Next {
+    let mut pass = Pass { view, explain, name, deployed, next: Next::default() };
+    for attempt in deployed.attempts.going() {
+        match attempt.replica {
+            None => pass.place(attempt, room),
+            Some(replica) => pass.follow(attempt, replica),
+        }
+    }
+    let is_job = deployed.spec().job.is_some() && deployed.is_scheduled();
+    if is_job && !deployed.attempts.going().any(Attempt::is_run) {
+        pass.run();
+    }
+    pass.next
+}
+
+struct Pass<'a> {
+    view: View<'a>,
+    name: &'a ServiceName,
+    deployed: &'a Deployed,
+    explain: Explain,
+    next: Next,
+}
+
+impl<'a> Pass<'a> {
+    fn place(&mut self, attempt: &Attempt, room: &mut Capacity<'a>) {
+        let (service, number) = (self.name.clone(), attempt.number);
+        if let Some(reason) = self.obsolete(attempt) {
+            return self.cancel(attempt, Cancelled::Because { reason });
+        }
+        let Some(record) = self.deployed.revisions.get(&attempt.revision) else {
+            return self.end(attempt, AttemptResult::NotBegun { reason: "its revision no longer exists".to_owned() });
+        };
+        if attempt.is_run() && !record.awaits.is_empty() && attempt.revision != self.deployed.template() {
+            // Its dependency may have been rolled back.
+            let reason = format!("{} is no longer being deployed", attempt.revision);
+            return self.end(attempt, AttemptResult::NotBegun { reason });
+        }
+        let is_late = placed_by(attempt).is_some_and(|at| self.view.now >= at);
+        if attempt.is_run()
+            && !is_late
+            && let Some(needs) = missing_dependency(self.view, self.name, self.deployed)
+        {
+            return self.next.waiting.push(Waiting::ForDependency { service: needs });
+        }
+        if is_late {
+            // Whoever asked means now, and not some day.
+            let reason = "no node had capacity for it in time, or a dependency was not ready".to_owned();
+            return self.end(attempt, AttemptResult::NotBegun { reason });
+        }
+        if let Some((volume, _)) = self.view.state.unavailable_volume(self.name, &record.spec) {
+            return self.next.waiting.push(Waiting::ForVolume { volume: volume.clone() });
+        }
+        match room.place(self.name, &record.spec) {
+            Ok(node) => self.next.steps.push(Step::PlaceAttempt { service, number, node }),
+            Err(refused) => self.next.waiting.push(Waiting::ForRoom { refused }),
+        }
+    }
+
+    fn follow(&mut self, attempt: &Attempt, replica: ReplicaId) {
+        let View { state, inventory, now, .. } = self.view;
+        let Some(placement) = state.placements.get(&replica) else {
+            return self.end(attempt, AttemptResult::Unknown { reason: "its node was removed".to_owned() });
+        };
+        let is_dead = state.nodes.get(&placement.node).is_none_or(|node| node.dead);
+        // What it said last of an end holds for ever.
+        let report = inventory.replica(placement.node, replica);
+        if let Some(result) = report.and_then(|report| self.result(attempt, report)) {
+            // The data that it has written is recorded before the next container is planned.
+            if !is_dead && is_unscanned(self.view, placement.node, replica) {
+                return self.next.waiting.push(Waiting::ForAttempt { number: attempt.number });
+            }
+            return self.end(attempt, result);
+        }
+        self.next.waiting.push(Waiting::ForAttempt { number: attempt.number });
+        if attempt.cancelled.is_some() {
+            return;
+        }
+        if let Some(reason) = self.obsolete(attempt) {
+            self.cancel(attempt, Cancelled::Because { reason });
+        } else if let Some(reason) = report.and_then(|report| self.hopeless(attempt, placement, report)) {
+            self.cancel(attempt, Cancelled::Because { reason });
+        } else if !is_dead
+            && !inventory.is_silent(placement.node, now)
+            && now >= self.due_by(attempt, placement, report)
+        {
+            self.cancel(attempt, Cancelled::TimedOut { after_secs: self.timeout(attempt).as_secs() });
+        }
+    }
+
+    /// What has kept it from starting for as long as a new replica may take to get ready: an image that does not come, for
+    /// one. Its node would try for ever.
+    fn hopeless(&self, attempt: &Attempt, placement: &Placement, report: &ReplicaReport) -> Option<String> {
+        let trouble = report.trouble.as_ref().filter(|trouble| trouble.cause.precedes_start())?;
+        if self.view.now < starts_by(self.deployed, placement) {
+            return None;
+        }
+        Some(self.in_words(attempt, report, trouble))
+    }
+
+    fn in_words(&self, attempt: &Attempt, report: &ReplicaReport, trouble: &ReplicaError) -> String {
+        let spec = self.deployed.revisions.get(&attempt.revision).map_or(self.deployed.spec(), |record| &record.spec);
+        (self.explain)(self.view, self.name, FailureCause::Start { spec, report, cause: &trouble.cause }).cause
+    }
+
+    /// When an attempt is to have ended. The time that its image takes to come does not count.
+    fn due_by(&self, attempt: &Attempt, placement: &Placement, report: Option<&ReplicaReport>) -> Timestamp {
+        ready_from(placement, report, self.view.now) + self.timeout(attempt)
+    }
+
+    fn timeout(&self, attempt: &Attempt) -> Duration {
+        timeout(self.deployed, attempt)
+    }
+
+    /// Why nobody needs it any more.
+    fn obsolete(&self, attempt: &Attempt) -> Option<String> {
+        let Deployed { removal, stopped, rollout, .. } = self.deployed;
+        if removal.is_some() {
+            return Some("its service is being removed".to_owned());
+        }
+        match &attempt.purpose {
+            AttemptPurpose::Release => {
+                let is_wanted = self.deployed.wanted() > 0
+                    && self.deployed.template() == attempt.revision
+                    && rollout.as_ref().is_some_and(|rollout| rollout.direction == Direction::Forward);
+                (!is_wanted).then(|| format!("{} is no longer being deployed", attempt.revision))
+            }
+            AttemptPurpose::Job { .. } => stopped.then(|| "the job was stopped by `orca stop`".to_owned()),
+            AttemptPurpose::Command { .. } => None,
+        }
+    }
+
+    /// How it ended, if its node says that it does not run any more.
+    fn result(&self, attempt: &Attempt, report: &ReplicaReport) -> Option<AttemptResult> {
+        if !matches!(report.phase, Phase::Ended | Phase::Gone) {
+            return None;
+        }
+        // It may have ended just before it was told to stop.
+        if let Some(Exit { code, out_of_memory, last_lines, .. }) = &report.last_exit {
+            let last_lines = if *code == 0 { Vec::new() } else { last_lines.clone() };
+            return Some(AttemptResult::Exited { code: *code, out_of_memory: *out_of_memory, last_lines });
+        }
+        if let Some(cancelled) = &attempt.cancelled {
+            return Some(AttemptResult::Cancelled(cancelled.clone()));
+        }
+        let Some(trouble) = &report.trouble else {
+            return Some(AttemptResult::Unknown { reason: "its container no longer exists".to_owned() });
+        };
+        let reason = self.in_words(attempt, report, trouble);
+        Some(match trouble.cause.precedes_start() {
+            true => AttemptResult::NotBegun { reason },
+            false => AttemptResult::Unknown { reason },
+        })
+    }
+
+    /// Whether a job that does not run is to.
+    fn run(&mut self) {
+        let service = self.name.clone();
+        if let Some(at) = next_try(self.deployed) {
+            let last = self.deployed.attempts.last_run().expect("it is what is tried again");
+            if self.view.now >= at {
+                let (purpose, tries) = (last.purpose.clone(), last.tries + 1);
+                self.next.steps.push(Step::AddAttempt { service, purpose, tries });
+            }
+            return;
+        }
+        let template = self.deployed.template();
+        let has_run = self.deployed.attempts.all.iter().any(|attempt| attempt.is_run() && attempt.revision == template);
+        if !has_run && !self.deployed.is_completed() && self.is_awaited() {
+            self.next.steps.push(Step::AddAttempt { service, purpose: AttemptPurpose::Job { due: None }, tries: 1 });
+        }
+    }
+
+    /// Whether a service that should run depends on it.
+    fn is_awaited(&self) -> bool {
+        let depends = |(name, other): (&ServiceName, &Deployed)| {
+            name.project == self.name.project
+                && other.spec().depends_on.contains(&self.name.service)
+                && (other.wanted() > 0 || other.attempts.going().any(Attempt::is_run))
+        };
+        self.view.state.services.iter().any(depends)
+    }
+
+    fn cancel(&mut self, attempt: &Attempt, cancelled: Cancelled) {
+        let (service, number) = (self.name.clone(), attempt.number);
+        self.next.steps.push(Step::CancelAttempt { service, number, cancelled });
+    }
+
+    fn end(&mut self, attempt: &Attempt, result: AttemptResult) {
+        let (service, number) = (self.name.clone(), attempt.number);
+        self.next.steps.push(Step::EndAttempt { service, number, result });
+    }
+}
+
+/// Until when a node must have room for it. Only what a service waits for has time.
+fn placed_by(attempt: &Attempt) -> Option<Timestamp> {
+    match attempt.purpose {
+        AttemptPurpose::Job { due: None } => None,
+        AttemptPurpose::Job { due: Some(_) } | AttemptPurpose::Release | AttemptPurpose::Command { .. } => {
+            Some(attempt.asked + RUN_WITHIN)
+        }
+    }
+}
+
+fn timeout(deployed: &Deployed, attempt: &Attempt) -> Duration {
+    let spec = deployed.revisions.get(&attempt.revision).map(|record| &record.spec);
+    match attempt.purpose {
+        AttemptPurpose::Release => {
+            spec.and_then(|spec| spec.release.as_ref()).map_or(Release::TIMEOUT, |release| release.timeout)
+        }
+        AttemptPurpose::Job { .. } => spec.and_then(|spec| spec.job.as_ref()).map_or(Job::TIMEOUT, |job| job.timeout),
+        // A person waits for it.
+        AttemptPurpose::Command { .. } => Job::TIMEOUT_MAX,
+    }
+}
+
+/// The first that a service has to wait for before it starts.
+pub fn missing_dependency(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Label> {
+    let awaited = view.state.awaited_revision(name, deployed).map(|awaited| awaited.service.clone());
+    awaited.or_else(|| unready_dependency(view, name, deployed.spec()))
+}
+
+/// The first dependency of this specification that does not meet its condition.
+pub(super) fn unready_dependency(view: View<'_>, name: &ServiceName, spec: &Service) -> Option<Label> {
+    let is_met = |needs: &Label| {
+        let other = ServiceName::new(name.project.clone(), needs.clone());
+        if let Some(job) = view.state.services.get(&other).filter(|other| other.spec().job.is_some()) {
+            return job.is_completed();
+        }
+        let far_enough = |phase| match spec.conditions.get(needs).copied().unwrap_or_default() {
+            Condition::Started => matches!(phase, Phase::Starting | Phase::Ready | Phase::Unready),
+            Condition::Healthy | Condition::Completed => phase == Phase::Ready,
+        };
+        view.state.placements_of(&other).any(|(id, placement)| {
+            placement.state == PlacementState::Serve
+                && view.inventory.replica(placement.node, id).is_some_and(|report| far_enough(report.phase))
+        })
+    };
+    spec.depends_on.iter().find(|needs| !is_met(needs)).cloned()
+}
+
+/// Until then an attempt may have trouble with starting.
+fn starts_by(deployed: &Deployed, placement: &Placement) -> Timestamp {
+    placement.since + deployed.spec().deploy.ready_timeout
+}
+
+/// When the passing of time alone would change what [`next`] says, and why.
+pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
+    let of_service = |deployed: &Deployed| {
+        let again = next_try(deployed).filter(|_| deployed.is_scheduled()).map(|at| (at, "a run is retried"));
+        let ends = deployed.attempts.going().filter_map(|attempt| {
+            let Some(replica) = attempt.replica else {
+                return placed_by(attempt).map(|at| (at, "an attempt's placement times out"));
+            };
+            let placement = view.state.placements.get(&replica).filter(|_| attempt.cancelled.is_none())?;
+            let starts = starts_by(deployed, placement);
+            if starts > view.now {
+                return Some((starts, "an attempt's start times out"));
+            }
+            let from = ready_from(placement, view.inventory.replica(placement.node, replica), view.now);
+            Some((from + timeout(deployed, attempt), "an attempt times out"))
+        });
+        again.into_iter().chain(ends).collect::<Vec<_>>()
+    };
+    let all = view.state.services.values().filter(|deployed| !deployed.attempts.is_empty()).flat_map(of_service);
+    all.filter(|(at, _)| *at > view.now).min_by_key(|(at, _)| *at)
+}

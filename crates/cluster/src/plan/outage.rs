@@ -1,0 +1,53 @@
+//! Detects services without a serving replica, for notifications. The last reported status is replicated, so no leader
+//! repeats a notification. The time since a status changed is local to the leader, and a new leader restarts that
+//! timer.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use orca_model::command::step::Step;
+use orca_model::id::ServiceName;
+use orca_model::time::Timestamp;
+
+use crate::view::View;
+
+/// Nothing shorter is told, down or up: what crashes again and again may be ready for a moment each time.
+const LASTS: Duration = Duration::from_secs(60);
+
+/// The time since which each service's status has differed from its last reported status.
+#[derive(Debug, Default)]
+pub struct Outages(BTreeMap<ServiceName, Timestamp>);
+
+impl Outages {
+    pub fn next(&mut self, view: View<'_>) -> Vec<Step> {
+        let mut before = std::mem::take(&mut self.0);
+        let mut steps = Vec::new();
+        for (name, deployed) in &view.state.services {
+            let is_news = match deployed.down {
+                true => deployed.removal.is_none() && is_served(view, name),
+                // How a rollout goes is told by itself.
+                false => deployed.wanted() > 0 && deployed.rollout.is_none() && !is_served(view, name),
+            };
+            if !is_news {
+                continue;
+            }
+            let since = before.remove(name).unwrap_or(view.now);
+            self.0.insert(name.clone(), since);
+            if view.now.since(since) >= LASTS {
+                let service = name.clone();
+                steps.push(if deployed.down { Step::Up { service } } else { Step::Down { service } });
+            }
+        }
+        steps
+    }
+
+    /// What is due already waits for something else than time.
+    pub fn deadline(&self, now: Timestamp) -> Option<(Timestamp, &'static str)> {
+        let due = self.0.values().map(|since| *since + LASTS).filter(|at| *at > now).min();
+        due.map(|at| (at, "an outage or a recovery is due to be reported"))
+    }
+}
+
+fn is_served(view: View<'_>, service: &ServiceName) -> bool {
+    view.state.placements_of(service).any(|(id, placement)| view.serving_report(id, placement).is_some())
+}

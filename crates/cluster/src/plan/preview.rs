@@ -1,0 +1,55 @@
+//! The expiry of previews: a warning, the removal of the services, then the removal of the record. Progress is derived
+//! from the preview's services and is not stored.
+
+use orca_model::command::step::Step;
+use orca_model::id::Label;
+use orca_model::time::Timestamp;
+
+use crate::preview::Preview;
+use crate::view::View;
+
+/// What is to be done next about previews.
+pub fn next(view: View<'_>) -> Vec<Step> {
+    view.state.previews.iter().filter_map(|(project, preview)| step(view, project, preview)).collect()
+}
+
+fn step(view: View<'_>, project: &Label, preview: &Preview) -> Option<Step> {
+    let project = || project.clone();
+    match remains(view, &project()) {
+        Remains::Nothing => Some(Step::ForgetPreview { project: project() }),
+        Remains::Leaving => None,
+        Remains::Services if view.now < preview.announced_from() || view.state.is_permanent_preview(&project()) => None,
+        Remains::Services if view.now >= preview.ends() => Some(Step::EndPreview { project: project() }),
+        Remains::Services if !preview.announced => Some(Step::AnnouncePreview { project: project() }),
+        Remains::Services => None,
+    }
+}
+
+/// What is there of a preview.
+enum Remains {
+    Services,
+    /// All of them are being removed, with their volumes.
+    Leaving,
+    Nothing,
+}
+
+fn remains(view: View<'_>, project: &Label) -> Remains {
+    let mut services = view.state.services.iter().filter(|(name, _)| name.project == *project).peekable();
+    if services.peek().is_none() {
+        return Remains::Nothing;
+    }
+    let is_leaving = services.all(|(_, deployed)| deployed.removal.is_some_and(|removal| removal.volumes));
+    if is_leaving { Remains::Leaving } else { Remains::Services }
+}
+
+/// When the passing of time alone would change what [`next`] says, and why.
+pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
+    let previews =
+        view.state.previews.iter().filter(|(project, _)| matches!(remains(view, project), Remains::Services));
+    let previews = previews.filter(|(_, preview)| preview.lifetime != Preview::PERMANENT);
+    let moments = previews.flat_map(|(_, preview)| {
+        let announced = (!preview.announced).then(|| preview.announced_from());
+        [announced, Some(preview.ends())].into_iter().flatten()
+    });
+    moments.filter(|at| *at > view.now).min().map(|at| (at, "a preview expires"))
+}

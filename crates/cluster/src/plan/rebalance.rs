@@ -1,0 +1,120 @@
+//! The plan of `orca rebalance`: which replicas move to which nodes, and why others cannot move.
+//!
+//! A replica moves if the scheduler ranks another node clearly better than the present one. Moves that spread a service come
+//! first; then the most loaded node gives up one replica at a time. Planning ends when no replica has a better node, so
+//! the plan after a successful rebalance is empty. `rollout/moves.rs` carries out the moves.
+
+use std::cmp::Reverse;
+
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::report::replica::Phase;
+use orca_model::spec::{Service, VolumeSource};
+use orca_model::state::{Availability, Deployed, Placement, PlacementState};
+use orca_model::status::rebalance::{Fixed, NodeReplicas, PlannedMove, Rebalance, RebalanceObstacle};
+
+use super::job;
+use super::schedule::{Capacity, RelocationReason};
+use crate::view::View;
+
+/// A replica that may move, and its node in the plan so far.
+struct Movable<'a> {
+    replica: ReplicaId,
+    placement: &'a Placement,
+    spec: &'a Service,
+    node: NodeId,
+}
+
+pub fn plan(view: View<'_>) -> Rebalance {
+    let state = view.state;
+    let (mut movable, mut fixed) = (Vec::new(), Vec::new());
+    let mut fix = |replica, placement: &Placement, reason| {
+        let (service, node) = (placement.service.clone(), state.node_name(placement.node));
+        fixed.push(Fixed { replica, service, node, reason });
+    };
+    for (name, deployed) in &state.services {
+        let obstacle = obstacle(view, name, deployed);
+        for (replica, placement) in state.placements_of(name).filter(|(_, placement)| is_serving(placement)) {
+            let is_drained = state.nodes.get(&placement.node).is_none_or(|node| node.duty != Availability::Serve);
+            match obstacle.clone().or(is_drained.then_some(RebalanceObstacle::NodeDrained)) {
+                Some(reason) => fix(replica, placement, reason),
+                None => movable.push(Movable { replica, placement, spec: deployed.spec(), node: placement.node }),
+            }
+        }
+    }
+    let mut room = Capacity::without_transient_load(view);
+    improve(&mut room, &mut movable, state.nodes.len());
+
+    let mut moves = Vec::new();
+    for &Movable { replica, placement, spec, node } in &movable {
+        if node != placement.node {
+            let (from, to) = (state.node_name(placement.node), state.node_name(node));
+            moves.push(PlannedMove { replica, service: placement.service.clone(), from, to, to_id: node });
+        } else if let Some(refused) = room.refused_elsewhere(&placement.service, spec, node) {
+            let refused = refused.into_iter().map(|(node, why)| (state.node_name(node), why)).collect();
+            fix(replica, placement, RebalanceObstacle::NoOtherNode(refused));
+        }
+    }
+    let counts = |id: &NodeId| {
+        let before = state.placements.values().filter(|placement| placement.node == *id && is_serving(placement));
+        let before = before.count();
+        let movable_before = movable.iter().filter(|one| one.placement.node == *id).count();
+        let movable_after = movable.iter().filter(|one| one.node == *id).count();
+        NodeReplicas { name: state.node_name(*id), before, after: before - movable_before + movable_after }
+    };
+    Rebalance { moves, fixed, nodes: state.nodes.keys().map(counts).collect() }
+}
+
+fn is_serving(placement: &Placement) -> bool {
+    placement.state == PlacementState::Serve
+}
+
+/// Why no replica of this service can move.
+fn obstacle(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<RebalanceObstacle> {
+    let spec = deployed.spec();
+    if let Some(volume) = spec.volumes.first() {
+        return Some(match &volume.source {
+            VolumeSource::Named(name) => RebalanceObstacle::Volume(name.clone()),
+            VolumeSource::Host(path) => RebalanceObstacle::HostPath(path.clone()),
+        });
+    }
+    if let Some((volume, _)) = view.state.detected_volumes(name, spec).next() {
+        return Some(RebalanceObstacle::Volume(volume.volume.clone()));
+    }
+    let serving: Vec<_> = view.state.placements_of(name).filter(|(_, placement)| is_serving(placement)).collect();
+    let is_ready = |(id, placement): &(ReplicaId, &Placement)| {
+        placement.revision == deployed.template()
+            && !view.inventory.is_silent(placement.node, view.now)
+            && view.inventory.replica(placement.node, *id).is_some_and(|report| report.phase == Phase::Ready)
+    };
+    let obstacles = [
+        (spec.placement.node.is_some(), RebalanceObstacle::Pinned),
+        (spec.is_swapped(), RebalanceObstacle::Recreate),
+        (deployed.removal.is_some(), RebalanceObstacle::Removal),
+        (deployed.rollout.is_some(), RebalanceObstacle::Rollout),
+        (serving.len() != deployed.wanted() as usize || !serving.iter().all(is_ready), RebalanceObstacle::NotReady),
+    ];
+    let first = obstacles.into_iter().find_map(|(applies, obstacle)| applies.then_some(obstacle));
+    first.or_else(|| job::missing_dependency(view, name, deployed).map(RebalanceObstacle::Dependency))
+}
+
+/// Relocates replicas until none has a better node. Each move improves the spread of one service, or keeps it and lowers
+/// the higher load of its two nodes, so this ends long before the bound.
+fn improve<'a>(room: &mut Capacity<'a>, movable: &mut [Movable<'a>], nodes: usize) {
+    let relocate = |room: &mut Capacity<'a>, one: &mut Movable<'a>, improve| {
+        let placement: &'a Placement = one.placement;
+        let better = room.relocate(&placement.service, one.spec, one.node, improve);
+        one.node = better.unwrap_or(one.node);
+        better.is_some()
+    };
+    for one in movable.iter_mut().rev() {
+        relocate(room, one, RelocationReason::Spread);
+    }
+    for _ in 0..movable.len() * nodes {
+        // The youngest first: it has the fewest sessions and the coldest caches.
+        movable.sort_by_cached_key(|one| Reverse((room.load(one.node), one.replica)));
+        if !movable.iter_mut().any(|one| relocate(room, one, RelocationReason::SpreadOrLoad)) {
+            break;
+        }
+    }
+    movable.sort_by(|a, b| (&a.placement.service, a.replica).cmp(&(&b.placement.service, b.replica)));
+}

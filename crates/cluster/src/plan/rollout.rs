@@ -1,0 +1,960 @@
+//! Computes the next safe steps for one service. Progress is not stored: each pass compares the desired and the
+//! observed state, so a change of leader during a rollout is harmless. Rolling, recreate, blue-green and canary differ
+//! only in when a new replica may start and when an old one may stop.
+//!
+//! Invariants: the rollout never reduces the ready replicas below the desired count minus `max_unavailable`. A replica
+//! stops only after every proxy has acknowledged its removal from the routing tables and its requests have finished, or
+//! its drain timeout has expired since then. A revision that does not become ready never removes a replica of the
+//! previous revision.
+//!
+//! TCP connections and UDP flows are drained only while another replica serves. Clients never close pooled connections,
+//! so without another replica the drain would only extend the outage; the process closes them at its stop signal.
+//!
+//! If two replicas must not run concurrently, the old one exits before the new one starts, and requests are held in
+//! between. To shorten that gap, the new replica is prepared first: its image is pulled and its container is created
+//! before the old one leaves the routing tables. A failed preparation causes no downtime.
+//!
+//! The replicas of a drained node are replaced like those of an old revision, unless a rollout is already replacing
+//! them: their successors start on other nodes first. A service with volumes on that node stays, because no other node
+//! has its data.
+
+mod capacity;
+mod moves;
+mod volumes;
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use orca_model::command::step::Step;
+use orca_model::human::succeeded;
+use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
+use orca_model::report::replica::{Phase, ReplicaReport};
+use orca_model::report::waiting::Waiting;
+use orca_model::route::Tables;
+use orca_model::spec::{AutoPromote, Service, Strategy};
+use orca_model::state::attempt::AttemptPurpose;
+use orca_model::state::dependencies::AwaitedRevision;
+use orca_model::state::{
+    Availability, Baseline, Deployed, Direction, Outcome, Placement, PlacementState, Receipt, Rollout, RolloutFailure,
+    Trial, Window,
+};
+use orca_model::time::Timestamp;
+use orca_model::version::ClusterVersion;
+
+use super::cause::{Explain, FailureCause};
+use super::next::{Next, ready_from};
+use super::schedule::Capacity;
+use super::{job, route, volume};
+use crate::attempts;
+use crate::view::View;
+
+/// Exits before ever being ready after which a new revision counts as failed. Three: one may be a race with
+/// something else that starts, two bad luck.
+pub const FAILURES_MAX: u32 = 3;
+/// How long after a rollout its receipt counts `after`.
+pub const AFTER_WINDOW: Duration = Duration::from_secs(10);
+
+/// Fewer requests to a canary say nothing about a rate.
+const TRIAL_REQUESTS_MIN: u64 = 20;
+/// So many failures are no accident: a canary that has them, and too many for its rate, is given up before its time.
+const TRIAL_FAILURES_MIN: u64 = 20;
+
+/// One replica with what its node says of it.
+#[derive(Debug, Clone, Copy)]
+struct PlacedReplica<'a> {
+    id: ReplicaId,
+    placement: &'a Placement,
+    report: Option<&'a ReplicaReport>,
+    /// On a node that is given up.
+    lost: bool,
+    /// On a node that is not heard now: what it said last is no ground to stop another for.
+    silent: bool,
+    /// On a node that is drained, which it can leave.
+    drained: bool,
+}
+
+impl PlacedReplica<'_> {
+    fn is_ready(&self) -> bool {
+        !self.lost && !self.silent && self.report.is_some_and(|report| report.phase == Phase::Ready)
+    }
+
+    /// The question it is asked now was changed under it, and it does not answer it.
+    fn refuses_new_probe(&self) -> bool {
+        self.report.is_some_and(|report| report.on_trial && report.trouble.is_some())
+    }
+
+    fn is_on_trial(&self) -> bool {
+        self.report.is_some_and(|report| report.on_trial)
+    }
+
+    /// Ready by the questions that are asked now.
+    fn is_settled(&self) -> bool {
+        self.is_ready() && !self.is_on_trial()
+    }
+
+    /// See [`ready_from`].
+    fn ready_from(&self, now: Timestamp) -> Timestamp {
+        // A pull that nobody hears of any more may have ended long ago.
+        ready_from(self.placement, self.report.filter(|_| !self.lost && !self.silent), now)
+    }
+
+    fn is_prepared(&self) -> bool {
+        self.placement.state == PlacementState::Prepare
+    }
+
+    /// Whether all that is left to do is to start it, or it has been started. Of a node that is silent nobody knows.
+    fn could_start(&self) -> bool {
+        let is_known = !self.lost && !self.silent;
+        !self.is_prepared() || is_known && self.report.is_some_and(|report| report.phase == Phase::Prepared)
+    }
+
+    fn is_gone(&self) -> bool {
+        self.lost || self.report.is_some_and(|report| report.phase == Phase::Gone)
+    }
+}
+
+struct Pass<'a> {
+    view: View<'a>,
+    name: &'a ServiceName,
+    deployed: &'a Deployed,
+    spec: &'a Service,
+    fresh: Vec<PlacedReplica<'a>>,
+    stale: Vec<PlacedReplica<'a>>,
+    leaving: Vec<PlacedReplica<'a>>,
+    /// What runs once of it; `plan/job.rs` sees to that.
+    attempts: Vec<PlacedReplica<'a>>,
+    /// Its data is on one node.
+    is_pinned: bool,
+    /// Two of its containers may not run at the same time.
+    is_exclusive: bool,
+    explain: Explain,
+    next: Next,
+}
+
+/// What is to be done next about one service.
+pub fn next<'a>(
+    view: View<'a>,
+    name: &'a ServiceName,
+    deployed: &'a Deployed,
+    tables: &Tables,
+    room: &mut Capacity<'a>,
+    explain: Explain,
+) -> Next {
+    let mut pass = Pass {
+        view,
+        name,
+        deployed,
+        spec: deployed.spec(),
+        fresh: Vec::new(),
+        stale: Vec::new(),
+        leaving: Vec::new(),
+        attempts: Vec::new(),
+        is_pinned: view.state.is_pinned(name),
+        is_exclusive: deployed.spec().is_exclusive()
+            || view.state.has_exclusive_data(name)
+            || volume::may_share_host_directory(view, name, deployed),
+        explain,
+        next: Next::default(),
+    };
+    pass.sort();
+    pass.pin();
+    pass.see_off(tables);
+    pass.complete_receipts();
+    if pass.waits_for_scan() {
+        return pass.next;
+    }
+    pass.advance_moves(room);
+    if let Some(removal) = deployed.removal {
+        match route::awaited(view, tables, name) {
+            Some((route, service)) => pass.wait(Waiting::ForTaker { route, service }),
+            None => pass.remove(removal.volumes),
+        }
+        return pass.next;
+    }
+    if deployed.rollout.as_ref().is_some_and(|rollout| pass.counts_anew(rollout)) {
+        pass.begin();
+        return pass.next;
+    }
+    if pass.waits_for_volume() {
+        return pass.next;
+    }
+    match &deployed.rollout {
+        Some(rollout) => {
+            if rollout.direction == Direction::Forward
+                && let Some(failure) = pass.failure(rollout).or_else(|| pass.interrupted_canary(rollout))
+            {
+                pass.give_up(rollout, failure);
+                return pass.next;
+            }
+            pass.replace(rollout, room);
+        }
+        None => pass.keep(room),
+    }
+    pass.next
+}
+
+impl<'a> Pass<'a> {
+    fn sort(&mut self) {
+        let template = self.deployed.template();
+        for (id, placement) in self.view.state.placements_of(self.name) {
+            let report = self.view.inventory.replica(placement.node, id);
+            let lost = self.view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
+            let silent = self.view.inventory.is_silent(placement.node, self.view.now);
+            let duty = self.view.state.nodes.get(&placement.node).map_or(Availability::Serve, |node| node.duty);
+            let drained = duty != Availability::Serve && !self.is_pinned;
+            let lacks_data = self.is_pinned && volume::lacks_data(self.view, id, placement, self.spec);
+            let is_current = placement.revision == template && !lacks_data;
+            let standing = PlacedReplica { id, placement, report, lost, silent, drained };
+            match placement.state {
+                PlacementState::Serve if lost && (!self.is_pinned || lacks_data) => {
+                    self.step(Step::Forget { replica: id });
+                }
+                PlacementState::Serve if lost => {
+                    // Its volume is there and nowhere else.
+                    let last_heard = self.view.inventory.contact(placement.node);
+                    self.wait(Waiting::ForNode { node: placement.node, last_heard });
+                    self.fresh.push(standing);
+                }
+                PlacementState::Serve if is_current => self.fresh.push(standing),
+                PlacementState::Serve => self.stale.push(standing),
+                PlacementState::Prepare if lost => self.step(Step::Forget { replica: id }),
+                PlacementState::Prepare if is_current && self.deployed.removal.is_none() && !drained => {
+                    self.fresh.push(standing);
+                }
+                PlacementState::Prepare => self.leaving.push(standing),
+                PlacementState::Drain { .. } | PlacementState::Stop { .. } => self.leaving.push(standing),
+                PlacementState::Once { .. } => self.attempts.push(standing),
+            }
+        }
+    }
+
+    /// Remember which bytes the image's name meant to the first replica that was created.
+    fn pin(&mut self) {
+        let template = self.deployed.template();
+        let Some(record) = self.deployed.revisions.get(&template) else { return };
+        if record.digest.is_some() {
+            return;
+        }
+        let attempts = self.attempts.iter().filter(|standing| standing.placement.revision == template);
+        let digest = self.fresh.iter().chain(attempts).find_map(|standing| standing.report?.digest.clone());
+        if let Some(digest) = digest {
+            self.step(Step::Pin { service: self.name.clone(), revision: template, digest });
+        }
+    }
+
+    /// Take the replicas that leave one step further.
+    fn see_off(&mut self, tables: &Tables) {
+        let is_served = tables.services.get(self.name).is_some_and(|upstream| !upstream.backends.is_empty());
+        for standing in self.leaving.clone() {
+            let replica = standing.id;
+            match standing.placement.state {
+                PlacementState::Serve | PlacementState::Once { .. } => {}
+                // It has never run. What is in its volumes is not its own.
+                PlacementState::Prepare => self.step(Step::Stop { replica, erase: false }),
+                PlacementState::Drain { since, .. } => {
+                    // A proxy that takes over the tables late may have given it a request just before.
+                    let unrouted = self.view.inventory.unrouted_since(replica);
+                    let until = unrouted.unwrap_or(self.view.now) + self.spec.deploy.drain_timeout;
+                    let busy = self.view.busy(replica);
+                    let skipped = if is_served { 0 } else { u64::from(busy.connections) + u64::from(busy.flows) };
+                    let in_flight = self.view.in_flight(replica).saturating_sub(skipped);
+                    let ended = in_flight == 0 && self.view.acknowledged(since);
+                    // Of a node that is not heard, nobody knows what its own proxy does.
+                    let over = unrouted.is_some() && self.view.now >= until && !standing.silent;
+                    if standing.lost || ended || over {
+                        let erase = self.deployed.removal.is_some_and(|removal| removal.volumes);
+                        if busy.connections > 0 && self.view.state.version >= ClusterVersion::V2 {
+                            self.step(Step::Cut { replica, connections: busy.connections });
+                        }
+                        self.step(Step::Stop { replica, erase });
+                    } else {
+                        self.wait(Waiting::ForDrain { replica, in_flight, until });
+                    }
+                }
+                // The volumes that it has left behind are recorded before a successor is planned.
+                PlacementState::Stop { .. }
+                    if standing.lost
+                        || standing.is_gone() && !volume::is_unscanned(self.view, standing.placement.node, replica) =>
+                {
+                    self.step(Step::Forget { replica });
+                }
+                PlacementState::Stop { .. } => self.wait(Waiting::ForStop { replica }),
+            }
+        }
+    }
+
+    fn complete_receipts(&mut self) {
+        let Some(receipt) = self.deployed.receipts.back() else { return };
+        let due = receipt.during.to + AFTER_WINDOW;
+        let counted_at = self.view.counted_at();
+        if receipt.after.is_none() && (counted_at >= due || self.deployed.rollout.is_some()) {
+            let counted = self.view.counted_since(self.name, &receipt.tally, receipt.during.to);
+            let after = Window::between(receipt.during.to, counted_at, &counted);
+            self.step(Step::Complete { service: self.name.clone(), revision: receipt.revision, after });
+        }
+    }
+
+    fn remove(&mut self, volumes: bool) {
+        for standing in self.fresh.iter().chain(&self.stale).map(|s| s.id).collect::<Vec<_>>() {
+            self.step(Step::Drain { replica: standing });
+        }
+        let there = [&self.fresh, &self.stale, &self.leaving, &self.attempts];
+        if there.into_iter().any(|standing| !standing.is_empty()) {
+            return;
+        }
+        if self.view.state.has_volume_records() {
+            if !(volumes && self.erases_volumes()) {
+                self.step(Step::Delete { service: self.name.clone() });
+            }
+            return;
+        }
+        let home = self.deployed.home.filter(|home| self.view.state.nodes.get(home).is_some_and(|node| !node.dead));
+        match home {
+            Some(node) if volumes => self.step(Step::Erase { service: self.name.clone(), node }),
+            Some(_) | None => self.step(Step::Delete { service: self.name.clone() }),
+        }
+    }
+
+    /// Whether what the rollout is measured by is not taken yet, or can be taken closer to its beginning. It begins with
+    /// the last counts from before it, which may be as old as a report. The first ones from after it are better, as long
+    /// as the rollout cannot have changed what a request meets: no table names what it placed, and nothing leaves.
+    fn counts_anew(&self, rollout: &Rollout) -> bool {
+        let Some(baseline) = &rollout.baseline else { return true };
+        baseline.at < rollout.started
+            && self.view.inventory.all().all(|(_, seen)| seen.traffic.at >= rollout.started)
+            && self.leaving.is_empty()
+            && !self.fresh.iter().any(|standing| standing.placement.since >= rollout.started && standing.is_ready())
+            && self.view.tally(self.name) != baseline.tally
+    }
+
+    fn begin(&mut self) {
+        let at = self.view.counted_at();
+        let tally = self.view.tally(self.name);
+        let before = self.view.recent.get(self.name).cloned().unwrap_or_default();
+        self.step(Step::Begin { service: self.name.clone(), baseline: Baseline { at, tally, before } });
+    }
+
+    /// Why the new revision has to be given up, if it has to.
+    fn failure(&self, rollout: &Rollout) -> Option<RolloutFailure> {
+        let failing = self.fresh.iter().find(|standing| {
+            standing.refuses_new_probe() || !self.is_elder(standing, rollout) && self.has_failed(standing)
+        })?;
+        Some(self.explained(FailureCause::Replica { spec: self.spec, id: failing.id, report: failing.report }))
+    }
+
+    /// A canary cannot continue beside the old revision once the service has exclusive data. A stop-first replacement would
+    /// promote it without the user's decision.
+    fn interrupted_canary(&self, rollout: &Rollout) -> Option<RolloutFailure> {
+        let placements = || self.view.state.placements_of(self.name).map(|(_, placement)| placement);
+        let serves = |template| placements().any(|it| it.state == PlacementState::Serve && it.revision == template);
+        let is_interrupted = self.is_exclusive
+            && matches!(self.spec.deploy.strategy, Strategy::Canary { .. })
+            && !rollout.promoted
+            && !self.is_settled_template(rollout)
+            && self.deployed.wanted() > 0
+            && serves(self.deployed.template())
+            && serves(self.settled_template());
+        is_interrupted.then(|| self.explained(FailureCause::CanaryInterrupted))
+    }
+
+    /// Whether this replica was there before and is of the settled revision: how it is, is not the new one's doing.
+    fn is_elder(&self, standing: &PlacedReplica<'_>, rollout: &Rollout) -> bool {
+        self.is_settled_template(rollout) && standing.placement.since < rollout.started
+    }
+
+    /// Whether what is returned to does not get ready either. What was there before and serves does not count, however
+    /// often it has failed in its life.
+    fn prevents_return(&self, standing: &PlacedReplica<'_>, rollout: &Rollout) -> bool {
+        let has_stayed = standing.placement.since < rollout.started && standing.is_ready();
+        !has_stayed && !self.is_elder(standing, rollout) && self.has_failed(standing)
+    }
+
+    /// Whether this replica, placed by the rollout, does not get ready.
+    fn has_failed(&self, standing: &PlacedReplica<'_>) -> bool {
+        // Of one whose node is silent nothing is known; of none that is stopped is anything asked.
+        if standing.lost || standing.silent || self.deployed.wanted() == 0 {
+            return false;
+        }
+        let fails = standing.report.is_some_and(|report| {
+            report.failures >= FAILURES_MAX
+                || report.phase != Phase::Ready
+                    && report.trouble.as_ref().is_some_and(|trouble| trouble.cause.is_final())
+        });
+        fails || self.is_late(standing)
+    }
+
+    /// Whether it should have been ready by now. What ran, or was ready, and starts once more has as long again: how
+    /// often it may is counted apart.
+    fn is_late(&self, standing: &PlacedReplica<'_>) -> bool {
+        let timeout = self.spec.deploy.ready_timeout;
+        // What is prepared waits for another to end.
+        if standing.is_ready() || standing.is_prepared() && standing.could_start() {
+            return false;
+        }
+        if self.view.now.since(standing.ready_from(self.view.now)) < timeout {
+            return false;
+        }
+        standing.report.is_none_or(|report| {
+            let sets_up = report.trouble.as_ref().is_some_and(|trouble| trouble.cause.precedes_start());
+            sets_up || self.view.now.since(report.since) >= timeout
+        })
+    }
+
+    /// Why the rollout cannot go on, if it has not for too long: no node has room for what is missing, or what it
+    /// depends on does not get ready.
+    fn obstacle(&self, rollout: &Rollout) -> Option<RolloutFailure> {
+        let deploy = &self.spec.deploy;
+        let moves = self.next.steps.iter().any(Step::moves_replicas);
+        let now = self.view.now;
+        let release = self.deployed.attempts.release_of(self.deployed.template());
+        let released = release.and_then(|attempt| Some(attempt.ended.as_ref()?.at));
+        let started = rollout.started.max(released.unwrap_or_default());
+        let since = self.fresh.iter().map(|s| s.ready_from(now)).fold(started, Timestamp::max);
+        let stood = self.view.now.since(since);
+        if moves || !self.leaving.is_empty() || stood < deploy.ready_timeout {
+            return None;
+        }
+        self.next.waiting.iter().find_map(|waiting| match waiting {
+            Waiting::ForRoom { .. } if stood >= deploy.ready_timeout + deploy.drain_timeout => {
+                let refused = Capacity::new(self.view).place(self.name, self.spec).err();
+                Some(self.explained(FailureCause::NoRoom { refused: refused.as_ref() }))
+            }
+            Waiting::ForDependency { service } if !self.is_on_its_way(service) => {
+                Some(self.explained(FailureCause::DependencyNotReady { service }))
+            }
+            _ => None,
+        })
+    }
+
+    fn explained(&self, cause: FailureCause<'_>) -> RolloutFailure {
+        (self.explain)(self.view, self.name, cause)
+    }
+
+    /// Whether another service of the project may get ready yet: it is being rolled out, or a replica of it was placed
+    /// anew and has time left.
+    fn is_on_its_way(&self, service: &Label) -> bool {
+        let View { state, inventory, now, .. } = self.view;
+        let name = ServiceName::new(self.name.project.clone(), service.clone());
+        let Some(other) = state.services.get(&name) else { return false };
+        if other.spec().job.is_some() {
+            return other.rollout.is_some() || attempts::is_busy(other);
+        }
+        let has_time = |(id, placement): (ReplicaId, &Placement)| {
+            let report = inventory.replica(placement.node, id);
+            // A pull that has failed once may be tried for ever.
+            let tries_again = report.is_some_and(|report| report.trouble.is_some());
+            let from = if tries_again { placement.since } else { ready_from(placement, report, now) };
+            placement.state == PlacementState::Serve
+                && !inventory.is_silent(placement.node, now)
+                && now.since(from) < other.spec().deploy.ready_timeout
+        };
+        other.wanted() > 0 && (other.rollout.is_some() || state.placements_of(&name).any(has_time))
+    }
+
+    fn is_settled_template(&self, rollout: &Rollout) -> bool {
+        let template_of = |revision: Revision| self.deployed.revisions.get(&revision).map(|r| r.template);
+        self.deployed.settled.and_then(template_of) == template_of(rollout.to)
+    }
+
+    fn give_up(&mut self, rollout: &Rollout, failure: RolloutFailure) {
+        let receipt = match self.deployed.settled {
+            Some(_) => None,
+            None => Some(Box::new(self.receipt(rollout, Outcome::Failed, Some(failure.clone())))),
+        };
+        self.step(Step::GiveUp { service: self.name.clone(), failure, receipt });
+    }
+
+    /// Whether the new revision of a dependency in the same deploy must settle first. If that is rolled back, so is this one.
+    fn awaits_dependency(&mut self, rollout: &Rollout) -> bool {
+        let runs = self.deployed.is_scheduled() && rollout.direction == Direction::Forward;
+        let Some(awaited) = self.view.state.awaited_revision(self.name, self.deployed).filter(|_| runs) else {
+            return false;
+        };
+        let AwaitedRevision { service, revision, is_rolled_back } = awaited;
+        self.wait(Waiting::ForDependency { service: service.clone() });
+        let failure = match is_rolled_back {
+            true => Some(self.explained(FailureCause::DependencyRolledBack { service, revision })),
+            false => self.obstacle(rollout),
+        };
+        if let Some(failure) = failure {
+            self.give_up(rollout, failure);
+        }
+        true
+    }
+
+    /// Whether the release command is to end before anything else is done. Where it needs what only one container can have,
+    /// the old replica ends first, and the new one, which was prepared meanwhile, starts after it.
+    fn releases(&mut self, rollout: &Rollout) -> bool {
+        let is_due = self.deployed.is_unreleased() && self.deployed.wanted() > 0;
+        if !is_due || rollout.direction != Direction::Forward || self.is_exclusive && self.must_wait() {
+            return false;
+        }
+        // Also one of a revision that was overtaken, until it has stopped.
+        if self.deployed.attempts.going().any(|attempt| attempt.purpose == AttemptPurpose::Release) {
+            return true;
+        }
+        match self.deployed.attempts.release_of(self.deployed.template()) {
+            Some(attempt) if attempt.asked >= rollout.started => {
+                if attempt.ended.is_some() {
+                    self.give_up(
+                        rollout,
+                        self.explained(FailureCause::ReleaseFailed { deployed: self.deployed, attempt }),
+                    );
+                }
+            }
+            Some(_) | None => match self.missing_dependency() {
+                Some(needs) => {
+                    self.wait(Waiting::ForDependency { service: needs });
+                    if let Some(failure) = self.obstacle(rollout) {
+                        self.give_up(rollout, failure);
+                    }
+                }
+                None => {
+                    let (service, purpose) = (self.name.clone(), AttemptPurpose::Release);
+                    self.step(Step::AddAttempt { service, purpose, tries: 1 });
+                }
+            },
+        }
+        true
+    }
+
+    /// Bring the rollout one step further.
+    fn replace(&mut self, rollout: &Rollout, room: &mut Capacity<'a>) {
+        if self.awaits_dependency(rollout) || self.releases(rollout) {
+            self.keep_settled(None, room);
+            return;
+        }
+        let wanted = self.deployed.wanted() as usize;
+        let strategy = self.strategy();
+        self.start_prepared();
+        if let Strategy::Canary { weight } = strategy
+            && self.is_canary(rollout)
+        {
+            self.canary(rollout, weight, room);
+            return;
+        }
+        let fresh_ready = self.fresh.iter().filter(|s| s.is_ready()).count();
+        let mut awaits_switch = false;
+        match strategy {
+            Strategy::Recreate => {
+                // Not before what comes next could start, even if the old ones are not ready at this instant: a probe
+                // that failed once is no reason to serve nothing while an image is pulled. On the way back from what
+                // does not get ready there is nothing to keep.
+                let keeps = rollout.direction == Direction::Forward || self.stale.iter().any(PlacedReplica::is_ready);
+                let may_go = match keeps {
+                    true => self.could_replace(wanted),
+                    false => self.fresh.len() >= wanted || self.missing_dependency().is_none(),
+                };
+                if may_go {
+                    self.retire_all_stale();
+                }
+                self.place_up_to(wanted, wanted, room);
+            }
+            Strategy::BlueGreen => {
+                if fresh_ready >= wanted && self.fresh.len() >= wanted {
+                    self.retire_all_stale();
+                } else {
+                    self.place_up_to(wanted, usize::MAX, room);
+                    awaits_switch = rollout.replaced == 0 || !self.stale.is_empty();
+                }
+            }
+            Strategy::Rolling | Strategy::Canary { .. } => {
+                let surge = self.spec.deploy.max_surge as usize;
+                // With fewer wanted than there are, room for a new one comes on top all the same: an old one goes
+                // for a new one that is ready, not for the hope of one.
+                let limit = wanted.max(self.stale.len()) + surge;
+                self.retire_stale_safely(wanted, self.least(wanted), limit);
+                self.place_up_to(wanted, limit, room);
+            }
+        }
+        self.retire_excess(wanted);
+        self.wait_for_fresh();
+        if let Some(failure) = self.obstacle(rollout) {
+            match rollout.direction {
+                Direction::Forward => self.give_up(rollout, failure),
+                Direction::Back { .. } => self.settle(rollout, Outcome::Failed),
+            }
+            return;
+        }
+        if awaits_switch {
+            self.keep_settled(None, room);
+        }
+        if rollout.direction != Direction::Forward
+            && self.fresh.iter().any(|standing| self.prevents_return(standing, rollout))
+        {
+            // What served before does not get ready either. Nothing else is left to return to.
+            self.settle(rollout, Outcome::Failed);
+            return;
+        }
+        if !self.next.steps.iter().any(Step::moves_replicas)
+            && self.fresh.len() == wanted
+            && self
+                .fresh
+                .iter()
+                .all(|standing| standing.is_settled() || self.is_elder(standing, rollout) && !standing.is_on_trial())
+            && self.stale.is_empty()
+            && self.leaving.is_empty()
+        {
+            if self.view.tables_in_use() {
+                let outcome = match rollout.direction {
+                    Direction::Forward => Outcome::Done,
+                    Direction::Back { .. } => Outcome::RolledBack,
+                };
+                self.settle(rollout, outcome);
+            } else {
+                self.wait(Waiting::ForProxies);
+            }
+        }
+    }
+
+    fn canary(&mut self, rollout: &Rollout, weight: u8, room: &mut Capacity<'a>) {
+        self.keep_canary(weight, room);
+        self.wait_for_fresh();
+        if self.fresh.iter().any(PlacedReplica::is_ready) {
+            match self.spec.deploy.auto_promote {
+                Some(auto) => self.judge(rollout, weight, auto),
+                None => self.wait(Waiting::ForPromotion { revision: rollout.to, weight }),
+            }
+        } else if let Some(failure) = self.obstacle(rollout) {
+            self.give_up(rollout, failure);
+        }
+        // Last: a lack of room for the old revision is no reason to give up the new one.
+        self.keep_settled(Some(weight), room);
+    }
+
+    /// Promote the canary, or give it up, by what its replicas answered.
+    fn judge(&mut self, rollout: &Rollout, weight: u8, auto: AutoPromote) {
+        let service = self.name.clone();
+        let (tried, settled) = (self.deployed.template(), self.settled_template());
+        let Some(trial) = &rollout.trial else {
+            let trial = Trial {
+                since: self.view.counted_at(),
+                tried: self.view.tally_of_template(self.name, tried),
+                settled: self.view.tally_of_template(self.name, settled),
+            };
+            self.step(Step::Try { service, trial });
+            return;
+        };
+        let counted = |template, tally| self.view.counted_of_template(self.name, template, tally, trial.since).counters;
+        let (canary, stable) = (counted(tried, &trial.tried), counted(settled, &trial.settled));
+        let (requests, failures) = (canary.requests, canary.failures());
+        let until = trial.since + auto.after;
+        let good =
+            (requests - failures).saturating_mul(10_000) >= requests.saturating_mul(auto.success_per_10_000.into());
+        let seconds = self.view.now.since(trial.since).as_secs();
+        match good {
+            true if self.view.now >= until && requests >= TRIAL_REQUESTS_MIN => {
+                let because = format!("{} in {seconds} s", succeeded(&canary));
+                self.step(Step::Promote { service, because });
+            }
+            false if failures >= TRIAL_FAILURES_MIN || self.view.now >= until && requests >= TRIAL_REQUESTS_MIN => {
+                let success_per_10_000 = auto.success_per_10_000.into();
+                let failure =
+                    self.explained(FailureCause::CanaryErrors { canary: &canary, stable: &stable, success_per_10_000 });
+                self.give_up(rollout, failure);
+            }
+            true | false => self.wait(Waiting::ForMeasurement {
+                revision: rollout.to,
+                weight,
+                until,
+                requests,
+                requests_min: TRIAL_REQUESTS_MIN,
+            }),
+        }
+    }
+
+    fn settled_template(&self) -> Revision {
+        self.deployed.settled_record().map_or_else(Revision::default, |record| record.template)
+    }
+
+    /// No rollout runs: as many as wanted, of the target, and none on a node that is drained.
+    fn keep(&mut self, room: &mut Capacity<'a>) {
+        let wanted = self.deployed.wanted() as usize;
+        if wanted > 0 && self.deployed.is_unreleased() {
+            // A first deploy whose release command failed: nothing of it starts.
+            let release = self.deployed.attempts.release_of(self.deployed.template());
+            let number = release.map_or(0, |attempt| attempt.number);
+            self.wait(Waiting::ForAttempt { number });
+            return;
+        }
+        // A first deploy that was given up may have left one that serves after all.
+        let is_left_over = !self.stale.is_empty();
+        self.stale.extend(self.fresh.extract_if(.., |standing| standing.drained));
+        self.start_prepared();
+        match self.excludes() {
+            true if is_left_over || wanted == 0 || self.could_replace(wanted) => self.retire_all_stale(),
+            true => {}
+            false if is_left_over => self.retire_stale_safely(wanted, self.least(wanted), usize::MAX),
+            // There may be no room for them elsewhere: what is not replaced stays.
+            false => self.retire_stale_safely(wanted, wanted, usize::MAX),
+        }
+        self.place_up_to(wanted, usize::MAX, room);
+        self.retire_excess(wanted);
+        self.wait_for_fresh();
+        let all_ready = self.fresh.len() == wanted && self.fresh.iter().all(PlacedReplica::is_ready);
+        if self.deployed.settled.is_none() && wanted > 0 && all_ready {
+            self.step(Step::Recover { service: self.name.clone() });
+        }
+    }
+
+    /// More new replicas, up to `wanted` of them, while all that serve are fewer than `limit`.
+    fn place_up_to(&mut self, wanted: usize, limit: usize, room: &mut Capacity<'a>) {
+        if self.fresh.len() >= wanted {
+            return;
+        }
+        if let Some(needs) = self.missing_dependency() {
+            self.wait(Waiting::ForDependency { service: needs });
+            return;
+        }
+        // A volume is held by one replica: what has it must be gone first, not only asked to go.
+        if self.must_wait() {
+            self.prepare_up_to(wanted, room);
+            return;
+        }
+        let draining = self.next.steps.iter().filter(|s| matches!(s, Step::Drain { .. })).count();
+        let serving = self.fresh.len() + self.stale.len() - draining.min(self.stale.len());
+        let missing = wanted - self.fresh.len();
+        for _ in 0..missing.min(limit.saturating_sub(serving)) {
+            match room.place(self.name, self.spec) {
+                Ok(node) => self.step(Step::Place { service: self.name.clone(), node }),
+                Err(refused) => {
+                    self.wait(Waiting::ForRoom { refused });
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Whether nothing new may start, because what is there has to be gone first.
+    fn must_wait(&self) -> bool {
+        self.excludes() && !(self.stale.is_empty() && self.leaving.is_empty())
+    }
+
+    /// The same, of replicas that start when those that are there have ended, and take the room of those.
+    fn prepare_up_to(&mut self, wanted: usize, room: &mut Capacity<'a>) {
+        let mut without = room.clone();
+        for standing in self.stale.iter().chain(&self.leaving) {
+            without.give_back(standing.placement);
+        }
+        for _ in self.fresh.len()..wanted {
+            match without.place(self.name, self.spec) {
+                Ok(node) => {
+                    room.set_aside(node, self.name, self.spec);
+                    self.step(Step::Prepare { service: self.name.clone(), node });
+                }
+                Err(refused) => {
+                    self.wait(Waiting::ForRoom { refused });
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Whether all that is missing for the new replicas to start is that the old ones end.
+    fn could_replace(&self, wanted: usize) -> bool {
+        self.fresh.len() >= wanted && self.fresh.iter().all(PlacedReplica::could_start)
+    }
+
+    /// What was prepared starts as soon as nothing is in its way.
+    fn start_prepared(&mut self) {
+        if self.must_wait() {
+            return;
+        }
+        for replica in self.fresh.iter().filter(|s| s.is_prepared()).map(|s| s.id).collect::<Vec<_>>() {
+            self.step(Step::Start { replica });
+        }
+    }
+
+    fn retire_all_stale(&mut self) {
+        for replica in self.stale.iter().map(|s| s.id).collect::<Vec<_>>() {
+            self.step(Step::Drain { replica });
+        }
+    }
+
+    /// How many ready replicas are promised while others take their place.
+    fn least(&self, wanted: usize) -> usize {
+        wanted.saturating_sub(self.spec.deploy.max_unavailable as usize)
+    }
+
+    /// As many old replicas as can go without leaving fewer than `least` that are ready: those that are not ready
+    /// first, they cost nothing.
+    fn retire_stale_safely(&mut self, wanted: usize, least: usize, limit: usize) {
+        let mut ready = self.fresh.iter().chain(&self.stale).filter(|s| s.is_ready()).count();
+        let mut stale = self.stale.clone();
+        stale.sort_by_key(|s| (s.is_ready(), s.id));
+        // A stale replica that is not ready may be the only one there is, about to come back: it goes only when
+        // something new is ready, or nothing is wanted of it.
+        let fresh_ready = self.fresh.iter().filter(|s| s.is_ready()).count();
+        let proven = fresh_ready > 0 || wanted == 0 || self.spec.deploy.max_surge == 0;
+        // Or when its revision was given up.
+        let forward = self.deployed.rollout.as_ref().is_some_and(|rollout| rollout.direction == Direction::Forward);
+        let mut total = self.fresh.len() + stale.len();
+        for standing in stale {
+            // Without surge, and with nothing ready that could go, one that is not ready makes the room.
+            let makes_room = self.fresh.len() < wanted && total >= limit && ready <= least;
+            let may_go = match standing.is_ready() {
+                true => ready > least && proven,
+                // It may serve well and be heard again in a moment.
+                false if standing.silent && !standing.lost => proven && (ready >= least.max(1) || wanted == 0),
+                false => fresh_ready > 0 || ready >= least.max(1) || wanted == 0 || !forward || makes_room,
+            };
+            if !may_go {
+                continue;
+            }
+            total -= 1;
+            if standing.is_ready() {
+                ready -= 1;
+            }
+            self.step(Step::Drain { replica: standing.id });
+        }
+    }
+
+    /// Fewer are wanted than there are: the ones that are not ready go first, then those on a node that is drained or has
+    /// most of them, then the youngest.
+    fn retire_excess(&mut self, wanted: usize) {
+        let excess = self.fresh.len().saturating_sub(wanted);
+        let mut fresh = self.fresh.clone();
+        let older_beside = |one: &PlacedReplica<'_>| {
+            let is_beside =
+                |other: &&PlacedReplica<'_>| other.placement.node == one.placement.node && other.id < one.id;
+            self.fresh.iter().filter(is_beside).count()
+        };
+        fresh.sort_by_key(|s| (s.is_ready(), Reverse((s.drained, older_beside(s), s.id))));
+        for standing in fresh.into_iter().take(excess) {
+            let replica = standing.id;
+            self.step(match standing.is_prepared() {
+                true => Step::Stop { replica, erase: false },
+                false => Step::Drain { replica },
+            });
+        }
+    }
+
+    fn wait_for_fresh(&mut self) {
+        let waiting: Vec<Waiting> = self
+            .fresh
+            .iter()
+            .filter(|standing| !standing.is_ready() && !standing.lost)
+            .filter(|standing| !(standing.is_prepared() && standing.could_start()))
+            .map(|standing| Waiting::ForReady {
+                replica: standing.id,
+                // One that has been ready waits anew; one that has not has waited since it was placed, whatever it tried.
+                since: match standing.report {
+                    Some(report) if report.ready_after_ms.is_some() => report.since,
+                    Some(_) | None => standing.placement.since,
+                },
+                trouble: standing.report.and_then(|report| report.trouble.clone()),
+            })
+            .collect();
+        self.next.waiting.extend(waiting);
+    }
+
+    fn missing_dependency(&self) -> Option<Label> {
+        job::missing_dependency(self.view, self.name, self.deployed)
+    }
+
+    fn settle(&mut self, rollout: &Rollout, outcome: Outcome) {
+        let failure = match &rollout.direction {
+            Direction::Forward => None,
+            Direction::Back { why } => Some(why.clone()),
+        };
+        let receipt = Box::new(self.receipt(rollout, outcome, failure));
+        self.step(Step::Settle { service: self.name.clone(), receipt });
+    }
+
+    fn receipt(&self, rollout: &Rollout, outcome: Outcome, failure: Option<RolloutFailure>) -> Receipt {
+        let counted_at = self.view.counted_at();
+        let (before, during): (Window, Window) = match &rollout.baseline {
+            Some(baseline) => {
+                let counted = self.view.counted_since(self.name, &baseline.tally, baseline.at);
+                (baseline.before.clone(), Window::between(baseline.at, counted_at, &counted))
+            }
+            None => Default::default(),
+        };
+        Receipt {
+            revision: rollout.to,
+            from: rollout.from,
+            outcome,
+            started: rollout.started,
+            ended: self.view.now,
+            replaced: rollout.replaced,
+            before,
+            during: Window { cut: during.cut.saturating_add(rollout.cut), ..during },
+            after: None,
+            failure,
+            gap_ms: self.gap_ms(rollout, outcome),
+            tally: self.view.tally(self.name),
+        }
+    }
+
+    /// How long it took from the old replicas' leaving to the new ones' being in use, if these had to wait for those.
+    fn gap_ms(&self, rollout: &Rollout, outcome: Outcome) -> Option<u64> {
+        let left = rollout.left.filter(|_| outcome == Outcome::Done)?;
+        u64::try_from(self.view.now.since(left).as_millis()).ok()
+    }
+
+    fn is_canary(&self, rollout: &Rollout) -> bool {
+        matches!(self.strategy(), Strategy::Canary { .. })
+            && rollout.direction == Direction::Forward
+            && !rollout.promoted
+            && !self.is_settled_template(rollout)
+            && self.deployed.settled_record().is_some_and(|settled| settled.spec.job.is_none())
+            && self.deployed.wanted() > 0
+            // A cluster of version 1 cannot start the old revision again.
+            && (!self.stale.is_empty() || self.view.state.version >= ClusterVersion::V2)
+    }
+
+    fn strategy(&self) -> Strategy {
+        if self.is_exclusive { Strategy::Recreate } else { self.spec.deploy.strategy }
+    }
+
+    /// Whether an old and a new replica may not be there together.
+    fn excludes(&self) -> bool {
+        self.strategy() == Strategy::Recreate
+    }
+
+    fn step(&mut self, step: Step) {
+        self.next.steps.push(step);
+    }
+
+    fn wait(&mut self, waiting: Waiting) {
+        self.next.waiting.push(waiting);
+    }
+}
+
+/// When the passing of time alone would change what [`next`] says, and why.
+pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
+    let mut deadlines = Vec::new();
+    for (id, placement) in &view.state.placements {
+        let Some(deployed) = view.state.services.get(&placement.service) else { continue };
+        let deploy = &deployed.spec().deploy;
+        match placement.state {
+            PlacementState::Serve | PlacementState::Prepare => {
+                let report = view.inventory.replica(placement.node, *id);
+                let ready = report.is_some_and(|report| report.phase == Phase::Ready);
+                if deployed.rollout.is_some() && !ready {
+                    let from = ready_from(placement, report, view.now);
+                    let begun = report.map_or(from, |report| report.since.max(from));
+                    for since in [from, begun] {
+                        deadlines.push((since + deploy.ready_timeout, "a new replica should be ready"));
+                    }
+                }
+            }
+            PlacementState::Drain { .. } => {
+                let unrouted = view.inventory.unrouted_since(*id);
+                deadlines.extend(unrouted.map(|since| (since + deploy.drain_timeout, "a drain ends")));
+            }
+            PlacementState::Stop { .. } | PlacementState::Once { .. } => {}
+        }
+    }
+    for deployed in view.state.services.values() {
+        if let Some(rollout) = &deployed.rollout {
+            let deploy = &deployed.spec().deploy;
+            if let (Some(trial), Some(auto)) = (&rollout.trial, deploy.auto_promote) {
+                deadlines.push((trial.since + auto.after, "a canary is evaluated"));
+            }
+            let limit = rollout.started + deploy.ready_timeout + deploy.drain_timeout;
+            deadlines.push((limit, "a rollout's placement times out"));
+        }
+    }
+    deadlines.into_iter().filter(|(at, _)| *at > view.now).min_by_key(|(at, _)| *at)
+}

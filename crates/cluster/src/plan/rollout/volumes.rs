@@ -1,0 +1,72 @@
+//! The effect of volume state on a service: no replica starts without its volumes, and a removal waits for their
+//! deletion.
+
+use orca_model::command::step::Step;
+use orca_model::report::waiting::Waiting;
+use orca_model::state::{Direction, Outcome};
+use orca_model::volume::VolumeStatus;
+use orca_model::volume::step::VolumeStep;
+
+use super::Pass;
+use crate::plan::cause::FailureCause;
+use crate::plan::volume::{awaited_scan, erased_with};
+
+impl Pass<'_> {
+    /// Whether nothing may be started because a volume is unavailable. Replicas that are not ready are removed, since a
+    /// restore needs the volume free.
+    pub(super) fn waits_for_volume(&mut self) -> bool {
+        let unavailable = self.view.state.unavailable_volume(self.name, self.spec);
+        let Some((volume, record)) = unavailable.filter(|_| self.deployed.wanted() > 0) else { return false };
+        self.wait(Waiting::ForVolume { volume: volume.clone() });
+        let is_deleting = record.status == VolumeStatus::Deleting;
+        match &self.deployed.rollout {
+            Some(rollout) if !is_deleting => match rollout.direction {
+                Direction::Forward => {
+                    self.give_up(rollout, self.explained(FailureCause::VolumeUnavailable { volume, record }))
+                }
+                Direction::Back { .. } => self.settle(rollout, Outcome::Failed),
+            },
+            Some(_) | None => {
+                for standing in self.fresh.iter().chain(&self.stale).copied().collect::<Vec<_>>() {
+                    let replica = standing.id;
+                    if standing.is_prepared() {
+                        self.step(Step::Stop { replica, erase: false });
+                    } else if is_deleting || !standing.is_ready() && !standing.silent {
+                        self.step(Step::Drain { replica });
+                    }
+                }
+            }
+        }
+        true
+    }
+
+    /// Whether the choice between start-first and stop-first waits for a scan of the old replica's volumes.
+    pub(super) fn waits_for_scan(&mut self) -> bool {
+        let has_successor = self.fresh.len() + self.stale.len() > 1 && !self.fresh.is_empty();
+        let awaited = awaited_scan(self.view, self.name, self.deployed).filter(|_| !has_successor);
+        if let Some(node) = awaited.filter(|node| self.view.inventory.is_silent(*node, self.view.now)) {
+            self.wait(Waiting::ForNode { node, last_heard: self.view.inventory.contact(node) });
+        }
+        awaited.is_some()
+    }
+
+    /// Whether the removal waits for the deletion of volumes. A dead node deletes its copies when it returns.
+    pub(super) fn erases_volumes(&mut self) -> bool {
+        let state = self.view.state;
+        let is_alive = |node| state.nodes.get(&node).is_some_and(|node| !node.dead);
+        let mut waits = false;
+        for (volume, record) in erased_with(state, self.name, self.deployed) {
+            let is_marked = matches!(record.status, VolumeStatus::Deleting | VolumeStatus::Absent)
+                && record.retained.iter().all(|copy| copy.deleting);
+            let is_pending = record.status == VolumeStatus::Deleting && is_alive(record.node)
+                || record.retained.iter().any(|copy| is_alive(copy.node));
+            if !is_marked {
+                self.step(Step::Volume { volume: volume.clone(), step: VolumeStep::Delete });
+            } else if is_pending {
+                self.wait(Waiting::ForVolume { volume: volume.clone() });
+            }
+            waits |= !is_marked || is_pending;
+        }
+        waits
+    }
+}

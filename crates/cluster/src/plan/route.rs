@@ -1,0 +1,654 @@
+//! Computes the complete routing tables of every node from placements and readiness. The tables contain only replicas
+//! that were last reported ready, on nodes that are not suspect. Canary weights are applied here.
+//!
+//! # Route ownership
+//!
+//! Configuration changes immediately, but replicas take time to start. A route that always followed the newest
+//! configuration would return 404 or 503 until a replica is ready, which may never happen. Each route therefore has a
+//! *holder*, stored in [`State::routes`](orca_model::state::State::routes): the last service that had the route in a settled
+//! revision, or the first to serve it.
+//!
+//! 1. The holder keeps its route as long as it claims it. Other services that claim the route wait, and `why` reports
+//!    this.
+//! 2. If the holder no longer claims the route, the first service that does serves it as soon as it has a ready replica
+//!    of its target revision, outside a canary trial. That service becomes the holder once it has settled; if its
+//!    rollout is abandoned first, the route reverts.
+//! 3. Until then the holder continues to serve the route: while it may still roll back to the revision that has the
+//!    route, and, if it has a ready replica, while another service claims the route and is not ready. A pruned service
+//!    is kept for this purpose; one that is removed by `orca rm` is not. The same applies to a service that took the
+//!    route in a deploy that was superseded before it settled, as long as no other service can serve it. It also
+//!    applies to a service that claimed the route, while the holder is not ready and has the route again only because
+//!    its own new revision was abandoned.
+//! 4. A route without a holder is added immediately, so that its error page explains the problem. However, if another
+//!    service of the same project or host serves those requests through a more general route, it continues to do so
+//!    until the new service is ready. A catch-all route of another project never serves a named host.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_model::command::step::Step;
+use orca_model::id::{NodeId, Revision, ServiceName};
+use orca_model::route::{
+    Absence, Backend, Certificates, Endpoint, Exposed, Reach, Rewrite, RouteKey, Tables, Upstream,
+};
+use orca_model::spec::{ExposedPort, Route, Strategy};
+use orca_model::state::{Deployed, Direction, Placement, PlacementState, State};
+use orca_model::version::ClusterVersion;
+use orca_model::{certificate, network};
+
+use crate::view::View;
+
+/// What the weights of a service's backends add up to, about, when they are not equal.
+const WEIGHT_TOTAL: u32 = 1000;
+/// Where containers reach a module: `http://name`.
+const MODULE_PORT: u16 = 80;
+/// About how long it takes to close a WebSocket in good order.
+const CLOSE_TIME: Duration = Duration::from_secs(1);
+
+/// The tables as a node without replicas has them, and without their number, which the sender fills in.
+pub fn tables(view: View<'_>) -> Tables {
+    let services = view.state.services.iter();
+    let services = services.map(|(name, deployed)| (name.clone(), Arc::new(upstream(view, name, deployed)))).collect();
+    let routes = Claims::new(view).settle(&services);
+    let certificates = certificates(view.state);
+    let (number, generation, neighbours) = Default::default();
+    let service_cidr = Some(view.state.settings.service_cidr());
+    let exposed = exposed(view);
+    let xdp = view.state.settings.xdp;
+    Tables { number, generation, routes, services, certificates, neighbours, service_cidr, xdp, exposed }
+}
+
+/// Where each exposed port leads. A service that is removed keeps its own as long as no other service wants them.
+fn exposed(view: View<'_>) -> BTreeMap<ExposedPort, Exposed> {
+    let mut exposed = BTreeMap::new();
+    let (staying, leaving): (Vec<_>, Vec<_>) =
+        view.state.services.iter().partition(|(_, deployed)| deployed.removal.is_none());
+    for (name, deployed) in staying.into_iter().chain(leaving) {
+        for (port, exposure) in &deployed.spec().expose {
+            exposed.entry(*port).or_insert_with(|| Exposed::new(name.clone(), exposure.clone()));
+        }
+    }
+    for node in view.state.nodes.keys() {
+        let closed = view.inventory.observed(*node).into_iter().flat_map(|seen| seen.facts.closed_ports.keys());
+        for port in closed {
+            if let Some(exposed) = exposed.get_mut(port) {
+                exposed.closed_on.insert(*node);
+            }
+        }
+    }
+    exposed
+}
+
+/// The same as this node has them: what is on it is reached directly.
+pub fn tables_of(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
+    let mut own = tables.clone();
+    for upstream in own.services.values_mut() {
+        if !upstream.backends.iter().any(|backend| backend.reach == Reach::Via(node)) {
+            continue;
+        }
+        for backend in &mut Arc::make_mut(upstream).backends {
+            if backend.reach == Reach::Via(node) {
+                let address = view.inventory.replica(node, backend.replica).and_then(|report| report.address);
+                backend.reach = address.map_or(Reach::Module, Reach::Here);
+            }
+        }
+    }
+    let others = view.state.nodes.iter().filter(|(id, other)| **id != node && !other.dead);
+    let mesh = |id: NodeId| Some((id, view.inventory.observed(id)?.facts.mesh?));
+    own.neighbours = others.filter_map(|(id, _)| mesh(*id)).collect();
+    own
+}
+
+/// What is to be remembered of who answers which route.
+pub fn next(view: View<'_>, tables: &Tables) -> Vec<Step> {
+    let held = &view.state.routes;
+    let has_settled = |name: &ServiceName, route: &Route| {
+        let settled = view.state.services.get(name).and_then(Deployed::settled_record);
+        settled.is_some_and(|record| record.spec.routes.contains(route))
+    };
+    let taken = tables
+        .routes
+        .iter()
+        .filter(|(route, name)| match held.get(*route) {
+            Some(holder) => holder != *name && has_settled(name, &route.0),
+            None => has_settled(name, &route.0) || answers(&tables.services, name),
+        })
+        .map(|(route, name)| Step::Route { route: route.clone(), service: Some(name.clone()) });
+    let dropped = held.keys().filter(|route| !tables.routes.contains_key(*route));
+    taken.chain(dropped.map(|route| Step::Route { route: route.clone(), service: None })).collect()
+}
+
+/// Why a service that is to be removed must not go yet: a route that it holds, and who is to answer that and does not.
+/// Not only while it is ready itself: it may be again in a moment.
+pub fn awaited(view: View<'_>, tables: &Tables, name: &ServiceName) -> Option<(RouteKey, ServiceName)> {
+    view.state.services.get(name)?.removal.filter(|removal| removal.hands_over)?;
+    view.state.placements_of(name).find(|(_, placement)| placement.state == PlacementState::Serve)?;
+    let is_taken = |route| {
+        let answering = tables.routes.get(route).filter(|answering| *answering != name);
+        answering.is_some_and(|answering| is_ready_for_new(view, answering, &tables.services))
+    };
+    let held = view.state.routes.iter().filter(|(route, holder)| *holder == name && !is_taken(*route));
+    // Also where it answers in the place of a holder that cannot.
+    let answered = tables.routes.iter().filter(|(_, answering)| *answering == name);
+    held.chain(answered).map(|(route, _)| route).find_map(|route| {
+        let mut others = view.state.services.iter().filter(|(other, _)| *other != name);
+        let (taker, _) = others.find(|(_, other)| was_asked_for(other, &route.0))?;
+        Some((route.clone(), taker.clone()))
+    })
+}
+
+/// Whether people want this service to have the route. That may have been given up since, and be tried again.
+fn was_asked_for(deployed: &Deployed, route: &Route) -> bool {
+    deployed.removal.is_none()
+        && (deployed.newest_record().spec.routes.contains(route) || deployed.spec().routes.contains(route))
+}
+
+/// Who has something to say about each route.
+struct Claims<'a> {
+    view: View<'a>,
+    routes: BTreeMap<&'a Route, Claim<'a>>,
+}
+
+#[derive(Default)]
+struct Claim<'a> {
+    holder: Option<&'a ServiceName>,
+    /// Who wants it now.
+    wanting: Vec<&'a ServiceName>,
+    /// Who was asked for it last.
+    asked: Vec<&'a ServiceName>,
+}
+
+impl<'a> Claims<'a> {
+    fn new(view: View<'a>) -> Claims<'a> {
+        let mut routes: BTreeMap<&Route, Claim<'_>> = BTreeMap::new();
+        for (route, holder) in &view.state.routes {
+            let holder = view.state.services.get_key_value(holder).map(|(name, _)| name);
+            routes.insert(&route.0, Claim { holder, ..Claim::default() });
+        }
+        for (name, deployed) in &view.state.services {
+            let settled = deployed.settled_record();
+            // From before holders were remembered, or of a moment ago.
+            for route in settled.iter().flat_map(|record| &record.spec.routes) {
+                routes.entry(route).or_default().holder.get_or_insert(name);
+            }
+            if deployed.removal.is_some() {
+                continue;
+            }
+            for route in &deployed.spec().routes {
+                routes.entry(route).or_default().wanting.push(name);
+            }
+            for route in &deployed.newest_record().spec.routes {
+                routes.entry(route).or_default().asked.push(name);
+            }
+        }
+        Claims { view, routes }
+    }
+
+    /// Who answers each of them; a route that is absent is answered by nobody.
+    fn settle(&self, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> BTreeMap<RouteKey, ServiceName> {
+        let mut answering = BTreeMap::new();
+        for (route, claim) in &self.routes {
+            if let Some(holder) = claim.holder
+                && let Some(name) = self.held(route, claim, holder, services)
+            {
+                let taker = || self.taker(claim, name, services);
+                let stand_in = || self.stand_in(route, services).or_else(taker).unwrap_or(name);
+                answering.insert(*route, if answers(services, name) { name } else { stand_in() });
+            }
+        }
+        let mut new = BTreeMap::new();
+        for (route, claim) in self.routes.iter().filter(|(_, claim)| claim.holder.is_none()) {
+            let ready = claim.wanting.iter().find(|name| is_ready_for_new(self.view, name, services));
+            let first = || claim.wanting.first().filter(|name| !is_answered(&answering, route, name, services));
+            new.extend(ready.or_else(first).map(|name| (*route, *name)));
+        }
+        answering.extend(new);
+        answering.into_iter().map(|(route, name)| (RouteKey(route.clone()), name.clone())).collect()
+    }
+
+    fn held(
+        &self,
+        route: &Route,
+        claim: &Claim<'a>,
+        holder: &'a ServiceName,
+        services: &BTreeMap<ServiceName, Arc<Upstream>>,
+    ) -> Option<&'a ServiceName> {
+        if claim.wanting.contains(&holder) {
+            return Some(holder);
+        }
+        if let Some(taker) = claim.wanting.iter().find(|name| is_ready_for_new(self.view, name, services)) {
+            return Some(taker);
+        }
+        let mut others = claim.asked.iter().chain(&claim.wanting);
+        // Who cannot answer now lets the page be that of whoever is to come, if somebody is.
+        let is_awaited = others.any(|name| *name != holder) && (answers(services, holder) || claim.wanting.is_empty());
+        let keeps = self.view.state.services.get(holder).is_some_and(|deployed| match deployed.removal {
+            None => is_awaited || deployed.claims(route),
+            Some(removal) => is_awaited && removal.hands_over,
+        });
+        if keeps { Some(holder) } else { claim.wanting.first().copied() }
+    }
+
+    /// Who was asked for a route, and can answer it, while its holder only has it again because what that was asked to be
+    /// was given up.
+    fn taker(
+        &self,
+        claim: &Claim<'a>,
+        holder: &ServiceName,
+        services: &BTreeMap<ServiceName, Arc<Upstream>>,
+    ) -> Option<&'a ServiceName> {
+        if claim.asked.contains(&holder) {
+            return None;
+        }
+        let mut asked = claim.wanting.iter().filter(|name| **name != holder && claim.asked.contains(*name));
+        asked.find(|name| is_ready_for_new(self.view, name, services)).copied()
+    }
+
+    /// Who has answered a route since a deploy that was overtaken by another before it had settled, and can for as long
+    /// as replicas of it are there.
+    fn stand_in(&self, route: &Route, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> Option<&'a ServiceName> {
+        let mut all = self.view.state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+        let (name, _) = all.find(|(name, deployed)| {
+            let has_route = |backend: &Backend| {
+                let template = backend.revision;
+                let settled = deployed.settled_record().map(|record| record.template);
+                let is_overtaken = template != deployed.template() && settled != Some(template);
+                let record = deployed.record_for(template).filter(|_| is_overtaken);
+                record.is_some_and(|record| record.spec.routes.contains(route))
+            };
+            services.get(*name).is_some_and(|upstream| upstream.backends.iter().any(has_route))
+        })?;
+        Some(name)
+    }
+}
+
+/// Whether a service has a ready replica of what is wanted of it, beyond a trial: a canary that gets a few requests is
+/// beside replicas that may know nothing of a new route.
+fn is_ready_for_new(view: View<'_>, name: &ServiceName, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> bool {
+    let Some(deployed) = view.state.services.get(name) else { return false };
+    let backends = services.get(name).map_or(&[][..], |upstream| &upstream.backends);
+    let template = deployed.template();
+    let fresh = backends.iter().filter(|backend| backend.revision == template).count();
+    fresh > 0 && (fresh == backends.len() || canary_weight(deployed).is_none())
+}
+
+fn answers(services: &BTreeMap<ServiceName, Arc<Upstream>>, name: &ServiceName) -> bool {
+    services.get(name).is_some_and(|upstream| !upstream.backends.is_empty())
+}
+
+/// Whether requests of a route that is about to come are answered by another service than this one as long as it has not.
+fn is_answered(
+    answering: &BTreeMap<&Route, &ServiceName>,
+    route: &Route,
+    name: &ServiceName,
+    services: &BTreeMap<ServiceName, Arc<Upstream>>,
+) -> bool {
+    // A host that has a route of its own never falls through to a more general one.
+    let is_known = answering.keys().any(|other| other.host == route.host);
+    answering.iter().any(|(other, owner)| {
+        let may_answer = !is_known || other.host == route.host;
+        let is_near = owner.project == name.project || other.host == route.host;
+        may_answer && is_near && other.covers(route) && *owner != name && answers(services, owner)
+    })
+}
+
+/// The share of the requests that goes to what is being tried, if it is a canary that nobody has promoted.
+fn canary_weight(deployed: &Deployed) -> Option<u8> {
+    let rollout = deployed.rollout.as_ref().filter(|rollout| rollout.direction == Direction::Forward)?;
+    match deployed.revisions.get(&rollout.to)?.spec.deploy.strategy {
+        Strategy::Canary { weight } if !rollout.promoted => Some(weight),
+        Strategy::Canary { .. } | Strategy::Rolling | Strategy::Recreate | Strategy::BlueGreen => None,
+    }
+}
+
+/// Whether a canary with `auto_promote` runs. This includes its start, so that connections opened meanwhile count later.
+fn is_measured(deployed: &Deployed) -> bool {
+    canary_weight(deployed).is_some()
+        && deployed.spec().deploy.auto_promote.is_some()
+        && deployed.settled_record().is_some_and(|settled| settled.template != deployed.template())
+}
+
+fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Upstream {
+    let spec = deployed.spec();
+    // A service may be on its way from one kind to the other.
+    let is_module =
+        |revision| deployed.revisions.get(&revision).map_or(spec.is_module(), |record| record.spec.is_module());
+    let template = deployed.template();
+    let mut old = Vec::new();
+    let mut new = Vec::new();
+    let mut placed = false;
+    for (replica, placement) in view.state.placements_of(name) {
+        if placement.state != PlacementState::Serve {
+            continue;
+        }
+        placed = true;
+        let Some(report) = view.serving_report(replica, placement) else { continue };
+        let reachable = is_module(placement.revision) || report.address.is_some();
+        if !reachable {
+            continue;
+        }
+        let Placement { revision, node, .. } = *placement;
+        let protocol = deployed.record_for(revision).map_or(spec.edge.protocol, |record| record.spec.edge.protocol);
+        let backend = Backend { replica, revision, reach: Reach::Via(node), weight: 1, protocol };
+        if placement.revision == template { new.push(backend) } else { old.push(backend) }
+    }
+    if let Some(rollout) = &deployed.rollout {
+        // On the way back it is what was tried that leaves.
+        let forward = rollout.direction == Direction::Forward;
+        let complete = new.len() >= deployed.wanted() as usize;
+        let (tried, before) = if forward { (&mut new, &mut old) } else { (&mut old, &mut new) };
+        match deployed.revisions.get(&rollout.to).map(|record| record.spec.deploy.strategy) {
+            // Given up: not one request more, as soon as there are enough replicas without it.
+            _ if !forward && complete => tried.clear(),
+            // All traffic moves at once: not before the old ones are told to go, as long as they take it.
+            Some(Strategy::BlueGreen) if forward && !before.is_empty() => tried.clear(),
+            Some(Strategy::Canary { weight }) if !rollout.promoted && !before.is_empty() && !tried.is_empty() => {
+                share(tried, u32::from(weight));
+                share(before, 100 - u32::from(weight));
+            }
+            _ => {}
+        }
+    }
+    old.append(&mut new);
+    let given_up = deployed.settled.is_none() && deployed.rollout.is_none();
+    let is_swapped = deployed.rollout.as_ref().is_some_and(|rollout| rollout.left.is_some());
+    let is_moved = view.state.is_stopped_for_move(name) && deployed.removal.is_none();
+    let absence = match deployed.wanted() {
+        _ if is_moved => Absence::Failing,
+        _ if deployed.stopped || deployed.removal.is_some() => Absence::Stopped,
+        0 => Absence::ScaledToZero,
+        _ if is_swapped || given_up || placed && deployed.settled.is_some() => Absence::Failing,
+        _ => Absence::Starting,
+    };
+    let module = match old.as_slice() {
+        [] => spec.is_module(),
+        backends => backends.iter().any(|backend| is_module(backend.revision)),
+    };
+    // The longest, as long as there are replicas of two kinds: none is to be cut short by what holds for another.
+    let of_backend = |backend: &Backend| Some(deployed.record_for(backend.revision)?.spec.response_timeout());
+    let response_timeout = old.iter().filter_map(of_backend).max().unwrap_or_else(|| spec.response_timeout());
+    let of_backend = |backend: &Backend| deployed.record_for(backend.revision)?.spec.response_head_max;
+    let response_head_max = old.iter().filter_map(of_backend).max().or(spec.response_head_max);
+    let deploy = &spec.deploy;
+    let hold = (is_swapped || is_moved).then_some(deploy.hold);
+    let websocket_drain = match is_swapped {
+        // What they are connected to ends now, and nothing else is there meanwhile.
+        true => Duration::ZERO,
+        // Their clients have a moment to answer before the drain time is over.
+        false => deploy.websocket_drain.min(deploy.drain_timeout.saturating_sub(CLOSE_TIME)),
+    };
+    let leaving = view.state.placements_of(name).filter_map(|(replica, placement)| match placement.state {
+        PlacementState::Serve | PlacementState::Prepare | PlacementState::Once { .. } => None,
+        PlacementState::Drain { .. } => Some((replica, websocket_drain)),
+        PlacementState::Stop { .. } => Some((replica, Duration::ZERO)),
+    });
+    let leaving = leaving.collect();
+    let edge = spec.edge.clone();
+    // An older node would ignore these two fields, and nodes would disagree.
+    let is_v2 = view.state.version >= ClusterVersion::V2;
+    let rewrites = if is_v2 { rewrites(deployed, &old) } else { BTreeMap::new() };
+    let measured = is_v2 && is_measured(deployed);
+    let means = |secret: &str| Some((secret.to_owned(), view.state.secret(&name.project, secret)?.0));
+    let secrets = edge.secrets().filter_map(means).collect();
+    let endpoint = Endpoint {
+        address: deployed.address_index.and_then(|index| network::address(view.state.settings.service_cidr(), index)),
+        port: if module { Some(spec.port.unwrap_or(MODULE_PORT)) } else { spec.listens_on().map(|(port, _)| port) },
+        internal: spec.internal,
+    };
+    Upstream {
+        backends: old,
+        absence,
+        response_timeout,
+        response_head_max,
+        module,
+        hold,
+        leaving,
+        edge,
+        rewrites,
+        secrets,
+        endpoint,
+        measured,
+    }
+}
+
+fn rewrites(deployed: &Deployed, backends: &[Backend]) -> BTreeMap<Revision, Rewrite> {
+    let rewrite = |revision| Some((revision, Rewrite::between(&deployed.record_for(revision)?.spec, deployed.spec())?));
+    let others = backends.iter().map(|backend| backend.revision).filter(|revision| *revision != deployed.template());
+    others.filter_map(rewrite).collect()
+}
+
+fn certificates(state: &State) -> Certificates {
+    let hosts = || state.certificates.hosts.iter();
+    let chain = |(host, record): (&String, &certificate::HostCertificate)| {
+        Some((host.clone(), record.issued.as_ref()?.chain.clone()))
+    };
+    let challenge = |(host, record): (&String, &certificate::HostCertificate)| {
+        let (challenge, _) = record.order.as_ref()?.challenge.as_ref()?;
+        Some((host.clone(), challenge.clone()))
+    };
+    Certificates {
+        authority: state.certificates.own.as_ref().map(|own| own.authority.clone()),
+        chains: hosts().filter_map(chain).collect(),
+        challenges: hosts().filter_map(challenge).collect(),
+        api_host: state.settings.domain.clone(),
+    }
+}
+
+/// Gives a group of backends this many per cent of the requests together.
+fn share(backends: &mut [Backend], percent: u32) {
+    let each = WEIGHT_TOTAL * percent / 100 / u32::try_from(backends.len()).unwrap_or(u32::MAX).max(1);
+    for backend in backends {
+        backend.weight = u16::try_from(each).unwrap_or(u16::MAX).max(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use orca_model::command::{Applied, Command, Entry, NewNode};
+    use orca_model::event::Actor;
+    use orca_model::id::ReplicaId;
+    use orca_model::report::replica::{Observed, Phase, ReplicaReport};
+    use orca_model::secret::{Opaque, SealingPublicKey};
+    use orca_model::spec::Protocol;
+    use orca_model::time::Timestamp;
+
+    use super::*;
+    use crate::apply::Apply as _;
+    use crate::apply::put::tests::put;
+    use crate::inventory::Inventory;
+
+    const NODE: NodeId = NodeId(1);
+    const NOW: Timestamp = Timestamp(1_000_000);
+
+    #[derive(Default)]
+    struct World {
+        state: State,
+        ready: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
+    }
+
+    impl World {
+        fn new() -> World {
+            let mut world = World::default();
+            let sealing_key = SealingPublicKey(Opaque(vec![]));
+            world.apply(Command::Admit(NewNode::server("one", "one:1", sealing_key)));
+            world
+        }
+
+        fn apply(&mut self, command: Command) {
+            let entry = Entry { at: NOW, actor: Actor::Orca, source: None, command };
+            let applied = self.state.apply(self.state.generation.0 + 1, entry);
+            assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+        }
+
+        /// A project with one service `web` of these routes.
+        fn deploy(&mut self, project: &str, routes: &str) {
+            let text = format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\n{routes}\n");
+            self.apply(Command::PutServices(put(project, &text)));
+        }
+
+        /// It has a replica of what is wanted, which is ready, and its rollout has ended.
+        fn serve(&mut self, name: &str) {
+            let service: ServiceName = name.parse().unwrap();
+            let deployed = self.state.services.get_mut(&service).unwrap();
+            (deployed.settled, deployed.rollout) = (Some(deployed.target), None);
+            let revision = deployed.template();
+            self.state.replicas_made += 1;
+            let id = ReplicaId(self.state.replicas_made);
+            let state = PlacementState::Serve;
+            let placement = Placement { service: service.clone(), revision, node: NODE, since: NOW, state };
+            self.state.placements.insert(id, placement);
+            self.ready.insert(id, Arc::new(ready(service, revision, id)));
+        }
+
+        /// Who answers each route.
+        fn routes(&self) -> Vec<(String, String)> {
+            let routes = self.tables().routes;
+            routes.into_iter().map(|(route, name)| (String::from(route), name.to_string())).collect()
+        }
+
+        fn tables(&self) -> Tables {
+            let mut inventory = Inventory::new(NOW);
+            inventory.record(NODE, Observed { at: NOW, replicas: self.ready.clone(), ..Observed::default() }, NOW);
+            let (sent, recent) = Default::default();
+            let view = View { state: &self.state, inventory: &inventory, sent: &sent, recent: &recent, now: NOW };
+            tables(view)
+        }
+    }
+
+    fn ready(service: ServiceName, revision: Revision, id: ReplicaId) -> ReplicaReport {
+        ReplicaReport {
+            address: Some(([10, 0, 0, id.0 as u8], 80).into()),
+            ..ReplicaReport::bare(service, revision, Phase::Ready, NOW)
+        }
+    }
+
+    fn pairs(all: &[(&str, &str)]) -> Vec<(String, String)> {
+        all.iter().map(|(route, name)| ((*route).to_owned(), (*name).to_owned())).collect()
+    }
+
+    #[test]
+    fn a_host_that_is_named_is_never_answered_by_what_another_project_has_for_others() {
+        for general in ["routes = [\"/*\"]", "domain = \"*.test\"", "routes = [\"/*\", \"/api/*\"]"] {
+            let mut world = World::new();
+            world.deploy("blog", general);
+            world.serve("blog/web");
+            let before = world.routes();
+            world.deploy("shop", "domain = \"first.test\"");
+            let mut all = [before, pairs(&[("first.test/", "shop/web")])].concat();
+            let mut routes = world.routes();
+            all.sort();
+            routes.sort();
+            assert_eq!(routes, all, "it says itself that it is not ready yet");
+        }
+    }
+
+    #[test]
+    fn replicas_are_asked_in_what_they_speak_while_that_changes() {
+        let mut world = World::new();
+        world.deploy("shop", "");
+        world.serve("shop/web");
+        let speak = |world: &World| {
+            let backends = &world.tables().services[&"shop/web".parse().unwrap()].backends;
+            backends.iter().map(|backend| backend.protocol).collect::<Vec<_>>()
+        };
+        // It was wrong about them: nothing is replaced.
+        world.deploy("shop", "protocol = \"h2c\"");
+        assert_eq!(speak(&world), [Protocol::H2c]);
+        world.deploy("shop", "protocol = \"http1\"");
+        assert_eq!(speak(&world), [Protocol::Http1]);
+        // Another program: those of before go on as they are.
+        world.deploy("shop", "protocol = \"h2c\"\nenv = { VERSION = \"2\" }");
+        assert_eq!(speak(&world), [Protocol::Http1]);
+        world.serve("shop/web");
+        assert_eq!(speak(&world), [Protocol::Http1, Protocol::H2c]);
+    }
+
+    #[test]
+    fn keys_that_rewrite_requests_follow_the_revision_and_access_rules_apply_immediately() {
+        const NEW: &str = "routes = [\"/api/*\"]\nstrip_prefix = \"/api\"\ndeny = [\"10.0.0.0/8\"]";
+        let upstream = |world: &World| Arc::clone(&world.tables().services[&"shop/web".parse().unwrap()]);
+        for strategy in ["rolling", "recreate", "blue-green", "canary"] {
+            let mut world = World::new();
+            world.state.version = ClusterVersion::V2;
+            world.deploy("shop", "routes = [\"/api/*\"]");
+            world.serve("shop/web");
+            let old = upstream(&world).backends[0].revision;
+            world.deploy("shop", &format!("{NEW}\nenv = {{ V = \"2\" }}\ndeploy.strategy = \"{strategy}\""));
+            let during = upstream(&world);
+            assert_eq!(during.rewrites, BTreeMap::from([(old, Rewrite::default())]), "{strategy}");
+            assert_eq!((during.edge.strip_prefix.as_deref(), during.edge.deny.len()), (Some("/api"), 1));
+            world.state.version = ClusterVersion::V1;
+            assert!(upstream(&world).rewrites.is_empty());
+        }
+        // Without new replicas, the change is meant for those that run.
+        let mut world = World::new();
+        world.state.version = ClusterVersion::V2;
+        world.deploy("shop", "routes = [\"/api/*\"]");
+        world.serve("shop/web");
+        world.deploy("shop", NEW);
+        assert!(upstream(&world).rewrites.is_empty());
+    }
+
+    #[test]
+    fn calls_by_name_are_measured_only_during_a_canary_with_auto_promote() {
+        const AUTO: &str = "deploy = { strategy = \"canary\", auto_promote = {} }";
+        let is_measured = |world: &World| world.tables().services.values().all(|upstream| upstream.measured);
+        for (deploy, version, expected) in [
+            (AUTO, ClusterVersion::V2, true),
+            (AUTO, ClusterVersion::V1, false),
+            ("deploy.strategy = \"canary\"", ClusterVersion::V2, false),
+        ] {
+            let mut world = World::new();
+            world.state.version = version;
+            let deploy = format!("domain = \"shop.example.com\"\n{deploy}");
+            world.deploy("shop", &deploy);
+            assert!(!is_measured(&world), "a first deploy is no canary");
+            world.serve("shop/web");
+            world.deploy("shop", &format!("{deploy}\nenv = {{ V = \"2\" }}"));
+            assert_eq!(is_measured(&world), expected, "{deploy} at version {version}");
+            world.serve("shop/web");
+            assert!(!is_measured(&world));
+        }
+    }
+
+    #[test]
+    fn the_proxy_header_follows_the_revision() {
+        const PLAIN: &str = "expose = [\"9001/tcp\"]";
+        const HEADER: &str = "expose = [{ port = \"9001/tcp\", proxy_protocol = \"v2\" }]";
+        for (old, new) in [(PLAIN, HEADER), (HEADER, PLAIN)] {
+            let mut world = World::new();
+            world.state.version = ClusterVersion::V2;
+            world.deploy("shop", old);
+            world.serve("shop/web");
+            world.deploy("shop", &format!("{new}\nenv = {{ V = \"2\" }}"));
+            world.serve("shop/web");
+            let tables = world.tables();
+            let port = *tables.exposed.keys().next().unwrap();
+            let backends = tables.services[&"shop/web".parse().unwrap()].backends.iter();
+            let expect: Vec<_> = backends.map(|backend| tables.expects_proxy_header(port, backend.revision)).collect();
+            assert_eq!(expect, [Some(old == HEADER), Some(new == HEADER)]);
+            assert!(tables.needs_proxy_header(port));
+        }
+    }
+
+    #[test]
+    fn what_the_same_project_or_host_has_in_general_answers_until_a_new_route_is_served() {
+        for (project, general, route) in [
+            ("shop", "routes = [\"/*\"]", "domain = \"first.test\""),
+            ("blog", "domain = \"first.test\"", "domain = \"first.test\"\nroutes = [\"/api/*\"]"),
+        ] {
+            let mut world = World::new();
+            let text = format!("[[service]]\nname = \"old\"\nimage = \"web:1\"\nport = 80\n{general}\n");
+            world.apply(Command::PutServices(put(project, &text)));
+            world.serve(&format!("{project}/old"));
+            let before = world.routes();
+            world.deploy("shop", route);
+            assert_eq!(world.routes(), before);
+            world.serve("shop/web");
+            assert_eq!(world.routes().len(), before.len() + 1);
+        }
+    }
+}

@@ -1,0 +1,370 @@
+//! Keeps volume records in line with the nodes' reports: adopts data that has no record, notes missing volumes, and expires
+//! retained copies. These steps precede all others, so a service is always planned from records that cover its data.
+
+use std::collections::BTreeMap;
+
+use orca_model::backup::VolumeName;
+use orca_model::command::step::Step;
+use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::spec::Service;
+use orca_model::state::attempt::AttemptPurpose;
+use orca_model::state::{Availability, Deployed, Placement, PlacementState, State};
+use orca_model::volume::scan::{Content, Leftover, Presence, VolumeReport};
+use orca_model::volume::step::VolumeStep;
+use orca_model::volume::{Location, RetainedReason, VolumeKind, VolumeRecord, VolumeStatus};
+
+use crate::view::View;
+
+/// At most one step for each volume.
+pub fn next(view: View<'_>) -> Vec<Step> {
+    if !view.state.has_volume_records() {
+        return Vec::new();
+    }
+    let mut steps = BTreeMap::new();
+    let of_records = view.state.volumes.iter().filter_map(|(name, record)| {
+        Some((name.clone(), current_step(view, name, record).or_else(|| retained_step(view, record))?))
+    });
+    let of_replicas = view.state.services.iter().flat_map(|(name, deployed)| adoptions(view, name, deployed));
+    let reports = || view.state.nodes.keys().filter_map(|node| Some((*node, fresh_report(view, *node)?)));
+    let of_leftovers = reports().flat_map(|(node, report)| {
+        report.leftovers.iter().filter_map(move |leftover| leftover_step(view.state, node, leftover))
+    });
+    let of_unrecorded = reports().flat_map(|(node, report)| {
+        report.unrecorded.iter().filter_map(move |name| Some((name.clone(), unrecorded_step(view.state, node, name)?)))
+    });
+    // One service at a time gets its records from one node: a later plan sees where the first ones are.
+    let mut adopted_on: BTreeMap<_, NodeId> = BTreeMap::new();
+    for (volume, step) in of_records.chain(of_replicas).chain(of_leftovers).chain(of_unrecorded) {
+        if let VolumeStep::Adopt { kind, node, .. } = &step
+            && let Some(service) = kind.service()
+            && *adopted_on.entry(ServiceName::new(volume.project.clone(), service.clone())).or_insert(*node) != *node
+        {
+            continue;
+        }
+        steps.entry(volume).or_insert(step);
+    }
+    steps.into_iter().map(|(volume, step)| Step::Volume { volume, step }).collect()
+}
+
+/// The last report of a node, however old.
+pub(crate) fn report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
+    view.inventory.observed(node).map(|seen| &seen.volumes)
+}
+
+fn fresh_report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
+    report(view, node).filter(|_| !view.inventory.is_silent(node, view.now))
+}
+
+/// Whether the node has yet to report the data that this replica has, or has left behind.
+pub(crate) fn is_unscanned(view: View<'_>, node: NodeId, replica: ReplicaId) -> bool {
+    view.state.has_volume_records() && report(view, node).is_some_and(|report| report.unscanned.contains(&replica))
+}
+
+fn current_step(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> Option<VolumeStep> {
+    let state = view.state;
+    let presence = fresh_report(view, record.node).and_then(|report| report.presence(&record.copy_goal()));
+    let is_host = matches!(record.location, Location::Host(_));
+    match (record.status, presence) {
+        (VolumeStatus::Absent, _) => record.retained.is_empty().then_some(VolumeStep::Forget),
+        (VolumeStatus::Deleting, _) => {
+            // The content of a host directory is never deleted.
+            let is_gone = is_host || presence == Some(&Presence::Absent) || !state.nodes.contains_key(&record.node);
+            (is_gone && !is_mounted(state, name)).then_some(VolumeStep::Forget)
+        }
+        (VolumeStatus::New | VolumeStatus::Missing, Some(Presence::Present)) => Some(VolumeStep::Found),
+        (VolumeStatus::Ready, Some(Presence::Absent)) if is_superfluous(state, name, record) => {
+            Some(VolumeStep::Forget)
+        }
+        (VolumeStatus::Ready, Some(Presence::Absent)) => Some(VolumeStep::Missing),
+        (VolumeStatus::Missing | VolumeStatus::Lost, _) => {
+            is_superfluous(state, name, record).then_some(VolumeStep::Forget)
+        }
+        (VolumeStatus::Ready, _) => is_released(view, name, record).then_some(VolumeStep::Release),
+        (VolumeStatus::New, _) => None,
+    }
+}
+
+/// Whether a replica that may still start has this volume in its goal.
+fn is_mounted(state: &State, volume: &VolumeName) -> bool {
+    state.placements.values().any(|placement| {
+        let may_start = matches!(placement.state, PlacementState::Serve | PlacementState::Prepare);
+        let revision = state.services.get(&placement.service).and_then(|it| it.revisions.get(&placement.revision));
+        may_start
+            && revision
+                .is_some_and(|it| state.mounted_volumes(&placement.service, &it.spec).any(|(own, _)| own == volume))
+    })
+}
+
+/// The service of an image or host volume, unless a rollout or a removal may still change its specification.
+fn settled_owner<'a>(
+    state: &'a State,
+    name: &VolumeName,
+    record: &VolumeRecord,
+) -> Option<(ServiceName, &'a Deployed)> {
+    let service = ServiceName::new(name.project.clone(), record.kind.service()?.clone());
+    let deployed = state.services.get(&service).filter(|it| it.rollout.is_none() && it.removal.is_none())?;
+    Some((service, deployed))
+}
+
+/// Whether the service of an image or host volume does without it.
+fn is_superfluous(state: &State, name: &VolumeName, record: &VolumeRecord) -> bool {
+    settled_owner(state, name, record).is_some_and(|(service, deployed)| {
+        state.detected_volumes(&service, deployed.spec()).all(|(own, _)| own != name)
+    })
+}
+
+/// Whether an image volume was given up by scaling or by a declaration, and its last replica is gone. One that another
+/// mount hides stays until a user deletes it.
+fn is_released(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> bool {
+    let (VolumeKind::Image { path, .. }, Some((service, deployed))) =
+        (&record.kind, settled_owner(view.state, name, record))
+    else {
+        return false;
+    };
+    let spec = deployed.spec();
+    let may_use = |(id, placement): (ReplicaId, &Placement)| {
+        placement.node == record.node
+            && fresh_report(view, record.node).is_none_or(|report| {
+                report.unscanned.contains(&id) || report.paths_of(id).any(|(_, it)| it.location == record.location)
+            })
+    };
+    (spec.replicas > 1 || spec.container.ephemeral_paths.contains(path))
+        && !view.state.placements_of(&service).any(may_use)
+}
+
+fn retained_step(view: View<'_>, record: &VolumeRecord) -> Option<VolumeStep> {
+    record.retained.iter().find_map(|copy| {
+        let (node, location) = (copy.node, copy.location.clone());
+        let presence = fresh_report(view, node).and_then(|report| report.presence(&copy.goal(record.id)));
+        let is_unreachable = matches!(location, Location::Host(_)) || !view.state.nodes.contains_key(&node);
+        if presence == Some(&Presence::Absent) || copy.deleting && is_unreachable {
+            return Some(VolumeStep::ForgetCopy { node, location });
+        }
+        let has_expired = !copy.deleting && copy.expires.is_some_and(|expires| view.wall() >= expires);
+        has_expired.then_some(VolumeStep::Expire { node, location })
+    })
+}
+
+/// Records for the data of a service's one replica.
+fn adoptions(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Vec<(VolumeName, VolumeStep)> {
+    let (state, spec) = (view.state, deployed.spec());
+    if spec.replicas > 1 || deployed.removal.is_some_and(|removal| removal.volumes) {
+        return Vec::new();
+    }
+    let is_source = source_of_data(state, name, deployed);
+    for (id, placement) in state.placements_of(name).filter(|(id, placement)| is_source(*id, placement)) {
+        let Some(report) = fresh_report(view, placement.node) else { continue };
+        let mut data = report.paths_of(id).filter(|(_, found)| found.content == Content::Data).peekable();
+        if data.peek().is_none() || !may_adopt_on(state, name, spec, placement.node) {
+            continue;
+        }
+        let adopt = data.filter_map(|(path, found)| {
+            let (service, path) = (name.service.clone(), path.clone());
+            let (volume, kind) = match &found.location {
+                Location::Docker(_) if spec.keeps_image_path(&path) => {
+                    (VolumeName::of_image(name, &path), VolumeKind::Image { service, path })
+                }
+                Location::Host(host) if spec.exclusive_host_paths().any(|own| own == host) => {
+                    (VolumeName::of_host(name, host), VolumeKind::Host { service, path })
+                }
+                Location::Docker(_) | Location::Host(_) => return None,
+            };
+            let is_free = state.volumes.get(&volume).is_none_or(|record| {
+                record.status == VolumeStatus::Absent && !record.has_copy(placement.node, &found.location)
+            });
+            is_free
+                .then(|| (volume, VolumeStep::Adopt { kind, node: placement.node, location: found.location.clone() }))
+        });
+        // The records of one service come from one replica.
+        return adopt.collect();
+    }
+    Vec::new()
+}
+
+/// Selects the containers whose data is the service's: the serving replicas of the oldest revision, since a newer one may
+/// never become ready. Without any, those that have run as the service.
+fn source_of_data<'a>(
+    state: &State,
+    name: &ServiceName,
+    deployed: &'a Deployed,
+) -> impl Fn(ReplicaId, &Placement) -> bool + use<'a> {
+    let mut placements = state.placements_of(name).map(|(_, placement)| placement);
+    let oldest = placements.find(|placement| placement.state == PlacementState::Serve).map(|it| it.revision);
+    move |id, placement| match placement.state {
+        PlacementState::Serve => Some(placement.revision) == oldest,
+        PlacementState::Prepare => false,
+        PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::Once { .. } => {
+            let is_command =
+                deployed.attempts.of(id).is_some_and(|it| matches!(it.purpose, AttemptPurpose::Command { .. }));
+            oldest.is_none() && !is_command
+        }
+    }
+}
+
+/// All volumes of a service must be on one node.
+fn may_adopt_on(state: &State, name: &ServiceName, spec: &Service, node: NodeId) -> bool {
+    state.mounted_volumes(name, spec).all(|(_, record)| record.node == node)
+}
+
+fn leftover_step(state: &State, node: NodeId, leftover: &Leftover) -> Option<(VolumeName, VolumeStep)> {
+    let Leftover { replica: _, service, path, location } = leftover;
+    let volume = VolumeName::of_image(service, path);
+    let record = state.volumes.get(&volume);
+    if record.is_some_and(|record| record.has_copy(node, location)) {
+        return None;
+    }
+    let is_needed = match state.services.get(service) {
+        Some(deployed) => {
+            deployed.spec().keeps_image_path(path)
+                && may_adopt_on(state, service, deployed.spec(), node)
+                && !deployed.removal.is_some_and(|removal| removal.volumes)
+                && state.placements_of(service).all(|(_, placement)| placement.state != PlacementState::Serve)
+        }
+        // It is unknown whether this was the service's only replica.
+        None => false,
+    };
+    let kind = VolumeKind::Image { service: service.service.clone(), path: path.clone() };
+    let location = location.clone();
+    let step = match state.current_volume(&volume) {
+        None if is_needed => VolumeStep::Adopt { kind, node, location },
+        Some(record) if has_returned(record, &location) => VolumeStep::Adopt { kind, node, location },
+        Some(_) | None => VolumeStep::Retain { kind, node, location, reason: RetainedReason::Replaced },
+    };
+    Some((volume, step))
+}
+
+/// Whether the machine of a lost volume is a node again, before any other copy has replaced the volume.
+fn has_returned(record: &VolumeRecord, location: &Location) -> bool {
+    record.status == VolumeStatus::Lost && record.location == *location
+}
+
+fn unrecorded_step(state: &State, node: NodeId, name: &VolumeName) -> Option<VolumeStep> {
+    let (kind, location) = (VolumeKind::Named, Location::named(name));
+    match state.volumes.get(name) {
+        Some(record) if record.has_copy(node, &location) => None,
+        Some(record) if has_returned(record, &location) && record.generation == 1 => {
+            Some(VolumeStep::Adopt { kind, node, location })
+        }
+        Some(_) => Some(VolumeStep::Retain { kind, node, location, reason: RetainedReason::Superseded }),
+        // Services that only read a volume have one on each of their nodes, filled from the image.
+        None if state.placements.values().any(|placement| reads(state, placement, name)) => None,
+        None => Some(VolumeStep::Adopt { kind, node, location }),
+    }
+}
+
+fn reads(state: &State, placement: &Placement, volume: &VolumeName) -> bool {
+    let revision = state.services.get(&placement.service).and_then(|it| it.revisions.get(&placement.revision));
+    placement.service.project == volume.project
+        && revision.is_some_and(|it| it.spec.named_volumes().any(|own| *own == volume.volume))
+}
+
+/// The replicas on a node that it must scan again before they are replaced; see
+/// [`VolumeGoal::rescan`](orca_model::volume::scan::DesiredVolumes::rescan).
+pub(crate) fn rescans(view: View<'_>, node: NodeId) -> BTreeMap<ReplicaId, Revision> {
+    let Some(report) = report(view, node) else { return BTreeMap::new() };
+    let rescan = report.paths.keys().filter_map(|id| {
+        let placement = view.state.placements.get(id)?;
+        let deployed = view.state.services.get(&placement.service)?;
+        let is_due = is_being_replaced(view.state, *id, placement, deployed)
+            && may_get_data(view.state, report, *id, placement, deployed);
+        is_due.then_some((*id, deployed.target))
+    });
+    rescan.collect()
+}
+
+/// The node whose scan decides how the one replica of this service is replaced, if that scan is outstanding.
+pub(crate) fn awaited_scan(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<NodeId> {
+    let state = view.state;
+    state.placements_of(name).find_map(|(id, placement)| {
+        let is_alive = state.nodes.get(&placement.node).is_some_and(|node| !node.dead);
+        let is_awaited = is_alive
+            && is_being_replaced(state, id, placement, deployed)
+            && report(view, placement.node).is_none_or(|report| {
+                report.unscanned.contains(&id)
+                    || may_get_data(state, report, id, placement, deployed)
+                        && report.rescan.get(&id) != Some(&deployed.target)
+            });
+        is_awaited.then_some(placement.node)
+    })
+}
+
+/// Whether this is a serving container of a one-replica service that a rollout, a drain or a rebalance replaces.
+fn is_being_replaced(state: &State, id: ReplicaId, placement: &Placement, deployed: &Deployed) -> bool {
+    let is_drained = || state.nodes.get(&placement.node).is_some_and(|node| node.duty != Availability::Serve);
+    let moves = || state.moves.get(&placement.service).into_iter().flatten();
+    state.has_volume_records()
+        && placement.state == PlacementState::Serve
+        && deployed.wanted() == 1
+        && !deployed.spec().is_module()
+        && (placement.revision != deployed.template()
+            || is_drained()
+            || moves().any(|one| one.replica == id && one.is_open()))
+}
+
+/// Whether a replica has an image volume that would be adopted if it had a file.
+fn may_get_data(
+    state: &State,
+    report: &VolumeReport,
+    id: ReplicaId,
+    placement: &Placement,
+    deployed: &Deployed,
+) -> bool {
+    report.image_paths_of(id).any(|(path, _)| {
+        deployed.spec().keeps_image_path(path)
+            && state.current_volume(&VolumeName::of_image(&placement.service, path)).is_none()
+    })
+}
+
+/// Whether a replica is not on the current copies of its service's volumes: it was placed before another replica's data was
+/// adopted.
+pub(crate) fn lacks_data(view: View<'_>, id: ReplicaId, placement: &Placement, target: &Service) -> bool {
+    let report = report(view, placement.node).filter(|report| !report.unscanned.contains(&id));
+    view.state.detected_volumes(&placement.service, target).any(|(_, record)| {
+        let mut paths = report.into_iter().flat_map(|report| report.image_paths_of(id));
+        // A prepared container is recreated by its node if its mounts have changed.
+        let has_another = placement.state == PlacementState::Serve
+            && paths
+                .any(|(path, found)| record.kind.path() == Some(path.as_str()) && found.location != record.location);
+        record.node != placement.node || has_another
+    })
+}
+
+/// Whether an old container may write to a host path of the target, and no node has reported that the path is not a
+/// directory. A host directory holds data before its first report, so it cannot wait for a record.
+pub(crate) fn may_share_host_directory(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> bool {
+    let state = view.state;
+    let is_directory = |host: &String| {
+        let location = Location::Host(host.clone());
+        let mut reported = state
+            .placements_of(name)
+            .flat_map(|(id, placement)| report(view, placement.node).into_iter().flat_map(move |it| it.paths_of(id)));
+        !reported.any(|(_, found)| found.location == location && found.content == Content::NotDirectory)
+    };
+    let is_mounted = |host: &String| {
+        let old = state.placements_of(name).filter(|(_, placement)| {
+            placement.revision != deployed.template()
+                || !matches!(placement.state, PlacementState::Serve | PlacementState::Prepare)
+        });
+        let mut specs = old.filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
+        specs.any(|old| old.spec.written_host_paths().any(|own| own == host))
+    };
+    state.has_volume_records() && deployed.spec().exclusive_host_paths().any(|it| is_mounted(it) && is_directory(it))
+}
+
+/// The records that `orca rm --volumes` deletes with this service. A preview also takes along volumes that its services no
+/// longer mount.
+pub(crate) fn erased_with<'a>(
+    state: &'a State,
+    name: &'a ServiceName,
+    deployed: &'a Deployed,
+) -> impl Iterator<Item = (&'a VolumeName, &'a VolumeRecord)> {
+    let is_preview = state.previews.contains_key(&name.project);
+    let named = state.volumes.iter().filter(move |(volume, record)| {
+        let is_own = deployed.spec().named_volumes().any(|own| *own == volume.volume);
+        volume.project == name.project
+            && record.kind == VolumeKind::Named
+            && (is_own || is_preview && state.services_using(volume).is_empty())
+            && !state.is_volume_shared(name, &volume.volume)
+    });
+    named.chain(state.detected_records(name))
+}

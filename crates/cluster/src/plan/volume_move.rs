@@ -1,0 +1,160 @@
+//! Which volumes move together, and whether a node can run their services.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::backup::VolumeName;
+use orca_model::desired::{DesiredPhase, DesiredReplica};
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::report::waiting::NodeRejection;
+use orca_model::state::volume_move::VolumeGroup;
+use orca_model::state::{Availability, State};
+use orca_model::status::moves::MovePlan;
+use orca_model::volume::{Location, VolumeStatus};
+
+use super::schedule::Capacity;
+use crate::desired::replica_goal;
+use crate::view::View;
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VolumeMoveObstacle {
+    #[error("there is no volume {0}")]
+    NoVolume(VolumeName),
+    #[error("{volume} is the host directory {path} on {node}, and Orca does not move host directories")]
+    HostDirectory { volume: VolumeName, path: String, node: String },
+    #[error("volume {volume} has no data to move: {}", without_data(*.status))]
+    NoData { volume: VolumeName, status: VolumeStatus },
+    #[error("{one} and {other} are used together but are on different nodes")]
+    Scattered { one: VolumeName, other: VolumeName },
+    #[error("the data is on {0}, which is unreachable")]
+    SourceUnreachable(String),
+    #[error(transparent)]
+    Target(#[from] Unsuitable),
+    #[error(
+        "no other node can take {volume}{}", .reasons.iter().map(|reason| format!("; {reason}")).collect::<String>()
+    )]
+    NoTarget { volume: VolumeName, reasons: Vec<Unsuitable> },
+}
+
+/// Why a node cannot take a group of volumes.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{node} cannot take {}: {reason}", .service.as_ref().map_or_else(|| "the volumes".to_owned(), ToString::to_string)
+)]
+pub struct Unsuitable {
+    pub node: String,
+    pub service: Option<ServiceName>,
+    pub reason: NodeRejection,
+}
+
+fn without_data(status: VolumeStatus) -> &'static str {
+    match status {
+        VolumeStatus::New => "its node has not created it yet",
+        VolumeStatus::Missing => "it no longer exists on its node",
+        VolumeStatus::Lost => "its node was removed",
+        VolumeStatus::Ready | VolumeStatus::Deleting | VolumeStatus::Absent => "it was removed",
+    }
+}
+
+/// The move of a volume and its group. Without a target, the least loaded suitable node is chosen.
+pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<MovePlan, VolumeMoveObstacle> {
+    let state = view.state;
+    let from = state.volumes.get(volume).ok_or_else(|| VolumeMoveObstacle::NoVolume(volume.clone()))?.node;
+    let group = state.volume_group([volume]);
+    for name in std::iter::once(volume).chain(&group.volumes) {
+        let record = &state.volumes[name];
+        if record.status != VolumeStatus::Ready {
+            return Err(VolumeMoveObstacle::NoData { volume: name.clone(), status: record.status });
+        }
+        if record.node != from {
+            return Err(VolumeMoveObstacle::Scattered { one: volume.clone(), other: name.clone() });
+        }
+        if let (Location::Host(path), true) = (&record.location, to != Some(from)) {
+            let (volume, path, node) = (name.clone(), path.clone(), state.node_name(from));
+            return Err(VolumeMoveObstacle::HostDirectory { volume, path, node });
+        }
+    }
+    let to = match to {
+        Some(to) if to == from => to,
+        _ if !is_reachable(view, from) => return Err(VolumeMoveObstacle::SourceUnreachable(state.node_name(from))),
+        Some(to) => check_target(view, &group, to).map(|()| to)?,
+        None => choose_target(view, &group, from)
+            .map_err(|reasons| VolumeMoveObstacle::NoTarget { volume: volume.clone(), reasons })?,
+    };
+    let VolumeGroup { volumes, services } = group;
+    Ok(MovePlan { volumes, services, from: state.node_name(from), to: state.node_name(to), from_id: from, to_id: to })
+}
+
+fn is_reachable(view: View<'_>, node: NodeId) -> bool {
+    view.state.nodes.get(&node).is_some_and(|record| !record.dead) && !view.inventory.is_silent(node, view.now)
+}
+
+fn choose_target(view: View<'_>, group: &VolumeGroup, from: NodeId) -> Result<NodeId, Vec<Unsuitable>> {
+    let room = Capacity::without_transient_load(view);
+    let mut nodes: Vec<NodeId> = view.state.nodes.keys().copied().filter(|node| *node != from).collect();
+    nodes.sort_by_key(|node| room.load(*node));
+    let mut reasons = Vec::new();
+    for node in nodes {
+        match check_target(view, group, node) {
+            Ok(()) => return Ok(node),
+            Err(reason) => reasons.push(reason),
+        }
+    }
+    Err(reasons)
+}
+
+/// Whether the scheduler would place all services of the group on the node, if their volumes were there.
+pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(), Unsuitable> {
+    let unsuitable = |service: Option<&ServiceName>, reason| Unsuitable {
+        node: view.state.node_name(to),
+        service: service.cloned(),
+        reason,
+    };
+    if !is_reachable(view, to) {
+        return Err(unsuitable(None, NodeRejection::NotHeard));
+    }
+    if view.state.nodes[&to].duty != Availability::Serve {
+        return Err(unsuitable(None, NodeRejection::Drained));
+    }
+    let mut moved = view.state.clone();
+    for volume in &group.volumes {
+        if let Some(record) = moved.volumes.get_mut(volume) {
+            (record.node, record.status) = (to, VolumeStatus::Ready);
+        }
+    }
+    for service in &group.services {
+        for (replica, _) in view.state.placements_of(service) {
+            moved.placements.remove(&replica);
+        }
+        if let Some(deployed) = moved.services.get_mut(service) {
+            deployed.home = deployed.home.map(|_| to);
+        }
+    }
+    let mut room = Capacity::new(View { state: &moved, ..view });
+    for (name, deployed) in group.services.iter().filter_map(|service| moved.services.get_key_value(service)) {
+        let replicas = if deployed.removal.is_some() { 0 } else { deployed.spec().replicas.max(1) };
+        for _ in 0..replicas {
+            room.place_on(to, name, deployed.spec()).map_err(|reason| unsuitable(Some(name), reason))?;
+        }
+    }
+    Ok(())
+}
+
+/// A service that must not be stopped now, because a rollout, a job or a one-off command is in progress.
+pub fn busy_service<'a>(state: &State, services: &'a BTreeSet<ServiceName>) -> Option<&'a ServiceName> {
+    services.iter().find(|service| {
+        let deployed = state.services.get(service);
+        deployed.is_some_and(|deployed| deployed.rollout.is_some() || deployed.attempts.going().next().is_some())
+    })
+}
+
+/// The replica that the target will run for a service, so that it can pull the image before the service stops. Its
+/// `secrets` are only the registry credentials.
+pub fn future_replica(state: &State, service: &ServiceName) -> Option<DesiredReplica> {
+    let deployed = state.services.get(service).filter(|deployed| deployed.removal.is_none())?;
+    let template = deployed.revisions.get(&deployed.template())?;
+    let registry = template.spec.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);
+    let credentials: BTreeSet<&str> = registry.flat_map(|text| text.secrets()).collect();
+    let means = |name: &str| Some(state.secret(&service.project, name).filter(|_| credentials.contains(name))?.0);
+    let newest = deployed.target_record();
+    Some(replica_goal(service, deployed.template(), DesiredPhase::Prepare, template, newest, means, BTreeMap::new()))
+}

@@ -1,0 +1,402 @@
+//! Preview environments: temporary copies of a project with their own names.
+//!
+//! Preview `pr-123` of project `shop` is the project `shop-pr-123`, and its `api.example.com` is
+//! `pr-123.api.example.com`. [`copy`] derives the preview's specifications from the original's. Volumes belong to their
+//! project, so a preview starts with empty volumes. Their data is deleted only with the preview: an update never drops
+//! a service that has data.
+//!
+//! Secrets are not copied. A record in the state links the preview to its original until the preview is removed, and
+//! that link is the only way for one project to read the secrets of another. The permissions on the original also
+//! govern its previews: [`State::owner`] returns the project whose permissions apply.
+
+pub mod address;
+pub mod database;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::id::{Label, ServiceName};
+use orca_model::spec::edge::{Edge, RedirectFrom, Tls};
+use orca_model::spec::{Host, Project, Route, Service, Settings, Source, Strategy, Transport, check};
+use orca_model::state::State;
+pub use orca_model::state::preview::Preview;
+use orca_model::state::preview::{LIFETIME_MAX, PREVIEWS_MAX, PreviewError, PreviewParams};
+
+use self::address::Addresses;
+
+/// The services that a preview will run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PreviewServices {
+    pub project: Project,
+    /// How it differs from the original where people may not expect it.
+    pub notes: Vec<String>,
+}
+
+/// The services of a preview, made from those that its original has now.
+pub fn copy(state: &State, wish: &PreviewParams) -> Result<PreviewServices, PreviewError> {
+    let PreviewParams { from, name, lifetime, images, schedules } = wish;
+    if lifetime.is_zero() || *lifetime > LIFETIME_MAX {
+        return Err(PreviewError::Lifetime);
+    }
+    let Ok(project) = Label::new(&format!("{from}-{name}")) else {
+        return Err(PreviewError::TooLong { from: from.clone(), name: name.clone() });
+    };
+    state.can_preview(&project, from, PREVIEWS_MAX)?;
+    state.check_name_unused(&project)?;
+    // An update would replace the services of that project, and let it expire again.
+    if state.is_permanent_preview(&project) {
+        return Err(PreviewError::Taken(project));
+    }
+    let originals =
+        state.services.iter().filter(|(name, deployed)| name.project == *from && deployed.removal.is_none());
+    let originals: Vec<_> = originals.collect();
+    if originals.is_empty() {
+        return Err(PreviewError::NoProject(from.clone()));
+    }
+    let own = || state.services.iter().filter(|(name, own)| name.project == project && own.removal.is_none());
+    let mut notes = Vec::new();
+    let mut services = BTreeMap::new();
+    for (original, deployed) in originals {
+        // That somebody stops the original says nothing about a preview that runs.
+        if deployed.stopped && !own().any(|(name, _)| name.service == original.service) {
+            notes.push(format!("{original} is stopped and is left out"));
+            continue;
+        }
+        // What is being tried out may never serve.
+        let spec = deployed.settled_record().map_or(deployed.spec(), |record| &record.spec);
+        if !spec.host_demands().is_empty() {
+            notes.push(format!("{original} is left out because it has host access, which previews are not granted"));
+            continue;
+        }
+        services.insert(original.service.clone(), spec.clone());
+    }
+    if services.is_empty() {
+        return Err(PreviewError::Empty { from: from.clone(), notes });
+    }
+    for (service, image) in images {
+        let name = || ServiceName::new(from.clone(), service.clone());
+        match services.get_mut(service).map(|spec| &mut spec.source) {
+            Some(Source::Image(there)) => there.clone_from(image),
+            Some(Source::Module(_)) => return Err(PreviewError::Module(name())),
+            None => return Err(PreviewError::NoService(name())),
+        }
+    }
+    let hosts = services.values().flat_map(|spec| &spec.routes).filter_map(|route| match &route.host {
+        Host::Exact(host) => Some(host.clone()),
+        Host::Wildcard(_) | Host::Any => None,
+    });
+    let names = Names { preview: name, project: &project, settings: &state.settings, hosts: hosts.collect() };
+    let there: BTreeSet<Label> = services.keys().cloned().collect();
+    let addresses = Addresses::new(state, from, name, &project);
+    for spec in services.values_mut() {
+        spec.depends_on.retain(|other| there.contains(other));
+        spec.conditions.retain(|other, _| there.contains(other));
+        if !schedules && !spec.schedules.is_empty() {
+            notes.push(format!("{} does not run on its schedule; use --schedules to enable it", spec.name));
+            spec.schedules.clear();
+        }
+        names.rename(spec, &mut notes);
+        let rewritten = Vec::from_iter(addresses.rewrite_service(spec)).join(", ");
+        if !rewritten.is_empty() {
+            notes.push(format!("{} uses the preview's addresses instead of the original's in {rewritten}", spec.name));
+        }
+    }
+    for (service, spec) in &services {
+        if let Some(fault) = check::service(spec).first() {
+            let service = ServiceName::new(from.clone(), service.clone());
+            return Err(PreviewError::Invalid { service, fault: fault.to_string() });
+        }
+    }
+    for (name, deployed) in own().filter(|(name, _)| state.is_pinned(name)) {
+        if !services.contains_key(&name.service) {
+            notes.push(format!("{name} is stopped; its data is kept until the preview is removed"));
+            services.insert(name.service.clone(), at_rest(deployed.spec()));
+        }
+    }
+    Ok(PreviewServices { project: Project { name: project, services }, notes })
+}
+
+/// The same service with nothing that runs and nothing that leads to it: what is left are its volumes.
+fn at_rest(spec: &Service) -> Service {
+    Service {
+        replicas: 0,
+        routes: BTreeSet::new(),
+        main_domain: None,
+        edge: Edge { protocol: spec.edge.protocol, ..Edge::default() },
+        schedules: Vec::new(),
+        depends_on: BTreeSet::new(),
+        conditions: BTreeMap::new(),
+        ..spec.clone()
+    }
+}
+
+/// What things are called in a preview.
+struct Names<'a> {
+    preview: &'a Label,
+    project: &'a Label,
+    settings: &'a Settings,
+    /// Every name at which the original is reached.
+    hosts: BTreeSet<String>,
+}
+
+impl Names<'_> {
+    fn host(&self, host: &str) -> String {
+        format!("{}.{host}", self.preview.hyphenated())
+    }
+
+    /// One replica, at places of its own.
+    fn rename(&self, spec: &mut Service, notes: &mut Vec<String>) {
+        spec.replicas = spec.replicas.min(1);
+        // Nobody is there to promote it.
+        if matches!(spec.deploy.strategy, Strategy::Canary { .. }) {
+            spec.deploy.strategy = Strategy::Rolling;
+            spec.deploy.auto_promote = None;
+        }
+        if !spec.expose.is_empty() {
+            let ports: Vec<String> = spec.expose.keys().map(ToString::to_string).collect();
+            notes.push(format!(
+                "{} does not expose {}, which the original uses; connect with `orca proxy {}/{}`",
+                spec.name,
+                ports.join(", "),
+                self.project,
+                spec.name
+            ));
+            // Its port was known by that.
+            if let Some((port, Transport::Tcp)) = spec.listens_on() {
+                spec.port = Some(port);
+            }
+            spec.expose.clear();
+        }
+        let had_routes = !spec.routes.is_empty();
+        // A certificate of one's own is for the original's names.
+        if matches!(spec.edge.tls, Tls::Own { .. }) {
+            spec.edge.tls = Tls::Auto;
+        }
+        let routes = std::mem::take(&mut spec.routes);
+        spec.routes = routes.into_iter().filter_map(|route| self.route(spec, route, notes)).collect();
+        if had_routes && spec.routes.is_empty() {
+            spec.edge = Edge { protocol: spec.edge.protocol, ..Edge::default() };
+        }
+        spec.main_domain = spec.main_domain.as_deref().map(|host| self.host(host));
+        for probe in [&mut spec.liveness, &mut spec.readiness].into_iter().flatten() {
+            probe.http.host = probe.http.host.take().map(|host| self.known(&host).unwrap_or(host));
+        }
+        for redirect in &mut spec.edge.redirects {
+            if let RedirectFrom::Host(host) = &mut redirect.from {
+                *host = self.host(host);
+            }
+            if let Some(to) = self.url(&redirect.to) {
+                redirect.to = to;
+            }
+        }
+    }
+
+    fn route(&self, spec: &Service, Route { host, path }: Route, notes: &mut Vec<String>) -> Option<Route> {
+        let host = match host {
+            Host::Exact(host) => Host::Exact(self.host(&host)),
+            Host::Wildcard(host) if self.settings.acme_email.is_some() && spec.edge.tls == Tls::Auto => {
+                notes.push(format!(
+                    "{} is not served at *.{host}: a wildcard certificate requires a DNS challenge",
+                    spec.name
+                ));
+                return None;
+            }
+            Host::Wildcard(host) => Host::Wildcard(self.host(&host)),
+            // Every host that nobody else has is the original's.
+            Host::Any => {
+                let domain = self.settings.domain.as_deref().unwrap_or("localhost");
+                Host::Exact(format!("{}.{domain}", self.project.hyphenated()))
+            }
+        };
+        Some(Route { host, path })
+    }
+
+    /// What a host of the original is called here.
+    fn known(&self, host: &str) -> Option<String> {
+        self.hosts.contains(host).then(|| self.host(host))
+    }
+
+    /// A URL that leads to the original leads to the preview here.
+    fn url(&self, url: &str) -> Option<String> {
+        let (scheme, rest) = url.split_once("://")?;
+        let end = rest.find(['/', ':', '?', '#']).unwrap_or(rest.len());
+        let (host, path) = rest.split_at(end);
+        Some(format!("{scheme}://{}{path}", self.known(host)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use orca_model::state::preview::LIFETIME;
+    use orca_model::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
+
+    use super::*;
+    use crate::apply::service::tests::deploy;
+
+    fn label(text: &str) -> Label {
+        Label::new(text).unwrap()
+    }
+
+    fn wish() -> PreviewParams {
+        let (images, schedules) = (BTreeMap::new(), false);
+        PreviewParams { from: label("shop"), name: label("pr-1"), lifetime: LIFETIME, images, schedules }
+    }
+
+    fn shop(text: &str) -> State {
+        let mut state = State::default();
+        let applied = deploy(&mut state, "shop", text);
+        assert!(matches!(applied, orca_model::command::Applied::Done { .. }), "{applied:?}");
+        state
+    }
+
+    fn routes(copied: &PreviewServices, service: &str) -> Vec<String> {
+        copied.project.services[&label(service)].routes.iter().map(ToString::to_string).collect()
+    }
+
+    const SHOP: &str = "[[service]]\nname = \"api\"\nimage = \"api:1\"\nport = 80\nreplicas = 3\n\
+        domains = [\"api.test\", \"*.api.test\"]\nroutes = [\"/v1/*\"]\ndepends_on = [\"db\"]\nstrip_prefix = \"/v1\"\n\
+        redirects = [{ from = \"www.api.test\", to = \"https://api.test/x\" }, { from = \"/a\", to = \"https://b.test\" }]\n\
+        env = { KEY = \"${secrets.KEY}\" }\n\
+        [[service]]\nname = \"db\"\nimage = \"db:1\"\nexpose = [\"5432/tcp\"]\nvolume = { name = \"data\", path = \"/d\" }\n\
+        [[service]]\nname = \"any\"\nmodule = \"./a.wasm\"\ntriggers = [\"http:/any/*\", \"cron:0 9 * * *\"]\n";
+
+    /// The secrets are not there: what a project needs of them is for the put to say.
+    fn without_secrets(text: &str) -> String {
+        text.replace("env = { KEY = \"${secrets.KEY}\" }\n", "")
+    }
+
+    #[test]
+    fn a_copy_has_names_of_its_own_and_one_replica_and_takes_nothing_away_from_its_original() {
+        let state = shop(&without_secrets(SHOP));
+        let images = BTreeMap::from([(label("api"), "api:pr-1".to_owned())]);
+        let copied = copy(&state, &PreviewParams { images, ..wish() }).unwrap();
+        assert_eq!(copied.project.name, label("shop-pr-1"));
+        assert_eq!(
+            routes(&copied, "api"),
+            ["pr-1.api.test/v1/*", "pr-1.www.api.test/*", "*.pr-1.api.test/v1/*"],
+            "{:?}",
+            copied.project
+        );
+        assert_eq!(routes(&copied, "any"), ["shop-pr-1.localhost/any/*"]);
+        let api = &copied.project.services[&label("api")];
+        assert_eq!((api.replicas, &api.source), (1, &Source::Image("api:pr-1".to_owned())));
+        let to: Vec<&str> = api.edge.redirects.iter().map(|redirect| redirect.to.as_str()).collect();
+        assert_eq!(to, ["https://pr-1.api.test/x", "https://b.test"]);
+        let db = &copied.project.services[&label("db")];
+        assert_eq!((db.port, db.expose.len(), db.volumes.len()), (Some(5432), 0, 1));
+        assert!(copied.project.services[&label("any")].schedules.is_empty());
+        assert_eq!(copied.notes.len(), 2, "{:?}", copied.notes);
+        assert!(copied.notes.iter().any(|note| note.contains("orca proxy shop-pr-1/db")), "{:?}", copied.notes);
+    }
+
+    #[test]
+    fn a_wildcard_that_can_have_no_certificate_is_left_out_and_that_is_said() {
+        let mut state = shop(&without_secrets(SHOP));
+        state.settings.acme_email = Some("ops@shop.test".to_owned());
+        let copied = copy(&state, &wish()).unwrap();
+        assert_eq!(routes(&copied, "api"), ["pr-1.api.test/v1/*", "pr-1.www.api.test/*"]);
+        assert!(copied.notes.iter().any(|note| note.contains("*.api.test") && note.contains("DNS")));
+    }
+
+    #[test]
+    fn what_is_stopped_or_has_the_host_is_left_out_and_nothing_depends_on_it() {
+        let text = "[[service]]\nname = \"api\"\nimage = \"a\"\nport = 80\ndepends_on = [\"agent\"]\n\
+            [[service]]\nname = \"agent\"\nimage = \"b\"\nport = 81\nprivileged = true\n";
+        let copied = copy(&shop(text), &wish()).unwrap();
+        assert_eq!(copied.project.services.keys().collect::<Vec<_>>(), [&label("api")]);
+        assert!(copied.project.services[&label("api")].depends_on.is_empty());
+        let mut state = shop(text);
+        state.services.get_mut(&"shop/api".parse().unwrap()).unwrap().stopped = true;
+        let refused = copy(&state, &wish()).unwrap_err();
+        assert!(matches!(&refused, PreviewError::Empty { .. }), "{refused}");
+        assert!(refused.to_string().contains("shop/api is stopped"), "{refused}");
+    }
+
+    #[test]
+    fn backups_belong_to_the_project_that_had_the_name_when_they_were_created() {
+        use orca_model::backup::Snapshot;
+        use orca_model::time::Timestamp;
+        let snapshot = |at: u64| -> Snapshot {
+            let fields = serde_json::json!({
+                "id": "ab", "volume": "shop-pr-1/data", "at": at, "bytes": 1, "added": 1, "copied": "at-rest"
+            });
+            serde_json::from_value(fields).unwrap()
+        };
+        let (text, project) = ("[[service]]\nname = \"db\"\nimage = \"db\"\n", label("shop-pr-1"));
+        let mut state = shop(text);
+        state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(50));
+        assert!(matches!(copy(&state, &wish()), Err(PreviewError::NameInUse { .. })), "a removed project's backup");
+        assert!(state.is_own_backup(&snapshot(50)), "the project can be deployed again and restored");
+
+        state.ended_previews.insert(project.clone(), Timestamp(60));
+        assert!(copy(&state, &wish()).is_ok(), "an ended preview does not reserve its name");
+        assert!(!state.is_own_backup(&snapshot(50)));
+
+        deploy(&mut state, "shop-pr-1", text);
+        let db = state.services.get_mut(&"shop-pr-1/db".parse().unwrap()).unwrap();
+        db.revisions.values_mut().for_each(|record| record.at = Timestamp(70));
+        let PreviewParams { from, name, lifetime, .. } = wish();
+        state.previews.insert(project, Preview { name, from, since: Timestamp(70), lifetime, announced: false });
+        state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(90));
+        assert_eq!([65, 80, 90, 95].map(|at| state.is_own_backup(&snapshot(at))), [false, true, true, false]);
+    }
+
+    #[test]
+    fn an_update_takes_no_data_away() {
+        let text = "[[service]]\nname = \"api\"\nimage = \"a\"\n[[service]]\nname = \"web\"\nimage = \"b\"\n\
+            [[service]]\nname = \"db\"\nimage = \"c\"\nvolume = { name = \"data\", path = \"/d\" }\n";
+        let mut state = shop(text);
+        deploy(&mut state, "shop-pr-1", text);
+        let PreviewParams { from, name, lifetime, .. } = wish();
+        let preview = Preview { name, from, since: orca_model::time::Timestamp(1), lifetime, announced: false };
+        state.previews.insert(label("shop-pr-1"), preview);
+        // The deploy above stands for the creation of the preview.
+        state.events.clear();
+
+        state.services.get_mut(&"shop/db".parse().unwrap()).unwrap().stopped = true;
+        let copied = copy(&state, &wish()).unwrap();
+        assert_eq!((copied.project.services[&label("db")].replicas, copied.notes.len()), (1, 0));
+
+        state.services.remove(&"shop/db".parse().unwrap());
+        state.services.remove(&"shop/web".parse().unwrap());
+        let copied = copy(&state, &wish()).unwrap();
+        assert_eq!(copied.project.services.keys().collect::<Vec<_>>(), [&label("api"), &label("db")]);
+        let db = &copied.project.services[&label("db")];
+        assert_eq!((db.replicas, db.volumes.len()), (0, 1));
+        assert!(copied.notes[0].contains("shop-pr-1/db"), "{:?}", copied.notes);
+
+        let record = VolumeRecord {
+            id: VolumeId(1),
+            kind: VolumeKind::Image { service: label("web"), path: "/data".to_owned() },
+            node: orca_model::id::NodeId(1),
+            location: Location::Docker("0123".to_owned()),
+            generation: 1,
+            status: VolumeStatus::Ready,
+            created: orca_model::time::Timestamp(1),
+            retained: Vec::new(),
+        };
+        state.volumes.insert("shop-pr-1/web-data".parse().unwrap(), record);
+        assert_eq!(copy(&state, &wish()).unwrap().project.services[&label("web")].replicas, 0);
+    }
+
+    #[test]
+    fn what_cannot_be_copied_is_refused_with_the_reason() {
+        let mut state = shop(&without_secrets(SHOP));
+        let unable = |state: &State, wish: PreviewParams| copy(state, &wish).unwrap_err();
+        let of = |name: &str| BTreeMap::from([(label(name), "x:1".to_owned())]);
+        assert!(matches!(unable(&state, PreviewParams { from: label("else"), ..wish() }), PreviewError::NoProject(_)));
+        assert!(matches!(
+            unable(&state, PreviewParams { name: label(&"x".repeat(60)), ..wish() }),
+            PreviewError::TooLong { .. }
+        ));
+        assert!(matches!(unable(&state, PreviewParams { lifetime: Duration::ZERO, ..wish() }), PreviewError::Lifetime));
+        assert!(matches!(unable(&state, PreviewParams { images: of("web"), ..wish() }), PreviewError::NoService(_)));
+        assert!(matches!(unable(&state, PreviewParams { images: of("any"), ..wish() }), PreviewError::Module(_)));
+        state.kept_volumes.insert(label("shop-pr-1"));
+        assert_eq!(unable(&state, wish()), PreviewError::Taken(label("shop-pr-1")), "it would find their data");
+        state.kept_volumes.clear();
+        deploy(&mut state, "shop-pr-1", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
+        assert_eq!(unable(&state, wish()), PreviewError::Taken(label("shop-pr-1")));
+    }
+}

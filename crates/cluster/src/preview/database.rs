@@ -1,0 +1,112 @@
+//! Recognizes the hosts of databases in a service's configuration. The rules are heuristics that cover the usual notations:
+//! URLs, `host:port`, connection strings, and variables such as `PGHOST`.
+
+use std::collections::BTreeSet;
+
+use orca_model::spec::Service;
+use orca_model::spec::template::Template;
+
+/// URL schemes of databases and queues.
+const SCHEMES: &[&str] = &[
+    "amqp",
+    "amqps",
+    "clickhouse",
+    "cockroachdb",
+    "mariadb",
+    "mongodb",
+    "mssql",
+    "mysql",
+    "mysql2",
+    "postgis",
+    "postgres",
+    "postgresql",
+    "redis",
+    "rediss",
+    "sqlserver",
+];
+
+/// Further words that name a database in the name of a variable.
+const WORDS: &[&str] = &["database", "db", "mongo", "pg", "rabbitmq", "sql"];
+
+/// Default ports of SQL Server, Oracle, MySQL, PostgreSQL, RabbitMQ, Redis, PgBouncer, CockroachDB and MongoDB.
+const PORTS: &[&str] = &["1433", "1521", "3306", "5432", "5672", "6379", "6432", "26257", "27017"];
+
+const HOST_SUFFIXES: &[&str] = &["HOST", "HOSTS", "HOSTNAME", "HOSTADDR", "SERVER", "ADDR", "ADDRESS"];
+
+/// A database connection that is spread over variables with a common prefix, such as `PGHOST`, `PGPORT` and `PGPASSWORD`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Connection {
+    pub host_variable: String,
+    /// The service need not set it.
+    pub port_variable: String,
+    /// `host`, or `host:port` if the service sets the port.
+    pub address: Template,
+    /// The secrets in all variables with the prefix.
+    pub secrets: BTreeSet<String>,
+}
+
+pub fn connections(spec: &Service) -> Vec<Connection> {
+    let connection = |(variable, host): (&String, &Template)| -> Option<Connection> {
+        let prefix = host_prefix(variable)?;
+        let port_variable = format!("{prefix}PORT");
+        let port = spec.env.get(&port_variable).map(|port| format!(":{port}")).unwrap_or_default();
+        let related = spec.env.iter().filter(|(name, _)| name.starts_with(prefix));
+        let secrets = related.flat_map(|(_, value)| value.secrets()).map(str::to_owned).collect();
+        let address = format!("{host}{port}").parse().ok()?;
+        Some(Connection { host_variable: variable.clone(), port_variable, address, secrets })
+    };
+    spec.env.iter().filter_map(connection).collect()
+}
+
+/// `PG` of `PGHOST`, and `APP_DB_` of `APP_DB_HOST`. Nothing if the variable is not the host of a database.
+fn host_prefix(variable: &str) -> Option<&str> {
+    let prefix = HOST_SUFFIXES.iter().find_map(|suffix| variable.strip_suffix(*suffix))?;
+    let word = prefix.trim_end_matches('_').rsplit('_').next()?.to_ascii_lowercase();
+    (SCHEMES.contains(&word.as_str()) || WORDS.contains(&word.as_str())).then_some(prefix)
+}
+
+/// The database hosts in a text, in lower case. The host of a local socket is empty.
+pub(super) fn hosts(text: &str) -> Vec<String> {
+    let mut hosts = Vec::new();
+    for (at, separator) in text.match_indices("://") {
+        let scheme = text[..at].rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '+').next().unwrap_or_default();
+        let scheme = scheme.split('+').next().unwrap_or_default().to_ascii_lowercase();
+        if SCHEMES.contains(&scheme.as_str()) {
+            hosts.push(host(text[at + separator.len()..].split(char::is_whitespace).next().unwrap_or_default()));
+        }
+    }
+    for (at, _) in text.match_indices(':') {
+        let after = &text[at + 1..];
+        let port = after.split(|c: char| !c.is_ascii_alphanumeric() && c != '@').next().unwrap_or_default();
+        if PORTS.contains(&port) {
+            hosts.push(last_word(&text[..at]).to_ascii_lowercase());
+        }
+    }
+    let lower = text.to_ascii_lowercase();
+    let is_connection_string = ["dbname=", "database=", "initial catalog="].iter().any(|key| lower.contains(*key));
+    for (at, _) in text.match_indices('=') {
+        let key = last_word(&text[..at]);
+        let is_host_key = ["host", "hostaddr", "server", "source"].iter().any(|it| key.eq_ignore_ascii_case(it));
+        if (is_connection_string && is_host_key) || host_prefix(key).is_some() {
+            let value = text[at + 1..].trim_start_matches(['"', '\'']).trim_start_matches("tcp:");
+            hosts.push(host(value.split([' ', '\n', '\r', '\t', ';', '&']).next().unwrap_or_default()));
+        }
+    }
+    hosts
+}
+
+/// The first host of an address, which may have a scheme, credentials, a port and a path.
+pub(super) fn host(address: &str) -> String {
+    let address = address.split_once("://").map_or(address, |(_, rest)| rest);
+    // A password can contain any of the characters that end a host.
+    let rest = address.rsplit('@').next().unwrap_or_default();
+    rest.split([':', '/', '?', ';', ',', '"', '\'']).next().unwrap_or_default().trim().to_ascii_lowercase()
+}
+
+pub(super) fn is_host_character(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_')
+}
+
+fn last_word(text: &str) -> &str {
+    text.rsplit(|c: char| !is_host_character(c)).next().unwrap_or_default()
+}

@@ -1,0 +1,1200 @@
+//! The lifecycle of one replica on its node: fetch, create, start, probe, serve, stop, remove. At most one operation is
+//! in progress at a time. A change of the desired phase takes effect when that operation finishes.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_model::desired::{DesiredPhase, DesiredReplica, Workload};
+use orca_model::id::{ReplicaId, Revision, ServiceName};
+use orca_model::report::replica::{
+    Cause, Exit, ExitReason, Phase, ProbeFailure, Pulled, Pulling, ReplicaError, ReplicaReport, ReplicaUsage,
+};
+use orca_model::spec::{Check, Probe, VolumeSource};
+use orca_model::time::Timestamp;
+use orca_model::volume::Location;
+
+use super::health::{Health, Verdict, readiness_of_container};
+use super::{ActionId, ActionResult, Condition, Exited, ProbeKind, Secrets, Task, backoff};
+
+/// How the exit of a process that was killed or told to end is written.
+const SIGKILLED: i64 = 128 + 9;
+const SIGTERMED: i64 = 128 + 15;
+/// Failed tries of a readiness probe after which it is worth looking at what the process listens on.
+const INSPECT_AFTER: u32 = 3;
+/// An engine that is stopped gives its containers some ten seconds each, several at a time.
+/// By how much later a container must have been started to be another process: the engine's times are told by two clocks
+/// of this machine, which are read one after the other.
+const RESTART_SEEN: Duration = Duration::from_secs(1);
+const ENGINE_STOP_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone)]
+pub struct Replica {
+    pub id: ReplicaId,
+    pub service: ServiceName,
+    pub revision: Revision,
+    /// Absent for one that was found here and is in no goal: it is stopped.
+    pub goal: Option<Arc<DesiredReplica>>,
+    pub stage: Stage,
+    pub since: Timestamp,
+    /// What to create it from, once fetched.
+    pub image: Option<String>,
+    /// That image brings a check of its own.
+    pub has_check: bool,
+    digest: Option<String>,
+    pulled: Option<Pulled>,
+    unasked: Option<String>,
+    pub pulling: Option<Pulling>,
+    pub restarts: u32,
+    /// Exits in a row without having been ready for [`backoff::STABLE_AFTER`] in between.
+    pub failures: u32,
+    /// Failures in a row of fetching, creating or starting.
+    setup_failures: u32,
+    last_exit: Option<Exit>,
+    pub trouble: Option<ReplicaError>,
+    pub usage: ReplicaUsage,
+    ready_after_ms: Option<u64>,
+    /// When the current start began.
+    begun: Timestamp,
+    /// It ended before its start was reported.
+    early_exit: Option<Exited>,
+    /// Where it was seen running before its start was reported.
+    early_address: Option<Option<SocketAddr>>,
+    /// Our own stop before another start has ended it, and its exit is yet to be reported: not of the next start.
+    exit_due: bool,
+}
+
+#[derive(Debug, Clone)]
+pub enum Stage {
+    /// From the ledger: whether a runtime has it is not known yet.
+    Unknown,
+    /// A runtime has it and cannot say in what condition: it may be running. Nothing is begun anew before that is known.
+    Unreadable(ReplicaError),
+    Pending,
+    Busy(ActionId, PendingOperation),
+    Running(Box<Running>),
+    /// Waits for its next try.
+    BackOff {
+        until: Timestamp,
+        again: RetryFrom,
+    },
+    /// It does not run; its remains are to be taken away.
+    Stopped,
+    /// It was to run once, and has, or never will.
+    Ended,
+    Gone,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PendingOperation {
+    Fetching,
+    Creating,
+    Starting,
+    /// To run again afterwards, because its liveness probe failed.
+    Restarting,
+    Stopping,
+    Removing,
+}
+
+/// The step at which a retry starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RetryFrom {
+    Fetch,
+    Start,
+    /// It may be running still; it is stopped to be started again.
+    Restart,
+    /// It may be running still.
+    Stop,
+    Remove,
+}
+
+#[derive(Debug, Clone)]
+pub struct Running {
+    pub address: Option<SocketAddr>,
+    /// Its container was taken off its network: it cannot be reached, and no probe is sent.
+    pub detached: bool,
+    pub since: Timestamp,
+    pub readiness: Option<Health>,
+    pub liveness: Option<Health>,
+    pub ready: bool,
+    pub ready_since: Option<Timestamp>,
+    /// What it listens on, as last seen in this failing spell.
+    pub listening: Option<Vec<SocketAddr>>,
+    /// Failed probes after which that is looked at again: a program may take its time before it listens.
+    pub inspect_after: u32,
+    pub probing: Option<(ActionId, ProbeKind)>,
+    pub inspecting: Option<ActionId>,
+}
+
+/// The next operation that a replica needs. The reconciler adds an ID and the details.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NextOperation {
+    Fetch,
+    Create,
+    Start,
+    Restart,
+    Probe(ProbeKind),
+    Inspect,
+    Stop,
+    Remove { erase: bool },
+}
+
+impl Replica {
+    pub fn new(id: ReplicaId, service: ServiceName, revision: Revision, stage: Stage, now: Timestamp) -> Replica {
+        Replica {
+            id,
+            service,
+            revision,
+            goal: None,
+            stage,
+            since: now,
+            image: None,
+            has_check: false,
+            digest: None,
+            pulled: None,
+            unasked: None,
+            pulling: None,
+            restarts: 0,
+            failures: 0,
+            setup_failures: 0,
+            last_exit: None,
+            trouble: None,
+            usage: ReplicaUsage::default(),
+            ready_after_ms: None,
+            begun: now,
+            early_exit: None,
+            early_address: None,
+            exit_due: false,
+        }
+    }
+
+    pub fn duty(&self) -> DesiredPhase {
+        self.goal.as_ref().map_or(DesiredPhase::Stop, |goal| goal.duty)
+    }
+
+    pub fn is_container(&self) -> bool {
+        // What was found without a goal was found by the only runtime that outlives us.
+        self.goal.as_ref().is_none_or(|goal| matches!(goal.workload, Workload::Container(_)))
+    }
+
+    /// Whether its process may be running, so that its volumes are not free.
+    pub fn holds_volumes(&self) -> bool {
+        match &self.stage {
+            // What is only prepared has never been started: it would have been told to run, and the ledger would know.
+            Stage::Unknown | Stage::Unreadable(_) => self.duty() != DesiredPhase::Prepare,
+            Stage::Running(_) => true,
+            Stage::Busy(_, doing) => match doing {
+                PendingOperation::Starting | PendingOperation::Restarting | PendingOperation::Stopping => true,
+                PendingOperation::Fetching | PendingOperation::Creating | PendingOperation::Removing => false,
+            },
+            Stage::BackOff { again, .. } => matches!(again, RetryFrom::Stop | RetryFrom::Restart),
+            Stage::Pending | Stage::Stopped | Stage::Ended | Stage::Gone => false,
+        }
+    }
+
+    /// Whether tables can name it at all, so that one they do not name has been taken out of them.
+    pub fn gets_requests(&self) -> bool {
+        self.goal.as_ref().is_some_and(|goal| goal.port.is_some()) || !self.is_container()
+    }
+
+    /// Writable named volumes, as the runtime knows them.
+    pub fn volumes(&self) -> Vec<String> {
+        let Some(goal) = &self.goal else { return Vec::new() };
+        let Workload::Container(container) = &goal.workload else { return Vec::new() };
+        container
+            .volumes
+            .iter()
+            .filter(|volume| !volume.read_only)
+            .filter_map(|volume| match &volume.source {
+                VolumeSource::Named(name) => Some(format!("{}/{name}", self.service.project)),
+                VolumeSource::Host(_) => None,
+            })
+            .collect()
+    }
+
+    /// The first volume that only one of the two may have at a time. Services that share a volume have it together.
+    pub fn contends_for(&self, other: &Replica) -> Option<String> {
+        let theirs = if self.service == other.service { other.volumes() } else { Vec::new() };
+        self.volumes().into_iter().find(|volume| theirs.contains(volume))
+    }
+
+    /// The same for image volumes and host directories. These become exclusive while replicas run, so two may hold one until
+    /// the leader has stopped one of them.
+    pub fn contends_for_mount(&self, other: &Replica) -> Option<String> {
+        let is_contended = |own: &&Location| other.exclusive_mounts().any(|theirs| theirs == *own);
+        let contended = self.exclusive_mounts().find(is_contended).filter(|_| self.service == other.service);
+        contended.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
+    }
+
+    fn exclusive_mounts(&self) -> impl Iterator<Item = &Location> {
+        let container = self.goal.as_ref().and_then(|goal| match &goal.workload {
+            Workload::Container(container) => Some(container),
+            Workload::Module(_) => None,
+        });
+        let mounts = container.into_iter().flat_map(|container| container.mounts.values());
+        mounts.filter(|mount| mount.exclusive).map(|mount| &mount.location)
+    }
+
+    /// What it needs done now, if anything.
+    pub fn want(&self, now: Timestamp) -> Option<NextOperation> {
+        let erase = self.duty() == DesiredPhase::StopAndErase;
+        match (&self.stage, self.duty()) {
+            // Nothing of it is there yet, and its image may take hours: what comes of that is nobody's any more. A module
+            // comes soon.
+            (Stage::Busy(_, PendingOperation::Fetching), DesiredPhase::Stop | DesiredPhase::StopAndErase)
+                if self.is_container() =>
+            {
+                Some(NextOperation::Remove { erase })
+            }
+            (Stage::Unknown | Stage::Gone | Stage::Busy(..), _)
+            | (Stage::Unreadable(_) | Stage::Ended, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => {
+                None
+            }
+            (Stage::Pending, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once)
+                if self.image.is_none() =>
+            {
+                Some(NextOperation::Fetch)
+            }
+            (Stage::Pending, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => {
+                Some(NextOperation::Create)
+            }
+            (Stage::BackOff { again: RetryFrom::Start, .. }, DesiredPhase::Prepare) => None,
+            (Stage::BackOff { until, again: RetryFrom::Fetch }, DesiredPhase::Prepare) => {
+                (now >= *until).then_some(NextOperation::Fetch)
+            }
+            (Stage::BackOff { until, again }, DesiredPhase::Run | DesiredPhase::Once) => {
+                (now >= *until).then_some(match again {
+                    RetryFrom::Fetch => NextOperation::Fetch,
+                    RetryFrom::Start => NextOperation::Start,
+                    RetryFrom::Restart => NextOperation::Restart,
+                    RetryFrom::Stop => NextOperation::Stop,
+                    RetryFrom::Remove => NextOperation::Remove { erase },
+                })
+            }
+            (Stage::BackOff { until, again: RetryFrom::Stop | RetryFrom::Restart }, _) => {
+                (now >= *until).then_some(NextOperation::Stop)
+            }
+            (Stage::BackOff { until, again: RetryFrom::Remove }, _) => {
+                (now >= *until).then_some(NextOperation::Remove { erase })
+            }
+            (Stage::Stopped, DesiredPhase::Run | DesiredPhase::Once) => Some(NextOperation::Start),
+            (Stage::Stopped, DesiredPhase::Prepare) => None,
+            // Somebody else has started it.
+            (Stage::Running(_), DesiredPhase::Prepare) => Some(NextOperation::Stop),
+            (Stage::Running(running), DesiredPhase::Run) => running.want(now),
+            // Nothing is asked of it but its end.
+            (Stage::Running(_), DesiredPhase::Once) => None,
+            (Stage::Running(_) | Stage::Unreadable(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => {
+                Some(NextOperation::Stop)
+            }
+            (
+                Stage::Pending | Stage::BackOff { .. } | Stage::Stopped | Stage::Ended,
+                DesiredPhase::Stop | DesiredPhase::StopAndErase,
+            ) => Some(NextOperation::Remove { erase }),
+        }
+    }
+
+    /// When [`want`](Replica::want) may change by itself.
+    pub fn deadline(&self) -> Option<(Timestamp, &'static str)> {
+        match &self.stage {
+            Stage::BackOff { until, .. } => Some((*until, "a replica is retried")),
+            // It waits for tables without it, and not for a time.
+            Stage::Running(_) if !matches!(self.duty(), DesiredPhase::Run | DesiredPhase::Once) => None,
+            Stage::Running(running) if running.is_unprobed() => {
+                Some((running.since + backoff::STEADY_AFTER, "a replica's backoff is reset"))
+            }
+            Stage::Running(running) => running.deadline(),
+            Stage::Unknown
+            | Stage::Unreadable(_)
+            | Stage::Pending
+            | Stage::Busy(..)
+            | Stage::Stopped
+            | Stage::Ended
+            | Stage::Gone => None,
+        }
+    }
+
+    pub fn enter(&mut self, stage: Stage, now: Timestamp) {
+        let before = self.phase();
+        self.stage = stage;
+        if self.phase() != before {
+            self.since = now;
+        }
+    }
+
+    pub fn fetched(&mut self, image: String, digest: Option<String>, pulled: Option<Pulled>, now: Timestamp) {
+        self.image = Some(image);
+        self.digest = digest;
+        self.pulled = pulled.or(self.pulled);
+        // What failed was the fetching; what else keeps it from starting is told until it starts.
+        self.trouble.take_if(|trouble| matches!(trouble.cause, Cause::PullFailed { .. } | Cause::ModuleMissing { .. }));
+        self.enter(Stage::Pending, now);
+    }
+
+    /// Its process runs, since `since`: started by us, or found running.
+    pub fn running(&mut self, address: Option<SocketAddr>, since: Timestamp, now: Timestamp) {
+        self.setup_failures = 0;
+        self.trouble.take_if(|trouble| trouble.cause.precedes_start());
+        let goal = self.goal.clone();
+        let port = goal.as_ref().and_then(|goal| goal.accepts_on());
+        let is_container = self.is_container();
+        let readiness = goal.as_ref().and_then(|goal| goal.readiness.as_ref());
+        let readiness = match is_container {
+            true => readiness_of_container(readiness, self.has_check, port),
+            false => readiness.cloned(),
+        };
+        let readiness = readiness.filter(|_| self.duty() != DesiredPhase::Once);
+        let liveness = goal.as_ref().and_then(|goal| goal.liveness.clone());
+        let steady = !is_container || now.since(since) >= backoff::STEADY_AFTER;
+        let ready = readiness.is_none() && steady;
+        let running = Running {
+            address,
+            detached: false,
+            since,
+            readiness: readiness.map(|probe| Health::new(probe, now)),
+            liveness: liveness.map(|probe| Health::new(probe, now)),
+            ready,
+            ready_since: ready.then_some(now),
+            listening: None,
+            inspect_after: INSPECT_AFTER,
+            probing: None,
+            inspecting: None,
+        };
+        self.enter(Stage::Running(Box::new(running)), now);
+        if ready {
+            self.became_ready(now);
+        }
+    }
+
+    /// A runtime says that it runs, and where.
+    pub fn seen_running(&mut self, address: Option<SocketAddr>, has_check: bool, now: Timestamp) {
+        match &self.stage {
+            Stage::Running(_) => self.moved(address, now),
+            Stage::BackOff { .. } | Stage::Stopped | Stage::Unknown | Stage::Unreadable(_) => {
+                self.has_check = has_check;
+                self.running(address, now, now);
+                self.note_detached(now);
+            }
+            // The result of the start is of another moment than what is seen. What is seen comes in order, so it counts;
+            // only an engine that has no address for it yet is not one that has none any more.
+            Stage::Busy(_, PendingOperation::Starting) => {
+                if address.is_some() || self.early_address.is_some() {
+                    self.early_address = Some(address);
+                }
+            }
+            Stage::Pending | Stage::Busy(..) | Stage::Ended | Stage::Gone => {}
+        }
+    }
+
+    /// Its container has another address, or none. Whatever was found out at the old one may be about another container:
+    /// it is asked again, at the new one, before it gets requests.
+    fn moved(&mut self, address: Option<SocketAddr>, now: Timestamp) {
+        let Stage::Running(running) = &mut self.stage else { return };
+        if running.address == address {
+            return;
+        }
+        running.address = address;
+        running.detached = false;
+        running.listening = None;
+        running.inspect_after = INSPECT_AFTER;
+        running.probing = None;
+        running.inspecting = None;
+        for health in [&mut running.readiness, &mut running.liveness].into_iter().flatten() {
+            *health = Health::again(health.probe.clone(), now);
+        }
+        if running.readiness.is_some() {
+            running.ready = false;
+            running.ready_since = None;
+        }
+        self.trouble = None;
+        self.since = now;
+        self.note_detached(now);
+    }
+
+    /// One with a port and without an address was taken off its network.
+    fn note_detached(&mut self, now: Timestamp) {
+        let Some(goal) = self.goal.clone().filter(|goal| goal.port.is_some() && self.is_container()) else { return };
+        let Stage::Running(running) = &mut self.stage else { return };
+        running.detached = running.address.is_none();
+        if running.detached {
+            let cause = Cause::Disconnected { network: goal.network(), container: goal.container_name(self.id) };
+            self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
+        }
+    }
+
+    /// Where requests for it may be sent, if the tables say `told`: there, if its container has that address; at the
+    /// address that it has now, once it has answered there. A container that has ended, or is off its network, may have
+    /// left its address to another.
+    pub fn reached_at(&self, told: SocketAddr) -> Option<SocketAddr> {
+        match &self.stage {
+            // Nothing else is known than what the tables say.
+            Stage::Unknown | Stage::Unreadable(_) => Some(told),
+            Stage::Running(running) => running.address.filter(|address| *address == told || running.ready),
+            Stage::Busy(..) | Stage::Pending | Stage::BackOff { .. } | Stage::Stopped | Stage::Ended | Stage::Gone => {
+                None
+            }
+        }
+    }
+
+    /// Nothing probes it and it has been up for a while. True if that makes it ready.
+    pub fn steady(&mut self, now: Timestamp) -> bool {
+        let Stage::Running(running) = &mut self.stage else { return false };
+        if !running.is_unprobed() || now.since(running.since) < backoff::STEADY_AFTER {
+            return false;
+        }
+        running.ready = true;
+        running.ready_since = Some(now);
+        self.since = now;
+        self.became_ready(now);
+        true
+    }
+
+    /// The probes were changed without new replicas.
+    pub fn set_probes(&mut self, readiness: Option<&Probe>, liveness: Option<&Probe>, now: Timestamp) {
+        let (is_container, port) = (self.is_container(), self.goal.as_ref().and_then(|goal| goal.accepts_on()));
+        let (has_check, is_once) = (self.has_check, self.duty() == DesiredPhase::Once);
+        let Stage::Running(running) = &mut self.stage else { return };
+        let wanted = match is_container {
+            true => readiness_of_container(readiness, has_check, port),
+            false => readiness.cloned(),
+        };
+        let wanted = wanted.filter(|_| !is_once);
+        if running.readiness.as_ref().map(|health| &health.probe) != wanted.as_ref() {
+            running.readiness = wanted.map(|probe| Health::changed(probe, running.ready, now));
+            running.forget_probe(ProbeKind::Readiness);
+        }
+        if running.liveness.as_ref().map(|health| &health.probe) != liveness {
+            running.liveness = liveness.map(|probe| Health::changed(probe.clone(), running.ready, now));
+            running.forget_probe(ProbeKind::Liveness);
+        }
+        // What an earlier probe found wrong with a replica that is ready is nothing any more.
+        if running.ready && !running.is_on_trial() {
+            self.trouble = None;
+        }
+    }
+
+    pub fn probed(&mut self, purpose: ProbeKind, result: Result<(), ProbeFailure>, now: Timestamp) -> bool {
+        let port = self.goal.as_ref().and_then(|goal| goal.port);
+        let Stage::Running(running) = &mut self.stage else { return false };
+        running.probing = None;
+        let was_ready = running.ready;
+        let Some(health) = running.health_mut(purpose) else { return false };
+        let on_trial = health.on_trial;
+        let verdict = health.handle_result(result, now);
+        let check = health.check_text(port);
+        if on_trial {
+            return self.tried(check, verdict, purpose, now);
+        }
+        match (purpose, verdict) {
+            (ProbeKind::Readiness, Verdict::Passed) => {
+                running.ready = true;
+                running.listening = None;
+                running.inspect_after = INSPECT_AFTER;
+                if !was_ready {
+                    running.ready_since = Some(now);
+                    self.since = now;
+                    self.became_ready(now);
+                }
+                true
+            }
+            (ProbeKind::Readiness, Verdict::Failed | Verdict::Open) => {
+                if verdict == Verdict::Failed && was_ready {
+                    running.ready = false;
+                    running.ready_since = None;
+                    self.since = now;
+                }
+                if !running.ready
+                    && let Some(Health { last: Some(saw), failing_since: Some(since), tries, .. }) = &running.readiness
+                {
+                    let (saw, tries) = (saw.clone(), *tries);
+                    let listening = running.listening.clone();
+                    let for_ms = u64::try_from(now.since(*since).as_millis()).unwrap_or(u64::MAX);
+                    let cause = Cause::ProbeFailing { purpose, check, saw, tries, for_ms, listening };
+                    self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
+                }
+                true
+            }
+            (ProbeKind::Liveness, Verdict::Failed) => {
+                let saw =
+                    running.liveness.as_ref().and_then(|health| health.last.clone()).unwrap_or(ProbeFailure::TimedOut);
+                self.trouble = Some(ReplicaError { at: now, cause: Cause::NotAlive { check, saw }, retry_at: None });
+                true
+            }
+            (ProbeKind::Liveness, Verdict::Passed | Verdict::Open) => false,
+        }
+    }
+
+    /// Its image's own check has come to another verdict, which is news if it is what is asked.
+    pub fn checked(&mut self, now: Timestamp) {
+        if let Stage::Running(running) = &mut self.stage
+            && let Some(health) = running.readiness.as_mut().filter(|health| health.probe.check == Check::OfImage)
+        {
+            health.ask_now(now);
+        }
+    }
+
+    /// A probe that took the place of another was asked: only that it passes, or does not, is news.
+    fn tried(&mut self, check: String, verdict: Verdict, purpose: ProbeKind, now: Timestamp) -> bool {
+        let Stage::Running(running) = &self.stage else { return false };
+        match (verdict, running.health(purpose)) {
+            (Verdict::Passed, _) if !running.is_on_trial() => self.trouble = None,
+            (Verdict::Failed, Some(Health { last: Some(saw), failing_since: Some(since), tries, .. })) => {
+                let for_ms = u64::try_from(now.since(*since).as_millis()).unwrap_or(u64::MAX);
+                let (saw, tries, listening) = (saw.clone(), *tries, None);
+                let cause = Cause::ProbeFailing { purpose, check, saw, tries, for_ms, listening };
+                self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
+            }
+            (Verdict::Passed | Verdict::Failed | Verdict::Open, _) => {}
+        }
+        true
+    }
+
+    fn became_ready(&mut self, now: Timestamp) {
+        self.trouble = None;
+        self.ready_after_ms = Some(u64::try_from(now.since(self.begun).as_millis()).unwrap_or(u64::MAX));
+    }
+
+    /// Its process has ended without being asked to. One that was to run once is done with that.
+    pub fn exited(&mut self, exited: Exited, now: Timestamp) {
+        let (up, stable) = match &self.stage {
+            Stage::Running(running) => {
+                let ready_for = running.ready_since.map_or(Duration::ZERO, |since| now.since(since));
+                (now.since(running.since), ready_for >= backoff::STABLE_AFTER)
+            }
+            _ => (now.since(self.begun), false),
+        };
+        self.failures = if stable { 1 } else { self.failures.saturating_add(1) };
+        let after_ms = u64::try_from(up.as_millis()).unwrap_or(u64::MAX);
+        let Exited { code, out_of_memory, last_lines } = exited;
+        self.last_exit = Some(Exit { at: now, code, out_of_memory, after_ms, last_lines, ending: ExitReason::Own });
+        if self.duty() == DesiredPhase::Once {
+            self.trouble = None;
+            return self.enter(Stage::Ended, now);
+        }
+        let until = now + backoff::restart_delay(self.failures);
+        self.trouble = Some(ReplicaError { at: now, cause: Cause::Exited, retry_at: Some(until) });
+        self.enter(Stage::BackOff { until, again: RetryFrom::Start }, now);
+    }
+
+    /// Fetching, creating or starting failed.
+    pub fn failed(&mut self, cause: Cause, again: RetryFrom, now: Timestamp) {
+        self.setup_failures = self.setup_failures.saturating_add(1);
+        let until = now + backoff::setup_delay(self.setup_failures);
+        let is_final = cause.is_final();
+        self.trouble = Some(ReplicaError { at: now, cause, retry_at: Some(until) });
+        if again == RetryFrom::Fetch {
+            self.image = None;
+        }
+        if self.duty() == DesiredPhase::Once && is_final {
+            return self.enter(Stage::Ended, now);
+        }
+        self.enter(Stage::BackOff { until, again }, now);
+    }
+
+    /// A runtime has it, in this condition.
+    pub fn found(&mut self, digest: Option<String>, condition: Condition, now: Timestamp) {
+        self.exit_due = false;
+        if digest.is_some() {
+            self.digest = digest;
+        }
+        match (&self.stage, condition) {
+            // Whatever is under way ends with its own result.
+            (Stage::Busy(..) | Stage::Ended | Stage::Gone, _) => {}
+            (Stage::Unknown, Condition::Unreadable { container, reason }) => {
+                let cause = Cause::Unreadable { container, reason };
+                self.enter(Stage::Unreadable(ReplicaError { at: now, cause, retry_at: None }), now);
+            }
+            // What was last known of it stands.
+            (_, Condition::Unreadable { .. }) => {}
+            // It ended and was started again in a gap: another process, of which nothing is known.
+            (Stage::Running(running), Condition::Running { address, since, has_check })
+                if since.since(running.since) >= RESTART_SEEN =>
+            {
+                self.has_check = has_check;
+                self.running(address, since, now);
+                self.note_detached(now);
+            }
+            (Stage::Running(_), Condition::Running { address, since, has_check: _ }) => {
+                self.moved(address, now);
+                let Stage::Running(running) = &mut self.stage else { return };
+                running.since = since;
+                // What its own check says now may not have been told.
+                self.checked(now);
+            }
+            (_, Condition::Running { address, since, has_check }) => {
+                self.has_check = has_check;
+                self.running(address, since, now);
+                self.note_detached(now);
+            }
+            (Stage::Running(_) | Stage::Unknown | Stage::Unreadable(_), Condition::Exited(exited)) => {
+                // Lists are made when an engine answers again, else its end would have been told.
+                let in_a_gap = matches!(self.stage, Stage::Running(_));
+                match self.duty() {
+                    DesiredPhase::Run | DesiredPhase::Once => self.exited(exited, now),
+                    DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => {
+                        self.enter(Stage::Stopped, now)
+                    }
+                }
+                if in_a_gap {
+                    self.ended_with_its_engine();
+                }
+            }
+            // Its start was not known to have worked.
+            (Stage::Pending | Stage::BackOff { .. } | Stage::Stopped, Condition::Exited(exited))
+                if self.duty() == DesiredPhase::Once =>
+            {
+                self.exited(exited, now);
+            }
+            (Stage::Pending | Stage::BackOff { .. } | Stage::Stopped, Condition::Exited(_)) => {}
+            (_, Condition::Created) => self.enter(Stage::Stopped, now),
+        }
+    }
+
+    /// No runtime has anything of it.
+    pub fn vanished(&mut self, now: Timestamp) {
+        self.exit_due = false;
+        if matches!(self.stage, Stage::Running(_)) && matches!(self.duty(), DesiredPhase::Run | DesiredPhase::Once) {
+            // Its end was not seen: whoever removed it killed it.
+            self.exited(Exited { code: SIGKILLED, ..Exited::default() }, now);
+            if self.duty() == DesiredPhase::Once {
+                self.was_removed();
+            }
+        }
+        match (&self.stage, self.duty()) {
+            (Stage::Ended, DesiredPhase::Once) | (Stage::Busy(..) | Stage::Gone | Stage::Pending, _) => {}
+            (
+                Stage::BackOff { again: RetryFrom::Fetch, .. },
+                DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once,
+            ) => {}
+            (&Stage::BackOff { until, again: RetryFrom::Start }, DesiredPhase::Run) => {
+                self.image = None;
+                self.was_removed();
+                self.enter(Stage::BackOff { until, again: RetryFrom::Fetch }, now);
+            }
+            // Of what runs once the hands know whether it had a container: then it gets no other.
+            (_, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => {
+                self.image = None;
+                self.enter(Stage::Pending, now);
+            }
+            // A last removal takes along what is not the container: volumes, files of secrets.
+            (
+                Stage::Stopped
+                | Stage::Ended
+                | Stage::Unknown
+                | Stage::Unreadable(_)
+                | Stage::Running(_)
+                | Stage::BackOff { .. },
+                _,
+            ) => self.enter(Stage::Stopped, now),
+        }
+    }
+
+    /// What ended it was its removal.
+    fn was_removed(&mut self) {
+        if let Some(exit) = &mut self.last_exit {
+            exit.ending = ExitReason::Removed;
+        }
+    }
+
+    /// Its engine was away when it ended, or just after: then it was most likely the engine that ended it, which is no
+    /// failure of its own. What else it ended with than engines end things with, it ended with by itself.
+    fn ended_with_its_engine(&mut self) {
+        if let Some(exit) = &mut self.last_exit
+            && exit.ending == ExitReason::Own
+            && !exit.out_of_memory
+            && matches!(exit.code, 0 | SIGKILLED | SIGTERMED)
+        {
+            exit.ending = ExitReason::WithEngine;
+            self.failures = self.failures.saturating_sub(1);
+        }
+    }
+
+    /// The engine answers: what failed because it did not is tried at once.
+    pub fn engine_is_back(&mut self, now: Timestamp) {
+        let lacked_engine =
+            self.trouble.as_ref().is_some_and(|trouble| matches!(trouble.cause, Cause::NoEngine { .. }));
+        if let Stage::BackOff { until, .. } = &mut self.stage
+            && lacked_engine
+        {
+            *until = now;
+        }
+    }
+
+    fn ended_within(&self, span: Duration, now: Timestamp) -> bool {
+        self.last_exit.as_ref().is_some_and(|exit| now.since(exit.at) <= span)
+    }
+
+    /// It is in no goal any more.
+    pub fn retire(&mut self) {
+        let Some(goal) = &self.goal else { return };
+        if matches!(goal.duty, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) {
+            self.goal = Some(Arc::new(DesiredReplica { duty: DesiredPhase::Stop, ..(**goal).clone() }));
+        }
+        if matches!((&self.stage, self.is_container()), (Stage::Pending, false)) {
+            self.stage = Stage::Gone;
+        }
+    }
+
+    pub fn is_gone(&self) -> bool {
+        matches!(self.stage, Stage::Gone)
+    }
+
+    /// Whether a first report can say something true about it.
+    pub fn is_judged(&self) -> bool {
+        match &self.stage {
+            Stage::Unknown | Stage::Pending | Stage::Busy(..) => self.trouble.is_some(),
+            // It may be known in a moment, and serve.
+            Stage::Unreadable(_) => false,
+            Stage::Running(running) => running.ready || self.trouble.is_some(),
+            // A module that is loaded is started at once; a container's end may be news.
+            Stage::Stopped => self.is_container() || self.duty() != DesiredPhase::Run,
+            Stage::BackOff { .. } | Stage::Ended | Stage::Gone => true,
+        }
+    }
+
+    /// An action about it has begun.
+    pub fn begin(&mut self, action: ActionId, want: NextOperation, doing: Option<PendingOperation>, now: Timestamp) {
+        match want {
+            NextOperation::Start => {
+                self.begun = now;
+                self.early_exit = None;
+                self.early_address = None;
+            }
+            NextOperation::Probe(purpose) => {
+                if let Stage::Running(running) = &mut self.stage {
+                    running.probing = Some((action, purpose));
+                    if let Some(health) = running.health_mut(purpose) {
+                        health.due = None;
+                    }
+                }
+            }
+            NextOperation::Inspect => {
+                if let Stage::Running(running) = &mut self.stage {
+                    running.inspecting = Some(action);
+                }
+            }
+            NextOperation::Restart => {
+                if let Stage::Running(running) = &self.stage
+                    && running.ready_since.is_some_and(|since| now.since(since) >= backoff::STABLE_AFTER)
+                {
+                    self.failures = 0;
+                }
+                self.early_exit = None;
+            }
+            NextOperation::Fetch => self.pulling = None,
+            NextOperation::Create | NextOperation::Stop | NextOperation::Remove { .. } => {}
+        }
+        if let Some(doing) = doing {
+            self.enter(Stage::Busy(action, doing), now);
+        }
+    }
+
+    /// The probe that is due, with all it takes.
+    pub fn probe(&self, purpose: ProbeKind, goal: Arc<DesiredReplica>, secrets: Arc<Secrets>) -> Option<Task> {
+        let Stage::Running(running) = &self.stage else { return None };
+        let health = running.health(purpose)?;
+        Some(Task::Probe {
+            replica: self.id,
+            purpose,
+            probe: Box::new(health.probe.clone()),
+            address: running.address,
+            goal,
+            secrets,
+        })
+    }
+
+    pub fn take_probe(&mut self, action: ActionId, result: Option<Result<(), ProbeFailure>>, now: Timestamp) -> bool {
+        let Stage::Running(running) = &mut self.stage else { return false };
+        // Else it is of an earlier start of this replica.
+        let Some((_, purpose)) = running.probing.filter(|(probing, _)| *probing == action) else { return false };
+        match result {
+            Some(result) => self.probed(purpose, result, now),
+            None => {
+                running.probing = None;
+                if let Some(health) = running.health_mut(purpose) {
+                    health.handle_silence(now);
+                }
+                false
+            }
+        }
+    }
+
+    pub fn take_listening(&mut self, action: ActionId, sockets: Option<Vec<SocketAddr>>) -> bool {
+        let Stage::Running(running) = &mut self.stage else { return false };
+        if running.inspecting != Some(action) {
+            return false;
+        }
+        running.inspecting = None;
+        let tries = running.readiness.as_ref().map_or(0, |health| health.tries);
+        running.inspect_after = tries.max(INSPECT_AFTER).saturating_mul(2);
+        running.listening.clone_from(&sockets);
+        if let Some(ReplicaError { cause: Cause::ProbeFailing { listening, .. }, .. }) = &mut self.trouble {
+            *listening = sockets;
+        }
+        true
+    }
+
+    /// Needs a volume that another one still has. Always false: it has to wait.
+    pub fn must_wait(&mut self, volume: String, by: ReplicaId, now: Timestamp) -> bool {
+        let cause = Cause::VolumeBusy { volume, by };
+        if self.trouble.as_ref().map(|trouble| &trouble.cause) != Some(&cause) {
+            self.trouble = Some(ReplicaError { at: now, cause, retry_at: None });
+        }
+        // Its time has come: it waits for the volume now and for no clock.
+        if matches!(self.stage, Stage::BackOff { .. }) {
+            self.enter(Stage::Stopped, now);
+        }
+        false
+    }
+
+    /// Its process ended while its start was under way.
+    pub fn exited_early(&mut self, exited: Exited) {
+        self.early_exit = Some(exited);
+    }
+
+    /// Whether this is the exit that our own stop led to; then it only completes what is known of it.
+    pub fn takes_due_exit(&mut self, exited: &Exited) -> bool {
+        let due = std::mem::take(&mut self.exit_due);
+        if due && let Some(exit) = &mut self.last_exit {
+            exit.code = exited.code;
+            exit.last_lines.clone_from(&exited.last_lines);
+        }
+        due
+    }
+
+    /// The end of fetching, creating, starting, stopping or removing.
+    pub fn take_result(&mut self, action: ActionId, finished: ActionResult, now: Timestamp) {
+        let Stage::Busy(busy, doing) = self.stage else { return };
+        if busy != action {
+            return;
+        }
+        match (doing, finished) {
+            (PendingOperation::Fetching, ActionResult::Fetched { image, digest, pulled }) => {
+                self.fetched(image, digest, pulled, now);
+                self.unasked = None;
+            }
+            (PendingOperation::Fetching, ActionResult::Kept { image, digest, reason }) => {
+                self.fetched(image, digest, None, now);
+                self.unasked = Some(reason);
+            }
+            (PendingOperation::Creating, ActionResult::Created) => self.enter(Stage::Stopped, now),
+            (PendingOperation::Starting, ActionResult::Started { address, has_check }) => {
+                if self.last_exit.is_some() {
+                    self.restarts = self.restarts.saturating_add(1);
+                }
+                self.has_check = has_check;
+                let seen = self.early_address.take();
+                self.running(seen.unwrap_or(address), now, now);
+                if seen.is_some() {
+                    self.note_detached(now);
+                }
+                if let Some(exited) = self.early_exit.take() {
+                    match self.duty() {
+                        DesiredPhase::Run | DesiredPhase::Once => self.exited(exited, now),
+                        DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => {
+                            self.enter(Stage::Stopped, now)
+                        }
+                    }
+                }
+            }
+            // It had been started before, which was not known, and has ended: it is not started again.
+            (PendingOperation::Starting, ActionResult::Ended(exited)) => self.exited(exited, now),
+            (PendingOperation::Restarting, ActionResult::Stopped) => {
+                let why = self.trouble.take();
+                self.exit_due = self.early_exit.is_none();
+                let exited = self.early_exit.take().unwrap_or(Exited { code: SIGTERMED, ..Exited::default() });
+                self.exited(Exited { out_of_memory: false, ..exited }, now);
+                if let (Some(ReplicaError { cause: Cause::NotAlive { check, saw }, .. }), Some(exit)) =
+                    (why, &mut self.last_exit)
+                {
+                    exit.ending = ExitReason::NotAlive { check, saw };
+                }
+            }
+            (PendingOperation::Stopping, ActionResult::Stopped) => self.enter(Stage::Stopped, now),
+            (PendingOperation::Removing, ActionResult::Removed) => self.enter(Stage::Gone, now),
+            // From the beginning also when only the start failed: what is there already is taken as it is.
+            (
+                PendingOperation::Fetching | PendingOperation::Creating | PendingOperation::Starting,
+                ActionResult::Failed(cause),
+            ) => {
+                match cause {
+                    Cause::Vanished => self.was_removed(),
+                    Cause::NoEngine { .. } if self.ended_within(ENGINE_STOP_MAX, now) => self.ended_with_its_engine(),
+                    _ => {}
+                }
+                self.failed(cause, RetryFrom::Fetch, now);
+            }
+            (PendingOperation::Removing, ActionResult::Failed(cause)) => self.failed(cause, RetryFrom::Remove, now),
+            (PendingOperation::Stopping, ActionResult::Failed(cause)) => self.failed(cause, RetryFrom::Stop, now),
+            (PendingOperation::Restarting, ActionResult::Failed(cause)) => self.failed(cause, RetryFrom::Restart, now),
+            (_, finished) => unreachable!("{doing:?} cannot end in {finished:?}"),
+        }
+    }
+
+    pub fn phase(&self) -> Phase {
+        match &self.stage {
+            Stage::Unknown | Stage::Unreadable(_) | Stage::Pending => Phase::Pending,
+            Stage::Busy(_, PendingOperation::Fetching) => Phase::Pulling,
+            Stage::Busy(_, PendingOperation::Creating) => Phase::Creating,
+            Stage::Busy(_, PendingOperation::Starting) => Phase::Starting,
+            Stage::Busy(_, PendingOperation::Restarting) => Phase::BackOff,
+            Stage::Busy(_, PendingOperation::Stopping | PendingOperation::Removing) => Phase::Stopping,
+            Stage::Running(running) if running.detached => Phase::Unready,
+            Stage::Running(running) if running.ready => Phase::Ready,
+            Stage::Running(running) if running.readiness.as_ref().is_some_and(|health| health.passed_once) => {
+                Phase::Unready
+            }
+            Stage::Running(_) => Phase::Starting,
+            Stage::BackOff { again: RetryFrom::Stop | RetryFrom::Remove, .. } => Phase::Stopping,
+            Stage::BackOff { .. } => Phase::BackOff,
+            // To be started: it waits for a volume, or for nothing but its turn.
+            Stage::Stopped => match self.duty() {
+                DesiredPhase::Run | DesiredPhase::Once => Phase::Creating,
+                DesiredPhase::Prepare => Phase::Prepared,
+                DesiredPhase::Stop | DesiredPhase::StopAndErase => Phase::Stopping,
+            },
+            Stage::Ended => match self.duty() {
+                DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once => Phase::Ended,
+                DesiredPhase::Stop | DesiredPhase::StopAndErase => Phase::Stopping,
+            },
+            Stage::Gone => Phase::Gone,
+        }
+    }
+
+    pub fn report(&self) -> ReplicaReport {
+        let address = match &self.stage {
+            Stage::Running(running) => running.address,
+            _ => None,
+        };
+        let trouble = match &self.stage {
+            Stage::Unreadable(trouble) => Some(trouble),
+            _ => self.trouble.as_ref(),
+        };
+        ReplicaReport {
+            service: self.service.clone(),
+            revision: self.revision,
+            phase: self.phase(),
+            since: self.since,
+            address,
+            digest: self.digest.clone(),
+            restarts: self.restarts,
+            failures: self.failures,
+            last_exit: self.last_exit.clone(),
+            trouble: trouble.cloned(),
+            usage: self.usage,
+            pulled: self.pulled,
+            unasked: self.unasked.clone(),
+            pulling: self.pulling.filter(|_| self.phase() == Phase::Pulling),
+            ready_after_ms: self.ready_after_ms,
+            on_trial: matches!(&self.stage, Stage::Running(running) if running.is_on_trial()),
+            runs: BTreeMap::new(),
+        }
+    }
+}
+
+impl Running {
+    fn health(&self, purpose: ProbeKind) -> Option<&Health> {
+        match purpose {
+            ProbeKind::Readiness => self.readiness.as_ref(),
+            ProbeKind::Liveness => self.liveness.as_ref(),
+        }
+    }
+
+    fn health_mut(&mut self, purpose: ProbeKind) -> Option<&mut Health> {
+        match purpose {
+            ProbeKind::Readiness => self.readiness.as_mut(),
+            ProbeKind::Liveness => self.liveness.as_mut(),
+        }
+    }
+
+    /// Not ready, and no probe will say that it is.
+    fn is_unprobed(&self) -> bool {
+        !self.ready && self.readiness.is_none()
+    }
+
+    /// A probe was changed and has not passed yet.
+    fn is_on_trial(&self) -> bool {
+        [&self.readiness, &self.liveness].into_iter().flatten().any(|health| health.on_trial)
+    }
+
+    /// The answer to a question that is not asked any more does not count.
+    fn forget_probe(&mut self, purpose: ProbeKind) {
+        self.probing = self.probing.take().filter(|(_, probing)| *probing != purpose);
+    }
+
+    fn want(&self, now: Timestamp) -> Option<NextOperation> {
+        if self.detached {
+            return None;
+        }
+        let is_due = |health: &Option<Health>| health.as_ref().and_then(|h| h.due).is_some_and(|due| now >= due);
+        if self.liveness.as_ref().is_some_and(Health::has_failed) {
+            return Some(NextOperation::Restart);
+        }
+        if self.probing.is_none() {
+            if is_due(&self.readiness) {
+                return Some(NextOperation::Probe(ProbeKind::Readiness));
+            }
+            if self.has_started() && is_due(&self.liveness) {
+                return Some(NextOperation::Probe(ProbeKind::Liveness));
+            }
+        }
+        let puzzling = self.readiness.as_ref().is_some_and(|health| health.tries >= self.inspect_after);
+        (puzzling && self.inspecting.is_none()).then_some(NextOperation::Inspect)
+    }
+
+    fn deadline(&self) -> Option<(Timestamp, &'static str)> {
+        if self.probing.is_some() || self.detached {
+            return None;
+        }
+        let liveness = self.liveness.as_ref().filter(|_| self.has_started());
+        [self.readiness.as_ref(), liveness]
+            .into_iter()
+            .filter_map(|health| health?.due)
+            .min()
+            .map(|due| (due, "a probe is due"))
+    }
+
+    /// Until it is ready for the first time it may be starting: whether that takes too long is the rollout's to
+    /// judge, not the liveness probe's.
+    fn has_started(&self) -> bool {
+        self.ready || self.readiness.as_ref().is_none_or(|health| health.passed_once)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::id::Label;
+
+    use super::*;
+
+    const BEGIN: Timestamp = Timestamp(1_000_000);
+
+    /// It is to run, has run for a minute, and has been ready nearly as long.
+    fn serving() -> Replica {
+        let label = Label::new("web").unwrap();
+        let service = ServiceName::new(label.clone(), label);
+        let mut replica = Replica::new(ReplicaId(1), service, Revision(1), Stage::Stopped, BEGIN);
+        replica.goal = Some(Arc::new(crate::reconciler::run::tests::job(&[])));
+        replica.running(None, BEGIN, BEGIN);
+        replica
+    }
+
+    fn exited(code: i64) -> Condition {
+        Condition::Exited(Exited { code, out_of_memory: false, last_lines: vec!["bye".to_owned()] })
+    }
+
+    fn ending(replica: &Replica) -> (Option<ExitReason>, u32) {
+        (replica.last_exit.as_ref().map(|exit| exit.ending.clone()), replica.failures)
+    }
+
+    #[test]
+    fn a_program_that_listens_late_is_looked_at_again() {
+        let mut replica = serving();
+        replica.goal = Some(Arc::new(DesiredReplica {
+            readiness: Some(crate::reconciler::health::default_readiness()),
+            ..crate::reconciler::run::tests::job(&[])
+        }));
+        replica.running(None, BEGIN, BEGIN);
+        let fails = |replica: &mut Replica, times| {
+            for _ in 0..times {
+                replica.probed(ProbeKind::Readiness, Err(ProbeFailure::Refused), BEGIN);
+            }
+        };
+        let looks = |replica: &mut Replica, sockets: &[&str]| {
+            assert_eq!(replica.want(BEGIN), Some(NextOperation::Inspect));
+            let Stage::Running(running) = &mut replica.stage else { panic!("it runs") };
+            running.inspecting = Some(ActionId(9));
+            let sockets = sockets.iter().map(|socket| socket.parse().unwrap()).collect();
+            assert!(replica.take_listening(ActionId(9), Some(sockets)));
+            assert_eq!(replica.want(BEGIN), None);
+        };
+        fails(&mut replica, 3);
+        looks(&mut replica, &[]);
+        fails(&mut replica, 3);
+        looks(&mut replica, &["127.0.0.1:8000"]);
+        let Some(ReplicaError { cause: Cause::ProbeFailing { listening, .. }, .. }) = &replica.trouble else {
+            panic!("{:?}", replica.trouble)
+        };
+        assert_eq!(listening.as_deref(), Some(&["127.0.0.1:8000".parse().unwrap()][..]));
+    }
+
+    #[test]
+    fn a_restart_that_the_engine_refuses_is_tried_again() {
+        let mut replica = serving();
+        replica.stage = Stage::Busy(ActionId(9), PendingOperation::Restarting);
+        let no_engine = Cause::NoEngine { reason: "connection refused".to_owned() };
+        replica.take_result(ActionId(9), ActionResult::Failed(no_engine.clone()), BEGIN);
+        assert_eq!(replica.phase(), Phase::BackOff);
+        assert!(replica.holds_volumes(), "it may be running");
+        assert_eq!(replica.want(BEGIN), None);
+        let (due, _) = replica.deadline().unwrap();
+        assert_eq!(replica.want(due), Some(NextOperation::Restart));
+        assert_eq!(replica.trouble.map(|trouble| trouble.cause), Some(no_engine));
+    }
+
+    #[test]
+    fn what_ends_while_its_engine_is_away_is_no_failure_unless_it_has_failed() {
+        let later = BEGIN + Duration::from_secs(60);
+        for (code, expected) in [
+            (SIGTERMED, (Some(ExitReason::WithEngine), 0)),
+            (0, (Some(ExitReason::WithEngine), 0)),
+            (1, (Some(ExitReason::Own), 1)),
+        ] {
+            let mut replica = serving();
+            replica.found(None, exited(code), later);
+            assert_eq!(ending(&replica), expected, "{code}");
+        }
+        // The first list of all is no news: it may have ended at any time, by anything.
+        let mut replica = serving();
+        replica.stage = Stage::Unknown;
+        replica.found(None, exited(SIGTERMED), later);
+        assert_eq!(ending(&replica), (Some(ExitReason::Own), 1));
+    }
+
+    #[test]
+    fn what_kept_it_from_starting_is_not_what_is_wrong_with_it_when_it_starts() {
+        let mut replica = serving();
+        let busy = |replica: &mut Replica, doing| replica.stage = Stage::Busy(ActionId(9), doing);
+        busy(&mut replica, PendingOperation::Fetching);
+        let cause = Cause::PullFailed { image: "web:1".to_owned(), reason: "EOF".to_owned(), present: false };
+        replica.take_result(ActionId(9), ActionResult::Failed(cause), BEGIN);
+        busy(&mut replica, PendingOperation::Fetching);
+        assert!(replica.trouble.is_some());
+        let fetched = ActionResult::Fetched { image: "web:1".to_owned(), digest: None, pulled: None };
+        replica.take_result(ActionId(9), fetched, BEGIN);
+        assert_eq!(replica.trouble, None);
+
+        replica.must_wait("web/data".to_owned(), ReplicaId(7), BEGIN);
+        busy(&mut replica, PendingOperation::Starting);
+        assert!(replica.trouble.is_some());
+        replica.take_result(ActionId(9), ActionResult::Started { address: None, has_check: false }, BEGIN);
+        assert_eq!(replica.trouble, None);
+        // How it ended before is told until it is ready.
+        replica.exited(Exited { code: 1, ..Exited::default() }, BEGIN);
+        replica.goal = Some(Arc::new(DesiredReplica {
+            readiness: Some(crate::reconciler::health::default_readiness()),
+            ..crate::reconciler::run::tests::job(&[])
+        }));
+        busy(&mut replica, PendingOperation::Starting);
+        replica.take_result(ActionId(9), ActionResult::Started { address: None, has_check: false }, BEGIN);
+        assert_eq!(replica.trouble.map(|trouble| trouble.cause), Some(Cause::Exited));
+    }
+
+    #[test]
+    fn what_ends_just_before_its_engine_does_ends_with_it() {
+        let no_engine = || ActionResult::Failed(Cause::NoEngine { reason: "connection refused".to_owned() });
+        for (pause, expected) in [
+            (Duration::from_secs(2), (Some(ExitReason::WithEngine), 0)),
+            (ENGINE_STOP_MAX * 2, (Some(ExitReason::Own), 1)),
+        ] {
+            let mut replica = serving();
+            replica.exited(Exited { code: SIGTERMED, ..Exited::default() }, BEGIN + Duration::from_secs(60));
+            assert_eq!(ending(&replica), (Some(ExitReason::Own), 1));
+            let now = BEGIN + Duration::from_secs(60) + pause;
+            replica.stage = Stage::Busy(ActionId(9), PendingOperation::Starting);
+            replica.take_result(ActionId(9), no_engine(), now);
+            assert_eq!(ending(&replica), expected);
+        }
+    }
+}

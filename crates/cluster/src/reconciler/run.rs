@@ -1,0 +1,217 @@
+//! The scheduled runs assigned to this node's replicas. The leader decides when a run is due, and this module starts it
+//! at most once: a run that is repeated in a later desired state is the same run, and a run in the checkpoint may have
+//! started before the agent restarted. A run that is withdrawn while in progress is allowed to finish.
+
+use std::collections::BTreeMap;
+
+use orca_model::desired::{DesiredState, RUN_WITHIN};
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::{RunReport, RunState};
+use orca_model::time::{Timestamp, WallClock};
+
+use super::ActionId;
+
+#[derive(Debug, Default)]
+pub struct Runs {
+    all: BTreeMap<(ReplicaId, String), Run>,
+}
+
+/// Whose run it is, of which schedule, when it was due, and until when it may begin.
+type Due = (ReplicaId, String, Timestamp, Timestamp);
+
+#[derive(Debug)]
+struct Run {
+    due: Timestamp,
+    /// If it has not begun before this steady time, it never will.
+    until: Timestamp,
+    state: RunState,
+    action: Option<ActionId>,
+}
+
+impl Runs {
+    /// The runs of this goal, and no others. How late a run is, the wall clock says once, when it is new: one that is set
+    /// meanwhile makes nothing late.
+    pub fn set(&mut self, goal: &DesiredState, clock: &WallClock, now: Timestamp) {
+        let mut before = std::mem::take(&mut self.all);
+        for (replica, wanted) in &goal.replicas {
+            for (cron, due) in &wanted.runs {
+                let key = (*replica, cron.clone());
+                let known = before.remove(&key).filter(|run| run.due == *due);
+                let run = known.unwrap_or_else(|| {
+                    let left = (*due + RUN_WITHIN).since(clock.at(now)).min(RUN_WITHIN);
+                    Run { due: *due, until: now + left, state: RunState::Waiting, action: None }
+                });
+                self.all.insert(key, run);
+            }
+        }
+    }
+
+    /// They are from the ledger: an agent before this one may have begun any of them.
+    pub fn forget(&mut self) {
+        for run in self.all.values_mut() {
+            run.state = RunState::Unknown;
+        }
+    }
+
+    /// What is to begin now: each of these is to be [`begun`](Runs::begun). True with it if one never will.
+    pub fn due(&mut self, now: Timestamp, is_ready: impl Fn(ReplicaId) -> bool) -> (Vec<Due>, bool) {
+        let mut begin = Vec::new();
+        let mut late = false;
+        for (key, run) in self.all.iter_mut().filter(|(_, run)| run.state == RunState::Waiting) {
+            if now >= run.until {
+                run.state = RunState::TooLate;
+                late = true;
+            } else if is_ready(key.0) {
+                begin.push((key.0, key.1.clone(), run.due, run.until));
+            }
+        }
+        (begin, late)
+    }
+
+    pub fn begun(&mut self, replica: ReplicaId, cron: &str, action: ActionId) {
+        if let Some(run) = self.all.get_mut(&(replica, cron.to_owned())) {
+            run.state = RunState::Going;
+            run.action = Some(action);
+        }
+    }
+
+    pub fn ended(&mut self, action: ActionId, state: RunState) {
+        if let Some(run) = self.all.values_mut().find(|run| run.action == Some(action)) {
+            run.state = state;
+        }
+    }
+
+    pub fn of(&self, replica: ReplicaId) -> BTreeMap<String, RunReport> {
+        let runs = self.all.range((replica, String::new())..).take_while(|((of, _), _)| *of == replica);
+        runs.map(|((_, cron), run)| (cron.clone(), RunReport { due: run.due, state: run.state.clone() })).collect()
+    }
+
+    pub fn deadline(&self) -> Option<(Timestamp, &'static str)> {
+        let waiting = self.all.values().filter(|run| run.state == RunState::Waiting);
+        waiting.map(|run| run.until).min().map(|at| (at, "a scheduled run misses its start deadline"))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use orca_model::desired::{DesiredModule, DesiredPhase, DesiredReplica, Workload};
+    use orca_model::id::{Label, Revision, ServiceName};
+    use orca_model::resource::Resources;
+    use orca_model::spec::{Deploy, ModuleLimits, Strategy};
+
+    use super::*;
+
+    const R1: ReplicaId = ReplicaId(1);
+    const DUE: Timestamp = Timestamp(600_000);
+
+    /// A replica that is to run, and these of its schedule.
+    pub fn job(runs: &[(&str, Timestamp)]) -> DesiredReplica {
+        let label = Label::new("job").unwrap();
+        let limits = ModuleLimits::default();
+        DesiredReplica {
+            datagrams: false,
+            service: ServiceName::new(label.clone(), label),
+            revision: Revision(1),
+            duty: DesiredPhase::Run,
+            attach_timeout: None,
+            workload: Workload::Module(DesiredModule { path: String::new(), digest: String::new(), limits }),
+            port: None,
+            env: BTreeMap::new(),
+            secrets: BTreeMap::new(),
+            resources: Resources::default(),
+            liveness: None,
+            readiness: None,
+            runs: runs.iter().map(|(cron, due)| ((*cron).to_owned(), *due)).collect(),
+            deploy: Deploy {
+                strategy: Strategy::Rolling,
+                max_unavailable: 0,
+                max_surge: 1,
+                ready_timeout: Deploy::READY_TIMEOUT,
+                drain_timeout: Deploy::DRAIN_TIMEOUT,
+                websocket_drain: Deploy::WEBSOCKET_DRAIN,
+                hold: Deploy::HOLD,
+                stop_grace: Deploy::STOP_GRACE,
+                auto_promote: None,
+            },
+        }
+    }
+
+    fn goal(runs: &[(&str, Timestamp)]) -> DesiredState {
+        DesiredState { replicas: BTreeMap::from([(R1, Arc::new(job(runs)))]), ..DesiredState::default() }
+    }
+
+    /// What begins now, with the replica ready or not.
+    fn begins(runs: &mut Runs, now: Timestamp, ready: bool) -> Vec<Timestamp> {
+        let (begin, _) = runs.due(now, |_| ready);
+        for (at, (replica, cron, ..)) in begin.iter().enumerate() {
+            runs.begun(*replica, cron, ActionId(now.0 + at as u64));
+        }
+        begin.into_iter().map(|(_, _, due, _)| due).collect()
+    }
+
+    fn states(runs: &Runs) -> Vec<RunState> {
+        runs.of(R1).into_values().map(|run| run.state).collect()
+    }
+
+    #[test]
+    fn a_run_begins_once_when_its_replica_is_ready_however_often_it_is_said() {
+        let mut runs = Runs::default();
+        runs.set(&goal(&[("a", DUE)]), &WallClock::default(), DUE);
+        assert_eq!(begins(&mut runs, DUE, false), []);
+        assert_eq!(begins(&mut runs, DUE, true), [DUE]);
+        runs.set(&goal(&[("a", DUE)]), &WallClock::default(), DUE);
+        assert_eq!((begins(&mut runs, DUE, true), states(&runs)), (vec![], vec![RunState::Going]));
+        let failed = RunState::Failed { reason: "trap".to_owned() };
+        runs.ended(ActionId(DUE.0), failed.clone());
+        runs.set(&goal(&[("a", DUE)]), &WallClock::default(), DUE);
+        assert_eq!((begins(&mut runs, DUE, true), states(&runs)), (vec![], vec![failed]));
+        let next = DUE + Duration::from_secs(60);
+        runs.set(&goal(&[("a", next)]), &WallClock::default(), DUE);
+        assert_eq!(begins(&mut runs, next, true), [next]);
+        runs.ended(ActionId(next.0), RunState::Done);
+        assert_eq!(states(&runs), [RunState::Done]);
+    }
+
+    #[test]
+    fn what_an_agent_before_may_have_begun_is_not_begun_again() {
+        let mut runs = Runs::default();
+        runs.set(&goal(&[("a", DUE)]), &WallClock::default(), DUE);
+        runs.forget();
+        // The leader says it again, with another that is new.
+        runs.set(&goal(&[("a", DUE), ("b", DUE)]), &WallClock::default(), DUE);
+        assert_eq!(begins(&mut runs, DUE, true).len(), 1);
+        assert_eq!(states(&runs), [RunState::Unknown, RunState::Going]);
+    }
+
+    #[test]
+    fn a_run_whose_replica_is_not_ready_in_time_never_begins() {
+        let mut runs = Runs::default();
+        runs.set(&goal(&[("a", DUE)]), &WallClock::default(), DUE);
+        assert_eq!(runs.deadline().map(|(at, _)| at), Some(DUE + RUN_WITHIN));
+        assert_eq!(runs.due(DUE + RUN_WITHIN, |_| false), (vec![], true));
+        assert_eq!((begins(&mut runs, DUE + RUN_WITHIN, true), states(&runs)), (vec![], vec![RunState::TooLate]));
+        assert_eq!(runs.deadline(), None);
+    }
+
+    #[test]
+    fn a_clock_that_is_set_makes_no_run_late() {
+        let (mut runs, mut clock) = (Runs::default(), WallClock::default());
+        let (now, hour) = (Timestamp(9_000_000), Duration::from_secs(3_600));
+        clock.read(DUE + Duration::from_secs(60), now);
+        runs.set(&goal(&[("a", DUE)]), &clock, now);
+        clock.read(DUE + hour, now);
+        assert_eq!(begins(&mut runs, now + Duration::from_secs(239), true), [DUE]);
+        // Set back before it came here: it may wait no longer than any other.
+        let next = DUE + hour;
+        clock.read(DUE, now);
+        runs.set(&goal(&[("a", next)]), &clock, now);
+        assert_eq!(runs.deadline().map(|(at, _)| at), Some(now + RUN_WITHIN));
+        // Too late when it came.
+        let late = DUE - hour;
+        runs.set(&goal(&[("a", late)]), &clock, now);
+        assert_eq!((begins(&mut runs, now, true), states(&runs)), (vec![], vec![RunState::TooLate]));
+    }
+}

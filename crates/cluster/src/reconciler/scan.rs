@@ -1,0 +1,90 @@
+//! When a node scans its volumes, and which replicas the last scan does not cover. One scan runs at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use orca_model::id::ReplicaId;
+use orca_model::time::Timestamp;
+use orca_model::volume::Location;
+use orca_model::volume::scan::{DesiredVolumes, Presence, VolumeReport};
+
+/// Bounds the time until the first file in an image volume, or the loss of a volume, is noticed. A rollout requests a scan
+/// of its own.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// After a scan that failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct Scans {
+    goal: DesiredVolumes,
+    report: VolumeReport,
+    /// Replicas that have changed since the last scan began.
+    changed: BTreeSet<ReplicaId>,
+    /// While a scan runs: the changed replicas that it covers.
+    running: Option<BTreeSet<ReplicaId>>,
+    is_requested: bool,
+    has_failed: bool,
+    next: Timestamp,
+}
+
+impl Scans {
+    pub(super) fn set_goal(&mut self, goal: &DesiredVolumes) {
+        if self.goal != *goal {
+            self.goal = goal.clone();
+            self.is_requested = true;
+        }
+    }
+
+    /// The container of this replica may have other volumes, or other content in them, than the last scan found.
+    pub(super) fn invalidate(&mut self, replica: ReplicaId) {
+        self.changed.insert(replica);
+        self.is_requested = true;
+    }
+
+    /// The same, if the replica may have an image volume that no record names.
+    pub(super) fn invalidate_unrecorded(&mut self, replica: ReplicaId) {
+        let is_recorded = |location: &Location| self.goal.copies.iter().any(|copy| copy.location == *location);
+        let has_one = self.report.image_paths_of(replica).any(|(_, found)| !is_recorded(&found.location));
+        if has_one || self.running.as_ref().is_some_and(|covered| covered.contains(&replica)) {
+            self.invalidate(replica);
+        }
+    }
+
+    pub(super) fn poll(&mut self, now: Timestamp) -> Option<DesiredVolumes> {
+        let is_due = now >= self.next || self.is_requested && !self.has_failed;
+        if self.running.is_some() || !is_due {
+            return None;
+        }
+        self.is_requested = false;
+        self.running = Some(std::mem::take(&mut self.changed));
+        // A later goal may create a new volume under the same name while this scan runs.
+        let mut goal = self.goal.clone();
+        goal.copies.retain(|copy| !copy.delete || self.report.presence(copy) != Some(&Presence::Absent));
+        Some(goal)
+    }
+
+    /// Returns whether the report has changed, and the replicas that it covers now.
+    pub(super) fn finish(&mut self, result: Option<VolumeReport>, now: Timestamp) -> (bool, BTreeSet<ReplicaId>) {
+        let covered = self.running.take().unwrap_or_default();
+        self.has_failed = result.is_none();
+        let Some(mut report) = result else {
+            self.changed.extend(covered);
+            self.next = now + RETRY_PAUSE;
+            return (false, BTreeSet::new());
+        };
+        self.next = now + SCAN_INTERVAL;
+        let deleted =
+            self.report.copies.iter().filter(|(copy, presence)| {
+                copy.delete && *presence == Presence::Absent && self.goal.copies.contains(copy)
+            });
+        report.copies.extend(deleted.cloned());
+        let is_news = std::mem::replace(&mut self.report, report) != self.report;
+        (is_news, covered)
+    }
+
+    pub(super) fn report<T>(&self, replicas: &BTreeMap<ReplicaId, T>) -> VolumeReport {
+        let pending = self.changed.iter().chain(self.running.iter().flatten());
+        let unscanned = pending.filter(|replica| replicas.contains_key(replica)).copied().collect();
+        VolumeReport { unscanned, ..self.report.clone() }
+    }
+}

@@ -1,0 +1,364 @@
+//! Decides whether a change of a service is complete. All waiting clients use this verdict, which depends only on the
+//! status, and it determines the exit code of a command.
+
+pub mod trace;
+
+use std::collections::BTreeMap;
+
+use orca_model::id::{Revision, ServiceName};
+use orca_model::report::waiting::Waiting;
+use orca_model::state::Outcome;
+use orca_model::status::{ServiceState, ServiceStatus};
+use serde::{Deserialize, Serialize};
+
+/// The change that a client waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Awaited {
+    /// The rollout of this revision ends.
+    Revision(Revision),
+    /// The same, of a canary that waits no longer.
+    Promoted(Revision),
+    /// This many replicas run. The revision is the one that `scale` created.
+    Scaled(Revision, u32),
+    /// No rollout runs, and the service runs as deployed.
+    Settled,
+    /// The same, and it is not stopped.
+    Started,
+    /// None of its replicas is left.
+    Stopped,
+    Removed,
+}
+
+/// The progress of an awaited change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    #[serde(rename = "still_going")]
+    Going,
+    Done,
+    /// The canary waits for a person.
+    Canary,
+    /// Given up; what served before serves again.
+    RolledBack,
+    /// The rollout failed, and the service does not run as deployed.
+    Degraded,
+    /// Somebody else's change took its place, or the service was removed.
+    Overtaken,
+}
+
+impl Verdict {
+    pub fn is_failure(self) -> bool {
+        match self {
+            Verdict::Going | Verdict::Done | Verdict::Canary => false,
+            Verdict::RolledBack | Verdict::Degraded | Verdict::Overtaken => true,
+        }
+    }
+}
+
+impl Awaited {
+    /// The revision whose receipt tells how it went.
+    pub fn revision(self) -> Option<Revision> {
+        match self {
+            Awaited::Revision(revision) | Awaited::Promoted(revision) | Awaited::Scaled(revision, _) => Some(revision),
+            Awaited::Settled | Awaited::Started | Awaited::Stopped | Awaited::Removed => None,
+        }
+    }
+
+    /// Of this service alone; see [`verdicts`].
+    pub fn verdict(self, service: Option<&ServiceStatus>) -> Verdict {
+        let Some(service) = service else {
+            return if self == Awaited::Removed { Verdict::Done } else { Verdict::Overtaken };
+        };
+        // Another command has removed the service, or a deploy has cancelled its removal.
+        if (service.state == ServiceState::Removing) != (self == Awaited::Removed) {
+            return Verdict::Overtaken;
+        }
+        let is_stopped = service.state == ServiceState::Stopped;
+        let needs_promotion = service.waiting.iter().any(|waiting| matches!(waiting, Waiting::ForPromotion { .. }));
+        match self {
+            Awaited::Removed => Verdict::Going,
+            Awaited::Stopped if !is_stopped => Verdict::Overtaken,
+            Awaited::Stopped if service.replicas.is_empty() => Verdict::Done,
+            Awaited::Stopped => Verdict::Going,
+            Awaited::Started if is_stopped => Verdict::Overtaken,
+            Awaited::Settled | Awaited::Started => settled(service),
+            Awaited::Scaled(revision, replicas) => scaled(revision, replicas, service),
+            Awaited::Revision(revision) => match rolled_out(revision, service) {
+                // `auto_promote` has not decided yet.
+                Verdict::Canary if !needs_promotion => Verdict::Going,
+                verdict => verdict,
+            },
+            Awaited::Promoted(revision) => match rolled_out(revision, service) {
+                // The leader has not got to it yet.
+                Verdict::Canary => Verdict::Going,
+                verdict => verdict,
+            },
+        }
+    }
+}
+
+/// How far each of them is. What is not being rolled out waits for its dependencies without end; where one of them has
+/// failed, it is over.
+pub fn verdicts<'a>(
+    awaited: impl IntoIterator<Item = (&'a ServiceName, Awaited)>,
+    services: &[ServiceStatus],
+) -> BTreeMap<ServiceName, Verdict> {
+    let services: BTreeMap<&ServiceName, &ServiceStatus> =
+        services.iter().map(|service| (&service.name, service)).collect();
+    let (mut verdicts, mut settling) = (BTreeMap::new(), Vec::new());
+    for (name, awaited) in awaited {
+        let service = services.get(name).copied();
+        verdicts.insert(name.clone(), awaited.verdict(service));
+        settling.extend(service.filter(|_| matches!(awaited, Awaited::Settled | Awaited::Started)));
+    }
+    // Each turn ends one of them.
+    while let Some(service) = settling.iter().find(|service| waits_in_vain(service, &verdicts)) {
+        verdicts.insert(service.name.clone(), Verdict::Degraded);
+    }
+    while let Some(service) = services.values().find(|service| follows_canary(service, &verdicts)) {
+        verdicts.insert(service.name.clone(), Verdict::Canary);
+    }
+    verdicts
+}
+
+/// Whether a rollout continues only after a user has promoted the canary of a dependency.
+fn follows_canary(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
+    let is_canary = |waiting: &Waiting| {
+        let Waiting::ForDependency { service: needed } = waiting else { return false };
+        verdicts.get(&ServiceName::new(service.name.project.clone(), needed.clone())) == Some(&Verdict::Canary)
+    };
+    let is_going = verdicts.get(&service.name) == Some(&Verdict::Going) && service.rollout.is_some();
+    is_going && service.waiting.iter().any(is_canary)
+}
+
+fn waits_in_vain(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
+    let in_vain = |waiting: &Waiting| {
+        let Waiting::ForDependency { service: needed } = waiting else { return false };
+        let needed = ServiceName::new(service.name.project.clone(), needed.clone());
+        verdicts.get(&needed).is_some_and(|verdict| verdict.is_failure())
+    };
+    let goes_on = verdicts.get(&service.name) == Some(&Verdict::Going) && service.rollout.is_none();
+    goes_on && service.waiting.iter().any(in_vain)
+}
+
+fn settled(service: &ServiceStatus) -> Verdict {
+    let was_given_up = service.receipt_of(service.revision).is_some_and(|receipt| receipt.outcome == Outcome::Failed);
+    match (&service.rollout, service.state) {
+        (_, ServiceState::Canary) => Verdict::Canary,
+        (Some(_), _) => Verdict::Going,
+        (None, ServiceState::Running | ServiceState::Stopped) => Verdict::Done,
+        (None, ServiceState::CrashLooping | ServiceState::Failing) => Verdict::Degraded,
+        (None, ServiceState::Degraded) if was_given_up => Verdict::Degraded,
+        (
+            None,
+            ServiceState::Starting
+            | ServiceState::Updating
+            | ServiceState::RollingBack
+            | ServiceState::Degraded
+            | ServiceState::Removing,
+        ) => Verdict::Going,
+    }
+}
+
+/// The count is the change: a rollout that it joined can fail or be replaced without undoing it.
+fn scaled(revision: Revision, replicas: u32, service: &ServiceStatus) -> Verdict {
+    let verdict = match rolled_out(revision, service) {
+        Verdict::RolledBack | Verdict::Overtaken if service.wanted == replicas => settled(service),
+        verdict => verdict,
+    };
+    if verdict == Verdict::Canary && service.ready < replicas { Verdict::Going } else { verdict }
+}
+
+fn rolled_out(revision: Revision, service: &ServiceStatus) -> Verdict {
+    let ended = service.receipt_of(revision).map(|receipt| receipt.outcome);
+    let is_as_asked = matches!(service.state, ServiceState::Running | ServiceState::Stopped);
+    match (&service.rollout, ended) {
+        (Some(rollout), _) if rollout.to == revision => {
+            if service.state == ServiceState::Canary {
+                Verdict::Canary
+            } else {
+                Verdict::Going
+            }
+        }
+        (_, Some(Outcome::Done)) => Verdict::Done,
+        (None, Some(Outcome::RolledBack)) if is_as_asked => Verdict::RolledBack,
+        // A later rollout does not change how this one ended.
+        (Some(_), Some(Outcome::RolledBack)) => Verdict::RolledBack,
+        (None, Some(Outcome::RolledBack)) | (_, Some(Outcome::Failed)) => Verdict::Degraded,
+        (Some(_), None) => Verdict::Overtaken,
+        (None, None) if service.revision == revision => {
+            if is_as_asked {
+                Verdict::Done
+            } else {
+                Verdict::Going
+            }
+        }
+        (None, None) if service.revision > revision => Verdict::Overtaken,
+        (None, None) => Verdict::RolledBack,
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use orca_model::report::traffic::TrafficBaseline;
+    use orca_model::spec::Strategy;
+    use orca_model::state::{Receipt, Window};
+    use orca_model::status::RolloutStatus;
+    use orca_model::time::Timestamp;
+
+    use super::*;
+
+    pub fn service(name: &str, revision: u64, state: ServiceState) -> ServiceStatus {
+        ServiceStatus {
+            name: name.parse().unwrap(),
+            state,
+            source: "myorg/api:1".to_owned(),
+            module: false,
+            job: false,
+            revision: Revision(revision),
+            digest: None,
+            strategy: Strategy::Rolling,
+            wanted: 1,
+            ready: 1,
+            replicas: Vec::new(),
+            routes: Vec::new(),
+            https_routes: Vec::new(),
+            ports: BTreeMap::new(),
+            schedules: BTreeMap::new(),
+            backups: Vec::new(),
+            rollout: None,
+            waiting: Vec::new(),
+            pinned_by: Vec::new(),
+            outdated_secrets: Vec::new(),
+            why: None,
+            recent: Window::default(),
+            last_receipt: None,
+        }
+    }
+
+    pub fn rollout(to: u64, from: u64) -> RolloutStatus {
+        RolloutStatus {
+            to: Revision(to),
+            from: Some(Revision(from)),
+            started: Timestamp(0),
+            back: false,
+            because: None,
+            ready_timeout_secs: 120,
+        }
+    }
+
+    pub fn receipt(revision: u64, outcome: Outcome) -> Receipt {
+        Receipt {
+            revision: Revision(revision),
+            from: None,
+            outcome,
+            started: Timestamp(0),
+            ended: Timestamp(1),
+            replaced: 0,
+            before: Window::default(),
+            during: Window::default(),
+            after: None,
+            failure: None,
+            gap_ms: None,
+            tally: TrafficBaseline::default(),
+        }
+    }
+
+    #[test]
+    fn every_end_of_a_rollout_is_told_apart() {
+        let awaited = Awaited::Revision(Revision(5));
+        let with = |revision: u64, state: ServiceState, rollout, ended: Option<(u64, Outcome)>| {
+            let mut service = service("shop/api", revision, state);
+            service.rollout = rollout;
+            if state == ServiceState::Canary {
+                service.waiting = vec![Waiting::ForPromotion { revision: Revision(revision), weight: 10 }];
+            }
+            service.last_receipt = ended.map(|(revision, outcome)| receipt(revision, outcome));
+            awaited.verdict(Some(&service))
+        };
+        let (running, updating) = (ServiceState::Running, ServiceState::Updating);
+        assert_eq!(awaited.verdict(None), Verdict::Overtaken);
+        assert_eq!(Awaited::Removed.verdict(None), Verdict::Done);
+        assert_eq!(with(5, updating, Some(rollout(5, 4)), Some((4, Outcome::Done))), Verdict::Going);
+        assert_eq!(with(4, ServiceState::RollingBack, Some(rollout(5, 4)), None), Verdict::Going);
+        assert_eq!(with(5, ServiceState::Canary, Some(rollout(5, 4)), None), Verdict::Canary);
+        assert_eq!(with(6, updating, Some(rollout(6, 4)), Some((5, Outcome::RolledBack))), Verdict::RolledBack);
+        assert_eq!(with(5, running, None, Some((5, Outcome::Done))), Verdict::Done);
+        assert_eq!(with(6, updating, Some(rollout(6, 5)), Some((5, Outcome::Done))), Verdict::Done);
+        assert_eq!(with(4, running, None, Some((5, Outcome::RolledBack))), Verdict::RolledBack);
+        assert_eq!(with(4, ServiceState::Degraded, None, Some((5, Outcome::RolledBack))), Verdict::Degraded);
+        assert_eq!(with(5, ServiceState::Failing, None, Some((5, Outcome::Failed))), Verdict::Degraded);
+        assert_eq!(with(6, updating, Some(rollout(6, 4)), None), Verdict::Overtaken);
+        assert_eq!(with(5, ServiceState::Removing, None, None), Verdict::Overtaken);
+    }
+
+    #[test]
+    fn a_deploy_does_not_wait_for_the_dependant_of_a_canary() {
+        let mut services =
+            [service("shop/api", 5, ServiceState::Canary), service("shop/worker", 5, ServiceState::Updating)];
+        services.iter_mut().for_each(|service| service.rollout = Some(rollout(5, 4)));
+        services[0].waiting = vec![Waiting::ForPromotion { revision: Revision(5), weight: 10 }];
+        services[1].waiting = vec![Waiting::ForDependency { service: "api".parse().unwrap() }];
+        let awaited = services.iter().map(|service| (&service.name, Awaited::Revision(Revision(5))));
+        assert!(verdicts(awaited, &services).values().all(|verdict| *verdict == Verdict::Canary));
+    }
+
+    #[test]
+    fn what_waits_for_a_service_that_failed_is_not_waited_for() {
+        let mut services = ["shop/api", "shop/db", "shop/worker"].map(|name| service(name, 1, ServiceState::Starting));
+        let all = |services: &[ServiceStatus], verdict| {
+            let awaited = services.iter().map(|service| (&service.name, Awaited::Settled));
+            verdicts(awaited, services).values().all(|is| *is == verdict)
+        };
+        for (at, needs) in [(0, "db"), (2, "api")] {
+            services[at].waiting = vec![Waiting::ForDependency { service: needs.parse().unwrap() }];
+        }
+        services[1].state = ServiceState::Failing;
+        assert!(all(&services, Verdict::Degraded));
+        // Unless it is on its way again.
+        services[1].state = ServiceState::Starting;
+        assert!(all(&services, Verdict::Going));
+    }
+
+    #[test]
+    fn a_deploy_waits_for_the_verdict_of_auto_promote_and_a_scale_only_for_its_replicas() {
+        let (revision, until) = (Revision(5), Timestamp(1));
+        let mut canary = service("shop/api", 5, ServiceState::Canary);
+        canary.rollout = Some(rollout(5, 4));
+        canary.waiting = vec![Waiting::ForMeasurement { revision, weight: 10, until, requests: 0, requests_min: 20 }];
+        assert_eq!(Awaited::Revision(revision).verdict(Some(&canary)), Verdict::Going);
+        assert_eq!(Awaited::Scaled(revision, 3).verdict(Some(&canary)), Verdict::Going);
+        canary.ready = 3;
+        assert_eq!(Awaited::Scaled(revision, 3).verdict(Some(&canary)), Verdict::Canary);
+    }
+
+    #[test]
+    fn a_scale_succeeds_if_its_count_outlasts_the_rollout_that_it_joined() {
+        let mut api = service("shop/api", 4, ServiceState::Running);
+        api.last_receipt = Some(receipt(6, Outcome::RolledBack));
+        assert_eq!(Awaited::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::RolledBack);
+        api.wanted = 3;
+        assert_eq!(Awaited::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::Done);
+    }
+
+    #[test]
+    fn the_opposite_command_ends_the_wait_with_a_conflict() {
+        let verdict = |awaited: Awaited, state| awaited.verdict(Some(&service("shop/api", 1, state)));
+        assert_eq!(verdict(Awaited::Stopped, ServiceState::Starting), Verdict::Overtaken);
+        assert_eq!(verdict(Awaited::Stopped, ServiceState::Stopped), Verdict::Done);
+        assert_eq!(verdict(Awaited::Started, ServiceState::Stopped), Verdict::Overtaken);
+        assert_eq!(verdict(Awaited::Started, ServiceState::Running), Verdict::Done);
+        assert_eq!(verdict(Awaited::Removed, ServiceState::Updating), Verdict::Overtaken);
+        assert_eq!(verdict(Awaited::Removed, ServiceState::Removing), Verdict::Going);
+    }
+
+    #[test]
+    fn a_canary_that_was_promoted_is_waited_for() {
+        let mut canary = service("shop/api", 5, ServiceState::Canary);
+        canary.rollout = Some(rollout(5, 4));
+        canary.waiting = vec![Waiting::ForPromotion { revision: Revision(5), weight: 10 }];
+        assert_eq!(Awaited::Settled.verdict(Some(&canary)), Verdict::Canary);
+        assert_eq!(Awaited::Revision(Revision(5)).verdict(Some(&canary)), Verdict::Canary);
+        assert_eq!(Awaited::Promoted(Revision(5)).verdict(Some(&canary)), Verdict::Going);
+    }
+}

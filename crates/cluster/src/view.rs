@@ -1,0 +1,416 @@
+//! A combined view of the replicated state and the latest reports: acknowledged routing tables, requests in flight, and
+//! traffic over an interval. Plans, diagnoses and statuses are all computed from it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::report::port_traffic::PortTraffic;
+use orca_model::report::replica::{Observed, Phase, ReplicaReport};
+use orca_model::report::traffic::{Counters, InFlight, ProxyCount, Traffic, TrafficBaseline, TrafficDelta};
+use orca_model::spec::ExposedPort;
+use orca_model::state::{Availability, Node, NodeRole, Placement, PlacementState, State, Window};
+use orca_model::time::Timestamp;
+
+use crate::inventory::{Inventory, LATE_AFTER, REPORTS_WITHIN};
+
+#[derive(Debug, Clone, Copy)]
+pub struct View<'a> {
+    pub state: &'a State,
+    pub inventory: &'a Inventory,
+    /// The goal last sent to each node, and the generation it came from.
+    pub sent: &'a BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
+    /// Each service's traffic in the last minute.
+    pub recent: &'a BTreeMap<ServiceName, Window>,
+    pub now: Timestamp,
+}
+
+impl View<'_> {
+    /// What the clock of the leader's machine shows: for schedules, and for nothing that has a length.
+    pub fn wall(&self) -> Timestamp {
+        self.inventory.clock().at(self.now)
+    }
+
+    /// The nodes that are not given up, and for how long each has been silent.
+    fn silences(&self) -> impl Iterator<Item = Duration> {
+        let living = self.state.nodes.iter().filter(|(_, node)| !node.dead);
+        living.map(|(id, _)| self.inventory.silence(*id, self.now))
+    }
+
+    /// Whether more than half of the nodes fall silent at once. Then the fault is probably on our side, and no replica is
+    /// better off by what we would do about it.
+    pub fn is_cut_off(&self) -> bool {
+        let late = self.silences().filter(|silence| *silence >= LATE_AFTER).count();
+        late * 2 > self.silences().count()
+    }
+
+    /// Whether a node has been silent for so long that others should not count on its replicas.
+    pub fn is_suspect(&self, node: NodeId) -> bool {
+        self.inventory.is_silent(node, self.now) && !self.is_cut_off()
+    }
+
+    /// Whether a node has been silent for so long that its replicas should be placed elsewhere.
+    pub fn is_lost(&self, node: NodeId) -> bool {
+        self.now >= self.inventory.dead_at(node) && !self.is_cut_off()
+    }
+
+    /// The report of a replica that may receive requests: it is placed to serve, was last reported ready, and its node
+    /// is not suspect.
+    pub fn serving_report(&self, replica: ReplicaId, placement: &Placement) -> Option<&ReplicaReport> {
+        let report = self.inventory.replica(placement.node, replica)?;
+        let is_ready = placement.state == PlacementState::Serve && report.phase == Phase::Ready;
+        (is_ready && !self.is_suspect(placement.node)).then_some(report)
+    }
+
+    /// Whether enough is known to judge: each node has said what runs there, or is silent, or had its time. Before that, a
+    /// replica that runs well looks the same as one that is gone.
+    pub fn is_informed(&self) -> bool {
+        let mut living = self.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id);
+        self.now.since(self.inventory.began()) >= REPORTS_WITHIN
+            || living.all(|node| self.inventory.heard(node).is_some() || self.is_suspect(node))
+    }
+
+    /// Whether a node that is to leave can be removed: nothing is on it, and it has no vote in the control plane, which would
+    /// count on it.
+    pub fn may_go(&self, node: NodeId) -> bool {
+        let State { nodes, placements, .. } = self.state;
+        let Some(record) = nodes.get(&node).filter(|record| record.duty == Availability::Leave) else { return false };
+        let is_server = |node: &Node| node.role == NodeRole::Server;
+        let is_needed = is_server(record)
+            && (self.inventory.votes(node) != Some(false)
+                || nodes.values().filter(|node| is_server(node)).count() == 1);
+        !is_needed
+            && self.state.kept_on(node).next().is_none()
+            && placements.values().all(|placement| placement.node != node)
+    }
+
+    /// Whether every proxy uses tables made from this generation or a later one. A node that is merely silent may
+    /// go on serving by older ones, so it counts until it is given up.
+    pub fn acknowledged(&self, generation: Generation) -> bool {
+        let mut counting = self.state.nodes.iter().filter(|(id, node)| !node.dead || self.is_back(**id));
+        counting.all(|(node, _)| self.uses(*node, generation))
+    }
+
+    /// The same, of the nodes that are heard. Silence acknowledges nothing: where none is heard, it is not so.
+    pub fn acknowledged_by_heard(&self, generation: Generation) -> bool {
+        let mut nodes = self.serving_nodes().peekable();
+        nodes.peek().is_some() && nodes.all(|node| self.uses(node, generation))
+    }
+
+    fn uses(&self, node: NodeId, generation: Generation) -> bool {
+        self.inventory.observed(node).is_some_and(|seen| seen.acknowledged.1 >= generation)
+    }
+
+    /// Whether every node that counts uses the newest tables it was sent.
+    pub fn tables_in_use(&self) -> bool {
+        self.serving_nodes().all(|node| match (self.sent.get(&node), self.inventory.observed(node)) {
+            (Some((number, _)), Some(seen)) => seen.acknowledged.0 >= *number,
+            _ => false,
+        })
+    }
+
+    /// Requests and upgraded connections that some proxy still has with this replica, and scheduled runs it has not
+    /// ended.
+    pub fn in_flight(&self, replica: ReplicaId) -> u64 {
+        let busy = self.busy(replica);
+        let requests = u64::from(busy.requests) + u64::from(busy.upgraded);
+        let service = self.state.placements.get(&replica).and_then(|p| self.state.services.get(&p.service));
+        let records = service.into_iter().flat_map(|deployed| deployed.schedules.values());
+        let runs = records.filter(|record| record.run.is_some_and(|run| run.replica == replica)).count();
+        requests + runs as u64
+    }
+
+    /// A replica's open traffic, summed over all nodes.
+    pub fn busy(&self, replica: ReplicaId) -> InFlight {
+        let mut total = InFlight::default();
+        let reports = self.inventory.all().filter_map(|(_, seen)| seen.traffic.in_flight.get(&replica));
+        reports.for_each(|busy| total.add(*busy));
+        total
+    }
+
+    /// A service's counters, summed over all proxies.
+    pub fn totals(&self, service: &ServiceName) -> Counters {
+        let mut totals = Counters::default();
+        for (_, seen) in self.inventory.all() {
+            if let Some(traffic) = seen.traffic.services.get(service) {
+                totals.add(&traffic.total());
+            }
+        }
+        totals
+    }
+
+    /// What came to an exposed port, summed over all nodes.
+    pub fn port(&self, port: ExposedPort) -> PortTraffic {
+        let mut total = PortTraffic::default();
+        for (_, seen) in self.inventory.all() {
+            if let Some(traffic) = seen.facts.ports.get(&port) {
+                total.add(traffic);
+            }
+        }
+        total
+    }
+
+    /// What every proxy that was heard has counted of a service so far.
+    pub fn tally(&self, service: &ServiceName) -> TrafficBaseline {
+        self.tally_of(|traffic| traffic.total(service))
+    }
+
+    /// Of the requests that replicas of one template have answered.
+    pub fn tally_of_template(&self, service: &ServiceName, template: Revision) -> TrafficBaseline {
+        self.tally_of(|traffic| traffic.of_template(service, template))
+    }
+
+    fn tally_of(&self, count: impl Fn(&Traffic) -> Counters) -> TrafficBaseline {
+        let proxies = self.inventory.all().map(|(node, seen)| (node, &seen.traffic));
+        let counted = |t: &Traffic| ProxyCount { started: t.started, gaps: t.gaps, counted: count(t) };
+        TrafficBaseline(proxies.map(|(node, traffic)| (node, counted(traffic))).collect())
+    }
+
+    /// What was counted of a service since this tally of it, which was taken at that time. Each proxy that has lived since
+    /// then counts for itself; it is exact as long as none of them has ended without handing over.
+    pub fn counted_since(&self, service: &ServiceName, tally: &TrafficBaseline, at: Timestamp) -> TrafficDelta {
+        self.difference(tally, at, |traffic| traffic.total(service))
+    }
+
+    /// What was counted of a service since these reports, which were the newest of each node at that time.
+    pub fn counted_since_reports(
+        &self,
+        service: &ServiceName,
+        reports: &BTreeMap<NodeId, Arc<Observed>>,
+        at: Timestamp,
+    ) -> TrafficDelta {
+        if self.has_counted_nothing(service, reports) {
+            // Most services of many are asked nothing for most of the time.
+            let at_least = reports.keys().any(|node| self.inventory.is_silent(*node, self.now));
+            return TrafficDelta { at_least, ..TrafficDelta::default() };
+        }
+        let count = |traffic: &Traffic| {
+            let (started, gaps) = (traffic.started, traffic.gaps);
+            ProxyCount { started, gaps, counted: traffic.total(service) }
+        };
+        let tally = TrafficBaseline(reports.iter().map(|(node, seen)| (*node, count(&seen.traffic))).collect());
+        self.counted_since(service, &tally, at)
+    }
+
+    /// Whether the same proxies are heard now as then, and share with those reports what they say of the service.
+    fn has_counted_nothing(&self, service: &ServiceName, reports: &BTreeMap<NodeId, Arc<Observed>>) -> bool {
+        let mut now = self.inventory.all();
+        let is_same = |(node, then): (&NodeId, &Arc<Observed>)| {
+            let Some((_, seen)) = now.next().filter(|(other, _)| other == node) else { return false };
+            let (then, seen) = (&then.traffic, &seen.traffic);
+            let shares = match (then.services.get(service), seen.services.get(service)) {
+                (Some(then), Some(seen)) => Arc::ptr_eq(then, seen),
+                (None, None) => true,
+                (Some(_), None) | (None, Some(_)) => false,
+            };
+            let is_over_before = |traffic: &Traffic| traffic.started < then.started;
+            shares
+                && (then.started, then.gaps) == (seen.started, seen.gaps)
+                && self.inventory.ended(*node).all(is_over_before)
+        };
+        reports.iter().all(is_same) && now.next().is_none()
+    }
+
+    /// The same, of one template.
+    pub fn counted_of_template(
+        &self,
+        service: &ServiceName,
+        template: Revision,
+        tally: &TrafficBaseline,
+        at: Timestamp,
+    ) -> TrafficDelta {
+        self.difference(tally, at, |traffic| traffic.of_template(service, template))
+    }
+
+    fn difference(&self, tally: &TrafficBaseline, at: Timestamp, count: impl Fn(&Traffic) -> Counters) -> TrafficDelta {
+        let mut counted = TrafficDelta::default();
+        for (node, seen) in self.inventory.all() {
+            let base = tally.0.get(&node);
+            let lives = self.inventory.ended(node).chain([&seen.traffic]);
+            for traffic in lives {
+                match base {
+                    Some(base) if traffic.started == base.started => {
+                        counted.counters.add(&count(traffic).since(&base.counted));
+                        counted.at_least |= traffic.started != seen.traffic.started || traffic.gaps != base.gaps;
+                    }
+                    // Over before the tally.
+                    Some(base) if traffic.started < base.started => {}
+                    Some(_) => {
+                        counted.counters.add(&count(traffic));
+                        counted.at_least = true;
+                    }
+                    None if traffic.started >= at => counted.counters.add(&count(traffic)),
+                    // It was there and not heard: how much of what it has counted is new, nobody knows.
+                    None => counted.at_least = true,
+                }
+            }
+            counted.at_least |= self.inventory.is_silent(node, self.now);
+        }
+        counted.at_least |= tally.0.keys().any(|node| self.inventory.heard(*node).is_none());
+        counted
+    }
+
+    /// When the counters that [`totals`](View::totals) sums were read.
+    pub fn counted_at(&self) -> Timestamp {
+        self.inventory.all().map(|(_, seen)| seen.traffic.at).max().unwrap_or(self.now)
+    }
+
+    fn serving_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let nodes = self.state.nodes.iter();
+        let serving = nodes.filter(|(id, node)| match node.dead {
+            true => self.is_back(**id),
+            false => !self.inventory.is_silent(**id, self.now),
+        });
+        serving.map(|(id, _)| *id)
+    }
+
+    /// Whether a node that was given up is heard again. Its proxy may have gone on by old tables all the while, and counts
+    /// from the first report on, before the state says that it is back.
+    fn is_back(&self, node: NodeId) -> bool {
+        self.inventory.heard(node).is_some() && !self.inventory.is_silent(node, self.now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::id::Label;
+    use orca_model::report::replica::Observed;
+    use orca_model::report::traffic::ServiceTraffic;
+
+    use super::*;
+
+    const N1: NodeId = NodeId(1);
+    const N2: NodeId = NodeId(2);
+    const T: Timestamp = Timestamp(1_000_000);
+
+    fn web() -> ServiceName {
+        ServiceName::new(Label::new("app").unwrap(), Label::new("web").unwrap())
+    }
+
+    /// A leader's inventory, told what proxies have counted.
+    struct Counting {
+        inventory: Inventory,
+        now: Timestamp,
+    }
+
+    impl Counting {
+        fn new() -> Counting {
+            Counting { inventory: Inventory::new(T), now: T }
+        }
+
+        /// A node's proxy, started so many seconds after [`T`], has answered so many requests by now.
+        fn hear(&mut self, node: NodeId, started: u64, requests: u64) -> &mut Counting {
+            self.hear_with(node, started, requests, 0)
+        }
+
+        fn hear_with(&mut self, node: NodeId, started: u64, requests: u64, gaps: u64) -> &mut Counting {
+            let counters = Counters { requests, ..Counters::default() };
+            let service = ServiceTraffic { revisions: BTreeMap::from([(Revision(1), counters)]), ..Default::default() };
+            let started = T + Duration::from_secs(started);
+            let services = BTreeMap::from([(web(), Arc::new(service))]);
+            let traffic = Traffic { at: self.now, started, gaps, services, ..Traffic::default() };
+            self.inventory.record(node, Observed { at: self.now, traffic, ..Observed::default() }, self.now);
+            self
+        }
+
+        fn wait(&mut self, seconds: u64) -> &mut Counting {
+            self.now = self.now + Duration::from_secs(seconds);
+            self
+        }
+
+        fn with<R>(&self, look: impl FnOnce(View<'_>) -> R) -> R {
+            let (state, sent, recent) = (State::default(), BTreeMap::new(), BTreeMap::new());
+            look(View { state: &state, inventory: &self.inventory, sent: &sent, recent: &recent, now: self.now })
+        }
+
+        fn tally(&self) -> (TrafficBaseline, Timestamp) {
+            self.with(|view| (view.tally(&web()), view.counted_at()))
+        }
+
+        /// Requests since then, and whether these are all.
+        fn since(&self, (tally, at): &(TrafficBaseline, Timestamp)) -> (u64, &'static str) {
+            let counted = self.with(|view| view.counted_since(&web(), tally, *at));
+            (counted.counters.requests, if counted.at_least { "at least" } else { "exactly" })
+        }
+    }
+
+    #[test]
+    fn what_is_counted_between_two_moments_is_exact_while_no_proxy_restarts() {
+        let mut counting = Counting::new();
+        let before = counting.hear(N1, 0, 100).hear(N2, 0, 10).wait(5).tally();
+        assert_eq!(counting.hear(N1, 0, 150).hear(N2, 0, 11).since(&before), (51, "exactly"));
+    }
+
+    #[test]
+    fn a_proxy_that_restarts_takes_nothing_from_what_was_counted() {
+        let mut counting = Counting::new();
+        let before = counting.hear(N1, 0, 100).hear(N2, 0, 10).wait(5).tally();
+        counting.hear(N1, 0, 150).wait(5);
+        assert_eq!(counting.hear(N1, 8, 3).hear(N2, 0, 20).since(&before), (50 + 3 + 10, "at least"));
+        // More than before the restart: no smaller number gives it away.
+        assert_eq!(counting.hear(N1, 8, 700).since(&before), (50 + 700 + 10, "at least"));
+        assert_eq!(counting.wait(1).hear(N1, 11, 1).hear(N2, 0, 20).since(&before), (50 + 700 + 1 + 10, "at least"));
+        // Between two later moments nothing was restarted.
+        let later = counting.tally();
+        assert_eq!(counting.hear(N1, 11, 5).since(&later), (4, "exactly"));
+    }
+
+    #[test]
+    fn another_leader_goes_on_counting_where_the_one_before_began() {
+        let before = Counting::new().hear(N1, 0, 100).hear(N2, 0, 10).wait(5).tally();
+        let mut counting = Counting::new();
+        assert_eq!(counting.wait(6).hear(N1, 0, 130).hear(N2, 0, 12).since(&before), (32, "exactly"));
+        // What the proxy of n1 had counted before its restart is told to nobody who leads now.
+        let mut counting = Counting::new();
+        assert_eq!(counting.wait(6).hear(N1, 6, 400).hear(N2, 0, 12).since(&before), (402, "at least"));
+        // Of n2 nothing was heard yet.
+        let mut counting = Counting::new();
+        assert_eq!(counting.wait(6).hear(N1, 0, 130).since(&before), (30, "at least"));
+    }
+
+    #[test]
+    fn a_proxy_that_is_killed_while_it_hands_over_leaves_the_least() {
+        let mut counting = Counting::new();
+        let before = counting.hear_with(N1, 0, 100, 1).wait(5).tally();
+        assert_eq!(counting.hear_with(N1, 0, 150, 1).since(&before), (50, "exactly"));
+        assert_eq!(counting.hear_with(N1, 0, 170, 2).since(&before), (70, "at least"));
+        // A successor that had reported what it has counted, and has taken it along.
+        assert_eq!(counting.hear_with(N1, 0, 90, 2).since(&before), (0, "at least"));
+    }
+
+    #[test]
+    fn what_a_node_counted_before_it_was_first_heard_is_not_of_this_rollout() {
+        let mut counting = Counting::new();
+        let before = counting.wait(5).hear(N1, 0, 100).tally();
+        assert_eq!(counting.hear(N1, 0, 101).hear(N2, 0, 9_000).since(&before), (1, "at least"));
+        let mut counting = Counting::new();
+        let before = counting.wait(5).hear(N1, 0, 100).tally();
+        assert_eq!(counting.hear(N1, 0, 101).hear(N2, 7, 20).since(&before), (21, "exactly"));
+    }
+
+    #[test]
+    fn counted_from_reports_is_what_is_counted_from_a_tally() {
+        for what in ["nothing", "a request", "a restart", "a gap", "silence", "another node"] {
+            let mut counting = Counting::new();
+            let (tally, at) = counting.hear(N1, 0, 100).hear(N2, 0, 10).wait(5).tally();
+            let reports: BTreeMap<_, _> =
+                counting.inventory.reports().map(|(node, seen)| (node, Arc::clone(seen))).collect();
+            counting.wait(1);
+            // The next report of N1 has in common with the one before all that was counted.
+            let next = counting.inventory.observed(N1).unwrap().clone();
+            counting.inventory.record(N1, next, counting.now);
+            match what {
+                "a request" => _ = counting.hear(N2, 0, 11),
+                "a restart" => _ = counting.hear(N2, 6, 3),
+                "a gap" => _ = counting.hear_with(N2, 0, 10, 1),
+                "silence" => _ = counting.wait(60),
+                "another node" => _ = counting.hear(NodeId(3), 6, 1),
+                _ => {}
+            }
+            let by_tally = counting.with(|view| view.counted_since(&web(), &tally, at));
+            let by_reports = counting.with(|view| view.counted_since_reports(&web(), &reports, at));
+            assert_eq!(by_reports, by_tally, "{what}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Renders the table of Compose keys, [`orca_config::compose_keys`], for docs/compose.md. A test checks that the
+//! importer behaves as the table specifies.
+
+use std::fmt::Write as _;
+
+pub use orca_config::compose_keys::{Key, KeySupport, Section};
+
+/// The tables of docs/compose.md.
+pub fn document() -> String {
+    let mut out = String::new();
+    let mut before = "";
+    for section in Section::ALL {
+        let (title, prefix) = title(section);
+        if title != before {
+            let header = "| Compose key | Support | Orca key | Notes |\n|---|---|---|---|\n";
+            let _ = write!(out, "{}### {title}\n\n{header}", if before.is_empty() { "" } else { "\n" });
+            before = title;
+        }
+        // Keys with identical entries share a row.
+        let mut rows: Vec<(Key, Vec<String>)> = Vec::new();
+        for key in section.keys() {
+            let shown = match prefix.split_once(" and ") {
+                Some((first, second)) => format!("`{first}{0}`, `{second}{0}`", key.name),
+                None => format!("`{prefix}{}`", key.name),
+            };
+            let is_same = |(row, _): &&mut (Key, Vec<String>)| {
+                !key.remark.is_empty() && (row.fate, row.ours, row.remark) == (key.fate, key.ours, key.remark)
+            };
+            match rows.iter_mut().find(is_same) {
+                Some((_, names)) => names.push(shown),
+                None => rows.push((*key, vec![shown])),
+            }
+        }
+        for (Key { fate, ours, remark, .. }, names) in rows {
+            let verdict = match fate {
+                KeySupport::Same => "same",
+                KeySupport::Renamed => "renamed",
+                KeySupport::Differs => "differs",
+                KeySupport::Needless => "not needed",
+                KeySupport::Absent => "unsupported",
+            };
+            let ours = if ours.is_empty() { "–".to_owned() } else { format!("`{ours}`") };
+            let remark = remark.replace('|', "\\|");
+            let _ = writeln!(out, "| {} | {verdict} | {ours} | {remark} |", names.join(", "));
+        }
+    }
+    out
+}
+
+/// The heading of a section in docs/compose.md, and the prefix of its keys.
+fn title(section: Section) -> (&'static str, &'static str) {
+    match section {
+        Section::File => ("Top level", ""),
+        Section::Include => ("Top level", "include[]."),
+        Section::Service => ("Service", ""),
+        Section::Extends => ("Service", "extends."),
+        Section::Dependency => ("Service", "depends_on.NAME."),
+        Section::Probe => ("Service", "healthcheck."),
+        Section::Logging => ("Service", "logging."),
+        Section::Port => ("Service", "ports[]."),
+        Section::Mount => ("Service", "volumes[]."),
+        Section::EnvFile => ("Service", "env_file[]."),
+        Section::FileMount => ("Service", "configs[]. and secrets[]."),
+        Section::ServiceNetwork => ("Service", "networks.NAME."),
+        Section::Build => ("Service `build`", "build."),
+        Section::Deploy => ("Service `deploy`", "deploy."),
+        Section::Resources => ("Service `deploy`", "deploy.resources."),
+        Section::Limits => ("Service `deploy`", "deploy.resources.limits."),
+        Section::Reservations => ("Service `deploy`", "deploy.resources.reservations."),
+        Section::Placement => ("Service `deploy`", "deploy.placement."),
+        Section::RestartPolicy => ("Service `deploy`", "deploy.restart_policy."),
+        Section::Volume => ("Top-level `volumes`", "volumes.NAME."),
+        Section::Network => ("Top-level `networks`", "networks.NAME."),
+        Section::Config => ("Top-level `configs`", "configs.NAME."),
+        Section::Secret => ("Top-level `secrets`", "secrets.NAME."),
+    }
+}

@@ -1,0 +1,403 @@
+//! Converts published ports. Compose maps host ports to container ports regardless of protocol. Orca routes HTTP
+//! through its proxy by domain and exposes everything else directly, so each port must be classified.
+
+use std::collections::BTreeMap;
+
+use orca_config::toml::Kind;
+
+use crate::keys::Section;
+use crate::problem::{SourceSpan, printable};
+use crate::reader::{Fields, Report, Weight};
+use crate::write::{Item, Table};
+use crate::yaml::{Node, Value};
+
+/// Most ports of one range that are listed one by one; `expose` can have 32.
+const RANGE_MAX: u16 = 32;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct PublishedPort {
+    at: SourceSpan,
+    address: Option<String>,
+    host: Option<u16>,
+    container: u16,
+    is_udp: bool,
+    /// By `app_protocol`.
+    is_http: Option<bool>,
+}
+
+/// What is known of well-known images: the port, and whether it is for HTTP.
+const IMAGES: &[(&str, u16, bool)] = &[
+    ("postgres", 5432, false),
+    ("postgresql", 5432, false),
+    ("postgis", 5432, false),
+    ("pgvector", 5432, false),
+    ("timescaledb", 5432, false),
+    ("pgbouncer", 5432, false),
+    ("mysql", 3306, false),
+    ("mariadb", 3306, false),
+    ("percona", 3306, false),
+    ("redis", 6379, false),
+    ("redis-stack-server", 6379, false),
+    ("valkey", 6379, false),
+    ("keydb", 6379, false),
+    ("dragonfly", 6379, false),
+    ("mongo", 27017, false),
+    ("mongodb", 27017, false),
+    ("memcached", 11211, false),
+    ("rabbitmq", 5672, false),
+    ("kafka", 9092, false),
+    ("nats", 4222, false),
+    ("eclipse-mosquitto", 1883, false),
+    ("cassandra", 9042, false),
+    ("etcd", 2379, false),
+    ("zookeeper", 2181, false),
+    ("mailhog", 8025, true),
+    ("mailpit", 8025, true),
+    ("clickhouse-server", 8123, true),
+    ("elasticsearch", 9200, true),
+    ("opensearch", 9200, true),
+    ("meilisearch", 7700, true),
+    ("minio", 9000, true),
+    ("nginx", 80, true),
+    ("httpd", 80, true),
+    ("caddy", 80, true),
+    ("traefik", 80, true),
+    ("adminer", 8080, true),
+    ("grafana", 3000, true),
+    ("prometheus", 9090, true),
+    ("chrome", 9222, true),
+];
+
+/// Ports that are never for HTTP, whatever listens there.
+const NOT_HTTP: &[u16] = &[
+    21, 22, 25, 53, 110, 143, 222, 389, 465, 587, 636, 993, 995, 1025, 1194, 1433, 1521, 1883, 2022, 2181, 2222, 2379,
+    3306, 3478, 4222, 5060, 5222, 5432, 5433, 5672, 6379, 6380, 6667, 8883, 9042, 9092, 11211, 25565, 27017, 51820,
+];
+
+/// How a port is reached from outside.
+enum Role {
+    /// Through the proxy, by domain.
+    Web,
+    /// As it is, on every node.
+    Exposed,
+    /// From the machine itself alone.
+    Local,
+}
+
+impl PublishedPort {
+    fn is_http(&self, known: Option<(u16, bool)>) -> bool {
+        self.is_http.unwrap_or_else(|| match known {
+            Some((known, is_http)) if known == self.container => is_http,
+            _ => !NOT_HTTP.contains(&self.container),
+        })
+    }
+
+    fn role(&self, known: Option<(u16, bool)>) -> Role {
+        let is_local = self.address.as_deref().is_some_and(|address| address.starts_with("127.") || address == "::1");
+        match (is_local, self.is_udp, self.is_http(known)) {
+            (true, ..) => Role::Local,
+            (false, false, true) => Role::Web,
+            (false, ..) => Role::Exposed,
+        }
+    }
+}
+
+/// Whether a service has a port that the proxy leads to.
+pub fn is_web(service: &Node) -> bool {
+    let known = service.get("image").and_then(Node::text).and_then(|image| image_port(&image.flat()));
+    let ports = service.get("ports").map(|node| read(node, "", &mut Report::default())).unwrap_or_default();
+    ports.iter().any(|port| matches!(port.role(known), Role::Web))
+}
+
+fn image_port(image: &str) -> Option<(u16, bool)> {
+    let path = image.split('@').next()?;
+    let name = path.rsplit('/').next()?.split(':').next()?;
+    IMAGES.iter().find(|(known, ..)| *known == name).map(|(_, port, is_http)| (*port, *is_http))
+}
+
+/// What decides about the ports of a service, besides its `ports`.
+pub struct PortContext<'a> {
+    /// Its name in the cluster.
+    pub name: &'a str,
+    pub image: &'a str,
+    /// The port at which other services of the project call it.
+    pub called_at: Option<u16>,
+    /// Hosts by which it was reached so far, from labels of a proxy.
+    pub domains: Vec<String>,
+    /// The one it gets if there are none.
+    pub domain: String,
+    pub is_job: bool,
+}
+
+/// Writes `port`, `domain` and `expose`, and returns the port.
+pub fn convert(
+    fields: &mut Fields<'_>,
+    around: &PortContext<'_>,
+    table: &mut Table,
+    report: &mut Report,
+) -> Option<u16> {
+    let key = fields.key("ports");
+    let published = fields.take("ports").map(|entry| read(&entry.node, &key, report)).unwrap_or_default();
+    let inner = inner(fields, report);
+    if around.is_job {
+        if let Some(port) = published.first() {
+            report.note(Weight::ToDo, &key, port.at, "a job cannot have ports: it runs to completion");
+        }
+        return None;
+    }
+    let known = image_port(around.image);
+    let mut exposed = Vec::new();
+    let mut web = Vec::new();
+    let mut local = Vec::new();
+    for port in &published {
+        match port.role(known) {
+            Role::Local => local.push(port),
+            Role::Web => web.push(port),
+            Role::Exposed => exposed.push(port),
+        }
+    }
+    let first = |ports: &[&PublishedPort]| ports.iter().find(|port| !port.is_udp).map(|port| port.container);
+    let web_port = web.first().map(|port| port.container);
+    // Where the service is called is known best by those who call it.
+    let port = web_port
+        .or(around.called_at)
+        .or_else(|| first(&exposed).or_else(|| first(&local)))
+        .or_else(|| inner.first().copied())
+        .or_else(|| known.map(|(port, _)| port))
+        .or_else(|| exposed.first().map(|port| port.container));
+    if let Some(port) = port {
+        table.set("port", Item::Integer(port.into()));
+        if let Some(called) = around.called_at.filter(|called| *called != port) {
+            let text = format!(
+                "other services connect to port {called}, but only `port` ({port}) is reachable \
+                     from other nodes: keep them on one node with `[service.placement]`"
+            );
+            report.note(Weight::ToDo, &key, SourceSpan::default(), text);
+        }
+    }
+    match (&around.domains[..], web.first()) {
+        ([], None) => {}
+        ([], Some(first)) => {
+            let domain = &around.domain;
+            let remark = match first.host {
+                Some(host) => format!("Compose published this on port {host}. Replace with your own domain."),
+                None => "Replace with your own domain.".to_owned(),
+            };
+            table.set_with("domain", Item::text(domain), remark);
+            let text = "HTTP is routed through Orca's proxy by domain: `domain` is set to a local name; \
+                     replace it with your own";
+            report.note(Weight::Changed, &key, first.at, text);
+        }
+        ([domain], _) => table.set("domain", Item::text(domain)),
+        (domains, _) => table.set("domains", Item::texts(domains.iter().cloned())),
+    }
+    for port in web.iter().skip(1) {
+        if matches!(port.host, Some(443)) || port.container == 443 || port.container == 8443 {
+            let text = "Orca's proxy terminates HTTPS and obtains the certificates: remove TLS from this \
+                     service's configuration";
+            report.note(Weight::ToDo, &key, port.at, text);
+        } else {
+            let text = format!(
+                "port {} is exposed directly, because a service has only one HTTP `port`; if it \
+                     also serves HTTP, protect it with a firewall, or use `orca proxy {} {}`",
+                port.container, around.name, port.container
+            );
+            report.note(Weight::Changed, &key, port.at, text);
+            exposed.push(port);
+        }
+    }
+    let mut entries = Vec::new();
+    for port in exposed {
+        let transport = if port.is_udp { "udp" } else { "tcp" };
+        let PublishedPort { host, container, .. } = port;
+        entries.push(match host {
+            Some(host) if host != container => format!("{host}:{container}/{transport}"),
+            _ => format!("{container}/{transport}"),
+        });
+    }
+    if !entries.is_empty() {
+        let remark = "Open to all clients on every node, as in Compose. Remove it if only services of this \
+                 project connect.";
+        table.set_with("expose", Item::texts(entries), remark);
+    }
+    for port in local {
+        let proxy = format!("`orca proxy {} {}`", around.name, port.container);
+        let text = if port.is_http(known) {
+            format!(
+                "published only on localhost, so it has no domain: set `domain` to make it \
+                     public, or connect with {proxy}"
+            )
+        } else {
+            format!("published only on localhost, so it is not exposed; to connect: {proxy}")
+        };
+        report.note(Weight::Changed, &key, port.at, text);
+    }
+    port
+}
+
+/// `expose` of Compose: ports for other containers.
+fn inner(fields: &mut Fields<'_>, report: &mut Report) -> Vec<u16> {
+    let key = fields.key("expose");
+    let mut ports = Vec::new();
+    for (text, at) in fields.texts("expose", report) {
+        let text = text.flat();
+        let (numbers, _) = text.split_once('/').unwrap_or((&text, ""));
+        match range(numbers) {
+            Some((first, _)) => ports.push(first),
+            None => not_a_port(&text, at, report),
+        }
+        if ports.len() == 2 {
+            let text = "only the first port is imported: a service has one `port` that is reachable from every node";
+            report.note(Weight::Changed, &key, at, text);
+        }
+    }
+    ports
+}
+
+fn not_a_port(text: &str, at: SourceSpan, report: &mut Report) {
+    let message = format!("`{}` is not a port", printable(text));
+    report.fault(at, Kind::Value, message, Some("for example \"8080:80\" or \"5353:53/udp\""));
+}
+
+fn read(node: &Node, key: &str, report: &mut Report) -> Vec<PublishedPort> {
+    let Value::List(items) = &node.value else {
+        report.expected(node, "a list of ports");
+        return Vec::new();
+    };
+    let mut ports = Vec::new();
+    for item in items {
+        match &item.value {
+            Value::Text(text) => {
+                let text = text.flat();
+                match short(&text, item.at) {
+                    Some(more) => ports.extend(more),
+                    None => not_a_port(&text, item.at, report),
+                }
+            }
+            Value::Map(_) => ports.extend(long(item, key, report)),
+            Value::Null | Value::List(_) => report.expected(item, "a port"),
+        }
+    }
+    ports
+}
+
+fn long(item: &Node, key: &str, report: &mut Report) -> Vec<PublishedPort> {
+    let mut fields = Fields::of(item, Section::Port, key, report);
+    let target = fields.parse("target", report, "a port", range);
+    let published = fields.parse("published", report, "a port", range);
+    let address = fields.word("host_ip", report);
+    let is_udp = fields.word("protocol", report).is_some_and(|protocol| protocol == "udp");
+    let is_http = fields.word("app_protocol", report).map(|protocol| protocol.starts_with("http"));
+    fields.finish(report);
+    let Some(target) = target else {
+        if item.get("target").is_none() {
+            report.fault(item.at, Kind::Missing, "this port has no `target`", Some("add the container's port"));
+        }
+        return Vec::new();
+    };
+    let ports = pair(published, target).map(|(host, container)| PublishedPort {
+        at: item.at,
+        address: address.clone(),
+        host,
+        container,
+        is_udp,
+        is_http,
+    });
+    ports.collect()
+}
+
+/// `[ADDRESS:][HOST:]CONTAINER[/PROTOCOL]`, with ranges.
+fn short(text: &str, at: SourceSpan) -> Option<Vec<PublishedPort>> {
+    let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let is_udp = match protocol.to_ascii_lowercase().as_str() {
+        "tcp" => false,
+        "udp" => true,
+        _ => return None,
+    };
+    let (rest, container) = numbers.rsplit_once(':').unwrap_or(("", numbers));
+    let (address, host) = rest.rsplit_once(':').unwrap_or(("", rest));
+    let host = match host {
+        "" => None,
+        host => Some(range(host)?),
+    };
+    let address = Some(address.trim_matches(['[', ']']).to_owned()).filter(|address| !address.is_empty());
+    let ports = pair(host, range(container)?).map(|(host, container)| PublishedPort {
+        at,
+        address: address.clone(),
+        host,
+        container,
+        is_udp,
+        is_http: None,
+    });
+    Some(ports.collect())
+}
+
+/// The first port and how many follow it.
+fn range(text: &str) -> Option<(u16, u16)> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
+    let length = last.checked_sub(first)?;
+    (first > 0 && length < RANGE_MAX).then_some((first, length))
+}
+
+fn pair(host: Option<(u16, u16)>, (container, length): (u16, u16)) -> impl Iterator<Item = (Option<u16>, u16)> {
+    (0..=length).map(move |number| {
+        let host = host.map(|(first, length)| first + number.min(length));
+        (host, container + number)
+    })
+}
+
+/// The ports at which services call each other, as far as their variables and commands say: `http://api:3000`.
+pub fn called<'a>(texts: impl Iterator<Item = &'a str>, services: &[&str]) -> BTreeMap<String, u16> {
+    let mut counts: BTreeMap<(&str, u16), usize> = BTreeMap::new();
+    for text in texts {
+        for (colon, _) in text.match_indices(':') {
+            let digits = text[colon + 1..].find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len() - colon - 1);
+            let Ok(port) = text[colon + 1..colon + 1 + digits].parse::<u16>() else { continue };
+            let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+            let start = text[..colon].rfind(|c| !is_part(c)).map_or(0, |at| at + 1);
+            // The character in front may have several bytes.
+            let Some(name) = text.get(start..colon) else { continue };
+            if let Some(service) = services.iter().find(|service| **service == name).filter(|_| port > 0) {
+                *counts.entry((service, port)).or_default() += 1;
+            }
+        }
+    }
+    let mut most: BTreeMap<String, (u16, usize)> = BTreeMap::new();
+    for ((service, port), count) in counts {
+        let best = most.entry(service.to_owned()).or_insert((port, count));
+        if count > best.1 {
+            *best = (port, count);
+        }
+    }
+    most.into_iter().map(|(service, (port, _))| (service, port)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_short_form_is_read() {
+        let read = |text: &str| {
+            let ports = short(text, SourceSpan::default())?;
+            Some(ports.into_iter().map(|port| (port.address, port.host, port.container)).collect::<Vec<_>>())
+        };
+        assert_eq!(read("80"), Some(vec![(None, None, 80)]));
+        assert_eq!(read("8080:80/tcp"), Some(vec![(None, Some(8080), 80)]));
+        assert_eq!(read("127.0.0.1:5433:5432"), Some(vec![(Some("127.0.0.1".to_owned()), Some(5433), 5432)]));
+        assert_eq!(read("[::1]:1:2"), Some(vec![(Some("::1".to_owned()), Some(1), 2)]));
+        assert_eq!(read("127.0.0.1::80"), Some(vec![(Some("127.0.0.1".to_owned()), None, 80)]));
+        assert_eq!(read("90-91:80-81"), Some(vec![(None, Some(90), 80), (None, Some(91), 81)]));
+        for wrong in ["", "x", "80:", "0:80", "1-60000", "80/sctp", "70000:80", "5-4"] {
+            assert_eq!((wrong, read(wrong)), (wrong, None));
+        }
+    }
+
+    #[test]
+    fn a_port_at_which_others_call_is_found() {
+        let texts = ["http://api:3000/x", "api:3000", "my-api:9", "x.api:8", "api:0", "redis://:é:6379", "é:api:4"];
+        let found = called(texts.into_iter(), &["api", "redis"]);
+        assert_eq!(found, BTreeMap::from([("api".to_owned(), 3000)]));
+    }
+}

@@ -1,0 +1,247 @@
+//! Converts one Compose service to a `[[service]]` or a `[[job]]`.
+
+mod container;
+mod health;
+mod scale;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_config::toml::Kind;
+
+use crate::keys::Section;
+use crate::load::{join, written};
+use crate::problem::{SourceSpan, printable};
+use crate::reader::{Fields, Report, Weight};
+use crate::secret::{Secrets, can_stay_a_file};
+use crate::variables::assignments;
+use crate::volumes::Mounts;
+use crate::write::{Item, Table};
+use crate::yaml::{Entry, Node, Text, Value};
+use crate::{PathKind, label, ports};
+
+/// What a `[[job]]` cannot have, of what is written here.
+const NOT_OF_JOBS: [&str; 7] = ["deploy", "domain", "domains", "expose", "port", "readiness", "replicas"];
+
+/// A variable of a service's environment.
+#[derive(Debug, Clone)]
+pub struct Variable {
+    /// Absent if the shell was to give it, and does not.
+    pub text: Option<Text>,
+    pub order: usize,
+    /// In an `env_file`, which stays as it is.
+    pub is_in_file: bool,
+}
+
+pub struct Converter<'a> {
+    pub project: &'a str,
+    /// The ports at which services call each other.
+    pub called: BTreeMap<String, u16>,
+    pub jobs: BTreeSet<String>,
+    pub has_one_site: bool,
+    /// Services of profiles that are not wanted.
+    pub left_out: BTreeSet<String>,
+    pub names: BTreeSet<String>,
+    pub environments: &'a BTreeMap<&'a str, BTreeMap<String, Variable>>,
+    pub secrets: Secrets,
+    pub mounts: Mounts<'a>,
+    pub report: &'a mut Report,
+}
+
+impl Converter<'_> {
+    pub fn service(&mut self, name: &str, at: SourceSpan, node: &Node) -> Option<Table> {
+        let path = format!("services.{name}");
+        let mut fields = Fields::of(node, Section::Service, &path, self.report);
+        let is_job = self.jobs.contains(name);
+        let ours = label(name);
+        let mut table = Table::default();
+        table.set("name", Item::text(&ours));
+        if ours != name {
+            self.report.note(
+                Weight::Changed,
+                &path,
+                at,
+                format!("renamed to `{ours}`: other services must use that name"),
+            );
+        }
+        let _ = fields.take("profiles"); // Decided already.
+        let image = self.image(&mut fields, name, at, &mut table)?;
+        let mut deploy = Table::default();
+        let around = ports::PortContext {
+            name: &ours,
+            image: &image,
+            called_at: self.called.get(name).copied(),
+            domains: domains(node),
+            domain: self.domain(&ours),
+            is_job,
+        };
+        let port = ports::convert(&mut fields, &around, &mut table, self.report);
+        self.process(&mut fields, name, &mut table);
+        self.container(&mut fields, &mut table);
+        self.privileges(&mut fields, &mut table);
+        self.networks(&mut fields);
+        self.environment(&mut fields, name, &mut table);
+        self.dependencies(&mut fields, &mut table);
+        self.readiness(&mut fields, name, port, is_job, &mut table, &mut deploy);
+        self.deploy(&mut fields, is_job, &mut table, &mut deploy);
+        self.mounts.volumes(&mut fields, &ours, &mut table, self.report);
+        self.mounts.contents(&mut fields, &ours, &mut table, &mut self.secrets, self.report);
+        fields.finish(self.report);
+        if port.is_none() && !is_job && self.is_needed(name) {
+            let text = "its port is unknown, so only containers on the same node can reach it by name: set \
+                 `port` if other services connect to it";
+            self.report.note(Weight::ToDo, &path, at, text);
+        }
+        if !deploy.lines.is_empty() {
+            let entries = deploy.lines.into_iter().map(|line| (line.key, line.item)).collect();
+            table.set_table("deploy", entries);
+        }
+        if is_job {
+            for key in table.retain(|key| !NOT_OF_JOBS.contains(&key)) {
+                let text = format!("a job cannot have `{key}`: it runs to completion");
+                self.report.note(Weight::Changed, &path, at, text);
+            }
+        }
+        table.sort();
+        Some(table)
+    }
+
+    /// A name that no other project has: the project's own for its only site.
+    fn domain(&self, service: &str) -> String {
+        let host = |name: &str| name.replace('_', "-");
+        match self.has_one_site || service == self.project {
+            true => format!("{}.localhost", host(self.project)),
+            false => format!("{}.{}.localhost", host(service), host(self.project)),
+        }
+    }
+
+    fn is_needed(&self, name: &str) -> bool {
+        let names = |variable: &Variable| variable.text.as_ref().is_some_and(|text| text.flat() == name);
+        self.environments.values().any(|environment| environment.values().any(names))
+    }
+
+    fn image(&mut self, fields: &mut Fields<'_>, name: &str, at: SourceSpan, table: &mut Table) -> Option<String> {
+        let image = fields.word("image", self.report);
+        let build = fields.take("build");
+        if let Some(entry) = build {
+            for Entry { key, key_at, .. } in entry.node.map().unwrap_or_default() {
+                if Section::Build.key(key).is_none() && !key.starts_with("x-") {
+                    let message = format!("`{}` is not a key of `build`", printable(key));
+                    self.report.fault(*key_at, Kind::UnknownKey, message, None);
+                }
+            }
+            let image = image.unwrap_or_else(|| format!("{}-{name}", self.project));
+            table.set_with("image", Item::text(&image), format!("Built by: docker compose build {name}"));
+            let text = "Orca does not build images yet: run `docker compose build`. With several nodes, push \
+                 the images to a registry";
+            self.report.note(Weight::ToDo, &fields.key("build"), entry.key_at, text);
+            return Some(image);
+        }
+        if let Some(image) = &image {
+            table.set("image", Item::text(image));
+        } else if let Some(provider) = fields.take("provider") {
+            let why = Section::Service.key("provider").map_or("", |key| key.remark);
+            self.report.note(Weight::ToDo, &fields.key("provider"), provider.key_at, format!("not imported: {why}"));
+        } else {
+            // The rest may say why.
+            let message = format!("`{}` has no `image` and no `build`", printable(name));
+            self.report.fault(at, Kind::Missing, message, Some("write `image: NAME`"));
+            return Some(String::new());
+        }
+        image
+    }
+
+    fn environment(&mut self, fields: &mut Fields<'_>, name: &str, table: &mut Table) {
+        let _ = fields.take("environment"); // It has been read with those of the files.
+        if let Some(entry) = fields.take("env_file") {
+            let paths = self.env_files(entry, &fields.key("env_file"));
+            if !paths.is_empty() {
+                table.set("env_file", Item::texts(paths));
+            }
+        }
+        let Some(environment) = self.environments.get(name) else { return };
+        let mut variables: Vec<(&String, &Variable)> = environment.iter().collect();
+        variables.sort_by_key(|(_, variable)| variable.order);
+        let mut entries = Vec::new();
+        for (variable, Variable { text, is_in_file, .. }) in variables {
+            let Some(text) = text else { continue };
+            let value = match self.secrets.of_variable(variable, text, name) {
+                Some(reference) => reference,
+                None => self.secrets.of_value(variable, text, name),
+            };
+            if !is_in_file {
+                entries.push((variable.clone(), Item::text(value)));
+            }
+        }
+        table.set_table("env", entries);
+    }
+
+    fn env_files(&mut self, entry: &Entry, key: &str) -> Vec<String> {
+        let Value::List(items) = &entry.node.value else { return Vec::new() };
+        let mut paths = Vec::new();
+        for item in items {
+            let (path, is_required) = match &item.value {
+                Value::Text(text) => (Some(text.flat()), true),
+                _ => {
+                    let mut fields = Fields::of(item, Section::EnvFile, key, self.report);
+                    let path = fields.word("path", self.report);
+                    let is_required = fields.bool("required", self.report).unwrap_or(true);
+                    fields.finish(self.report);
+                    (path, is_required)
+                }
+            };
+            let Some(path) = path else { continue };
+            let directory = self.mounts.read.get(item.at.file).map_or("", |read| &read.directory);
+            let path = join(directory, &path);
+            if self.mounts.files.kind(&path) == PathKind::Missing {
+                let shown = printable(&path);
+                let (weight, text) = match is_required {
+                    true => (Weight::ToDo, format!("{shown} does not exist yet; `orca deploy` reads it")),
+                    false => (Weight::Changed, format!("{shown} is skipped: it is optional and does not exist")),
+                };
+                self.report.note(weight, key, item.at, text);
+                if !is_required {
+                    continue;
+                }
+            }
+            // What cannot be read has been said.
+            let source = self.mounts.files.read(&path).map(|source| source.text).unwrap_or_default();
+            let pairs = assignments(&source, &|_| None).unwrap_or_default();
+            if can_stay_a_file(&source, &pairs) {
+                paths.push(written(&path));
+            } else {
+                let text = format!(
+                    "the variables of {} are copied to `env`, because some look like secrets and \
+                         `orca deploy` rejects such a file",
+                    printable(&path)
+                );
+                self.report.note(Weight::Changed, key, item.at, text);
+            }
+        }
+        paths
+    }
+}
+
+/// The hosts that labels for Traefik, or a variable for nginx-proxy, name.
+fn domains(service: &Node) -> Vec<String> {
+    let mut hosts: Vec<String> = Vec::new();
+    let labels = service.get("labels").and_then(Node::map).unwrap_or_default();
+    for Entry { key, node, .. } in labels {
+        if !key.starts_with("traefik.http.routers.") || !key.ends_with(".rule") {
+            continue;
+        }
+        let rule = node.text().map(Text::flat).unwrap_or_default();
+        for (at, begin) in rule.match_indices("Host(") {
+            let inner = rule[at + begin.len()..].split(')').next().unwrap_or_default();
+            hosts.extend(inner.split(',').map(|host| host.trim().trim_matches(['`', '"', '\'']).to_owned()));
+        }
+    }
+    let variable = service.get("environment").and_then(|environment| environment.get("VIRTUAL_HOST"));
+    if let Some(text) = variable.and_then(Node::text) {
+        hosts.extend(text.flat().split(',').map(|host| host.trim().to_owned()));
+    }
+    let mut known = BTreeSet::new();
+    let is_host =
+        |host: &String| host.contains('.') && host.chars().all(|c| c.is_ascii_alphanumeric() || "-.*".contains(c));
+    hosts.retain(|host| is_host(host) && known.insert(host.clone()));
+    hosts
+}

@@ -1,0 +1,271 @@
+//! Converts the process settings, container options and host privileges of a service.
+
+use orca_config::toml::Kind;
+use orca_model::spec::container::is_special;
+
+use super::Converter;
+use crate::keys::Section;
+use crate::problem::printable;
+use crate::reader::{Fields, Weight};
+use crate::secret::is_secret_part;
+use crate::units::{bytes, memory};
+use crate::write::{Item, Table};
+use crate::yaml::{Entry, Node, Text, Value};
+
+impl Converter<'_> {
+    /// How the process is started and ended.
+    pub(super) fn process(&mut self, fields: &mut Fields<'_>, name: &str, table: &mut Table) {
+        for key in ["entrypoint", "command"] {
+            if let Some(mut arguments) = self.arguments(fields, key, name) {
+                for_the_shell(&mut arguments);
+                table.set(key, Item::texts(arguments));
+            }
+        }
+        for key in ["user", "working_dir", "hostname", "stop_signal"] {
+            if let Some(word) = fields.word(key, self.report) {
+                table.set(key, Item::text(word));
+            }
+        }
+        for key in ["init", "read_only"] {
+            if let Some(is) = fields.bool(key, self.report) {
+                table.set(key, Item::Bool(is));
+            }
+        }
+        let Some(entry) = fields.take("pull_policy") else { return };
+        let policy = entry.node.text().map(Text::flat).unwrap_or_default();
+        match policy.as_str() {
+            "missing" | "if_not_present" => table.set("pull_policy", Item::text("missing")),
+            "always" | "never" => table.set("pull_policy", Item::text(policy)),
+            other => {
+                let text =
+                    format!("`{}` is not supported: use `orca redeploy` to pull the image again", printable(other));
+                self.report.note(Weight::ToDo, &fields.key("pull_policy"), entry.key_at, text);
+            }
+        }
+    }
+
+    /// A command: a list as it is, a text split as a shell does.
+    fn arguments(&mut self, fields: &mut Fields<'_>, key: &str, name: &str) -> Option<Vec<String>> {
+        let entry = fields.take(key)?;
+        match &entry.node.value {
+            Value::Text(text) => {
+                let line = self.secrets.of_argument(text, name);
+                let words = shlex::split(&line);
+                if words.is_none() {
+                    let hint = "write it as a list: [\"sh\", \"-c\", \"...\"]";
+                    self.report.fault(
+                        entry.node.at,
+                        Kind::Value,
+                        "a quote in this command is never closed",
+                        Some(hint),
+                    );
+                }
+                words
+            }
+            _ => {
+                let texts = fields.texts(key, self.report);
+                Some(texts.into_iter().map(|(text, _)| self.secrets.of_argument(text, name)).collect())
+            }
+        }
+    }
+
+    /// What the container is made of, besides its process.
+    pub(super) fn container(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
+        let tmpfs = fields.texts("tmpfs", self.report);
+        if !tmpfs.is_empty() {
+            table.set("tmpfs", Item::texts(tmpfs.iter().map(|(text, _)| text.flat())));
+        }
+        if let Some(size) = fields.parse("shm_size", self.report, "a size such as 64m", bytes) {
+            table.set("shm_size", memory(size));
+        }
+        if let Some(entry) = fields.take("ulimits") {
+            let limits = self.ulimits(entry);
+            table.set("ulimits", Item::Table(limits));
+        }
+        for (key, separator) in [("extra_hosts", "address"), ("labels", "value")] {
+            let Some(entry) = fields.take(key) else { continue };
+            let path = fields.key(key);
+            let mut pairs = self.pairs(entry, &path, separator);
+            let all = pairs.len();
+            pairs.retain(|(name, _)| !name.starts_with("traefik."));
+            if pairs.len() < all {
+                let text = "Traefik labels are not imported, except that a `Host` rule becomes the `domain`; \
+                     replace middlewares with the service keys `redirects`, `headers`, `basic_auth`, \
+                     `strip_prefix` and `rate_limit`";
+                self.report.note(Weight::Changed, &path, entry.key_at, text);
+            }
+            if !pairs.is_empty() {
+                table.set_table(if key == "labels" { "labels" } else { "extra_hosts" }, pairs);
+            }
+        }
+        self.logging(fields, table);
+    }
+
+    fn pairs(&mut self, entry: &Entry, path: &str, what: &str) -> Vec<(String, Item)> {
+        let Some(entries) = entry.node.map() else {
+            self.report.expected(&entry.node, "a mapping");
+            return Vec::new();
+        };
+        let mut pairs = Vec::new();
+        for Entry { key, node, .. } in entries {
+            let text = match &node.value {
+                Value::Text(text) => text.flat(),
+                Value::Null => String::new(),
+                Value::List(_) | Value::Map(_) => {
+                    self.report.expected(node, &format!("a {what}"));
+                    continue;
+                }
+            };
+            if node.text().is_some_and(|text| text.parts.iter().any(is_secret_part)) {
+                let text = "a secret appears here in plain text: service.toml does not support secret \
+                         references in this key";
+                self.report.note(Weight::ToDo, path, node.at, text);
+            }
+            pairs.push((key.clone(), Item::text(text)));
+        }
+        pairs
+    }
+
+    fn ulimits(&mut self, entry: &Entry) -> Vec<(String, Item)> {
+        let Some(entries) = entry.node.map() else {
+            self.report.expected(&entry.node, "a mapping");
+            return Vec::new();
+        };
+        let mut limits = Vec::new();
+        for Entry { key, node, .. } in entries {
+            let mut limit = |node: &Node| -> Option<Item> {
+                let text = node.text().map(Text::flat).unwrap_or_default();
+                let item = match text.trim() {
+                    // The kernel allows no more open files, and Orca no larger number.
+                    "-1" | "unlimited" if key == "nofile" => Some(Item::Integer(1 << 20)),
+                    "-1" | "unlimited" => Some(Item::Integer(u32::MAX.into())),
+                    number => number.parse().ok().map(Item::Integer),
+                };
+                if item.is_none() {
+                    self.report.fault(node.at, Kind::Value, "expected a number for this limit", None);
+                }
+                item
+            };
+            let item = match node.map() {
+                None => limit(node),
+                Some(both) => {
+                    let both: Vec<(String, Item)> =
+                        both.iter().filter_map(|entry| Some((entry.key.clone(), limit(&entry.node)?))).collect();
+                    Some(Item::Table(both))
+                }
+            };
+            limits.extend(item.map(|item| (key.clone(), item)));
+        }
+        limits
+    }
+
+    fn logging(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
+        let Some(entry) = fields.take("logging") else { return };
+        let mut logging = Fields::of(&entry.node, Section::Logging, &fields.key("logging"), self.report);
+        let driver = logging.word("driver", self.report);
+        if let Some(driver) = driver.filter(|driver| !matches!(driver.as_str(), "json-file" | "local")) {
+            let why = Section::Logging.key("driver").map_or("", |key| key.remark);
+            let text = format!("`{}`: {why}", printable(&driver));
+            self.report.note(Weight::ToDo, &logging.key("driver"), entry.key_at, text);
+        }
+        let mut log = Vec::new();
+        if let Some(options) = logging.take("options") {
+            for Entry { key, key_at, node } in options.node.map().unwrap_or_default() {
+                let text = node.text().map(Text::flat).unwrap_or_default();
+                let item = match key.as_str() {
+                    "max-size" => bytes(&text).map(|size| ("max_size", memory(size))),
+                    "max-file" => text.parse().ok().map(|count| ("max_files", Item::Integer(count))),
+                    _ => None,
+                };
+                match item {
+                    Some((name, item)) => log.push((name.to_owned(), item)),
+                    None => {
+                        let text = "not imported: only the size and number of log files can be set";
+                        self.report.note(Weight::ToDo, &format!("{}.{key}", logging.key("options")), *key_at, text);
+                    }
+                }
+            }
+        }
+        logging.finish(self.report);
+        if !log.is_empty() {
+            table.set("log", Item::Table(log));
+        }
+    }
+
+    /// What only an admin can give.
+    pub(super) fn privileges(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
+        for key in ["cap_add", "cap_drop"] {
+            let names = fields.texts(key, self.report);
+            if !names.is_empty() {
+                let name = |text: &Text| text.flat().to_uppercase().trim_start_matches("CAP_").to_owned();
+                let names: Vec<String> = names.iter().map(|(text, _)| name(text)).collect();
+                if key == "cap_add" {
+                    let special = names.iter().filter(|name| is_special(name));
+                    self.mounts.allowances.extend(special.map(|name| format!("cap:{name}")));
+                }
+                table.set(key, Item::texts(names));
+            }
+        }
+        if fields.bool("privileged", self.report) == Some(true) {
+            table.set("privileged", Item::Bool(true));
+            self.mounts.allowances.insert("privileged".to_owned());
+        }
+        let Some(entry) = fields.take("network_mode") else { return };
+        let key = fields.key("network_mode");
+        match entry.node.text().map(Text::flat).as_deref() {
+            Some("host") => {
+                table.set("network", Item::text("host"));
+                self.mounts.allowances.insert("network".to_owned());
+            }
+            Some("bridge" | "default") => {
+                let why = Section::Service.key("networks").map_or("", |key| key.remark);
+                self.report.note(Weight::NotNeeded, &key, entry.key_at, why);
+            }
+            other => {
+                let mode = printable(other.unwrap_or_default());
+                let text = format!(
+                    "`{mode}` is not supported: the service gets its own network namespace and is \
+                         reachable by name"
+                );
+                self.report.note(Weight::ToDo, &key, entry.key_at, text);
+            }
+        }
+    }
+
+    pub(super) fn networks(&mut self, fields: &mut Fields<'_>) {
+        let Some(entry) = fields.take("networks") else { return };
+        let key = fields.key("networks");
+        let Some(networks) = entry.node.map() else { return self.report.expected(&entry.node, "a list or a mapping") };
+        let why = Section::Service.key("networks").map_or("", |key| key.remark);
+        self.report.note(Weight::NotNeeded, &key, entry.key_at, why);
+        for Entry { key: name, node, .. } in networks {
+            Fields::of(node, Section::ServiceNetwork, &format!("{key}.{name}"), self.report).finish(self.report);
+        }
+    }
+}
+
+/// `${NAME}` as `$NAME` in what a shell gets: the first would be filled in from `.env` by `orca deploy`.
+pub(super) fn for_the_shell(arguments: &mut [String]) {
+    let Some(at) = arguments.iter().position(|argument| argument == "-c") else { return };
+    let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    for argument in &mut arguments[at + 1..] {
+        let mut text = String::new();
+        let mut rest = argument.as_str();
+        while let Some(at) = rest.find("${") {
+            let inner = &rest[at + 2..];
+            let length = inner.find(|c| !is_part(c)).unwrap_or(inner.len());
+            let is_alone = inner[length..].strip_prefix('}').is_some_and(|after| !after.starts_with(is_part));
+            text.push_str(&rest[..at]);
+            if length > 0 && is_alone {
+                text.push('$');
+                text.push_str(&inner[..length]);
+                rest = &inner[length + 1..];
+            } else {
+                text.push_str("${");
+                rest = inner;
+            }
+        }
+        text.push_str(rest);
+        *argument = text;
+    }
+}

@@ -1,0 +1,449 @@
+//! Converts mounts: volumes, host directories, project files, configs and secrets.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_config::toml::Kind;
+
+use crate::keys::Section;
+use crate::load::{join, written};
+use crate::problem::{LoadedFile, SourceSpan, printable};
+use crate::reader::{Fields, Report, Weight};
+use crate::secret::Secrets;
+use crate::units::bytes;
+use crate::write::{Item, Table};
+use crate::yaml::{Entry, Node, Part, Text, Value};
+use crate::{Files, PathKind};
+
+/// A volume of the file's own `volumes`.
+#[derive(Debug, Clone)]
+pub enum Storage {
+    /// With the name that Docker knows it by today.
+    Volume { docker: String },
+    /// A directory of the server that is bound by `driver_opts`.
+    Host(String),
+}
+
+/// What a config or secret of the file holds.
+#[derive(Debug, Clone)]
+pub enum Source {
+    /// Seen from the project's directory.
+    File(String),
+    Text(Text),
+    /// The name of the cluster's secret, and its value if it is known.
+    Secret(String, Option<String>),
+    /// Said already.
+    Unknown,
+}
+
+/// What all services mount from.
+pub struct Mounts<'a> {
+    pub files: &'a dyn Files,
+    pub read: &'a [LoadedFile],
+    pub project: String,
+    pub volumes: BTreeMap<String, Storage>,
+    pub configs: BTreeMap<String, Source>,
+    pub secrets: BTreeMap<String, Source>,
+    /// Directories and rights of the server that an admin has to allow.
+    pub allowances: BTreeSet<String>,
+    /// The volumes that services use: today's and ours.
+    pub used: BTreeMap<String, String>,
+    /// What is declared and was not mounted yet, by its key in the file.
+    pub unused: BTreeMap<String, SourceSpan>,
+}
+
+/// One thing that is mounted.
+struct Mount {
+    at: SourceSpan,
+    kind: MountKind,
+    target: String,
+    read_only: bool,
+}
+
+/// The service that something is mounted into.
+struct Service<'a> {
+    name: &'a str,
+    /// Of its `volumes`, for notes.
+    key: &'a str,
+    at: SourceSpan,
+    table: &'a mut Table,
+    report: &'a mut Report,
+}
+
+enum MountKind {
+    /// Without a name, it is one that Docker would name.
+    Volume(Option<String>),
+    Bind(String),
+    Tmpfs(String),
+}
+
+impl Mounts<'_> {
+    /// Reads `volumes`, `configs` and `secrets` of the file.
+    pub fn declare(&mut self, root: &mut Fields<'_>, get: &dyn Fn(&str) -> Option<String>, report: &mut Report) {
+        if let Some(entry) = root.take("volumes") {
+            let path = root.key("volumes");
+            for Entry { key, key_at, node } in entries(&entry.node, report) {
+                self.unused.insert(format!("{path}.{key}"), *key_at);
+                let storage = self.storage(node, key, &format!("{path}.{key}"), report);
+                self.volumes.insert(key.clone(), storage);
+            }
+        }
+        for (name, section) in [("configs", Section::Config), ("secrets", Section::Secret)] {
+            let Some(entry) = root.take(name) else { continue };
+            let path = root.key(name);
+            for Entry { key, key_at, node } in entries(&entry.node, report) {
+                self.unused.insert(format!("{path}.{key}"), *key_at);
+                let content = self.content(node, key, section, &format!("{path}.{key}"), get, report);
+                let all = if section == Section::Config { &mut self.configs } else { &mut self.secrets };
+                all.insert(key.clone(), content);
+            }
+        }
+    }
+
+    fn storage(&mut self, node: &Node, name: &str, path: &str, report: &mut Report) -> Storage {
+        let mut fields = Fields::of(node, Section::Volume, path, report);
+        let external = fields.take("external").map(|entry| &entry.node);
+        let is_external = external.is_some_and(|node| node.text().is_none_or(|text| text.flat() == "true"));
+        let own = fields.word("name", report);
+        let driver = fields.word("driver", report);
+        let options = fields.take("driver_opts");
+        let docker = own.unwrap_or_else(|| match is_external {
+            true => name.to_owned(),
+            false => format!("{}_{name}", self.project),
+        });
+        if let Some(driver) = driver.filter(|driver| driver != "local") {
+            let why = Section::Volume.key("driver").map_or("", |key| key.remark);
+            report.note(Weight::ToDo, &fields.key("driver"), node.at, format!("`{}`: {why}", printable(&driver)));
+        }
+        let mut storage = Storage::Volume { docker };
+        if let Some(options) = options {
+            let option = |name: &str| options.node.get(name).and_then(Node::text).map(Text::flat).unwrap_or_default();
+            let is_bound = option("type") == "none" || option("o").split(',').any(|word| word == "bind");
+            if is_bound && option("device").starts_with('/') {
+                storage = Storage::Host(option("device"));
+            } else {
+                let text = "not imported: mount this storage on the host, and specify its directory with `host`";
+                report.note(Weight::ToDo, &fields.key("driver_opts"), options.key_at, text);
+            }
+        }
+        fields.finish(report);
+        storage
+    }
+
+    fn content(
+        &mut self,
+        node: &Node,
+        name: &str,
+        section: Section,
+        path: &str,
+        get: &dyn Fn(&str) -> Option<String>,
+        report: &mut Report,
+    ) -> Source {
+        let is_secret = section == Section::Secret;
+        let mut fields = Fields::of(node, section, path, report);
+        let file = fields.word("file", report).map(|file| join(self.directory(node.at), &file));
+        let variable = fields.word("environment", report);
+        let text = if is_secret { None } else { fields.text("content", report).cloned() };
+        let external = fields.take("external").is_some();
+        if is_secret && file.is_none() && variable.is_none() && !external {
+            report.fault(node.at, Kind::Missing, "this secret has no `file` and no `environment`", None);
+        }
+        let own = if is_secret { fields.word("name", report) } else { None };
+        fields.finish(report);
+        if is_secret {
+            let value = match (&file, &variable) {
+                (Some(file), _) => self.files.read(file).ok().map(|source| source.text),
+                (None, Some(variable)) => get(variable),
+                (None, None) => None,
+            };
+            let name = own.as_deref().unwrap_or(name);
+            Source::Secret(variable.unwrap_or_else(|| name.to_ascii_uppercase()), value)
+        } else {
+            match (file, text, variable) {
+                (Some(file), ..) => Source::File(file),
+                (None, Some(text), _) => Source::Text(text),
+                (None, None, Some(name)) => {
+                    let value = get(&name);
+                    Source::Text(Text { parts: vec![Part::Variable { name, value }] })
+                }
+                (None, None, None) => {
+                    if external {
+                        let why = Section::Config.key("external").map_or("", |key| key.remark);
+                        report.note(Weight::ToDo, &format!("{path}.external"), node.at, why);
+                    } else {
+                        report.fault(node.at, Kind::Missing, "this config has no `file` and no `content`", None);
+                    }
+                    Source::Unknown
+                }
+            }
+        }
+    }
+
+    fn directory(&self, at: SourceSpan) -> &str {
+        self.read.get(at.file).map_or("", |read| &read.directory)
+    }
+
+    /// The volumes of a service.
+    pub fn volumes(&mut self, fields: &mut Fields<'_>, service: &str, table: &mut Table, report: &mut Report) {
+        let Some(entry) = fields.take("volumes") else { return };
+        let key = fields.key("volumes");
+        let Value::List(items) = &entry.node.value else { return report.expected(&entry.node, "a list of volumes") };
+        let mut in_memory = Vec::new();
+        for item in items {
+            let mount = match &item.value {
+                Value::Text(text) => short(&text.flat(), item.at),
+                Value::Map(_) => long(item, &key, report),
+                Value::Null | Value::List(_) => {
+                    report.expected(item, "a volume");
+                    None
+                }
+            };
+            let Some(Mount { at, kind, target, read_only }) = mount else { continue };
+            if !target.starts_with('/') {
+                let message = format!("`{}` is not an absolute path in the container", printable(&target));
+                report.fault(item.at, Kind::Value, message, Some("for example \"data:/var/lib/data\""));
+                continue;
+            }
+            let mut into = Service { name: service, key: &key, at, table, report };
+            match kind {
+                MountKind::Tmpfs(options) => in_memory.push(format!("{target}{options}")),
+                MountKind::Volume(name) => self.volume(name, target, read_only, &mut into),
+                MountKind::Bind(source) => self.bind(&source, target, read_only, &mut into),
+            }
+        }
+        if !in_memory.is_empty() {
+            match table.lines.iter_mut().find(|line| line.key == "tmpfs") {
+                Some(line) => {
+                    if let Item::List(all) = &mut line.item {
+                        all.extend(in_memory.into_iter().map(Item::Text));
+                    }
+                }
+                None => table.set("tmpfs", Item::texts(in_memory)),
+            }
+        }
+    }
+
+    fn volume(&mut self, name: Option<String>, target: String, read_only: bool, into: &mut Service<'_>) {
+        if let Some(name) = &name {
+            self.unused.remove(&format!("volumes.{name}"));
+        }
+        let ours = match &name {
+            Some(name) => match self.volumes.get(name) {
+                Some(Storage::Host(path)) => {
+                    let path = path.clone();
+                    return self.host(path, target, read_only, into);
+                }
+                Some(Storage::Volume { docker }) => {
+                    let ours = crate::label(name);
+                    let is_same = |known: &str| known.replace('_', "-") == ours.replace('_', "-");
+                    if self.used.iter().any(|(other, known)| other != docker && is_same(known)) {
+                        let message = format!("two volumes would both be named `{ours}`");
+                        return into.report.fault(into.at, Kind::Conflict, message, Some("rename one of them"));
+                    }
+                    self.used.insert(docker.clone(), ours.clone());
+                    ours
+                }
+                None => {
+                    let message = format!("there is no volume `{}` in this file", printable(name));
+                    let hint = "add it to the top-level `volumes`, or prefix a path with `./`";
+                    return into.report.fault(into.at, Kind::Missing, message, Some(hint));
+                }
+            },
+            None => {
+                let ours = crate::label(&format!("{}{}", into.name, target.replace(['/', '.'], "-")));
+                let text = format!("this anonymous volume is now named `{ours}`, and keeps its data across deploys");
+                into.report.note(Weight::Changed, into.key, into.at, text);
+                ours
+            }
+        };
+        let mut volume = Table::default();
+        volume.set("name", Item::text(ours));
+        volume.set("path", Item::text(target));
+        if read_only {
+            volume.set("read_only", Item::Bool(true));
+        }
+        into.table.tables.push(("volume", true, volume));
+    }
+
+    fn bind(&mut self, source: &str, target: String, read_only: bool, into: &mut Service<'_>) {
+        let path = join(self.directory(into.at), source);
+        let kind = self.files.kind(&path);
+        let is_outside = path.starts_with(['/', '~']);
+        let looks_like_a_file = path.rsplit('/').next().is_some_and(|name| name.trim_start_matches('.').contains('.'));
+        if is_outside || matches!(kind, PathKind::Directory | PathKind::Other) {
+            return self.host(self.files.absolute(&path), target, read_only, into);
+        }
+        if kind == PathKind::Missing {
+            if !looks_like_a_file {
+                return self.host(self.files.absolute(&path), target, read_only, into);
+            }
+            into.report.note(
+                Weight::ToDo,
+                into.key,
+                into.at,
+                format!("{} does not exist yet; `orca deploy` reads it", printable(&path)),
+            );
+        }
+        if !read_only {
+            let text = "this file is mounted read-only: if the container modifies it, mount its \
+                     directory with `host`, or use a volume";
+            into.report.note(Weight::Changed, into.key, into.at, text);
+        }
+        let mut file = Table::default();
+        file.set("path", Item::text(target));
+        file.set("source", Item::text(written(&path)));
+        if kind == PathKind::Program {
+            file.set("mode", Item::text("0755"));
+        }
+        into.table.tables.push(("file", true, file));
+    }
+
+    fn host(&mut self, host: String, target: String, read_only: bool, into: &mut Service<'_>) {
+        let text = "a host directory exists on only one node: with several nodes, set `[service.placement] \
+             node = \"…\"`, or use a named volume and copy the data";
+        // Every server has these.
+        if !["/etc/", "/run/", "/var/run/", "/dev/", "/proc/", "/sys/"].iter().any(|common| host.starts_with(common)) {
+            into.report.note(Weight::Changed, into.key, into.at, text);
+        }
+        let mut volume = Table::default();
+        volume.set("host", Item::text(&host));
+        volume.set("path", Item::text(target));
+        if read_only {
+            volume.set("read_only", Item::Bool(true));
+        }
+        into.table.tables.push(("volume", true, volume));
+        self.allowances.insert(host);
+    }
+
+    /// `configs` and `secrets` of a service.
+    pub fn contents(
+        &mut self,
+        fields: &mut Fields<'_>,
+        service: &str,
+        table: &mut Table,
+        secrets: &mut Secrets,
+        report: &mut Report,
+    ) {
+        for (name, directory) in [("configs", "/"), ("secrets", "/run/secrets/")] {
+            let Some(entry) = fields.take(name) else { continue };
+            let key = fields.key(name);
+            let Value::List(items) = &entry.node.value else {
+                report.expected(&entry.node, "a list");
+                continue;
+            };
+            for item in items {
+                let (source, target, owner, mode) = match &item.value {
+                    Value::Text(text) => (Some(text.flat()), None, None, None),
+                    _ => {
+                        let mut fields = Fields::of(item, Section::FileMount, &key, report);
+                        let source = fields.word("source", report);
+                        let target = fields.word("target", report);
+                        let user = fields.parse("uid", report, "a numeric user ID", |text| text.parse::<u32>().ok());
+                        let group = fields.parse("gid", report, "a numeric group ID", |text| text.parse::<u32>().ok());
+                        let mode = fields.parse("mode", report, "a mode such as 0440", mode);
+                        fields.finish(report);
+                        let owner = user.or(group).map(|_| format!("{}:{}", user.unwrap_or(0), group.unwrap_or(0)));
+                        (source, target, owner, mode)
+                    }
+                };
+                let known = if name == "configs" { &self.configs } else { &self.secrets };
+                let Some(content) = source.as_ref().and_then(|source| known.get(source)) else {
+                    let message = format!("this name is not defined in the top-level `{name}`");
+                    report.fault(item.at, Kind::Missing, message, Some("define it there"));
+                    continue;
+                };
+                let source = source.unwrap_or_default();
+                self.unused.remove(&format!("{name}.{source}"));
+                let target = target.unwrap_or(source);
+                let target = if target.starts_with('/') { target } else { format!("{directory}{target}") };
+                let mut file = Table::default();
+                file.set("path", Item::text(target));
+                match content {
+                    Source::File(path) => file.set("source", Item::text(written(path))),
+                    Source::Text(text) => file.set("content", Item::text(secrets.of_argument(text, service))),
+                    Source::Secret(name, value) => {
+                        file.set("content", Item::text(secrets.refer(name, value.as_deref(), service)));
+                    }
+                    Source::Unknown => continue,
+                }
+                if let Some(mode) = mode {
+                    file.set("mode", Item::text(mode));
+                }
+                if let Some(owner) = owner {
+                    file.set("owner", Item::text(owner));
+                }
+                table.tables.push(("file", true, file));
+            }
+        }
+    }
+}
+
+fn entries<'a>(node: &'a Node, report: &mut Report) -> &'a [Entry] {
+    match &node.value {
+        Value::Map(entries) => entries,
+        _ => {
+            report.expected(node, "a mapping");
+            &[]
+        }
+    }
+}
+
+/// Octal, as YAML of both versions and people write it.
+fn mode(text: &str) -> Option<String> {
+    let digits = text.trim_start_matches("0o").trim_start_matches('0');
+    let mode = u32::from_str_radix(digits, 8).ok()?;
+    (mode <= 0o777).then(|| format!("{mode:04o}"))
+}
+
+/// `[SOURCE:]TARGET[:OPTIONS]`
+fn short(text: &str, at: SourceSpan) -> Option<Mount> {
+    let mut parts = text.splitn(3, ':');
+    let first = parts.next()?;
+    let (source, target) = match parts.next() {
+        Some(target) => (Some(first), target),
+        None => (None, first),
+    };
+    let read_only = parts.next().is_some_and(|options| options.split(',').any(|option| option == "ro"));
+    let kind = match source {
+        Some(source) if source.starts_with(['.', '/', '~']) => MountKind::Bind(source.to_owned()),
+        source => MountKind::Volume(source.map(str::to_owned)),
+    };
+    Some(Mount { at, kind, target: target.to_owned(), read_only })
+}
+
+fn long(item: &Node, key: &str, report: &mut Report) -> Option<Mount> {
+    let mut fields = Fields::of(item, Section::Mount, key, report);
+    let kind = fields.word("type", report);
+    let source = fields.word("source", report);
+    let target = fields.word("target", report);
+    let read_only = fields.bool("read_only", report).unwrap_or(false);
+    let options = match fields.take("tmpfs") {
+        None => String::new(),
+        Some(entry) => {
+            let size = entry.node.get("size").and_then(Node::text).and_then(|size| bytes(&size.flat()));
+            let mode = entry.node.get("mode").and_then(Node::text).and_then(|text| mode(&text.flat()));
+            let size = size.map(|size| format!("size={size}"));
+            let options: Vec<String> = size.into_iter().chain(mode.map(|mode| format!("mode={mode}"))).collect();
+            if options.is_empty() { String::new() } else { format!(":{}", options.join(",")) }
+        }
+    };
+    fields.finish(report);
+    let Some(target) = target else {
+        report.fault(item.at, Kind::Missing, "this volume has no `target`", Some("add its path in the container"));
+        return None;
+    };
+    let kind = match (kind.as_deref().unwrap_or("volume"), source) {
+        ("volume", source) => MountKind::Volume(source),
+        ("bind", Some(source)) => MountKind::Bind(source),
+        ("bind", None) => {
+            report.fault(item.at, Kind::Missing, "this volume has no `source`", Some("add the host path"));
+            return None;
+        }
+        ("tmpfs", _) => MountKind::Tmpfs(options),
+        (other, _) => {
+            let text = format!("volumes of type `{}` are not supported", printable(other));
+            report.note(Weight::ToDo, key, item.at, text);
+            return None;
+        }
+    };
+    Some(Mount { at: item.at, kind, target, read_only })
+}

@@ -1,0 +1,64 @@
+//! Imports complete example projects. `UPDATE_EXPECT=1` regenerates their service.toml and notes.txt.
+
+use std::path::{Path, PathBuf};
+
+use expect_test::expect_file;
+use orca_compose::{Request, import};
+use orca_config::toml::{Kind, SourceFile, project};
+
+use crate::support::{Directory, notes};
+
+fn fixtures() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")
+}
+
+fn check(name: &str, file: &str) {
+    let path = fixtures().join(name);
+    let text = std::fs::read_to_string(path.join(file)).expect("the fixture is there");
+    let sources = vec![SourceFile { name: file.to_owned(), text }];
+    let request = Request { sources, profiles: Vec::new(), default_name: name.to_owned() };
+    let files = Directory { path: path.clone(), name: name.to_owned() };
+    let imported = import(request, &files).unwrap_or_else(|problems| panic!("{problems:#?}"));
+    expect_file![path.join("service.toml")].assert_eq(&imported.text);
+    expect_file![path.join("notes.txt")].assert_eq(&notes(&imported));
+
+    let secrets = imported.secrets.values().flatten().filter(|value| value.len() > 8);
+    for value in secrets {
+        assert!(!imported.text.contains(value.as_str()), "{name}: a secret is written into service.toml");
+        assert!(!notes(&imported).contains(value.as_str()), "{name}: a secret is in the notes");
+    }
+    // Whether it can be deployed is checked by `orca`, which can read the other files.
+    let written = SourceFile { name: "service.toml".to_owned(), text: imported.text };
+    let problems = project(&written, &"p".parse().expect("this is a name")).err().unwrap_or_default();
+    assert!(problems.iter().all(|problem| problem.kind != Kind::Syntax), "{problems:#?}");
+}
+
+#[test]
+fn a_restaurant_with_a_migration_and_images_of_its_own() {
+    check("restaurant", "compose.yaml");
+}
+
+#[test]
+fn ssh_next_to_http_and_an_added_capability() {
+    check("radio", "docker-compose.yml");
+}
+
+#[test]
+fn anchors_an_executable_file_and_a_shared_volume() {
+    check("invoices", "compose.yaml");
+}
+
+#[test]
+fn configuration_files_ulimits_and_traefik_labels() {
+    check("weather", "compose.yml");
+}
+
+#[test]
+fn extends_with_override_tags_and_profiles() {
+    check("library", "docker-compose.yml");
+}
+
+#[test]
+fn host_directories_from_variables_and_extends_across_files() {
+    check("printshop", "docker-compose.yml");
+}

@@ -1,0 +1,86 @@
+//! The importer terminates without panicking on arbitrary input.
+
+use std::collections::BTreeMap;
+
+use orca_compose::keys::Section;
+use proptest::prelude::*;
+
+use crate::support::{Texts, read};
+
+/// Something like a value of a Compose file.
+fn value() -> impl Strategy<Value = String> {
+    let words = [
+        "80:80",
+        "127.0.0.1:1-3:1-3/udp",
+        "./a:/b:ro",
+        "data:/data",
+        "${A:-${B}}",
+        "$$",
+        "${",
+        "-1",
+        "1.5",
+        "64m",
+        "10s",
+        "true",
+        "no",
+        "~",
+        "''",
+        "host",
+        "*a",
+        "&a x",
+        "!reset []",
+        "NONE",
+        "é:é",
+        "a=b",
+        "\"\\0\"",
+        "service_healthy",
+        "0x10",
+        "1e400",
+    ];
+    let word = prop::sample::select(words.to_vec()).prop_map(str::to_owned);
+    word.prop_recursive(3, 12, 4, |inner| {
+        let names: Vec<&str> = Section::ALL.iter().flat_map(|section| section.keys()).map(|key| key.name).collect();
+        let key = prop::sample::select(names);
+        prop_oneof![
+            prop::collection::vec(inner.clone(), 0..4).prop_map(|items| format!("[{}]", items.join(", "))),
+            prop::collection::vec((key, inner), 0..4).prop_map(|entries| {
+                let entries: Vec<String> = entries.into_iter().map(|(key, value)| format!("{key}: {value}")).collect();
+                format!("{{{}}}", entries.join(", "))
+            }),
+        ]
+    })
+}
+
+fn entries(section: Section) -> impl Strategy<Value = BTreeMap<&'static str, String>> {
+    let names: Vec<&str> = section.keys().iter().map(|key| key.name).collect();
+    prop::collection::btree_map(prop::sample::select(names), value(), 0..5)
+}
+
+proptest! {
+    #[test]
+    fn any_text_is_answered(text in "\\PC*") {
+        let _ = read(&text, &Texts::default());
+    }
+
+    #[test]
+    fn anything_that_looks_like_yaml_is_answered(text in "[a-c\\[\\]{}:,&*!|>'\"# \n\t?%@`$<-]{0,80}") {
+        let _ = read(&text, &Texts::default());
+    }
+
+    #[test]
+    fn any_value_of_any_key_is_answered(top in entries(Section::File), service in entries(Section::Service)) {
+        let mut text = String::from("services:\n  web:\n    image: web:1\n");
+        for (key, value) in service {
+            text.push_str(&format!("    {key}: {value}\n"));
+        }
+        for (key, value) in top {
+            text.push_str(&format!("{key}: {value}\n"));
+        }
+        if let Ok(imported) = read(&text, &Texts::default()) {
+            let written = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text: imported.text };
+            let problems = orca_config::toml::project(&written, &"p".parse().unwrap()).err().unwrap_or_default();
+            let broken = problems.iter().find(|problem| problem.kind == orca_config::toml::Kind::Syntax);
+            prop_assert!(broken.is_none(), "{broken:?}\n{}", written.text);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! On-disk and in-memory file sources for the importer.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+
+use orca_compose::{Files, Imported, PathKind, Request, import};
+use orca_config::toml::{Problem, SourceFile};
+
+/// A directory of the repository, which is called /srv/NAME in what is written.
+pub struct Directory {
+    pub path: PathBuf,
+    pub name: String,
+}
+
+impl Files for Directory {
+    fn read(&self, path: &str) -> Result<SourceFile, String> {
+        let text = std::fs::read_to_string(self.path.join(path)).map_err(|error| error.to_string())?;
+        Ok(SourceFile { name: path.to_owned(), text })
+    }
+
+    fn kind(&self, path: &str) -> PathKind {
+        match std::fs::metadata(self.path.join(path)) {
+            Err(_) => PathKind::Missing,
+            Ok(about) if about.is_dir() => PathKind::Directory,
+            Ok(about) if about.permissions().mode() & 0o111 != 0 => PathKind::Program,
+            Ok(_) => PathKind::File,
+        }
+    }
+
+    fn absolute(&self, path: &str) -> String {
+        if path.starts_with('/') { path.to_owned() } else { format!("/srv/{}/{path}", self.name) }
+    }
+
+    fn variable(&self, _: &str) -> Option<String> {
+        None
+    }
+}
+
+/// Texts by their paths.
+#[derive(Default)]
+pub struct Texts(pub BTreeMap<&'static str, &'static str>);
+
+impl Files for Texts {
+    fn read(&self, path: &str) -> Result<SourceFile, String> {
+        let text = self.0.get(path).ok_or("there is no such file")?;
+        Ok(SourceFile { name: path.to_owned(), text: (*text).to_owned() })
+    }
+
+    fn kind(&self, path: &str) -> PathKind {
+        if self.0.contains_key(path) { PathKind::File } else { PathKind::Missing }
+    }
+
+    fn absolute(&self, path: &str) -> String {
+        if path.starts_with('/') { path.to_owned() } else { format!("/srv/{path}") }
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        (name == "HOME").then(|| "/root".to_owned())
+    }
+}
+
+/// Imports one file that is called compose.yaml.
+pub fn read(text: &str, files: &dyn Files) -> Result<Imported, Vec<Problem>> {
+    let source = SourceFile { name: "compose.yaml".to_owned(), text: text.to_owned() };
+    import(Request { sources: vec![source], profiles: Vec::new(), default_name: "shop".to_owned() }, files)
+}
+
+/// What is said besides the text.
+pub fn notes(imported: &Imported) -> String {
+    let line = |note: &orca_compose::Note| {
+        format!("{:?} {}:{} {}: {}\n", note.weight, note.file, note.line, note.key, note.text)
+    };
+    imported.notes.iter().map(line).collect()
+}

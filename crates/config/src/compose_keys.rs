@@ -1,0 +1,616 @@
+//! Every key of the Compose specification and its equivalent in Orca. This is the only such table: the importer takes
+//! its notes from it, the TOML reader takes its hints for Compose keys from it, and docs/compose.md is generated from it.
+
+/// The mappings of a Compose file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Section {
+    File,
+    Include,
+    Service,
+    Extends,
+    Dependency,
+    Probe,
+    Logging,
+    Port,
+    Mount,
+    EnvFile,
+    FileMount,
+    ServiceNetwork,
+    Build,
+    Deploy,
+    Resources,
+    Limits,
+    Reservations,
+    Placement,
+    RestartPolicy,
+    Volume,
+    Network,
+    Config,
+    Secret,
+}
+
+/// How Orca supports a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeySupport {
+    /// Orca has a key with the same name and meaning.
+    Same,
+    /// Orca has an equivalent with a different name or syntax.
+    Renamed,
+    /// The closest equivalent behaves differently.
+    Differs,
+    /// The key can be omitted without losing anything.
+    Needless,
+    /// Orca does not support the feature.
+    Absent,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Key {
+    pub name: &'static str,
+    pub fate: KeySupport,
+    /// The equivalent key in service.toml, if there is one.
+    pub ours: &'static str,
+    /// The difference in behaviour, or the reason and a workaround for an unsupported key.
+    pub remark: &'static str,
+    /// The replacement to suggest when the key appears in a service.toml, if the remark is not sufficient.
+    hint: Option<&'static str>,
+}
+
+impl Key {
+    const fn with_hint(self, hint: &'static str) -> Key {
+        Key { hint: Some(hint), ..self }
+    }
+
+    /// The hint for this key when it appears in a service.toml and the reader does not accept it.
+    pub fn hint(&self) -> Option<String> {
+        match (self.hint, self.fate) {
+            (Some(hint), _) => Some(hint.to_owned()),
+            (None, KeySupport::Needless | KeySupport::Absent) => Some(format!("remove it: {}", self.remark)),
+            (None, KeySupport::Same | KeySupport::Renamed | KeySupport::Differs) => None,
+        }
+    }
+}
+
+const fn same(name: &'static str) -> Key {
+    Key { name, fate: KeySupport::Same, ours: name, remark: "", hint: None }
+}
+
+const fn same_but(name: &'static str, remark: &'static str) -> Key {
+    Key { name, fate: KeySupport::Same, ours: name, remark, hint: None }
+}
+
+const fn renamed(name: &'static str, ours: &'static str, remark: &'static str) -> Key {
+    Key { name, fate: KeySupport::Renamed, ours, remark, hint: None }
+}
+
+const fn differs(name: &'static str, ours: &'static str, remark: &'static str) -> Key {
+    Key { name, fate: KeySupport::Differs, ours, remark, hint: None }
+}
+
+const fn needless(name: &'static str, remark: &'static str) -> Key {
+    Key { name, fate: KeySupport::Needless, ours: "", remark, hint: None }
+}
+
+const fn absent(name: &'static str, remark: &'static str) -> Key {
+    Key { name, fate: KeySupport::Absent, ours: "", remark, hint: None }
+}
+
+const fn build_key(name: &'static str) -> Key {
+    absent(name, BUILT_OUTSIDE).with_hint(BUILD_HINT)
+}
+
+impl Section {
+    pub const ALL: [Section; 23] = [
+        Section::File,
+        Section::Include,
+        Section::Service,
+        Section::Extends,
+        Section::Dependency,
+        Section::Probe,
+        Section::Logging,
+        Section::Port,
+        Section::Mount,
+        Section::EnvFile,
+        Section::FileMount,
+        Section::ServiceNetwork,
+        Section::Build,
+        Section::Deploy,
+        Section::Resources,
+        Section::Limits,
+        Section::Reservations,
+        Section::Placement,
+        Section::RestartPolicy,
+        Section::Volume,
+        Section::Network,
+        Section::Config,
+        Section::Secret,
+    ];
+
+    pub fn key(self, name: &str) -> Option<&'static Key> {
+        self.keys().iter().find(|key| key.name == name)
+    }
+
+    pub fn keys(self) -> &'static [Key] {
+        match self {
+            Section::File => FILE,
+            Section::Include => INCLUDE,
+            Section::Service => SERVICE,
+            Section::Extends => EXTENDS,
+            Section::Dependency => DEPENDENCY,
+            Section::Probe => PROBE,
+            Section::Logging => LOGGING,
+            Section::Port => PORT,
+            Section::Mount => MOUNT,
+            Section::EnvFile => ENV_FILE,
+            Section::FileMount => FILE_MOUNT,
+            Section::ServiceNetwork => SERVICE_NETWORK,
+            Section::Build => BUILD,
+            Section::Deploy => DEPLOY,
+            Section::Resources => RESOURCES,
+            Section::Limits => LIMITS,
+            Section::Reservations => RESERVATIONS,
+            Section::Placement => PLACEMENT,
+            Section::RestartPolicy => RESTART_POLICY,
+            Section::Volume => VOLUME,
+            Section::Network => NETWORK,
+            Section::Config => CONFIG,
+            Section::Secret => SECRET,
+        }
+    }
+}
+
+const ONE_NETWORK: &str = "all services of a project share one network and reach each other by name";
+const CPU_SHARE: &str = "only the number of CPUs can be limited; set `cpu` in `[service.resources]`";
+const MEMORY_ONLY: &str = "only total memory can be limited; set `memory` in `[service.resources]`";
+const DOCKER_DECIDES: &str = "containers use the Docker engine's default, which cannot be changed per service";
+const DNS: &str = "containers use Docker's DNS, which forwards to the host's resolver; configure DNS on the host";
+const DEVICES: &str = "host devices cannot be mapped yet; set `privileged = true` or run the service outside Orca";
+const HOOKS: &str =
+    "hooks are not supported; use the command instead: `command = [\"sh\", \"-c\", \"prepare && exec serve\"]`";
+const MODELS: &str = "models are not supported; run the model as a service and pass its address in `env`";
+const NO_TERMINAL: &str = "`orca exec NAME -- sh` opens a terminal in any container";
+const UPDATES: &str =
+    "Orca replaces replicas one at a time and rolls back a failed deploy; configure this in `[service.deploy]`";
+const ADDRESSES: &str = "addresses and interfaces are assigned automatically; use service names";
+const SPREAD: &str =
+    "replicas are spread across nodes; to spread them by a label, set `spread` in `[service.placement]`";
+const BUILT_OUTSIDE: &str = "Orca does not build images yet; run `docker compose build NAME`, which uses this key";
+const NO_LABELS: &str = "Orca does not use this metadata";
+const OTHER_PROJECT: &str =
+    "to reach a service in another project, set `internal = true` on it and use http://NAME.PROJECT";
+const PIDS: &str =
+    "there is no per-container process limit; `ulimits = { nproc = 100 }` limits the processes of a user";
+const RESTARTS: &str =
+    "Orca always restarts a service that exits, with increasing delays; use a `[[job]]` for a one-off task";
+const VOLUME_DRIVER: &str =
+    "a volume is a directory on the node's disk; mount other storage on the host and refer to it with `host`";
+const NEW_VOLUME: &str = "Orca creates its own volume, which starts empty; copy the data into it";
+const CPU_HINT: &str = "set the number of CPUs in `[service.resources]`: `cpu = 1.5`";
+const MEMORY_HINT: &str = "set `memory = \"512Mi\"` in `[service.resources]`; it is both the limit and the reservation";
+const RESOURCES_HINT: &str =
+    "set `memory` and `cpu` directly in this table; each is both the limit and the reservation";
+const LOG_HINT: &str =
+    "`orca logs NAME` shows the output; set its retention with `log = { max_size = \"10Mi\", max_files = 3 }`";
+const VOLUME_HINT: &str = "add a `[[service.volume]]` table with `name = \"data\"` and `path = \"/data\"`; for a \
+     host directory, use `host = \"/srv/data\"` instead of `name`";
+const FILE_HINT: &str = "add a `[[service.file]]` table with `source = \"./app.conf\"` and `path = \"/etc/app.conf\"`";
+const BUILD_HINT: &str = "build the image with `docker build -t NAME .`, then set `image = \"NAME\"`";
+const NETWORK_HINT: &str = "set `network = \"host\"` to use the host network; otherwise remove it";
+const NETWORKS_HINT: &str = "remove it: all services of a project share one network and reach each other by name";
+const RESTART_HINT: &str = "remove it: Orca always restarts a service that exits; use a `[[job]]` for a one-off task";
+const SURGE_HINT: &str = "set `max_surge`, the number of extra replicas during an update, and `max_unavailable`, \
+     the number that may be unavailable";
+const HOST_HINT: &str = "use `name = \"data\"` for a volume, or `host = \"/srv/data\"` for a host directory";
+
+const FILE: &[Key] = &[
+    needless("version", "Compose also ignores it"),
+    renamed("name", "project", "defaults to the directory name")
+        .with_hint("set `project = \"…\"` to name the project; the `name` of a service belongs under `[[service]]`"),
+    renamed("services", "[[service]]", "or `[[job]]` if other services wait for it to complete")
+        .with_hint("start each service with a `[[service]]` line, followed by `name = \"…\"`"),
+    differs("networks", "", ONE_NETWORK).with_hint(NETWORKS_HINT),
+    renamed("volumes", "[[service.volume]]", "declared in the service that mounts it").with_hint(VOLUME_HINT),
+    renamed("configs", "[[service.file]]", "declared in the service that mounts it").with_hint(FILE_HINT),
+    renamed(
+        "secrets",
+        "[[service.file]]",
+        "declared in the service that mounts it; the value is stored as a cluster secret",
+    )
+    .with_hint(
+        "set each with `orca secrets set NAME --project PROJECT`, and refer to it as `${secrets.NAME}` \
+         in `[service.env]`",
+    ),
+    renamed("include", "", "included files are merged into one service.toml").with_hint(
+        "pass each file on the command line: `orca deploy -f A/service.toml -f B/service.toml`; each \
+         file is one project",
+    ),
+    absent("models", MODELS),
+];
+
+const INCLUDE: &[Key] = &[
+    renamed("path", "", "the file is imported"),
+    renamed("project_directory", "", "the base directory for relative paths"),
+    renamed("env_file", "", "provides the values for `${NAME}`"),
+];
+
+const SERVICE: &[Key] = &[
+    needless("annotations", NO_LABELS),
+    needless("attach", "`orca logs NAME` shows the output of any service"),
+    absent("blkio_config", "disk I/O cannot be limited per service; limit it on the host"),
+    differs("build", "image", "Orca does not build images yet; run `docker compose build NAME`"),
+    same_but(
+        "cap_add",
+        "capabilities beyond Docker's defaults require the admin role and `[policy] allow_host` in cluster.toml",
+    ),
+    same("cap_drop"),
+    absent("cgroup", DOCKER_DECIDES),
+    absent("cgroup_parent", DOCKER_DECIDES),
+    same_but("command", "always a list; a string is split by shell rules"),
+    renamed("configs", "[[service.file]]", "").with_hint(FILE_HINT),
+    needless("container_name", "services reach each other by service name; `orca ps` lists containers"),
+    differs("cpu_count", "resources.cpu", "also reserved on the node").with_hint(CPU_HINT),
+    absent("cpu_percent", CPU_SHARE),
+    absent("cpu_period", CPU_SHARE),
+    absent("cpu_quota", CPU_SHARE),
+    absent("cpu_rt_period", CPU_SHARE),
+    absent("cpu_rt_runtime", CPU_SHARE),
+    absent("cpu_shares", CPU_SHARE),
+    differs("cpus", "resources.cpu", "also reserved on the node").with_hint(CPU_HINT),
+    absent("cpuset", CPU_SHARE),
+    absent("credential_spec", "it applies only to Windows containers"),
+    differs("depends_on", "depends_on", "the list form waits until the services are ready, not just started"),
+    renamed("deploy", "", "see below"),
+    absent("develop", "files are not watched; rebuild the image and run `orca deploy`"),
+    absent("device_cgroup_rules", DEVICES),
+    absent("devices", DEVICES),
+    absent("dns", DNS),
+    absent("dns_opt", DNS),
+    absent("dns_search", DNS),
+    absent("domainname", "there is no separate domain name; put the fully qualified name in `hostname`"),
+    absent("driver_opts", ADDRESSES),
+    same("entrypoint"),
+    same_but("env_file", "a file that contains secrets is converted to `env`, with secret references"),
+    renamed("environment", "env", "values that look like secrets become `${secrets.NAME}`")
+        .with_hint("add a `[service.env]` table with one `NAME = \"value\"` line per variable"),
+    differs(
+        "expose",
+        "port",
+        "the single port that other services connect to; Orca's `expose` key opens node ports instead",
+    ),
+    renamed("extends", "", "the keys of the extended service are copied")
+        .with_hint("copy the keys of the other service into this one"),
+    absent("external_links", OTHER_PROJECT),
+    same("extra_hosts"),
+    absent("gpus", "containers cannot use GPUs yet; run this service outside Orca"),
+    absent(
+        "group_add",
+        "supplementary groups cannot be set; specify the group in `user`, or add the user to it in the image",
+    ),
+    differs("healthcheck", "readiness", "a failing replica receives no requests; as in Compose, it is not restarted")
+        .with_hint(
+            "set `health = \"/path\"` for an HTTP service; otherwise add a `[service.readiness]` table with \
+         `exec = [\"pg_isready\"]`",
+        ),
+    same("hostname"),
+    same("image"),
+    differs("init", "init", "enabled by default, unless the image has its own init"),
+    absent("ipc", DOCKER_DECIDES),
+    absent("isolation", "it applies only to Windows containers"),
+    absent("label_file", "label files are not read; list the labels in `labels`"),
+    same_but("labels", "replace Traefik labels with `domain`, `routes`, `redirects`, `headers` and related keys"),
+    needless("links", ONE_NETWORK),
+    renamed(
+        "logging",
+        "log",
+        "only `max-size` and `max-file`; the driver is fixed because `orca logs` reads the output",
+    )
+    .with_hint(LOG_HINT),
+    absent("mac_address", ADDRESSES),
+    differs("mem_limit", "resources.memory", "also reserved on the node").with_hint(MEMORY_HINT),
+    differs("mem_reservation", "resources.memory", "also used as the limit").with_hint(MEMORY_HINT),
+    absent("mem_swappiness", MEMORY_ONLY),
+    absent("memswap_limit", MEMORY_ONLY),
+    absent("models", MODELS),
+    renamed(
+        "network_mode",
+        "network",
+        "only `host`, which requires the admin role and `[policy] allow_host` in cluster.toml",
+    )
+    .with_hint(NETWORK_HINT),
+    needless("networks", ONE_NETWORK),
+    absent("oom_kill_disable", MEMORY_ONLY),
+    absent("oom_score_adj", MEMORY_ONLY),
+    absent("pid", DOCKER_DECIDES),
+    absent("pids_limit", PIDS),
+    absent("platform", "the node's platform is used; select nodes with `[service.placement]`"),
+    differs(
+        "ports",
+        "port",
+        "HTTP is routed through Orca's proxy by `domain`; other protocols use `expose`. For a port on \
+         127.0.0.1, use `orca proxy NAME PORT`",
+    )
+    .with_hint(
+        "set `port = 80` to the container's listening port, and `domain` or `routes` to receive \
+         requests; for protocols other than HTTP, use `expose = [\"5432/tcp\"]`",
+    ),
+    absent("post_start", HOOKS),
+    absent(
+        "pre_stop",
+        "hooks are not supported; handle SIGTERM in the process, and set the grace period with `stop_grace_secs`",
+    ),
+    same_but("privileged", "requires the admin role and `[policy] allow_host` in cluster.toml"),
+    differs("profiles", "", "a service is imported only if one of its profiles is selected with `--profile`")
+        .with_hint("remove it, and select services on the command line: `orca deploy NAME NAME`"),
+    absent(
+        "provider",
+        "providers are not supported; define a service with an `image`, or pass the external address in `env`",
+    ),
+    same("pull_policy"),
+    same("read_only"),
+    differs("restart", "", RESTARTS).with_hint(RESTART_HINT),
+    absent("runtime", DOCKER_DECIDES),
+    renamed("scale", "replicas", "").with_hint("set `replicas = 3`; change it at any time with `orca scale NAME 3`"),
+    renamed("secrets", "[[service.file]]", "mounted at the same path, /run/secrets/NAME").with_hint(
+        "add `NAME = \"${secrets.NAME}\"` to `[service.env]`; with `secrets_as = \"files\"` it is \
+         mounted as a file in /run/secrets",
+    ),
+    absent("security_opt", DOCKER_DECIDES),
+    same("shm_size"),
+    needless("stdin_open", NO_TERMINAL),
+    renamed("stop_grace_period", "deploy.stop_grace_secs", "")
+        .with_hint("set `stop_grace_secs = 10` in `[service.deploy]`"),
+    same("stop_signal"),
+    absent("storage_opt", "the size of a container's writable layer cannot be limited"),
+    absent("sysctls", "kernel parameters cannot be set per container; set them on the host"),
+    same("tmpfs"),
+    needless("tty", NO_TERMINAL),
+    same("ulimits"),
+    absent("use_api_socket", "the Docker socket cannot be mounted into a container"),
+    same("user"),
+    absent("userns_mode", DOCKER_DECIDES),
+    absent("uts", DOCKER_DECIDES),
+    renamed("volumes", "[[service.volume]]", "or `[[service.file]]` for a project file").with_hint(VOLUME_HINT),
+    absent("volumes_from", "volumes are not inherited; add a `[[service.volume]]` with the same `name`"),
+    same("working_dir"),
+];
+
+const EXTENDS: &[Key] = &[
+    renamed("file", "", "the extended service is read from this file"),
+    renamed("service", "", "the keys of this service are copied"),
+];
+
+const DEPENDENCY: &[Key] = &[
+    renamed("condition", "depends_on", "`healthy`, `started` or `completed`"),
+    absent(
+        "restart",
+        "a service is not restarted with its dependency; it must reconnect, or be restarted with `orca \
+         restart NAME`",
+    ),
+    renamed("required", "", "an optional dependency that is not imported is ignored"),
+];
+
+const PROBE: &[Key] = &[
+    renamed("test", "exec", "a string is run with `sh -c`")
+        .with_hint("set `exec = [\"pg_isready\"]`, without the leading \"CMD\", or `path = \"/healthz\"` for HTTP"),
+    renamed("interval", "interval_secs", "").with_hint("set `interval_secs = 10`"),
+    renamed("timeout", "timeout_secs", "").with_hint("set `timeout_secs = 3`"),
+    renamed("retries", "failure_threshold", "").with_hint("set `failure_threshold = 3`"),
+    differs(
+        "start_period",
+        "deploy.ready_timeout_secs",
+        "imported only if longer than the 120 s that a new replica has to become ready",
+    )
+    .with_hint(
+        "set `ready_timeout_secs` in `[service.deploy]` if startup takes more than 120 s; \
+         `initial_delay_secs` delays the first probe",
+    ),
+    needless("start_interval", "`interval_secs` also applies during startup"),
+    differs("disable", "readiness", "becomes `tcp = true`, which overrides the image's HEALTHCHECK")
+        .with_hint("use `tcp = true` in `[service.readiness]` to override the image's HEALTHCHECK"),
+];
+
+const LOGGING: &[Key] = &[
+    absent(
+        "driver",
+        "the log driver is fixed so that `orca logs` works; export logs with `[observability]` in cluster.toml",
+    ),
+    renamed("options", "log", "`max_size` and `max_files`"),
+];
+
+const PORT: &[Key] = &[
+    renamed("target", "port", ""),
+    renamed("published", "expose", "HTTP uses the proxy's port instead"),
+    differs("host_ip", "", "a port on 127.0.0.1 is not exposed; any other is exposed on all addresses"),
+    renamed("protocol", "expose", ""),
+    renamed("app_protocol", "", "`http` marks the port as HTTP"),
+    needless("mode", "every node forwards connections to any replica"),
+    needless("name", "ports have no names"),
+];
+
+const MOUNT: &[Key] = &[
+    renamed("type", "", "`volume`, `bind` and `tmpfs`")
+        .with_hint("remove it: use `name` for a volume, `host` for a host directory, or the service's `tmpfs` key"),
+    renamed("source", "name", "`host` for a host directory, `source` for a project file").with_hint(HOST_HINT),
+    renamed("target", "path", "").with_hint("set `path = \"/data\"`, the mount point in the container"),
+    same("read_only"),
+    needless("consistency", "it has no effect on Linux"),
+    needless("bind", "a host directory is mounted without options"),
+    needless("volume", "a volume is mounted without options"),
+    renamed("tmpfs", "tmpfs", "`size` and `mode`").with_hint("use the service's `tmpfs` key instead of a volume"),
+    absent("image", "an image cannot be mounted; copy its files into the service's image"),
+];
+
+const ENV_FILE: &[Key] = &[
+    renamed("path", "env_file", ""),
+    renamed("required", "", "a missing optional file is skipped"),
+    absent("format", "only the default Compose format is supported"),
+];
+
+const FILE_MOUNT: &[Key] = &[
+    renamed("source", "", "the name of the config or secret"),
+    renamed("target", "path", ""),
+    renamed("uid", "owner", ""),
+    renamed("gid", "owner", ""),
+    same("mode"),
+];
+
+const SERVICE_NETWORK: &[Key] = &[
+    absent("aliases", "a service is reachable only by its name; use that name, or rename the service"),
+    absent("driver_opts", ADDRESSES),
+    needless("gw_priority", ONE_NETWORK),
+    absent("interface_name", ADDRESSES),
+    absent("ipv4_address", ADDRESSES),
+    absent("ipv6_address", ADDRESSES),
+    absent("link_local_ips", ADDRESSES),
+    absent("mac_address", ADDRESSES),
+    needless("priority", ONE_NETWORK),
+];
+
+/// Listed individually so that a misspelled key is detected.
+const BUILD: &[Key] = &[
+    build_key("context"),
+    build_key("dockerfile"),
+    build_key("additional_contexts"),
+    build_key("args"),
+    build_key("cache_from"),
+    build_key("cache_to"),
+    build_key("dockerfile_inline"),
+    build_key("entitlements"),
+    build_key("extra_hosts"),
+    build_key("isolation"),
+    build_key("labels"),
+    build_key("network"),
+    build_key("no_cache"),
+    build_key("no_cache_filter"),
+    build_key("platforms"),
+    build_key("privileged"),
+    build_key("provenance"),
+    build_key("pull"),
+    build_key("sbom"),
+    build_key("secrets"),
+    build_key("shm_size"),
+    build_key("ssh"),
+    build_key("tags"),
+    build_key("target"),
+    build_key("ulimits"),
+];
+
+const DEPLOY: &[Key] = &[
+    needless("endpoint_mode", "Orca's proxy distributes requests and connections"),
+    needless("labels", NO_LABELS),
+    differs("mode", "replicas", "`global` is not supported; set `replicas` to the number of nodes")
+        .with_hint("remove it, and set `replicas = 3` directly under `[[service]]`"),
+    renamed("placement", "placement", "").with_hint("move it to `[service.placement]`"),
+    same("replicas").with_hint("move it to the service: set `replicas = 3` directly under `[[service]]`"),
+    renamed("resources", "resources", "").with_hint("set `memory` and `cpu` in `[service.resources]`"),
+    differs("restart_policy", "", RESTARTS).with_hint(RESTART_HINT),
+    needless("rollback_config", UPDATES),
+    needless("update_config", UPDATES).with_hint(SURGE_HINT),
+];
+
+const RESOURCES: &[Key] = &[
+    differs("limits", "resources", "each is both the limit and the reservation").with_hint(RESOURCES_HINT),
+    differs("reservations", "resources", "each is both the limit and the reservation; `limits` takes precedence")
+        .with_hint(RESOURCES_HINT),
+];
+
+const LIMITS: &[Key] = &[
+    differs("cpus", "resources.cpu", "also reserved on the node").with_hint(CPU_HINT),
+    differs("memory", "resources.memory", "also reserved on the node"),
+    absent("pids", PIDS),
+];
+
+const RESERVATIONS: &[Key] = &[
+    differs("cpus", "resources.cpu", "also used as the limit"),
+    differs("memory", "resources.memory", "also used as the limit"),
+    absent("devices", DEVICES),
+    absent("generic_resources", DEVICES),
+];
+
+const PLACEMENT: &[Key] = &[
+    renamed(
+        "constraints",
+        "placement",
+        "`node.hostname` becomes `node` and `node.labels` becomes `labels`; only `==` is supported",
+    )
+    .with_hint("set `node = \"n1\"`, or `labels = { zone = \"eu-1\" }` to select nodes by label"),
+    absent("max_replicas_per_node", SPREAD),
+    absent("preferences", SPREAD),
+];
+
+const RESTART_POLICY: &[Key] = &[
+    differs("condition", "", RESTARTS),
+    needless("delay", "the first restart is immediate; later ones have increasing delays"),
+    differs("max_attempts", "retries", "applies only to jobs; a service is restarted indefinitely"),
+    needless("window", "a replica counts as started once it is ready"),
+];
+
+const VOLUME: &[Key] = &[
+    absent("driver", VOLUME_DRIVER),
+    differs("driver_opts", "host", "only a bind mount of a directory is supported; it becomes `host`")
+        .with_hint(HOST_HINT),
+    differs("external", "name", NEW_VOLUME).with_hint(
+        "remove it: Orca creates a volume on first use; services of a project share it by using the same `name`",
+    ),
+    needless("labels", NO_LABELS),
+    differs("name", "name", NEW_VOLUME),
+];
+
+const NETWORK: &[Key] = &[
+    needless("attachable", ONE_NETWORK),
+    needless("driver", ONE_NETWORK),
+    needless("driver_opts", ONE_NETWORK),
+    needless("enable_ipv4", ONE_NETWORK),
+    needless("enable_ipv6", ONE_NETWORK),
+    absent("external", OTHER_PROJECT),
+    absent("internal", "containers can always connect to the internet; block this with a firewall on the host"),
+    absent("ipam", ADDRESSES),
+    needless("labels", NO_LABELS),
+    needless("name", ONE_NETWORK),
+];
+
+const CONFIG: &[Key] = &[
+    renamed("file", "source", ""),
+    same("content"),
+    renamed("environment", "content", "the value of the variable"),
+    absent("external", "external configs are not supported; put the text in `content`, or specify a file in `source`"),
+    needless("labels", NO_LABELS),
+    needless("name", "a file is identified by its path"),
+    absent("template_driver", "only `${secrets.NAME}` is substituted"),
+];
+
+const SECRET: &[Key] = &[
+    renamed("file", "content", "`${secrets.NAME}`; `--secrets FILE` exports the value"),
+    renamed("environment", "content", "`${secrets.NAME}`; `--secrets FILE` exports the value"),
+    renamed("external", "content", "`${secrets.NAME}`; set its value with `orca secrets set`"),
+    absent("driver", "the cluster stores secrets itself; use `orca secrets set NAME`"),
+    absent("driver_opts", "the cluster stores secrets itself; use `orca secrets set NAME`"),
+    needless("labels", NO_LABELS),
+    differs("name", "content", "the secret is named after its key"),
+    absent("template_driver", "secret values are not templated"),
+];
+
+/// Service keys of older Compose versions. The importer rejects them; the TOML reader has hints for them.
+pub(crate) const LEGACY_SERVICE: &[Key] = &[
+    build_key("dockerfile"),
+    renamed("log_driver", "log", "").with_hint(LOG_HINT),
+    renamed("log_opt", "log", "").with_hint(LOG_HINT),
+    renamed("net", "network", "").with_hint(NETWORK_HINT),
+    absent("volume_driver", VOLUME_DRIVER),
+];
+
+/// The keys of `deploy.update_config`. The importer skips that mapping; the TOML reader has hints for them.
+pub(crate) const UPDATE_CONFIG: &[Key] = &[
+    needless("delay", "the next replica is replaced as soon as the previous one is ready"),
+    needless("failure_action", "a failed deploy is rolled back"),
+    needless("max_failure_ratio", "a failed deploy is rolled back"),
+    differs("monitor", "deploy.ready_timeout_secs", "")
+        .with_hint("set `ready_timeout_secs = 120`, the time within which a new replica must become ready"),
+    differs("order", "deploy.strategy", "").with_hint(
+        "set `max_surge = 1` to start the new replica first, or `strategy = \"recreate\"` to stop the old one first",
+    ),
+    differs("parallelism", "deploy.max_surge", "").with_hint(SURGE_HINT),
+];
+
+/// Stands for every key that starts with `x-`.
+pub(crate) const EXTENSION: Key = needless("x-", "TOML has no anchors or extension fields; start a comment with `#`");

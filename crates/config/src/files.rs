@@ -1,0 +1,297 @@
+//! Finds, reads and validates the files of a project directory, including the modules that they refer to. `orca deploy`
+//! and GitOps deploys read a directory in the same way.
+//!
+//! A local deploy may refer to any file on the user's machine. A repository may not, because anyone with push access
+//! could then read the server's files. Its reader therefore sets a [root](ReadOptions::within), outside which nothing is
+//! opened.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use aws_lc_rs::digest;
+use orca_model::id::{LABEL_LENGTH_MAX, Label};
+use orca_model::limit::MODULE_BYTES_MAX;
+use orca_model::spec::{Project, Settings, Source};
+
+use crate::toml;
+use crate::toml::{FILE_BYTES_MAX, FileReadError, Problem, SourceFile};
+
+pub const SERVICE_FILE: &str = "service.toml";
+pub const CLUSTER_FILE: &str = "cluster.toml";
+const SERVICES_DIRECTORY: &str = "services";
+
+/// The configuration files that were found.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ConfigPaths {
+    pub services: Vec<PathBuf>,
+    pub settings: Option<PathBuf>,
+}
+
+/// The parsed contents of the configuration files.
+#[derive(Debug)]
+pub struct LoadedConfig {
+    pub projects: Vec<Project>,
+    pub settings: Option<Settings>,
+    /// The bytes of their modules, by hex SHA-256.
+    pub modules: BTreeMap<String, Vec<u8>>,
+    /// The files of the projects, in the same order.
+    pub sources: Vec<SourceFile>,
+}
+
+/// How files are read.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadOptions<'a> {
+    /// Nothing outside this directory is opened, whatever the files name.
+    pub within: Option<&'a Path>,
+    /// What bytes are that are no module, and what to do about it.
+    pub not_a_module: fn(&[u8]) -> Option<(&'static str, &'static str)>,
+}
+
+/// Why the files cannot be deployed.
+#[derive(Debug, Default)]
+pub struct ConfigLoadError {
+    pub message: String,
+    pub why: Vec<String>,
+    pub fix: Vec<String>,
+    /// Everything that is wrong in the files, each with the text of its file. Then the message says how much it is.
+    pub problems: Vec<(Problem, String)>,
+}
+
+impl ConfigLoadError {
+    fn new(message: String) -> ConfigLoadError {
+        ConfigLoadError { message, ..ConfigLoadError::default() }
+    }
+
+    fn why(mut self, why: impl Into<String>) -> ConfigLoadError {
+        self.why.push(why.into());
+        self
+    }
+
+    fn fix(mut self, fix: impl Into<String>) -> ConfigLoadError {
+        self.fix.push(fix.into());
+        self
+    }
+}
+
+pub fn unreadable(path: &Path, error: &io::Error) -> ConfigLoadError {
+    ConfigLoadError::new(format!("{} cannot be read", path.display()))
+        .why(error.to_string())
+        .fix("specify a service.toml or a directory that contains one; `orca init` creates a new one")
+}
+
+/// A lone project, or one in each directory below `services`, with the cluster's settings.
+pub fn in_directory(directory: &Path) -> Result<ConfigPaths, ConfigLoadError> {
+    // As people would type it: without `./` in front.
+    let join = |name: &str| if directory == Path::new(".") { PathBuf::from(name) } else { directory.join(name) };
+    let mut found = ConfigPaths::default();
+    if join(CLUSTER_FILE).is_file() {
+        found.settings = Some(join(CLUSTER_FILE));
+    }
+    if join(SERVICE_FILE).is_file() {
+        found.services.push(join(SERVICE_FILE));
+    }
+    let services = join(SERVICES_DIRECTORY);
+    if services.is_dir() {
+        let failed = |error: io::Error| {
+            ConfigLoadError::new(format!("{} cannot be read", services.display())).why(error.to_string())
+        };
+        let mut below = Vec::new();
+        for entry in fs::read_dir(&services).map_err(failed)? {
+            let file = entry.map_err(failed)?.path().join(SERVICE_FILE);
+            if file.is_file() {
+                below.push(file);
+            }
+        }
+        below.sort();
+        found.services.extend(below);
+    }
+    Ok(found)
+}
+
+/// Reads what was found. Every problem of every file is in the fault.
+pub fn read(found: &ConfigPaths, rules: ReadOptions<'_>) -> Result<LoadedConfig, ConfigLoadError> {
+    let source_file = |path: &Path| match rules.text(path) {
+        Ok(text) => Ok(SourceFile { name: path.display().to_string(), text }),
+        Err(error) => Err(unreadable(path, &error)),
+    };
+    let mut files = Vec::new();
+    for path in &found.services {
+        files.push((source_file(path)?, default_name(path)?));
+    }
+    let mut problems: Vec<(Problem, String)> = Vec::new();
+    let mut note = |wrong: Vec<Problem>, files: &[&SourceFile]| {
+        for problem in wrong {
+            let text = files.iter().find(|file| file.name == problem.file).map(|file| file.text.clone());
+            problems.push((problem, text.unwrap_or_default()));
+        }
+    };
+    let beside = |file: &SourceFile, path: &str| rules.beside(file, path);
+    let projects = match toml::projects(&files, &beside) {
+        Ok(projects) => projects,
+        Err(wrong) => {
+            note(wrong, &files.iter().map(|(file, _)| file).collect::<Vec<_>>());
+            Vec::new()
+        }
+    };
+    let settings = match &found.settings {
+        None => None,
+        Some(path) => {
+            let file = source_file(path)?;
+            match toml::settings(&file) {
+                Ok(settings) => Some(settings),
+                Err(wrong) => {
+                    note(wrong, &[&file]);
+                    None
+                }
+            }
+        }
+    };
+    if !problems.is_empty() {
+        return Err(ConfigLoadError { message: counted(&problems), problems, ..ConfigLoadError::default() });
+    }
+    let sources = files.into_iter().map(|(file, _)| file).collect();
+    let mut written = LoadedConfig { projects, settings, modules: BTreeMap::new(), sources };
+    for (project, path) in written.projects.iter_mut().zip(&found.services) {
+        rules.read_modules(project, path, &mut written.modules)?;
+    }
+    Ok(written)
+}
+
+/// `3 problems in 2 files`
+pub fn counted(problems: &[(Problem, String)]) -> String {
+    let number = problems.len();
+    let files: std::collections::BTreeSet<&str> = problems.iter().map(|(problem, _)| problem.file.as_str()).collect();
+    let place = match files.len() {
+        1 => problems[0].0.file.clone(),
+        several => format!("{several} files"),
+    };
+    let noun = if number == 1 { "problem" } else { "problems" };
+    format!("{number} {noun} in {place}")
+}
+
+impl ReadOptions<'_> {
+    fn open(&self, path: &Path) -> io::Result<fs::File> {
+        if let Some(root) = self.within
+            && !fs::canonicalize(path)?.starts_with(fs::canonicalize(root)?)
+        {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it is outside the repository"));
+        }
+        fs::File::open(path)
+    }
+
+    /// The text of a file, or one byte more than [`FILE_BYTES_MAX`], so that what is too long is seen to be.
+    pub fn text(&self, path: &Path) -> io::Result<String> {
+        let mut text = String::new();
+        self.open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_string(&mut text)?;
+        Ok(text)
+    }
+
+    /// The text of a file that a service file names.
+    pub fn beside(&self, file: &SourceFile, path: &str) -> Result<String, FileReadError> {
+        match self.text(&Path::new(&file.name).parent().unwrap_or(Path::new(".")).join(path)) {
+            Ok(text) if text.len() > FILE_BYTES_MAX => {
+                Err(FileReadError::Failed(format!("it is larger than {FILE_BYTES_MAX} bytes")))
+            }
+            Ok(text) => Ok(text),
+            Err(error) => Err(match error.kind() {
+                io::ErrorKind::NotFound => FileReadError::Absent,
+                io::ErrorKind::InvalidData => FileReadError::Failed("it is not valid UTF-8".to_owned()),
+                _ => FileReadError::Failed(error.to_string()),
+            }),
+        }
+    }
+
+    /// Fills in the digests of the modules, and keeps their bytes.
+    fn read_modules(
+        &self,
+        project: &mut Project,
+        file: &Path,
+        modules: &mut BTreeMap<String, Vec<u8>>,
+    ) -> Result<(), ConfigLoadError> {
+        for service in project.services.values_mut() {
+            let Source::Module(module) = &mut service.source else { continue };
+            let path = file.parent().unwrap_or(Path::new(".")).join(&module.path);
+            let name = format!("the module of `{}`, {},", service.name, path.display());
+            let failed = |error: io::Error| {
+                let fix = "build it, or correct `module`; the path is relative to the file that refers to it";
+                ConfigLoadError::new(format!("{name} cannot be read")).why(error.to_string()).fix(fix)
+            };
+            let mut bytes = Vec::new();
+            let opened = self.open(&path).map_err(failed)?;
+            opened.take(MODULE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed)?;
+            if bytes.len() as u64 > MODULE_BYTES_MAX {
+                let fix =
+                    "build it for release (`cargo build --release`), and strip it; large data belongs in a volume";
+                let message = format!("{name} exceeds the limit of {} MiB", MODULE_BYTES_MAX >> 20);
+                return Err(ConfigLoadError::new(message).fix(fix));
+            }
+            // What is WebAssembly of another kind is refused by its node, with the same words.
+            if !bytes.starts_with(b"\0asm")
+                && let Some((what, fix)) = (self.not_a_module)(&bytes)
+            {
+                return Err(ConfigLoadError::new(format!("{name} is {what}")).fix(fix));
+            }
+            let digest = hex(digest::digest(&digest::SHA256, &bytes).as_ref());
+            module.digest = Some(digest.clone());
+            modules.insert(digest, bytes);
+        }
+        Ok(())
+    }
+}
+
+/// A project that does not say is called after its directory.
+pub fn default_name(path: &Path) -> Result<Label, ConfigLoadError> {
+    let full = fs::canonicalize(path).map_err(|error| unreadable(path, &error))?;
+    name_of(full.parent().unwrap_or(&full))
+}
+
+/// What a project in this directory is called.
+pub fn name_of(directory: &Path) -> Result<Label, ConfigLoadError> {
+    let full = fs::canonicalize(directory).map_err(|error| unreadable(directory, &error))?;
+    let directory = full.file_name().map(|name| name.to_string_lossy().to_lowercase());
+    let name: String =
+        directory.unwrap_or_default().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
+    let name: String = name.trim_matches('-').chars().take(LABEL_LENGTH_MAX).collect();
+    Ok(Label::new(name.trim_matches('-')).unwrap_or_else(|_| Label::new("default").expect("this is a label")))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}"); // Writing to a String cannot fail.
+        text
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repository_names_no_file_of_the_server() {
+        let tree = tempfile::tempdir().unwrap();
+        fs::write(tree.path().join("outside.env"), "COLOUR=red\n").unwrap();
+        let root = tree.path().join("repo");
+        fs::create_dir_all(root.join("services/shop")).unwrap();
+        std::os::unix::fs::symlink(tree.path().join("outside.env"), root.join("services/shop/link.env")).unwrap();
+        fs::write(root.join("inside.env"), "COLOUR=red\n").unwrap();
+        let outside = tree.path().join("outside.env");
+        let rules = ReadOptions { within: Some(&root), not_a_module: |_| None };
+        let with = |path: &str| {
+            let text = format!("[[service]]\nname = \"web\"\nimage = \"a\"\nenv_file = \"{path}\"\n");
+            fs::write(root.join("services/shop/service.toml"), text).unwrap();
+            read(&in_directory(&root).unwrap(), rules).map_err(|fault| format!("{fault:?}"))
+        };
+        assert_eq!(with("../../inside.env").unwrap().projects.len(), 1);
+        for path in ["../../../outside.env", "link.env", &outside.display().to_string()] {
+            let refused = with(path).unwrap_err();
+            assert!(refused.contains("outside the repository") || refused.contains("env_file"), "{refused}");
+        }
+        let module = "[[service]]\nname = \"web\"\nmodule = \"../../../outside.env\"\n";
+        fs::write(root.join("services/shop/service.toml"), module).unwrap();
+        let refused = read(&in_directory(&root).unwrap(), rules).unwrap_err();
+        assert!(refused.why[0].contains("outside the repository"), "{refused:?}");
+    }
+}

@@ -1,0 +1,7 @@
+//! Reads the configuration that users write: TOML, dotenv files and project directories. Also generates it from templates.
+
+pub mod compose_keys;
+pub mod env_file;
+pub mod files;
+pub mod generate;
+pub mod toml;

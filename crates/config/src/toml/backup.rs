@@ -1,0 +1,75 @@
+//! `[backup]` of `cluster.toml`, and `[service.backup]`.
+
+use orca_model::spec::backup::{BackupSettings, Preparation, Repository, RetentionPolicy};
+use orca_model::spec::check;
+use orca_model::spec::template::Template;
+
+use super::table::{Item, Table};
+use super::timezone;
+use super::value::arguments;
+
+const REPOSITORY_HINT: &str = "for example \"/mnt/backups\" or \"s3:https://s3.example.com/BUCKET/orca\"";
+
+pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
+    root.table("backup", |backup| {
+        let repository = backup.get("repository");
+        if backup.is_present() && repository.is_none() {
+            backup.missing("repository", "`[backup]` has no `repository`", REPOSITORY_HINT);
+        }
+        let repository = repository.and_then(|item| item.parse(str::parse::<Repository>, Some(REPOSITORY_HINT)));
+        let [access_key, secret_key] = ["access_key", "secret_key"].map(|key| secret(backup, key));
+        let mut cron = |key| {
+            let read = |text: &str| check::cron(text.trim()).map(|()| text.trim().to_owned());
+            backup.get(key)?.parse(read, Some("for example \"0 3 * * *\": every day at 3:00 UTC"))
+        };
+        let (mut schedule, mut drill) = (cron("schedule"), cron("drill"));
+        let is_scheduled = backup.get("schedule").is_some() || backup.get("drill").is_some();
+        timezone::apply(backup, is_scheduled, schedule.iter_mut().chain(&mut drill));
+        let region = backup.string("region").map(str::to_owned);
+        let exclude = backup.get("exclude");
+        let exclude = exclude.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned()).collect();
+        let keep = backup.table("keep", |keep| {
+            let mut count = |key| keep.count(key).unwrap_or_default();
+            RetentionPolicy {
+                last: count("last"),
+                daily: count("daily"),
+                weekly: count("weekly"),
+                monthly: count("monthly"),
+                yearly: count("yearly"),
+            }
+        });
+        let pause = backup.seconds("pause_secs");
+        let repository = repository?;
+        Some(BackupSettings { repository, region, access_key, secret_key, schedule, drill, keep, exclude, pause })
+    })
+}
+
+/// A reference to a secret, and nothing else: everybody may read these settings.
+fn secret(table: &mut Table<'_>, key: &'static str) -> Option<Template> {
+    let item = table.get(key)?;
+    let template = item.parse(str::parse::<Template>, None)?;
+    if template.as_secret().is_none() {
+        item.wrong("use a secret reference here, not the key itself", Some("write \"${secrets.BACKUP_KEY}\""));
+        return None;
+    }
+    Some(template)
+}
+
+pub(super) fn preparation(table: &mut Table<'_>) -> Option<Preparation> {
+    table.table("backup", |backup| {
+        if !backup.is_present() {
+            return None;
+        }
+        if ["before", "check", "pause_secs"].map(|key| backup.get(key).is_none()) == [true; 3] {
+            let hint = "add `before = [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]`";
+            backup.missing("before", "this backup has no `before`, `check` or `pause_secs`", hint);
+        }
+        let preparation = Preparation {
+            before: arguments(backup, "before"),
+            pause: backup.seconds("pause_secs"),
+            check: arguments(backup, "check"),
+            check_timeout: backup.seconds("check_timeout_secs"),
+        };
+        (preparation != Preparation::default()).then_some(preparation)
+    })
+}

@@ -1,0 +1,139 @@
+//! Finds Compose keys that were written into a service.toml in the [table of Compose keys](crate::compose_keys). Their
+//! hints take precedence over spelling suggestions, because an Orca key with a similar name may mean something else.
+
+use orca_model::spec::check::KeySegment;
+
+use crate::compose_keys::{EXTENSION, Key, LEGACY_SERVICE, Section, UPDATE_CONFIG};
+
+/// A table of service.toml that corresponds to one or more Compose mappings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Counterpart {
+    /// The top level.
+    File,
+    Service,
+    Build,
+    Deploy,
+    Resources,
+    Placement,
+    /// `liveness` or `readiness`.
+    Probe,
+    Volume,
+}
+
+impl Counterpart {
+    /// The table at this key path, if it corresponds to a Compose mapping.
+    pub fn at(place: &[KeySegment]) -> Option<Counterpart> {
+        let within = match place {
+            [] => return Some(Counterpart::File),
+            [KeySegment::Key(top), KeySegment::Index(_), within @ ..] if top == "service" || top == "job" => within,
+            _ => return None,
+        };
+        match within {
+            [] => Some(Counterpart::Service),
+            [KeySegment::Key(table)] => match table.as_ref() {
+                "build" => Some(Counterpart::Build),
+                "deploy" => Some(Counterpart::Deploy),
+                "resources" => Some(Counterpart::Resources),
+                "placement" => Some(Counterpart::Placement),
+                "liveness" | "readiness" => Some(Counterpart::Probe),
+                _ => None,
+            },
+            [KeySegment::Key(table), KeySegment::Index(_)] if table == "volume" => Some(Counterpart::Volume),
+            _ => None,
+        }
+    }
+
+    /// The entry for a Compose key in this table.
+    pub fn key(self, name: &str) -> Option<&'static Key> {
+        if matches!(self, Counterpart::File | Counterpart::Service) && name.starts_with(EXTENSION.name) {
+            return Some(&EXTENSION);
+        }
+        self.keys().find(|key| key.name == name)
+    }
+
+    fn keys(self) -> impl Iterator<Item = &'static Key> {
+        let (sections, others): (&'static [Section], &'static [Key]) = match self {
+            Counterpart::File => (&[Section::File], &[]),
+            Counterpart::Service => (&[Section::Service], LEGACY_SERVICE),
+            Counterpart::Build => (&[Section::Build], &[]),
+            Counterpart::Deploy => (&[Section::Deploy], UPDATE_CONFIG),
+            Counterpart::Resources => (&[Section::Resources, Section::Limits, Section::Reservations], &[]),
+            Counterpart::Placement => (&[Section::Placement], &[]),
+            Counterpart::Probe => (&[Section::Probe], &[]),
+            Counterpart::Volume => (&[Section::Mount, Section::Volume], &[]),
+        };
+        sections.iter().copied().flat_map(Section::keys).chain(others)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose_keys::KeySupport;
+    use crate::toml::{Kind, Problem, SourceFile, project};
+
+    const ALL: [Counterpart; 8] = [
+        Counterpart::File,
+        Counterpart::Service,
+        Counterpart::Build,
+        Counterpart::Deploy,
+        Counterpart::Resources,
+        Counterpart::Placement,
+        Counterpart::Probe,
+        Counterpart::Volume,
+    ];
+
+    fn written(table: Counterpart, key: &str) -> String {
+        let service = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
+        match table {
+            Counterpart::File => format!("{key} = {{}}\n{service}"),
+            Counterpart::Service => format!("{service}{key} = {{}}\n"),
+            Counterpart::Build => format!("{service}[service.build]\npath = \".\"\n{key} = {{}}\n"),
+            Counterpart::Deploy => format!("{service}[service.deploy]\n{key} = {{}}\n"),
+            Counterpart::Resources => format!("{service}[service.resources]\n{key} = {{}}\n"),
+            Counterpart::Placement => format!("{service}[service.placement]\n{key} = {{}}\n"),
+            Counterpart::Probe => format!("{service}[service.readiness]\nexec = [\"true\"]\n{key} = {{}}\n"),
+            Counterpart::Volume => format!("{service}[[service.volume]]\nhost = \"/a\"\npath = \"/b\"\n{key} = {{}}\n"),
+        }
+    }
+
+    /// The error for `key` in `table` if the reader does not know that key.
+    fn rejection(table: Counterpart, key: &str) -> Option<Problem> {
+        let file = SourceFile { name: "service.toml".to_owned(), text: written(table, key) };
+        let at = file.text.find(&format!("{key} = {{}}")).unwrap();
+        let problems = project(&file, &"p".parse().unwrap()).err()?;
+        problems.into_iter().find(|problem| {
+            problem.span == (at..at + key.len())
+                && (problem.kind == Kind::UnknownKey || problem.message == format!("not supported yet: `{key}`"))
+        })
+    }
+
+    #[test]
+    fn every_compose_key_is_accepted_or_rejected_with_the_hint_from_the_table() {
+        for table in ALL {
+            // The reader parses `build` itself, and has its own message for it.
+            for name in table.keys().map(|key| key.name).filter(|name| *name != "build") {
+                let Some(problem) = rejection(table, name) else { continue };
+                let key = table.key(name).unwrap();
+                assert!(key.hint().is_some(), "{table:?} {name} has no hint");
+                assert_eq!(problem.hint, key.hint(), "{table:?} {problem}");
+                assert_eq!(problem.kind == Kind::Unsupported, key.fate == KeySupport::Absent, "{table:?} {problem}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_reader_accepts_the_equivalent_of_every_service_key() {
+        for key in Counterpart::Service.keys().filter(|key| !key.ours.is_empty()) {
+            // `[[service.file]]` is the key `file`, and `resources.cpu` is in the table `resources`.
+            let path = key.ours.trim_start_matches("[[service.").trim_end_matches("]]");
+            let ours = path.split('.').next().unwrap();
+            assert!(rejection(Counterpart::Service, ours).is_none(), "{} refers to `{ours}`", key.name);
+        }
+    }
+
+    #[test]
+    fn extension_fields_have_a_hint() {
+        assert_eq!(rejection(Counterpart::File, "x-common").unwrap().hint, EXTENSION.hint());
+    }
+}

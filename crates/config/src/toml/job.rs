@@ -1,0 +1,60 @@
+//! Reads `[[job]]`. A job is first read as a service, so it accepts all container keys. This module adds the keys
+//! specific to jobs and rejects those that do not apply.
+
+use std::collections::BTreeSet;
+
+use orca_model::spec::{Job, Schedule, check};
+
+use super::release::timeout;
+use super::service::ServiceDraft;
+use super::table::Table;
+use super::{service, timezone};
+
+/// Keys of a service that mean nothing for a container which is meant to end.
+const NOT_OF_JOBS: [&str; 17] = [
+    "basic_auth",
+    "deploy",
+    "domain",
+    "domains",
+    "expose",
+    "health",
+    "internal",
+    "liveness",
+    "module",
+    "port",
+    "protocol",
+    "readiness",
+    "redirects",
+    "release",
+    "replicas",
+    "routes",
+    "triggers",
+];
+
+pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
+    let mut draft = service::read(table);
+    for key in NOT_OF_JOBS {
+        if let Some(item) = table.get(key) {
+            item.conflict(format!("a job cannot have `{key}`"), "remove it, or define this as a `[[service]]`");
+        }
+    }
+    let mut schedule = table.get("schedule").and_then(|item| {
+        let read = |text: &str| check::cron(text.trim()).map(|()| text.trim().to_owned());
+        item.parse(read, Some("for example \"0 3 * * *\": every day at 3:00 UTC"))
+    });
+    let is_scheduled = table.get("schedule").is_some();
+    timezone::apply(table, is_scheduled, schedule.iter_mut());
+    let retries = table.get("retries").and_then(|item| {
+        let retries = item.count()?;
+        if retries > Job::RETRIES_MAX {
+            item.wrong(format!("a job can be retried at most {} times", Job::RETRIES_MAX), None);
+        }
+        Some(retries)
+    });
+    let service = &mut draft.service;
+    service.schedules = schedule.into_iter().map(|cron| Schedule { cron }).collect();
+    service.routes = BTreeSet::new();
+    service.replicas = 0;
+    service.job = Some(Job { retries: retries.unwrap_or_default(), timeout: timeout(table, Job::TIMEOUT) });
+    draft
+}

@@ -1,0 +1,134 @@
+//! `[observability]` and `[[notify]]` of `cluster.toml`.
+
+use std::collections::BTreeSet;
+
+use orca_model::event::EventKind;
+use orca_model::spec::notify::Email;
+use orca_model::spec::template::Template;
+use orca_model::spec::{Notify, Observability, Receiver};
+use serde::de::value::Error as Unused;
+use serde::de::{Deserializer, Error as _, IntoDeserializer as _, Visitor};
+use serde::{Deserialize as _, forward_to_deserialize_any};
+
+use super::suggestion;
+use super::table::{Item, Table};
+
+pub(super) fn observability(root: &mut Table<'_>) -> Option<Observability> {
+    root.table("observability", |table| {
+        let is_said = table.get("otlp_endpoint").is_some() || table.get("loki_endpoint").is_some();
+        let read = Observability {
+            otlp_endpoint: table.string("otlp_endpoint").map(str::to_owned),
+            loki_endpoint: table.string("loki_endpoint").map(str::to_owned),
+            headers: table.table("headers", |headers| {
+                let all = headers.entries().into_iter();
+                all.filter_map(|(name, item)| Some((name.to_owned(), template(&item)?))).collect()
+            }),
+        };
+        if table.is_present() && !is_said {
+            let hint = "set `otlp_endpoint` or `loki_endpoint`; metrics need neither and are served at \
+                 `/metrics` on the API";
+            table.missing("otlp_endpoint", "no log destination is configured", hint);
+        }
+        is_said.then_some(read)
+    })
+}
+
+pub(super) fn notify(root: &mut Table<'_>) -> Vec<Notify> {
+    root.tables("notify", |table| {
+        let events = table.get("events").map(|item| events(&item));
+        let webhook = table.get("webhook");
+        let email = table.get("email");
+        let smtp = table.get("smtp");
+        let from = table.get("from");
+        let username = table.get("username").and_then(|item| template(&item));
+        let password = table.get("password").and_then(|item| template(&item));
+        let to = match (webhook, email) {
+            (Some(_), Some(email)) => {
+                email.conflict(
+                    "`webhook` and `email` cannot be in the same receiver",
+                    "add another `[[notify]]` table for one of them",
+                );
+                return None;
+            }
+            (Some(webhook), None) => Receiver::Webhook(template(&webhook)?),
+            (None, Some(email)) => {
+                if smtp.is_none() {
+                    let hint = "for example `smtp = \"smtp://mail.example.com:587\"`";
+                    table.missing("smtp", "an e-mail receiver needs a mail server", hint);
+                }
+                if from.is_none() {
+                    let hint = "for example `from = \"orca@example.com\"`";
+                    table.missing("from", "an e-mail receiver needs a sender address", hint);
+                }
+                let to: BTreeSet<String> = match email.value.as_str() {
+                    Some(one) => [one.to_owned()].into(),
+                    None => email.strings().into_iter().map(|(_, one)| one.to_owned()).collect(),
+                };
+                let (smtp, from) = (smtp?.string()?.to_owned(), from?.string()?.to_owned());
+                Receiver::Email(Email { to, from, smtp, username, password })
+            }
+            (None, None) => {
+                let hint = "set `webhook = \"https://…\"` (also for Slack), or `email`, `smtp` and `from`";
+                table.missing("webhook", "no receiver is specified", hint);
+                return None;
+            }
+        };
+        Some(Notify { to, events: events.unwrap_or_else(|| Notify::EVENTS.into()) })
+    })
+    .into_iter()
+    .flatten()
+    .collect()
+}
+
+fn template(item: &Item<'_>) -> Option<Template> {
+    item.parse(str::parse::<Template>, None)
+}
+
+fn events(item: &Item<'_>) -> BTreeSet<EventKind> {
+    let kind = |(item, word): (Item<'_>, &str)| {
+        // As `orca events` shows it, too.
+        let word = word.replace('-', "_");
+        let kind = EventKind::deserialize(word.as_str().into_deserializer()).map_err(|_: Unused| ());
+        if kind.is_err() {
+            let all = words();
+            let hint = suggestion(&word, all.iter().copied()).unwrap_or_else(|| format!("one of: {}", all.join(", ")));
+            item.wrong(format!("unknown event type `{word}`"), Some(&hint));
+        }
+        kind.ok()
+    };
+    item.strings().into_iter().filter_map(kind).collect()
+}
+
+/// All kinds of events, as they are written.
+fn words() -> &'static [&'static str] {
+    /// Is told the variants of an enum, and has no value for it.
+    struct Variants<'a>(&'a mut &'static [&'static str]);
+
+    impl<'de> Deserializer<'de> for Variants<'_> {
+        type Error = Unused;
+
+        fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Unused> {
+            Err(Unused::custom("the value is empty"))
+        }
+
+        fn deserialize_enum<V: Visitor<'de>>(
+            self,
+            _: &'static str,
+            variants: &'static [&'static str],
+            _: V,
+        ) -> Result<V::Value, Unused> {
+            *self.0 = variants;
+            Err(Unused::custom("the value is empty"))
+        }
+
+        forward_to_deserialize_any! {
+            bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option unit unit_struct
+            newtype_struct seq tuple tuple_struct map struct identifier ignored_any
+        }
+    }
+
+    let mut words: &'static [&'static str] = &[];
+    // An error is all there can be.
+    let _ = EventKind::deserialize(Variants(&mut words));
+    words
+}

@@ -1,0 +1,97 @@
+//! Reads the cluster-wide settings in `cluster.toml`.
+
+use orca_model::id::Label;
+use orca_model::network;
+use orca_model::network::xdp::XdpMode;
+use orca_model::spec::gitops::GitOps;
+use orca_model::spec::{Host, Settings, Update, check, gitops};
+
+use super::table::{Item, Table};
+use super::{edge, observability};
+
+pub(super) fn read(root: &mut Table<'_>) -> Settings {
+    let mut settings = root.table("cluster", |cluster| {
+        // That `name` and `log_level` have no effect yet is for `check` to say.
+        let log_level = cluster.get("log_level").and_then(|item| item.word(&check::LOG_LEVELS));
+        Settings {
+            name: cluster.get("name").and_then(|item| item.parse(Label::new, Some("for example \"prod\""))),
+            domain: cluster.get("domain").and_then(|item| domain(&item)),
+            log_level: log_level.map(|level| level.to_owned()),
+            acme_email: cluster.string("acme_email").map(str::to_owned),
+            // What it is anyway is nothing said.
+            acme_directory: cluster
+                .string("acme_directory")
+                .filter(|url| *url != Settings::ACME_DIRECTORY)
+                .map(str::to_owned),
+            allow_host: Default::default(),
+            allow_outbound: Default::default(),
+            service_cidr: None,
+            xdp: XdpMode::Auto,
+            gitops: None,
+            ai: None,
+            update: None,
+            backup: None,
+            observability: None,
+            notify: Vec::new(),
+        }
+    });
+    (settings.service_cidr, settings.xdp) = root.table("network", |network| {
+        if let Some(item) = network.get("node_interface")
+            && item.string().is_some()
+        {
+            item.unsupported_key(
+                "`node_interface`",
+                "remove it: nodes reach each other at the addresses they joined with",
+            );
+        }
+        let range = network.get("service_cidr").and_then(|item| item.parse(network::range, Some(network::CIDR_HINT)));
+        let xdp = network.get("xdp").and_then(|item| item.word(&XdpMode::ALL.map(XdpMode::name)));
+        let xdp = XdpMode::ALL.into_iter().find(|mode| Some(mode.name()) == xdp).unwrap_or_default();
+        // What it is anyway is nothing said.
+        (range.filter(|range| *range != network::SERVICE_CIDR), xdp)
+    });
+    (settings.allow_host, settings.allow_outbound) = root.table("policy", |policy| {
+        let entries = policy.get("allow_host");
+        let hosts = entries.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned().into()).collect();
+        (hosts, edge::networks(policy, "allow_outbound"))
+    });
+    settings.gitops = root.table("gitops", gitops);
+    settings.ai = super::ai::read(root);
+    settings.update = root.table("update", |update| {
+        let key = update.string("key").map(str::to_owned);
+        let index = update.string("index").map(str::to_owned);
+        // A key alone says nothing.
+        (index.is_some() || key.is_some()).then(|| Update { index: index.unwrap_or_default(), key })
+    });
+    settings.backup = super::backup::settings(root);
+    settings.observability = observability::observability(root).map(Box::new);
+    settings.notify = observability::notify(root);
+    settings
+}
+
+fn domain(item: &Item<'_>) -> Option<String> {
+    let hint = Some("for example \"example.com\"");
+    match item.parse(str::parse::<Host>, hint)? {
+        Host::Exact(name) => Some(name),
+        Host::Wildcard(_) | Host::Any => {
+            item.wrong("the cluster domain cannot contain `*`: every service gets a subdomain of it", hint);
+            None
+        }
+    }
+}
+
+fn gitops(table: &mut Table<'_>) -> Option<GitOps> {
+    const REPO_HINT: Option<&str> = Some("for example \"myorg/infra\" or \"https://git.example.com/ops/infra.git\"");
+    let hosts = table.get("allow_hosts");
+    let gitops = GitOps {
+        repo: table.get("repo").and_then(|item| item.parse(str::parse, REPO_HINT)),
+        branch: table.get("branch").and_then(|item| item.parse(str::parse, None)),
+        path: table.string("path").and_then(gitops::trimmed).map(str::to_owned),
+        interval_secs: table.seconds("interval").and_then(|span| u32::try_from(span.as_secs()).ok()),
+        credential: table.get("credential").and_then(|item| item.parse(str::parse, Some("write the name of a secret"))),
+        prune: table.flag("prune").unwrap_or_default(),
+        allow_hosts: hosts.iter().flat_map(Item::strings).map(|(_, text)| text.to_ascii_lowercase()).collect(),
+    };
+    // Without anything in it, it is as if it were not there.
+    Some(gitops).filter(|gitops| *gitops != GitOps::default())
+}

@@ -1,0 +1,127 @@
+//! Substitutes `${NAME}` in a service file from the adjacent `.env`, as Compose does. Substitution happens first, so
+//! the rest of the reader is unaware of it.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use ::toml::de::DeValue;
+use orca_model::spec::template::is_secret_name;
+
+use super::SourceFile;
+use crate::env_file;
+
+/// The file of the variables, beside the service file.
+pub const FILE: &str = ".env";
+
+/// Those that a service file refers to, with their values: what a plan shows.
+pub fn used(file: &SourceFile, variables: &str) -> BTreeMap<String, String> {
+    let is_used = |name: &str| ["}", ":-"].iter().any(|end| file.text.contains(&format!("${{{name}{end}")));
+    let known = env_file::assignments(variables).unwrap_or_default().into_iter();
+    known
+        .filter(|(name, value)| is_used(name) && !env_file::is_secret(name, value))
+        .map(|(name, value)| (name.to_owned(), value))
+        .collect()
+}
+
+/// A variable that must not be written out.
+pub(super) struct Secret {
+    pub name: String,
+    pub span: Range<usize>,
+}
+
+/// Replaces the variables in all texts below a value. What `.env` does not have stays as it is: in a command it is for the
+/// shell, and elsewhere it is refused by the reader of that key.
+pub(super) fn fill_in(
+    value: &mut DeValue<'_>,
+    span: Range<usize>,
+    known: &BTreeMap<&str, String>,
+    is_command: bool,
+) -> Vec<Secret> {
+    match value {
+        DeValue::String(text) => match filled_in(text, known, is_command) {
+            Ok(None) => Vec::new(),
+            Ok(Some(filled)) => {
+                *text = Cow::Owned(filled);
+                Vec::new()
+            }
+            Err(name) => vec![Secret { name: name.to_owned(), span }],
+        },
+        DeValue::Array(array) => array
+            .iter_mut()
+            .flat_map(|element| {
+                let span = element.span();
+                fill_in(element.get_mut(), span, known, is_command)
+            })
+            .collect(),
+        DeValue::Table(table) => table
+            .iter_mut()
+            // A file has its own use for `${…}`.
+            .filter(|(key, _)| key.get_ref() != "content")
+            .flat_map(|(key, value)| {
+                let (span, is_command) = (value.span(), ["command", "entrypoint", "exec"].contains(&&**key.get_ref()));
+                fill_in(value.get_mut(), span, known, is_command)
+            })
+            .collect(),
+        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => Vec::new(),
+    }
+}
+
+/// The text with its variables in place; nothing if it has none. An error is the name of one that looks like a secret.
+fn filled_in<'a>(text: &str, known: &BTreeMap<&'a str, String>, is_command: bool) -> Result<Option<String>, &'a str> {
+    let (mut filled, mut rest, mut has_any) = (String::new(), text, false);
+    while let Some(at) = rest.find("${") {
+        let (before, from) = rest.split_at(at);
+        let inner = &from[2..];
+        let end = inner.find('}').unwrap_or(inner.len());
+        let (name, default) = match inner[..end].split_once(":-") {
+            Some((name, default)) => (name, Some(default)),
+            None => (&inner[..end], None),
+        };
+        let is_variable = end < inner.len() && !before.ends_with('$') && is_secret_name(name);
+        let found = known.get_key_value(name).filter(|(_, value)| default.is_none() || !value.is_empty());
+        let value = match found {
+            Some((name, value)) if is_variable && env_file::is_secret(name, value) => return Err(name),
+            Some((_, value)) => Some(value.as_str()),
+            // In a command `${NAME:-…}` is for its shell, which knows variables that the file does not.
+            None => default.filter(|_| !known.is_empty() && !is_command),
+        };
+        filled.push_str(before);
+        match value.filter(|_| is_variable) {
+            Some(value) => {
+                has_any = true;
+                filled.push_str(value);
+                rest = &inner[end + 1..];
+            }
+            None => {
+                filled.push_str("${");
+                rest = inner;
+            }
+        }
+    }
+    filled.push_str(rest);
+    Ok(has_any.then_some(filled))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_are_filled_in_as_compose_does() {
+        let known = [("PORT", "80"), ("EMPTY", ""), ("DB_PASSWORD", "x")].map(|(name, value)| (name, value.to_owned()));
+        let known = BTreeMap::from(known);
+        for (text, expected) in [
+            ("a:${PORT}", Ok(Some("a:80"))),
+            ("${PORT}${PORT:-1}", Ok(Some("8080"))),
+            ("${OTHER:-7}/${EMPTY:-8}", Ok(Some("7/8"))),
+            ("${EMPTY}", Ok(Some(""))),
+            ("${HOME} ${secrets.A} $PORT $${PORT} ${PORT", Ok(None)),
+            ("${DB_PASSWORD}", Err("DB_PASSWORD")),
+        ] {
+            assert_eq!(filled_in(text, &known, false), expected.map(|text| text.map(str::to_owned)), "{text}");
+        }
+        assert_eq!(filled_in("${PORT:-80}", &BTreeMap::new(), false), Ok(None));
+        assert_eq!(filled_in("app ${OTHER:-7} ${PORT}", &known, true), Ok(Some("app ${OTHER:-7} 80".to_owned())));
+    }
+}

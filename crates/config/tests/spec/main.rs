@@ -1,0 +1,29 @@
+//! Tests of the configuration files and their error messages.
+
+mod accepted;
+mod change;
+mod edge;
+mod mistakes;
+mod properties;
+
+use orca_config::toml;
+use orca_config::toml::{Problem, SourceFile};
+use orca_model::id::Label;
+use orca_model::spec::Project;
+
+pub fn label(text: &str) -> Label {
+    text.parse().expect("a label")
+}
+
+pub fn file(text: &str) -> SourceFile {
+    SourceFile { name: "service.toml".to_owned(), text: text.to_owned() }
+}
+
+pub fn project(text: &str) -> Result<Project, Vec<Problem>> {
+    toml::project(&file(text), &label("p"))
+}
+
+/// All problems as `orca deploy` shows them.
+pub fn rendered(text: &str, problems: &[Problem]) -> String {
+    problems.iter().map(|problem| toml::render(problem, text, false)).collect::<Vec<_>>().join("\n")
+}

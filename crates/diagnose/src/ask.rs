@@ -1,0 +1,92 @@
+//! What `orca ask` answers. [`why`](mod@crate::why) names one cause of one service. Here what is known of all of them is put
+//! together: a service is down because another one is, which lost its node; errors began with a deploy; a password was
+//! changed an hour before. An answer lists the likely causes, most likely first, and each cites what it rests on.
+//!
+//! No model is involved. One may be shown the answer and put it into prose; [`cite`] checks that it cites what exists.
+
+pub mod cite;
+mod facts;
+mod line;
+pub mod prompt;
+mod question;
+mod suspect;
+
+use std::collections::BTreeSet;
+
+use orca_model::diagnosis::answer::{Answer, Cause, Confidence};
+use orca_model::id::ServiceName;
+
+pub use self::facts::{Facts, Known, Line};
+pub use self::question::{QUESTION_LENGTH_MAX, Question};
+use self::suspect::{Suspect, suspects};
+
+/// More causes than this are no help.
+const CAUSES_MAX: usize = 5;
+/// Of what one cause rests on, the most telling.
+const EVIDENCE_OF_CAUSE_MAX: usize = 6;
+/// Services whose logs are worth reading for one answer.
+const LOGS_MAX: usize = 5;
+
+/// Answers from what is known.
+pub fn ask(facts: &Facts, text: &str) -> Answer {
+    let question = Question::read(text, facts);
+    let targets = question.targets(facts);
+    let suspects = suspects(facts, &question, &targets);
+    let mut answer = Answer {
+        at: facts.now,
+        summary: summary(facts, &question, &suspects),
+        services: targets.iter().cloned().collect(),
+        causes: Vec::new(),
+        evidence: Vec::new(),
+    };
+    for suspect in suspects.into_iter().take(CAUSES_MAX) {
+        let evidence = suspect.evidence.into_iter().take(EVIDENCE_OF_CAUSE_MAX);
+        let numbers = evidence.map(|evidence| answer.number(evidence)).collect();
+        let confidence = match suspect.weight {
+            80.. => Confidence::Certain,
+            50..80 => Confidence::Likely,
+            0..50 => Confidence::Possible,
+        };
+        let Suspect { text, fix, service, .. } = suspect;
+        answer.causes.push(Cause { text, confidence, service, fix, evidence: numbers });
+    }
+    answer
+}
+
+/// The services whose log lines would tell more: those that are asked about and not well, and what they need.
+pub fn logs_wanted(facts: &Facts, text: &str) -> Vec<ServiceName> {
+    let question = Question::read(text, facts);
+    let targets = question.targets(facts);
+    let needs = targets.iter().filter_map(|name| Some(&facts.services.get(name)?.needs)).flatten();
+    let unwell = needs.filter(|name| facts.is_unwell(name));
+    let mut seen = BTreeSet::new();
+    let all = targets.iter().chain(unwell).filter(|name| seen.insert(*name));
+    all.take(LOGS_MAX).cloned().collect()
+}
+
+fn summary(facts: &Facts, question: &Question, found: &[Suspect]) -> String {
+    if let Some(first) = found.first() {
+        return first.text.clone();
+    }
+    if facts.services.is_empty() {
+        return "nothing is deployed yet".to_owned();
+    }
+    if question.names_something() {
+        let nodes = facts.nodes.iter().filter(|node| question.nodes.contains(&node.id)).map(|node| node.name.clone());
+        let services = question.services.iter().map(ToString::to_string);
+        return format!("nothing is wrong with {} as far as Orca can see", listed(nodes.chain(services)));
+    }
+    format!("nothing is wrong: {} services run as deployed, and all nodes report", facts.services.len())
+}
+
+/// `a, b and 3 more`.
+fn listed(names: impl Iterator<Item = String>) -> String {
+    const MOST: usize = 3;
+    let names: Vec<String> = names.collect();
+    match names.split_at(names.len().min(MOST)) {
+        ([], _) => "the cluster".to_owned(),
+        ([only], []) => only.clone(),
+        ([first @ .., last], []) => format!("{} and {last}", first.join(", ")),
+        (first, more) => format!("{} and {} more", first.join(", "), more.len()),
+    }
+}

@@ -1,0 +1,132 @@
+//! What a model writes is checked against the evidence that it was shown: a claim that cites nothing, or something that does
+//! not exist, is marked as such. A model cannot be kept from inventing; it can be kept from being believed.
+
+use orca_model::diagnosis::answer::Claim;
+
+/// What was written, taken apart into claims; `count` is how much evidence there is.
+pub fn claims(text: &str, count: usize) -> Vec<Claim> {
+    let mut claims: Vec<Claim> = Vec::new();
+    for line in text.lines() {
+        let line = line.trim();
+        if line.is_empty() {
+            if let Some(last) = claims.last_mut() {
+                last.ends_paragraph = true;
+            }
+            continue;
+        }
+        for mut sentence in sentences(line) {
+            // Behind the full stop, a citation still belongs to the sentence before.
+            while let Some(last) = claims.last_mut()
+                && let Some((numbers, rest)) = leading(sentence)
+            {
+                last.cite(&numbers, count);
+                sentence = rest;
+            }
+            let (text, numbers) = split(sentence);
+            if !text.chars().any(char::is_alphanumeric) {
+                continue;
+            }
+            let mut claim = Claim { text, cites: Vec::new(), unfounded: true, ends_paragraph: false };
+            claim.cite(&numbers, count);
+            claims.push(claim);
+        }
+        if let Some(last) = claims.last_mut() {
+            last.ends_paragraph = true;
+        }
+    }
+    claims
+}
+
+/// A full stop ends a sentence if a space and no small letter follow.
+fn sentences(line: &str) -> Vec<&str> {
+    let mut found = Vec::new();
+    let mut start = 0;
+    for (at, c) in line.char_indices() {
+        let after = &line[at + c.len_utf8()..];
+        let ends = matches!(c, '.' | '!' | '?')
+            && after.starts_with(' ')
+            && !after.trim_start().starts_with(|next: char| next.is_lowercase());
+        if ends {
+            found.push(&line[start..at + c.len_utf8()]);
+            start = at + c.len_utf8();
+        }
+    }
+    found.push(&line[start..]);
+    found.into_iter().map(str::trim).filter(|sentence| !sentence.is_empty()).collect()
+}
+
+/// The numbers that a text begins with, and the rest.
+fn leading(text: &str) -> Option<(Vec<u32>, &str)> {
+    let (inner, rest) = text.strip_prefix('[')?.split_once(']')?;
+    let numbers: Option<Vec<u32>> = inner.split(',').map(|part| part.trim().parse().ok()).collect();
+    Some((numbers?, rest.trim_start()))
+}
+
+/// The text without `[3]` and `[1, 4]`, and the numbers in them.
+fn split(sentence: &str) -> (String, Vec<u32>) {
+    let (mut text, mut numbers) = (String::new(), Vec::new());
+    let mut rest = sentence;
+    while let Some(open) = rest.find('[') {
+        let inner = &rest[open + 1..];
+        let cited = inner.find(']').and_then(|close| {
+            let list: Option<Vec<u32>> = inner[..close].split(',').map(|part| part.trim().parse().ok()).collect();
+            Some((list?, &inner[close + 1..]))
+        });
+        match cited {
+            Some((list, after)) => {
+                text.push_str(rest[..open].trim_end());
+                numbers.extend(list);
+                rest = after;
+            }
+            None => {
+                text.push_str(&rest[..=open]);
+                rest = inner;
+            }
+        }
+    }
+    text.push_str(rest);
+    (text.trim().to_owned(), numbers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(text: &str, expect: &[(&str, &[u32], bool)]) {
+        let claims = claims(text, 3);
+        let seen: Vec<(&str, &[u32], bool)> =
+            claims.iter().map(|claim| (claim.text.as_str(), claim.cites.as_slice(), claim.unfounded)).collect();
+        assert_eq!(seen, expect);
+    }
+
+    #[test]
+    fn a_claim_is_founded_on_what_it_cites_if_that_exists() {
+        check(
+            "The api is down [1]. Its database ran out of disk [2, 3]. You were hacked [7]. I think so.",
+            &[
+                ("The api is down.", &[1], false),
+                ("Its database ran out of disk.", &[2, 3], false),
+                ("You were hacked.", &[], true),
+                ("I think so.", &[], true),
+            ],
+        );
+        check("The disk is full. [2] Free some.", &[("The disk is full.", &[2], false), ("Free some.", &[], true)]);
+        check(
+            "- n1 e.g. is full [1]\n- a[0] of v1.2 is [not] cited",
+            &[("- n1 e.g. is full", &[1], false), ("- a of v1.2 is [not] cited", &[], true)],
+        );
+        check("", &[]);
+        check("[1] [", &[]);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn whatever_a_model_writes_is_taken_apart(text in "[\\[\\]a-zA-Z0-9,. \\né]{0,80}") {
+            for claim in claims(&text, 3) {
+                assert_eq!(claim.unfounded, claim.cites.is_empty());
+                assert!(claim.cites.iter().all(|number| (1..=3).contains(number)));
+            }
+        }
+    }
+}

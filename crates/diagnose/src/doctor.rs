@@ -1,0 +1,336 @@
+//! What `orca doctor` finds: from what was looked at to a verdict, with the step that mends it. The command line looks
+//! at the machine it runs on, the server at its own and at what nodes report; how much is enough is said here, so that
+//! the two cannot differ.
+
+use std::path::Path;
+use std::time::Duration;
+
+use orca_cluster::inventory::Inventory;
+use orca_cluster::plan::voters::voters_wanted;
+use orca_model::diagnosis::finding::Finding;
+use orca_model::id::NodeId;
+use orca_model::report::log_export::ExportStatus;
+use orca_model::report::replica::Engine;
+use orca_model::resource::Memory;
+use orca_model::secret::Scope;
+use orca_model::state::{Node, NodeRole, State};
+use orca_model::time::Timestamp;
+use orca_model::version::ClusterVersion;
+
+/// With less, pulling an image or writing the log may fail soon.
+const DISK_MIN: Memory = Memory(2 << 30);
+/// A node whose clock differs by more than this has certificates and schedules at odds with ours.
+const CLOCK_MAX: Duration = Duration::from_secs(5);
+/// The store holds a log of a thousand entries and one snapshot; much more than this is worth a look.
+const STORE_MAX: Memory = Memory(1 << 30);
+
+/// `told` is the same amount in the caller's words.
+pub fn disk(subject: &str, free: Memory, told: &str) -> Finding {
+    if free < DISK_MIN {
+        let fix = "free some space: `docker system df` shows how much images and volumes use";
+        return Finding::bad(subject, format!("only {told}"), fix);
+    }
+    Finding::good(subject, told)
+}
+
+/// From here on files soon cannot be made any more, however many bytes are free.
+const FILES_MIN: u64 = 10_000;
+
+/// By the files that can still be made there; a file system that does not count them says none of any.
+pub fn files(subject: &str, free: u64, all: u64) -> Finding {
+    if all > 0 && free < FILES_MIN {
+        let message = format!("only {free} of {all} file entries (inodes) free; soon no new file can be created");
+        return Finding::bad(
+            subject,
+            message,
+            "remove directories with many small files; `df -i` shows which disks are affected",
+        );
+    }
+    let told = if all > 0 {
+        format!("{free} file entries (inodes) free")
+    } else {
+        "the number of files is not limited".to_owned()
+    };
+    Finding::good(subject, told)
+}
+
+/// By the mode of the file, or why it cannot be told; `told` is what is said if nothing is wrong.
+pub fn unseal_key(path: &Path, mode: Result<u32, String>, told: &str) -> Finding {
+    const SUBJECT: &str = "unseal key";
+    let path = path.display();
+    match mode {
+        Ok(mode) if mode & 0o077 != 0 => {
+            Finding::bad(SUBJECT, format!("other users can read {path}"), format!("chmod 600 {path}"))
+        }
+        Ok(_) => Finding::good(SUBJECT, told),
+        Err(error) => Finding::bad(
+            SUBJECT,
+            format!("{path} cannot be read: {error}; the next start will need it"),
+            "restore it from your backup: without it the cluster's secrets are lost",
+        ),
+    }
+}
+
+/// By its size, or why it cannot be told.
+pub fn store(path: &Path, size: Result<Memory, String>) -> Finding {
+    const SUBJECT: &str = "store";
+    let path = path.display();
+    match size {
+        Ok(size) if size > STORE_MAX => {
+            Finding::bad(SUBJECT, format!("{path} is {size}"), "report this as a bug: the file should stay small")
+        }
+        Ok(size) => Finding::good(SUBJECT, format!("{path} is {size}")),
+        Err(error) => Finding::bad(SUBJECT, format!("{path} cannot be read: {error}"), "check its permissions"),
+    }
+}
+
+/// A machine that runs modules needs no engine: without one it is right, as long as no container is wanted.
+pub fn engine(subject: &str, engine: &Engine, is_needed: bool) -> Finding {
+    const FIX: &str = "install Docker (Debian: `apt-get install docker.io`), start it (`systemctl start docker`), or \
+                       give the server's user access to it (group `docker`)";
+    match engine {
+        Engine::Ready { version } => Finding::good(subject, format!("Docker engine {version} answers")),
+        Engine::Unknown => Finding::good(subject, "not checked yet"),
+        Engine::Unreachable { reason } if is_needed => {
+            Finding::bad(subject, format!("no Docker engine answers, but containers need one: {reason}"), FIX)
+        }
+        Engine::Unreachable { reason } => {
+            let message = format!("no Docker engine answers; modules run without one, containers need one: {reason}");
+            Finding::note(subject, message, FIX)
+        }
+    }
+}
+
+/// Whether anything that is deployed is a container.
+fn wants_containers(state: &State) -> bool {
+    let mut there = state.services.values().filter(|deployed| deployed.removal.is_none());
+    there.any(|deployed| !deployed.spec().is_module())
+}
+
+pub fn rotations(state: &State) -> Vec<Finding> {
+    let found = state.open_rotations().into_iter().map(|(scope, left)| {
+        let (scope, fix) = match scope {
+            Scope::Project(project) => {
+                (format!("project {project}"), format!("orca secrets rotate --project {project}"))
+            }
+            Scope::Settings => ("the settings".to_owned(), "orca secrets rotate".to_owned()),
+            Scope::Global | Scope::Cluster => ("every project".to_owned(), "orca secrets rotate".to_owned()),
+        };
+        let message = format!(
+            "the rotation of the secrets of {scope} is not finished: {left} are still encrypted with an older key"
+        );
+        Finding::bad("secrets", message, fix)
+    });
+    found.collect()
+}
+
+/// Credentials of `cluster.toml` and of webhooks that are in the global scope, where any service can read them.
+pub fn global_credentials(state: &State) -> Vec<Finding> {
+    let found = state.secrets.keys().filter(|name| name.is_global()).filter_map(|name| {
+        let users = state.settings_with(name);
+        if users.is_empty() {
+            return None;
+        }
+        let message = format!("{name}, a credential of {}, is global: every project can read it", users.join(", "));
+        let fix = match state.secrets.contains_key(&name.in_settings()) {
+            true => format!("the settings scope has its own; remove the global one: `orca secrets rm {name}`"),
+            false => format!("`orca secrets set {name} --settings`, then `orca secrets rm {name}`"),
+        };
+        Some(match state.version >= ClusterVersion::V2 {
+            true => Finding::bad("secrets", message, fix),
+            false => Finding::note("secrets", message, format!("when all nodes are upgraded: {fix}")),
+        })
+    });
+    found.collect()
+}
+
+/// What was not backed up, or cannot be restored; nothing where the cluster makes no backups.
+pub fn backups(state: &State) -> Vec<Finding> {
+    const SUBJECT: &str = "backups";
+    const FIX: &str = "`orca backup list` shows when and why; then `orca backup create`";
+    if state.settings.backup.is_none() {
+        return Vec::new();
+    }
+    let all = state.backups.volumes.iter();
+    let there = all.filter(|(volume, _)| state.volume_home(&volume.project, &volume.volume).is_some());
+    let volumes = there.map(|(volume, record)| (volume.to_string(), record.trouble()));
+    let own = [("the cluster's state".to_owned(), state.backups.state.trouble())];
+    let troubles = own.into_iter().chain(volumes).filter_map(|(what, why)| Some((what, why?)));
+    let found: Vec<Finding> =
+        troubles.map(|(what, why)| Finding::bad(SUBJECT, format!("{what}: {why}"), FIX)).collect();
+    match &state.backups.state.last {
+        _ if !found.is_empty() => found,
+        Some(last) => {
+            vec![Finding::good(SUBJECT, format!("the cluster's state was last backed up at {}", last.at.to_minute()))]
+        }
+        None => vec![Finding::note(SUBJECT, "there is no backup of the cluster's state yet", "orca backup create")],
+    }
+}
+
+pub fn nodes(state: &State, inventory: &Inventory, now: Timestamp) -> Vec<Finding> {
+    let needs_engine = wants_containers(state);
+    let each = state.nodes.iter().flat_map(|(id, record)| node(*id, &record.name, inventory, needs_engine, now));
+    servers(state, inventory, now).into_iter().chain(each).collect()
+}
+
+/// How many servers may be lost before nothing can be changed any more. A cluster of one node has chosen that.
+fn servers(state: &State, inventory: &Inventory, now: Timestamp) -> Option<Finding> {
+    const SUBJECT: &str = "servers";
+    const MORE: &str = "add a server: `orca token create --join` prints the command for the new machine";
+    let is_server = |(_, node): &(&NodeId, &Node)| node.role == NodeRole::Server;
+    let servers: Vec<(&NodeId, &Node)> = state.nodes.iter().filter(is_server).collect();
+    let is_gone = |(id, node): &&(&NodeId, &Node)| node.dead || inventory.is_silent(**id, now);
+    let gone: Vec<&str> = servers.iter().filter(is_gone).map(|(_, node)| node.name.as_str()).collect();
+    let voters = voters_wanted(servers.len());
+    let spare = voters.div_ceil(2).saturating_sub(1);
+    match servers.len() {
+        1 if state.nodes.len() == 1 => None,
+        1 => {
+            let message = "there is only one: while it is down, services go on, but nothing can be changed";
+            Some(Finding::note(SUBJECT, message, MORE))
+        }
+        2 => {
+            let message = "there are two: while either of them is down, services go on, but nothing can be changed";
+            Some(Finding::note(SUBJECT, message, MORE))
+        }
+        count if gone.is_empty() => {
+            let message = format!("{count}, of which {spare} may be down at a time without stopping changes");
+            Some(Finding::good(SUBJECT, message))
+        }
+        count => {
+            let message = format!("{} of {count} do not answer: {}", gone.len(), gone.join(", "));
+            let fix = "bring them back, or replace each that is gone for good: `orca node rm NODE`, and join another";
+            Some(Finding::bad(SUBJECT, message, fix))
+        }
+    }
+}
+
+fn node(id: NodeId, name: &str, inventory: &Inventory, needs_engine: bool, now: Timestamp) -> Vec<Finding> {
+    let subject = format!("node {name}");
+    let Some(seen) = inventory.observed(id) else {
+        return vec![Finding::bad(subject, "it is silent", "check that Orca runs there and can reach this server")];
+    };
+    let free = seen.facts.disk_available;
+    let ledger = seen.facts.fault.iter().map(|fault| {
+        let message = format!(
+            "it cannot save its instructions to disk; running services are not affected, but nothing new starts: \
+             {fault}"
+        );
+        Finding::bad(format!("{subject} ledger"), message, "free space there, or correct the permissions there")
+    });
+    let unwritten = seen.facts.unwritten.iter().map(|what| {
+        let message = format!("it cannot write {what}; replicas serve without it");
+        Finding::bad(format!("{subject} files"), message, "free space there, or correct the permissions there")
+    });
+    let findings = vec![
+        match inventory.is_silent(id, now) {
+            true => Finding::bad(&subject, "it has been silent for a while", "check that Orca runs there"),
+            false => Finding::good(&subject, format!("it reports, running orca {}", seen.facts.version)),
+        },
+        engine(&format!("{subject} docker"), &seen.facts.containers, needs_engine),
+        disk(&format!("{subject} disk"), free, &format!("{free} free")),
+        clock(&format!("{subject} clock"), seen.at, inventory.heard(id).unwrap_or(now)),
+    ];
+    let names = seen.facts.names.iter().map(|why| {
+        let message = format!("its containers find services by name only on the same node: {why}");
+        Finding::note(format!("{subject} names"), message, "then make its containers anew: `orca restart PROJECT/`")
+    });
+    let ports = seen.facts.exposes.iter().map(|how| Finding::good(format!("{subject} exposed ports"), how));
+    let connects = seen.facts.connects.iter().map(|how| Finding::good(format!("{subject} connections"), how));
+    let forwarded = seen.facts.forwarded.iter().map(|collector| forwarded(format!("{subject} log lines"), collector));
+    let findings = findings.into_iter().chain(ledger).chain(unwritten).chain(names).chain(connects).chain(ports);
+    findings.chain(forwarded).collect()
+}
+
+/// How a node gets on with a collector of log lines.
+fn forwarded(subject: String, collector: &ExportStatus) -> Finding {
+    let ExportStatus { to, acknowledged, lost, held, fault } = collector;
+    let lost = match lost {
+        0 => String::new(),
+        lost => format!("; {lost} were lost since Orca was started there"),
+    };
+    match fault {
+        Some(fault) => {
+            let message = format!("they cannot be sent to {to}: {fault}; {held} wait{lost}");
+            Finding::bad(subject, message, "correct `[observability]` in cluster.toml, or start the collector")
+        }
+        None => Finding::good(subject, format!("{to} has {acknowledged} of them{lost}")),
+    }
+}
+
+fn clock(subject: &str, theirs: Timestamp, ours: Timestamp) -> Finding {
+    let apart = theirs.since(ours).max(ours.since(theirs));
+    if apart > CLOCK_MAX {
+        let message = format!("it differs from this server's clock by {} s", apart.as_secs());
+        return Finding::bad(subject, message, "synchronise both with NTP (`timedatectl set-ntp true`)");
+    }
+    Finding::good(subject, "it agrees with this server's clock")
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_cluster::apply::Apply as _;
+    use orca_model::command::{Command, Entry, NewNode};
+    use orca_model::event::Actor;
+    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealingPublicKey};
+
+    use super::*;
+
+    #[test]
+    fn whoever_asks_finds_the_same() {
+        let told = "x are free";
+        assert!(disk("disk", DISK_MIN, told).ok);
+        assert_eq!(disk("disk", Memory(DISK_MIN.0 - 1), told).message, "only x are free");
+
+        let key = |mode| unseal_key(Path::new("/k"), mode, "it is well");
+        assert_eq!(key(Ok(0o100_600)), Finding::good("unseal key", "it is well"));
+        assert_eq!(key(Ok(0o100_640)), Finding::bad("unseal key", "other users can read /k", "chmod 600 /k"));
+        assert!(!key(Err("no such file".to_owned())).ok);
+
+        let missing = Engine::Unreachable { reason: "no such file".to_owned() };
+        assert!(!engine("docker", &missing, true).ok);
+        let without = engine("docker", &missing, false);
+        assert!(without.ok && without.fix.is_some(), "{without:?}");
+
+        let apart = |theirs, ours| clock("clock", Timestamp(theirs), Timestamp(ours)).ok;
+        assert_eq!([apart(0, 5000), apart(5000, 0), apart(0, 5001), apart(5001, 0)], [true, true, false, false]);
+    }
+
+    #[test]
+    fn how_many_servers_may_be_lost_is_told() {
+        let (mut state, mut inventory, now) = (State::default(), Inventory::new(Timestamp(1)), Timestamp(10_000));
+        let mut told = Vec::new();
+        for id in 1..=5 {
+            let sealing_key = SealingPublicKey(Opaque(vec![]));
+            let command = Command::Admit(NewNode::server(format!("n{id}"), "", sealing_key));
+            state.apply(id, Entry { at: now, actor: Actor::Orca, source: None, command });
+            inventory.note_contact(NodeId(id), now);
+            told.extend(servers(&state, &inventory, now).map(|finding| finding.message));
+        }
+        let after = now + Duration::from_secs(3);
+        inventory.note_contact(NodeId(1), after);
+        told.extend(servers(&state, &inventory, after).map(|finding| finding.message));
+        expect_test::expect![[r#"
+            there are two: while either of them is down, services go on, but nothing can be changed
+            3, of which 1 may be down at a time without stopping changes
+            4, of which 1 may be down at a time without stopping changes
+            5, of which 2 may be down at a time without stopping changes
+            4 of 5 do not answer: n2, n3, n4, n5"#]]
+        .assert_eq(&told.join("\n"));
+    }
+
+    #[test]
+    fn a_rotation_that_was_broken_off_is_told_with_how_to_end_it() {
+        let mut state = State::default();
+        let id = DataKeyId { scope: Scope::Project("shop".parse().unwrap()), version: 1 };
+        let key = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+        let key = SealedDataKey { id: id.clone(), root: 1, created: Timestamp(1), key };
+        let mut apply = |index, command| {
+            state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+            rotations(&state).into_iter().find_map(|finding| finding.fix)
+        };
+        let begun = apply(1, Command::NewDataKey { key, rotates: true });
+        assert_eq!(begun.as_deref(), Some("orca secrets rotate --project shop"));
+        assert_eq!(apply(2, Command::FinishRotation { key: id }), None);
+    }
+}

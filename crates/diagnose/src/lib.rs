@@ -1,0 +1,8 @@
+//! Describes the cluster to its users: `status`, and the findings of `why`, `ask` and `doctor`. Every result is a pure
+//! function of the state and the nodes' reports. Only the control plane and the CLI depend on this crate.
+
+pub mod ask;
+pub mod doctor;
+pub mod status;
+pub mod unplaced;
+pub mod why;

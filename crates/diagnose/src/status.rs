@@ -1,0 +1,231 @@
+//! The status that clients see. It is computed in one place from the replicated state and the latest reports, so the
+//! CLI, the API and the tests always agree.
+
+pub mod attempt;
+pub mod backup;
+pub mod certificate;
+pub mod moves;
+pub mod volume;
+pub mod volume_list;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use orca_cluster::view::View;
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::replica::{CRASH_LOOP_AFTER, Cause, Exit, Phase, ProbeKind, ReplicaError};
+use orca_model::report::traffic::InFlight;
+use orca_model::report::waiting::Waiting;
+use orca_model::spec::{Source, Strategy};
+use orca_model::state::{Deployed, Direction, PlacementState, Receipt};
+use orca_model::status::{
+    NodeCondition, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
+};
+
+use crate::why;
+
+/// Everything, as of `view.now`, by the wall clock. `waiting` is what the leader's last plan said.
+pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<Waiting>>) -> Status {
+    let services = view
+        .state
+        .services
+        .iter()
+        .map(|(name, deployed)| service(view, name, deployed, waiting.get(name).map_or(&[], Vec::as_slice)))
+        .collect();
+    let cluster = view.state.cluster.as_ref();
+    Status {
+        cluster: cluster.map(|cluster| cluster.name.to_string()).unwrap_or_default(),
+        cluster_id: cluster.map(|cluster| cluster.id.clone()).unwrap_or_default(),
+        generation: view.state.generation,
+        at: view.wall(),
+        nodes: nodes(view),
+        services,
+    }
+}
+
+fn nodes(view: View<'_>) -> Vec<NodeStatus> {
+    view.state
+        .nodes
+        .iter()
+        .map(|(id, node)| {
+            let condition = match (node.dead, view.inventory.heard(*id)) {
+                (true, _) => NodeCondition::Dead,
+                (false, None) => NodeCondition::Unheard,
+                (false, Some(_)) if view.inventory.is_silent(*id, view.now) => NodeCondition::Suspect,
+                (false, Some(_)) => NodeCondition::Alive,
+            };
+            let replicas = view.state.placements.values().filter(|placement| placement.node == *id).count();
+            NodeStatus {
+                id: *id,
+                name: node.name.clone(),
+                address: node.address.clone(),
+                role: node.role,
+                duty: node.duty,
+                votes: view.inventory.votes(*id).unwrap_or(false),
+                // Whoever leads knows it.
+                leads: false,
+                condition,
+                // A server that has just started also waits for the nodes that it has never heard from.
+                restarting: !node.dead && view.inventory.is_restarting(*id) && view.inventory.contact(*id).is_some(),
+                last_heard: view.inventory.contact(*id).map(|at| view.inventory.clock().at(at)),
+                replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
+                keeps: view.state.kept_on(*id).cloned().collect(),
+                cluster_version: view.state.version,
+                facts: view.inventory.observed(*id).map(|seen| seen.facts.clone()),
+            }
+        })
+        .collect()
+}
+
+pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &[Waiting]) -> ServiceStatus {
+    let spec = deployed.spec();
+    let replicas: Vec<ReplicaStatus> = view.state.placements_of(name).map(|(id, p)| replica(view, id, p)).collect();
+    let silent = view.state.placements_of(name).any(|(_, placement)| {
+        placement.state == PlacementState::Serve && view.inventory.is_silent(placement.node, view.now)
+    });
+    let ready = replicas.iter().filter(|r| !r.leaving && r.phase == Phase::Ready).count();
+    let ready = u32::try_from(ready).unwrap_or(u32::MAX);
+    let rollout = deployed.rollout.as_ref().map(|rollout| RolloutStatus {
+        to: rollout.to,
+        from: rollout.from,
+        started: view.inventory.clock().at(rollout.started),
+        back: rollout.direction != Direction::Forward,
+        because: match &rollout.direction {
+            Direction::Forward => None,
+            Direction::Back { why } => Some(why.cause.clone()),
+        },
+        ready_timeout_secs: spec.deploy.ready_timeout.as_secs(),
+    });
+    ServiceStatus {
+        name: name.clone(),
+        state: state(deployed, &replicas, ready, waiting, silent),
+        source: match &spec.source {
+            Source::Image(image) => image.clone(),
+            Source::Module(module) => module.path.clone(),
+        },
+        module: spec.is_module(),
+        job: spec.job.is_some(),
+        revision: deployed.target,
+        digest: deployed.target_record().digest.clone(),
+        strategy: if view.state.has_exclusive_data(name) { Strategy::Recreate } else { spec.deploy.strategy },
+        pinned_by: volume::pinned_by(view.state, name, deployed),
+        outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),
+        wanted: deployed.wanted(),
+        ready,
+        routes: spec.routes.iter().map(ToString::to_string).collect(),
+        https_routes: certificate::https_routes(view.state, spec),
+        ports: spec.expose.keys().map(|port| (*port, view.port(*port))).collect(),
+        schedules: deployed.schedules.clone(),
+        backups: backup::of_service(view.state, name, deployed),
+        rollout,
+        waiting: waiting.to_vec(),
+        why: why::why(view, name, waiting),
+        recent: view.recent.get(name).cloned().unwrap_or_default(),
+        last_receipt: deployed.receipts.back().map(Receipt::told),
+        replicas,
+    }
+}
+
+fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placement) -> ReplicaStatus {
+    let report = view.inventory.replica(placement.node, id);
+    // People compare it with their own clocks.
+    let shown = |at| view.inventory.clock().at(at);
+    // Not heard any more, or not yet by this leader.
+    let dead = view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
+    let silent = view.inventory.is_silent(placement.node, view.now);
+    let is_unknown = dead || silent || view.inventory.heard(placement.node).is_none();
+    let mut in_flight = InFlight::default();
+    for (_, seen) in view.inventory.all() {
+        if let Some(busy) = seen.traffic.in_flight.get(&id) {
+            in_flight.requests += busy.requests;
+            in_flight.upgraded += busy.upgraded;
+        }
+    }
+    ReplicaStatus {
+        id,
+        node: placement.node,
+        node_name: view.state.nodes.get(&placement.node).map(|node| node.name.clone()).unwrap_or_default(),
+        revision: placement.revision,
+        phase: if is_unknown { Phase::Unknown } else { report.map_or(Phase::Pending, |report| report.phase) },
+        leaving: match placement.state {
+            PlacementState::Serve | PlacementState::Prepare => false,
+            // It never gets a request.
+            PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::Once { .. } => true,
+        },
+        since: shown(report.map_or(placement.since, |report| report.since)),
+        placed: shown(placement.since),
+        address: report.and_then(|report| report.address),
+        restarts: report.map_or(0, |report| report.restarts),
+        failures: report.map_or(0, |report| report.failures),
+        last_exit: report.and_then(|report| report.last_exit.clone()).map(|exit| Exit { at: shown(exit.at), ..exit }),
+        trouble: report.and_then(|report| report.trouble.clone()).map(|trouble| ReplicaError {
+            at: shown(trouble.at),
+            retry_at: trouble.retry_at.map(shown),
+            ..trouble
+        }),
+        usage: report.map(|report| report.usage).unwrap_or_default(),
+        in_flight,
+        pulled: report.and_then(|report| report.pulled),
+        pulling: report.filter(|_| !is_unknown).and_then(|report| report.pulling),
+        unasked: report.and_then(|report| report.unasked.clone()),
+        ready_after_ms: report.and_then(|report| report.ready_after_ms),
+        once: matches!(placement.state, PlacementState::Once { .. }),
+    }
+}
+
+/// Whether all that is amiss with a replica is that its readiness probe does not pass yet, in a time that it may take.
+fn is_starting(replica: &ReplicaStatus, ready_timeout: Duration) -> bool {
+    let ReplicaStatus { phase: Phase::Starting, failures: 0, trouble: Some(trouble), .. } = replica else {
+        return false;
+    };
+    match trouble.cause {
+        Cause::ProbeFailing { purpose: ProbeKind::Readiness, for_ms, .. } => {
+            Duration::from_millis(for_ms) < ready_timeout
+        }
+        _ => false,
+    }
+}
+
+fn state(
+    deployed: &Deployed,
+    replicas: &[ReplicaStatus],
+    ready: u32,
+    waiting: &[Waiting],
+    silent: bool,
+) -> ServiceState {
+    let wanted = deployed.wanted();
+    if deployed.removal.is_some() {
+        return ServiceState::Removing;
+    }
+    if deployed.stopped {
+        return ServiceState::Stopped;
+    }
+    if let Some(rollout) = &deployed.rollout {
+        if rollout.direction != Direction::Forward {
+            return ServiceState::RollingBack;
+        }
+        let is_canary = |w: &Waiting| matches!(w, Waiting::ForPromotion { .. } | Waiting::ForMeasurement { .. });
+        if waiting.iter().any(is_canary) {
+            return ServiceState::Canary;
+        }
+        return if deployed.settled.is_some() { ServiceState::Updating } else { ServiceState::Starting };
+    }
+    if ready >= wanted {
+        return ServiceState::Running;
+    }
+    let serving = replicas.iter().filter(|replica| !replica.leaving);
+    let looping = serving.clone().any(|r| r.failures >= CRASH_LOOP_AFTER && r.phase != Phase::Ready);
+    let ready_timeout = deployed.target_record().spec.deploy.ready_timeout;
+    let troubled =
+        serving.clone().any(|r| r.trouble.is_some() && r.phase != Phase::Ready && !is_starting(r, ready_timeout));
+    let stuck = waiting
+        .iter()
+        .any(|w| matches!(w, Waiting::ForRoom { .. } | Waiting::ForNode { .. } | Waiting::ForVolume { .. }))
+        || deployed.is_unreleased();
+    match (looping, troubled || stuck || silent, ready) {
+        (true, _, _) => ServiceState::CrashLooping,
+        (false, true, 0) => ServiceState::Failing,
+        (false, true, _) => ServiceState::Degraded,
+        (false, false, _) => ServiceState::Starting,
+    }
+}

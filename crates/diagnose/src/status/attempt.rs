@@ -1,0 +1,37 @@
+//! The status of jobs and one-off attempts, with wall-clock times.
+
+use orca_cluster::attempts::next_try;
+use orca_cluster::view::View;
+use orca_model::id::ServiceName;
+use orca_model::state::Deployed;
+use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
+
+pub fn attempts(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> ServiceAttempts {
+    let clock = view.inventory.clock();
+    let spec = deployed.spec();
+    let due = deployed.schedules.values().filter_map(|record| record.next).min();
+    let attempt = |attempt: &orca_model::state::attempt::Attempt| AttemptStatus {
+        number: attempt.number,
+        purpose: attempt.purpose.clone(),
+        revision: attempt.revision,
+        tries: attempt.tries,
+        asked: clock.at(attempt.asked),
+        attached: attempt.attached,
+        omitted_volumes: attempt.omitted_volumes.clone(),
+        replica: attempt.replica,
+        node: attempt.replica.filter(|_| attempt.ended.is_none()).and_then(|replica| {
+            let placement = view.state.placements.get(&replica)?;
+            Some(view.state.node_name(placement.node))
+        }),
+        ended: attempt.ended.as_ref().map(|ended| clock.at(ended.at)),
+        result: attempt.ended.as_ref().map(|ended| ended.result.clone()),
+    };
+    ServiceAttempts {
+        service: name.clone(),
+        job: spec.job.is_some(),
+        schedule: spec.schedules.first().filter(|_| spec.job.is_some()).map(|schedule| schedule.cron.clone()),
+        retry: next_try(deployed).map(|at| clock.at(at)),
+        next: due.filter(|_| spec.job.is_some()),
+        attempts: deployed.attempts.all.iter().map(attempt).collect(),
+    }
+}

@@ -1,0 +1,95 @@
+//! The status of a volume's backups.
+
+use std::collections::BTreeMap;
+
+use orca_model::backup::state::StateBackup;
+use orca_model::backup::{Record, Snapshot, VolumeName};
+use orca_model::id::ServiceName;
+use orca_model::spec::VolumeSource;
+use orca_model::state::backups::declared_name;
+use orca_model::state::{Deployed, State};
+use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
+
+fn volume_backup(state: &State, volume: VolumeName) -> VolumeBackup {
+    let prepared = writers(state, &volume).any(|(_, deployed)| deployed.spec().before_backup().is_some());
+    let skipped = skipped(state, &volume);
+    let mut record = state.backups.volumes.get(&volume).cloned().unwrap_or_default();
+    record.failure = record.failure.filter(|_| skipped.is_none());
+    VolumeBackup { volume, prepared, skipped, record }
+}
+
+fn skipped(state: &State, volume: &VolumeName) -> Option<String> {
+    if writers(state, volume).any(|(name, _)| state.backed_up_volumes(name).contains(volume)) {
+        return None;
+    }
+    let (name, deployed) = writers(state, volume).next()?;
+    let declared = deployed.spec().volumes.iter().find(|own| declared_name(name, &own.source) == *volume)?;
+    Some(match (&declared.source, declared.backup) {
+        (VolumeSource::Host(host), None) => format!("{host} is a host path; set `backup = true` on the volume"),
+        (VolumeSource::Host(host), Some(true)) => format!("{host} is not a directory that only one replica writes to"),
+        (VolumeSource::Host(_), Some(false)) | (VolumeSource::Named(_), _) => "it has `backup = false`".to_owned(),
+    })
+}
+
+/// The volumes that a service writes to, and its writable host paths even if they have no record.
+fn written(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec<VolumeName> {
+    let mut volumes = state.volumes_of(name);
+    for volume in deployed.spec().volumes.iter().filter(|volume| !volume.read_only) {
+        let declared = declared_name(name, &volume.source);
+        if !volumes.contains(&declared) {
+            volumes.push(declared);
+        }
+    }
+    volumes
+}
+
+fn writers<'a>(state: &'a State, volume: &'a VolumeName) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
+    let in_project = state.services.iter().filter(move |(name, _)| name.project == volume.project);
+    in_project.filter(move |(name, deployed)| written(state, name, deployed).contains(volume))
+}
+
+/// Of one service; nothing where the cluster makes no backups.
+pub fn of_service(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec<VolumeBackup> {
+    if state.settings.backup.is_none() {
+        return Vec::new();
+    }
+    written(state, name, deployed).into_iter().map(|volume| volume_backup(state, volume)).collect()
+}
+
+/// Every volume that is backed up, or that the repository has something of.
+pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
+    let volumes = state.services.keys().flat_map(|name| state.backed_up_volumes(name));
+    let mut found: BTreeMap<VolumeName, Vec<Snapshot>> = volumes.map(|volume| (volume, Vec::new())).collect();
+    for snapshot in snapshots {
+        found.entry(snapshot.volume.clone()).or_default().push(snapshot);
+    }
+    let told = found.into_iter().map(|(volume, mut snapshots)| {
+        snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.at));
+        snapshots.dedup();
+        VolumeBackups {
+            backup: volume_backup(state, volume.clone()),
+            services: writers(state, &volume).map(|(name, _)| name.clone()).collect(),
+            node: state.volume_home(&volume.project, &volume.volume).map(|node| state.node_name(node)),
+            snapshots,
+        }
+    });
+    told.collect()
+}
+
+/// Of this cluster, and after it of every other one that the repository has something of.
+pub fn states(state: &State, backups: Vec<StateBackup>) -> Vec<StateBackups> {
+    let name = state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default();
+    let mut found: BTreeMap<String, Vec<StateBackup>> = BTreeMap::new();
+    for backup in backups {
+        found.entry(backup.cluster.clone()).or_default().push(backup);
+    }
+    let own = found.remove(&name).unwrap_or_default();
+    let others = found.into_iter().map(|(cluster, backups)| (cluster, Record::default(), backups));
+    let all = [(name, state.backups.state.clone(), own)].into_iter().chain(others);
+    let told = all.map(|(cluster, record, mut backups)| {
+        backups.sort_by_key(|backup| std::cmp::Reverse(backup.at));
+        backups.dedup_by_key(|backup| backup.at);
+        StateBackups { cluster, record, backups }
+    });
+    told.collect()
+}

@@ -1,0 +1,68 @@
+//! The entries of `orca certs`: every HTTPS host and the issuer of its certificate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_cluster::plan::certificate;
+use orca_model::id::ServiceName;
+use orca_model::spec::edge::Tls;
+use orca_model::spec::{Host, Service};
+use orca_model::state::State;
+use orca_model::status::certificate::{CertificateStatus, Origin};
+use orca_model::time::Timestamp;
+
+/// The routes of a service whose host has a certificate from the ACME authority or from a service.
+pub fn https_routes(state: &State, spec: &Service) -> Vec<String> {
+    let services = state.services.values().filter(|deployed| deployed.removal.is_none());
+    let own = certificate::own_hosts(services.map(|deployed| deployed.spec()));
+    let is_issued = |name: &String| state.certificates.hosts.get(name).is_some_and(|record| record.issued.is_some());
+    let is_certified = |host: &Host| own.contains(host) || matches!(host, Host::Exact(name) if is_issued(name));
+    let routes = spec.routes.iter().filter(|route| spec.edge.tls != Tls::Off && is_certified(&route.host));
+    routes.map(ToString::to_string).collect()
+}
+
+pub fn certificates(state: &State) -> Vec<CertificateStatus> {
+    let services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+    let own = certificate::own_hosts(services().map(|(_, deployed)| deployed.spec()));
+    let mut hosts: BTreeMap<Host, Vec<ServiceName>> = BTreeMap::new();
+    for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls != Tls::Off) {
+        let named: BTreeSet<&Host> = deployed.spec().routes.iter().map(|route| &route.host).collect();
+        for host in named {
+            hosts.entry(host.clone()).or_default().push(name.clone());
+        }
+    }
+    if let Some(domain) = &state.settings.domain {
+        hosts.entry(Host::Exact(domain.clone())).or_default();
+    }
+    let status = |(host, services): (Host, Vec<ServiceName>)| {
+        let name = written(&host)?;
+        let untrusted = certificate::untrusted(&state.settings, &host).filter(|_| !own.contains(&host));
+        let origin = match &host {
+            host if own.contains(host) => Origin::Own,
+            Host::Exact(name) if untrusted.is_none() && certificate::is_public(name, &state.settings) => Origin::Acme,
+            Host::Exact(_) | Host::Wildcard(_) | Host::Any => Origin::Edge,
+        };
+        let record = state.certificates.hosts.get(&name).filter(|_| origin == Origin::Acme);
+        let issued = record.and_then(|record| record.issued.as_ref());
+        Some(CertificateStatus {
+            origin,
+            untrusted,
+            services,
+            issuer: issued.map(|issued| issued.issuer.clone()),
+            not_after: issued.map(|issued| issued.not_after),
+            order_at: certificate::order_at(state, &name, Timestamp(u64::MAX)).filter(|_| origin == Origin::Acme),
+            ordering: record.is_some_and(|record| record.order.is_some()),
+            failure: record.and_then(|record| record.failures.back().cloned()),
+            host: name,
+        })
+    };
+    hosts.into_iter().filter_map(status).collect()
+}
+
+/// As people write it; nothing for a route of all hosts.
+fn written(host: &Host) -> Option<String> {
+    match host {
+        Host::Exact(name) => Some(name.clone()),
+        Host::Wildcard(name) => Some(format!("*.{name}")),
+        Host::Any => None,
+    }
+}

@@ -1,0 +1,34 @@
+//! The progress of the last `orca rebalance`.
+
+use orca_cluster::view::View;
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::replica::Phase;
+use orca_model::state::PlacementState;
+use orca_model::state::moves::{Move, MovePhase};
+use orca_model::status::moves::{MoveState, MoveStatus};
+
+pub fn moves(view: View<'_>) -> Vec<MoveStatus> {
+    let all = view.state.moves.iter().flat_map(|(service, moves)| moves.iter().map(move |one| (service, one)));
+    all.map(|(service, one)| status(view, service, one)).collect()
+}
+
+fn status(view: View<'_>, service: &ServiceName, one: &Move) -> MoveStatus {
+    let is_unready = |id: ReplicaId| {
+        view.state.placements.get(&id).is_some_and(|placement| placement.state == PlacementState::Serve)
+            && view.inventory.replica(one.to, id).is_some_and(|report| report.phase != Phase::Ready)
+    };
+    let (state, successor, reason) = match one.phase {
+        MovePhase::Pending => (MoveState::Pending, None, None),
+        MovePhase::Starting { successor } => (MoveState::Starting, Some(successor), None),
+        MovePhase::Done { successor } if view.state.placements.contains_key(&one.replica) => {
+            (MoveState::Draining, Some(successor), None)
+        }
+        MovePhase::Done { successor } if is_unready(successor) => {
+            (MoveState::Failed, Some(successor), Some(format!("its successor {successor} is no longer ready")))
+        }
+        MovePhase::Done { successor } => (MoveState::Done, Some(successor), None),
+        MovePhase::Failed { ref reason } => (MoveState::Failed, None, Some(reason.clone())),
+    };
+    let (from, to) = (view.state.node_name(one.from), view.state.node_name(one.to));
+    MoveStatus { replica: one.replica, service: service.clone(), from, to, state, successor, reason }
+}

@@ -1,0 +1,43 @@
+//! Predicts which replicas of a deploy no node has capacity for, before the deploy is applied.
+
+use std::collections::BTreeMap;
+
+use orca_cluster::plan::schedule::Capacity;
+use orca_cluster::view::View;
+use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
+use orca_model::id::ServiceName;
+use orca_model::state::RolloutFailure;
+
+use crate::why;
+
+/// The services of a deploy that have too few nodes to run on as things are, and why.
+pub fn unplaced<'a>(
+    view: View<'a>,
+    put: &'a PutServices,
+    outcome: &'a PutOutcome,
+) -> BTreeMap<ServiceName, RolloutFailure> {
+    let mut room = Capacity::new(view);
+    let mut unplaced = BTreeMap::new();
+    for (name, what) in &outcome.services {
+        let Some(spec) = put.services.get(&name.service) else { continue };
+        match what {
+            ServiceOutcome::Created { .. } => {}
+            // Others take the place of those that are there.
+            ServiceOutcome::Changed { replaces: true, stopped: false, .. } => {
+                view.state.placements_of(name).for_each(|(_, placement)| room.give_back(placement));
+            }
+            ServiceOutcome::Changed { .. } | ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => continue,
+        }
+        let placed = (0..spec.replicas).map(|_| room.place(name, spec)).take_while(Result::is_ok).count();
+        let missing = spec.replicas as usize - placed;
+        if missing == 0 {
+            continue;
+        }
+        let mut why = why::no_room(view, room.place(name, spec).err().as_ref());
+        if placed > 0 {
+            why.cause = format!("{missing} of its {} replicas cannot be placed: {}", spec.replicas, why.cause);
+        }
+        unplaced.insert(name.clone(), why);
+    }
+    unplaced
+}

@@ -1,0 +1,860 @@
+//! The cause of any bad state in one sentence, with what was seen and what to do. Deterministic: a function of the
+//! same values the rollout decides on, so it cannot say something else than what happened.
+//!
+//! Here it is decided which of several things that are wrong is the one to name; [`replica`](mod@replica) knows what
+//! can be wrong with one replica, [`output`] what its last lines give away.
+
+mod attempt;
+mod certificate;
+mod failure;
+mod output;
+mod probe;
+mod replica;
+#[cfg(test)]
+mod tests;
+mod volume;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use orca_cluster::view::View;
+use orca_model::diagnosis::{Code, Diagnosis, phase_word};
+use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
+use orca_model::report::port_traffic::PortTraffic;
+use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ReplicaReport};
+use orca_model::report::traffic::{ResponseDefect, ResponseDefects};
+use orca_model::report::waiting::{NodeRejection, Waiting};
+use orca_model::route::RouteKey;
+use orca_model::spec::{Protocol, Service};
+use orca_model::state::{
+    Availability, Deployed, Direction, Evidence, LastRun, Placement, PlacementState, RolloutFailure, RunOutcome,
+};
+use orca_model::time::Timestamp;
+
+pub use self::failure::explain_failure;
+pub use self::replica::replica;
+
+/// How long the exit of a replica that serves again is reported.
+const RESTLESS_FOR: Duration = Duration::from_secs(10 * 60);
+/// A node that reports applies an instruction in a fraction of this.
+const TAKEN_WITHIN: Duration = Duration::from_secs(5);
+/// How long it is reported that requests were refused for lack of memory.
+const MEMORY_SHORT_FOR: Duration = Duration::from_secs(60);
+/// How long it is reported that clients of an exposed port were over a limit.
+const PORT_LIMITED_FOR: Duration = Duration::from_secs(60);
+/// Fewer errors in the last minute may be a client's mistake.
+const ERRORS_MIN: u64 = 5;
+
+/// What is wrong with this service; nothing if it runs as deployed.
+pub fn why(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Option<Diagnosis> {
+    every(view, name, waiting, 1).pop()
+}
+
+/// The first so many of the things that are wrong with it, worst first.
+pub fn every(view: View<'_>, name: &ServiceName, waiting: &[Waiting], most: usize) -> Vec<Diagnosis> {
+    let Some(deployed) = view.state.services.get(name) else { return Vec::new() };
+    let checks: [&dyn Fn() -> Option<Diagnosis>; 16] = [
+        &|| unready(view, name, waiting),
+        &|| certificate::expired(view, deployed),
+        &|| short_of_memory(view, name),
+        &|| unfit(view, name, deployed),
+        &|| erring(view, name),
+        &|| unrouted(view, name, deployed),
+        &|| certificate::failing(view, deployed),
+        &|| unwatched(view, name),
+        &|| undrainable(view, name, deployed, waiting),
+        &|| last_mishap(view, name, deployed),
+        &|| schedule_failed(name, deployed),
+        &|| attempt::last_run(name, deployed),
+        &|| port_closed(view, name, deployed),
+        &|| port_limited(view, name, deployed),
+        &|| nearsighted(view, name),
+        &|| scaled_away(name, deployed),
+    ];
+    // None is asked that is not needed.
+    checks.into_iter().filter_map(|check| check()).take(most).collect()
+}
+
+/// Why it does not run as deployed yet. Problems of a service that serves are not looked at here.
+pub fn unready(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Option<Diagnosis> {
+    let deployed = view.state.services.get(name)?;
+    if deployed.removal.is_some() {
+        if let Some(hands_over) = waiting.iter().find_map(|reason| hands_over(name, reason)) {
+            return Some(hands_over);
+        }
+        let removing = || Diagnosis::new(Code::Removing, "it is being removed", "wait until its replicas have stopped");
+        let undeletable = || {
+            let mut volumes = waiting.iter().filter_map(|reason| {
+                let Waiting::ForVolume { volume } = reason else { return None };
+                Some(volume)
+            });
+            volumes.find_map(|volume| volume::undeletable(view, volume))
+        };
+        return Some(stuck(view, name, deployed).or_else(undeletable).unwrap_or_else(removing));
+    }
+    if !view.state.backups.stopped.contains(name)
+        && let Some(unavailable) = volume::unavailable(view, name, deployed)
+    {
+        return Some(unavailable);
+    }
+    if deployed.stopped {
+        let stopped = || match view.state.backups.stopped.contains(name) {
+            true => {
+                let cause = "its volumes are being replaced by a backup";
+                Diagnosis::new(Code::Stopped, cause, "wait until the restore ends: it starts again by itself")
+            }
+            false if view.state.is_stopped_for_move(name) => {
+                let cause = "its volumes are being moved to another node";
+                Diagnosis::new(Code::Stopped, cause, "wait until the move ends: it starts again automatically")
+            }
+            false => Diagnosis::new(Code::Stopped, "it was stopped by `orca stop`", format!("orca start {name}")),
+        };
+        return Some(stuck(view, name, deployed).unwrap_or_else(stopped));
+    }
+    worst_replica(view, name, deployed)
+        .or_else(|| stuck(view, name, deployed))
+        .or_else(|| going_back(deployed))
+        .or_else(|| waiting.iter().find_map(|reason| waits(view, name, deployed, reason)))
+        .map(|diagnosis| volume::with_restore(view, name, deployed, diagnosis))
+}
+
+/// It has no replica, because it is to have none.
+fn scaled_away(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    let is_away = deployed.wanted() == 0 && !deployed.stopped && deployed.removal.is_none();
+    (is_away && deployed.spec().job.is_none()).then(|| {
+        let cause = "it is scaled to 0 replicas, so nothing answers its requests";
+        Diagnosis::new(Code::Stopped, cause, format!("orca scale {name} 1"))
+    })
+}
+
+/// A replica on a node that is drained, of a service that lacks none: what it waits for is a place elsewhere.
+fn on_drained(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(ReplicaId, NodeId)> {
+    let serving = || view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
+    let is_drained = |node: &NodeId| view.state.nodes.get(node).is_some_and(|node| node.duty != Availability::Serve);
+    let is_complete = deployed.rollout.is_none() && serving().count() >= deployed.wanted() as usize;
+    let mut on = serving().map(|(id, placement)| (id, placement.node)).filter(|_| is_complete);
+    on.find(|(_, node)| is_drained(node))
+}
+
+/// It serves, and one of its replicas should leave its node and cannot.
+fn undrainable(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &[Waiting]) -> Option<Diagnosis> {
+    let refused = waiting.iter().find_map(|reason| {
+        let Waiting::ForRoom { refused } = reason else { return None };
+        Some(refused)
+    })?;
+    let (id, from) = on_drained(view, name, deployed)?;
+    let node = view.state.node_name(from);
+    let others: BTreeMap<NodeId, NodeRejection> =
+        refused.iter().filter(|(other, _)| **other != from).map(|(other, reason)| (*other, reason.clone())).collect();
+    let reason = match deployed.spec().placement.node {
+        Some(_) => {
+            let fix = format!("correct `node` in [service.placement], or stop it: orca stop {name}");
+            Diagnosis::new(Code::NodeDrained, "the service is pinned to that node", fix)
+        }
+        None if others.is_empty() => {
+            Diagnosis::new(Code::NoNode, "there is no other node", format!("add a node, or: orca undrain {node}"))
+        }
+        None => no_room_for(view, &others),
+    };
+    let cause = format!("it serves, but {id} cannot leave {node}, which is drained: {}", reason.cause);
+    Some(Diagnosis { cause, replica: Some(id), ..reason })
+}
+
+/// The worst replica speaks for the service: one that serves and fails before one that merely starts.
+fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    let mut found: Vec<(u8, Diagnosis)> = Vec::new();
+    for (id, placement) in view.state.placements_of(name) {
+        if !matches!(placement.state, PlacementState::Serve | PlacementState::Prepare) {
+            continue;
+        }
+        let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+        // What a silent node said last may be wrong by now.
+        if view.inventory.is_silent(placement.node, view.now) {
+            found.push((9, silent(view, placement.node, id)));
+        } else if let Some(report) = view.inventory.replica(placement.node, id) {
+            found.extend(replica(view, name, spec, id, report).map(|diagnosis| (severity(report), diagnosis)));
+        } else if view.inventory.heard(placement.node).is_some() {
+            let late = not_taken(view, placement.node, placement.since);
+            let severity = if late.is_some() { 8 } else { 1 };
+            let mut diagnosis = late.unwrap_or_else(|| replica::under_way(name, id, Phase::Pending, None));
+            diagnosis.replica = Some(id);
+            found.push((severity, diagnosis));
+        }
+    }
+    found.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
+    found.into_iter().next().map(|(_, diagnosis)| diagnosis)
+}
+
+/// A replica that is to go, and does not: nothing may begin in its place while it holds a volume, and nothing is removed.
+fn stuck(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    view.state.placements_of(name).find_map(|(id, placement)| {
+        let mut diagnosis = match placement.state {
+            PlacementState::Serve | PlacementState::Prepare | PlacementState::Once { .. } => return None,
+            PlacementState::Drain { since, at } => undrained(view, id, since, at)?,
+            PlacementState::Stop { erase } => unstopped(view, name, deployed, id, placement, erase)?,
+        };
+        diagnosis.replica = Some(id);
+        Some(diagnosis)
+    })
+}
+
+/// It is to get no more requests, and some proxy that is heard has not taken that over.
+fn undrained(view: View<'_>, id: ReplicaId, since: Generation, at: Timestamp) -> Option<Diagnosis> {
+    let mut nodes = view.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(node, _)| *node);
+    let mut late = nodes.find_map(|node| {
+        let seen = view.inventory.observed(node)?;
+        if seen.acknowledged.1 >= since || view.inventory.is_silent(node, view.now) {
+            return None;
+        }
+        not_taken(view, node, at)
+    })?;
+    late.cause = format!("{id} cannot be removed until every proxy stops sending it requests: {}", late.cause);
+    Some(late)
+}
+
+/// It is to stop, and its node cannot stop it, or does not know yet that it is to.
+fn unstopped(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &Deployed,
+    id: ReplicaId,
+    placement: &Placement,
+    erase: bool,
+) -> Option<Diagnosis> {
+    if view.inventory.is_silent(placement.node, view.now) {
+        return Some(silent(view, placement.node, id));
+    }
+    let report = view.inventory.replica(placement.node, id);
+    if let Some(report) = report
+        && let Some(trouble) = &report.trouble
+        // What was wrong with it before it was told to stop does not keep it from that.
+        && report.phase == Phase::Stopping
+        && trouble.at >= report.since
+    {
+        let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+        let mut diagnosis = match &trouble.cause {
+            Cause::VolumeBusy { volume, by } if erase => replica::volume_in_use(view, volume, *by),
+            // Its words are of a start elsewhere.
+            Cause::Refused { reason } => Diagnosis::new(
+                Code::Refused,
+                reason.clone(),
+                "read the log of its node's Docker engine; Orca keeps trying",
+            ),
+            cause => replica::caused(view, name, spec, report, cause),
+        };
+        diagnosis.cause = match erase {
+            true => format!("{id} and its volumes cannot be removed: {}", diagnosis.cause),
+            false => format!("{id} should stop, but cannot be stopped: {}", diagnosis.cause),
+        };
+        diagnosis.evidence.extend(replica::next_try(trouble));
+        return Some(diagnosis);
+    }
+    if report.is_some_and(|report| matches!(report.phase, Phase::Stopping | Phase::Gone)) {
+        return None;
+    }
+    // When it was told is not kept, so that only a fault its node knows of tells this from a moment's delay.
+    let fault = view.inventory.observed(placement.node)?.facts.fault.as_ref()?;
+    let fault = ledger_fault(view, placement.node, fault);
+    Some(Diagnosis {
+        cause: format!("{id} should stop, but its node has not applied this instruction: {}", fault.cause),
+        ..fault
+    })
+}
+
+/// A node that is heard, and has had the time, goes by what it was told before.
+fn not_taken(view: View<'_>, node: NodeId, told: Timestamp) -> Option<Diagnosis> {
+    let seen = view.inventory.observed(node)?;
+    if let Some(fault) = &seen.facts.fault {
+        return Some(ledger_fault(view, node, fault));
+    }
+    let late = view.now.since(told);
+    if late < TAKEN_WITHIN {
+        return None;
+    }
+    let name = view.state.node_name(node);
+    let cause = format!("{name} has not applied an instruction sent {} s ago", late.as_secs());
+    Some(Diagnosis::new(Code::GoalNotTaken, cause, format!("read the log of `orca server` on {name}")))
+}
+
+/// What a control node decides is on its disk first, and there it does not get.
+pub fn disk_hangs(directory: &Path, hangs_for: Duration) -> Diagnosis {
+    let directory = directory.display();
+    let cause = format!(
+        "the disk of {directory} has not answered for {} s: running services are not affected, but nothing new can be \
+         decided",
+        hangs_for.as_secs()
+    );
+    let fix = format!(
+        "find out what blocks the disk (dmesg; mount; df {directory}); Orca continues by itself when the disk answers"
+    );
+    Diagnosis::new(Code::DiskHangs, cause, fix)
+}
+
+/// What cannot be written into the ledger is not begun.
+fn ledger_fault(view: View<'_>, node: NodeId, fault: &str) -> Diagnosis {
+    let name = view.state.node_name(node);
+    let cause = format!("{name} starts nothing new, because it cannot save its instructions to disk");
+    let fix = format!("free space on the disk of {name}'s data directory, or correct the directory's permissions");
+    Diagnosis::new(Code::GoalNotTaken, cause, fix).seen([fault.to_owned()])
+}
+
+/// How much worse one replica's state is than another's.
+fn severity(report: &ReplicaReport) -> u8 {
+    match report.phase {
+        Phase::Ready | Phase::Prepared | Phase::Ended | Phase::Stopping | Phase::Gone => 0,
+        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Starting if report.trouble.is_none() => 1,
+        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Starting => 5,
+        Phase::Unready => 6,
+        Phase::BackOff => 7,
+        Phase::Unknown => 9,
+    }
+}
+
+/// An update that is being taken back, even though the old revision serves well.
+fn going_back(deployed: &Deployed) -> Option<Diagnosis> {
+    let rollout = deployed.rollout.as_ref()?;
+    match &rollout.direction {
+        Direction::Back { why } if !why.asked => {
+            Some(rolled_back(format!("{} was abandoned: {}", rollout.to, why.cause), why))
+        }
+        Direction::Back { .. } | Direction::Forward => None,
+    }
+}
+
+/// It serves, and not long ago something went wrong: of an end and an update that was given up, the later one.
+fn last_mishap(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    match (given_up(deployed), restless(view, name, deployed)) {
+        (Some((ended, _)), Some((exited, restless))) if exited > ended => Some(restless),
+        (Some((_, given_up)), _) => Some(given_up),
+        (None, restless) => restless.map(|(_, restless)| restless),
+    }
+}
+
+/// The last run of one of its schedules failed, or its result is unknown.
+fn schedule_failed(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    let ended = deployed.schedules.iter().filter_map(|(cron, record)| Some((cron, record.last.as_ref()?)));
+    let failed = ended.filter_map(|(cron, last)| match &last.ending {
+        RunOutcome::Failed { reason } => Some((cron, last, "failed", reason)),
+        RunOutcome::Unknown { reason } => Some((cron, last, "ended with an unknown result", reason)),
+        RunOutcome::Done | RunOutcome::Skipped { .. } => None,
+    });
+    let (cron, LastRun { due, replica, .. }, how, reason) = failed.max_by_key(|(_, last, ..)| last.due)?;
+    let on = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
+    let logs = replica.map_or_else(|| name.to_string(), |replica| format!("{name}/{replica}"));
+    let mut diagnosis = Diagnosis::new(
+        Code::ScheduleFailed,
+        format!("it serves, but the last run of its schedule `{cron}` {how}: {reason}"),
+        format!("read its output: orca logs {logs}"),
+    );
+    diagnosis.replica = *replica;
+    Some(diagnosis.seen([format!("it was due {}{on}", due.to_minute())]))
+}
+
+/// The last update did not go well; with when that was over.
+fn given_up(deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
+    let last = deployed.receipts.back()?;
+    let failure = last.failure.as_ref()?;
+    if failure.asked || last.outcome.is_done() || deployed.rollout.is_some() {
+        return None;
+    }
+    let cause = format!("it serves {}, because {} was abandoned: {}", deployed.target, last.revision, failure.cause);
+    // A first deploy that failed and works after all has nothing to be said against it.
+    (deployed.target != last.revision).then(|| (last.ended, rolled_back(cause, failure)))
+}
+
+fn rolled_back(cause: String, failure: &RolloutFailure) -> Diagnosis {
+    Diagnosis {
+        code: Code::RolledBack,
+        cause,
+        evidence: failure.evidence.clone(),
+        fix: failure.fix.clone(),
+        replica: None,
+    }
+}
+
+/// It is ready, and was refused memory lately: the modules of a node share what there is.
+fn short_of_memory(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+    view.state.nodes.keys().find_map(|node| {
+        let seen = view.inventory.observed(*node)?;
+        let memory = seen.facts.module_memory.as_ref()?;
+        // Both times are the node's own.
+        let refused = memory.refused.get(name).filter(|refused| seen.at.since(refused.last) < MEMORY_SHORT_FOR)?;
+        let node = view.state.node_name(*node);
+        let cause = format!(
+            "it is ready, but some of its requests are refused: the modules on {node} have used up the {} of memory \
+             they share",
+            memory.total
+        );
+        let fix = format!(
+            "raise `orca server --module-memory` on {node}, or lower `max_concurrent` or the memory of a service"
+        );
+        let count =
+            format!("{} of its requests were refused for this since the server on {node} started", refused.count);
+        Some(Diagnosis::new(Code::ModuleMemory, cause, fix).seen([count]))
+    })
+}
+
+/// All replicas are ready, and what they answer is mostly errors.
+fn erring(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+    let window = view.recent.get(name)?;
+    let spec = view.state.services.get(name)?.spec();
+    let asked_of_replicas = |count: u64| count.saturating_sub(window.unserved);
+    let (requests, errors) = (asked_of_replicas(window.requests), asked_of_replicas(window.errors));
+    (errors >= ERRORS_MIN && errors * 2 >= requests).then(|| {
+        let key = if spec.is_module() { "timeout_secs" } else { "response_timeout_secs" };
+        Diagnosis::new(
+            Code::Errors,
+            format!("it is ready, but {errors} of its {requests} requests in the last minute ended in an error (5xx)"),
+            format!("read its log: orca logs {name} --tail 50; a 504 means that it took longer than `{key}`"),
+        )
+    })
+}
+
+/// All replicas are ready, and not long ago responses of one could not be passed on, or not whole.
+fn unfit(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
+    let found = serving.filter_map(|(id, placement)| {
+        let mut faults = ResponseDefects::default();
+        for (_, seen) in view.inventory.all() {
+            let recent = seen
+                .traffic
+                .faults
+                .get(&id)
+                .filter(|faults| view.now.since(faults.last) < ResponseDefects::FORGOTTEN_AFTER);
+            recent.into_iter().for_each(|seen| faults.add(seen));
+        }
+        // A process that ends takes a few responses with it; one that answers wrongly does so again.
+        let is_wrong = |fault: &ResponseDefect| match fault {
+            ResponseDefect::NoResponse | ResponseDefect::Late | ResponseDefect::HeadCut | ResponseDefect::BodyCut => {
+                false
+            }
+            ResponseDefect::Syntax
+            | ResponseDefect::SpaceBeforeColon
+            | ResponseDefect::HeadTooLarge
+            | ResponseDefect::Length
+            | ResponseDefect::LengthAndEncoding
+            | ResponseDefect::Encoding
+            | ResponseDefect::Switch
+            | ResponseDefect::Chunk => true,
+        };
+        let worst = faults.counts.iter().max_by_key(|(fault, count)| (is_wrong(fault), **count));
+        let (fault, count) = worst.map(|(fault, count)| (*fault, *count))?;
+        let is_telling = is_wrong(&fault) || count >= ERRORS_MIN;
+        is_telling.then_some((count, id, placement, fault, faults))
+    });
+    let (count, id, placement, fault, faults) = found.max_by_key(|(count, ..)| *count)?;
+    let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+    let responses = if count == 1 { "a response".to_owned() } else { format!("{count} responses") };
+    let is_partial = matches!(fault, ResponseDefect::BodyCut | ResponseDefect::Chunk);
+    let refused = if is_partial { "reached clients incomplete" } else { "could not be passed on" };
+    let cause = format!("it is ready, but {responses} of {name}/{id} {refused}: {fault}");
+    let mut diagnosis = Diagnosis::new(Code::BadResponse, cause, fault_fix(fault, name, spec));
+    diagnosis.replica = Some(id);
+    let others = faults.counts.iter().filter(|(other, _)| **other != fault);
+    let others = others.map(|(other, count)| match count {
+        1 => format!("also once: {other}"),
+        _ => format!("also {count} times: {other}"),
+    });
+    Some(diagnosis.seen([format!("last seen {}", faults.last.to_minute())]).seen(others))
+}
+
+fn fault_fix(fault: ResponseDefect, name: &ServiceName, spec: &Service) -> String {
+    match fault {
+        ResponseDefect::NoResponse | ResponseDefect::HeadCut | ResponseDefect::BodyCut => {
+            format!("find out why it closes connections: orca logs {name} --tail 50")
+        }
+        ResponseDefect::Late if spec.is_module() => "raise `timeout_secs`, or make it respond faster".to_owned(),
+        ResponseDefect::Late => "raise `response_timeout_secs`, or make it respond faster".to_owned(),
+        ResponseDefect::Syntax if spec.edge.protocol == Protocol::H2c => {
+            "make sure that it speaks HTTP/2 without TLS on its `port`, or remove `protocol = \"h2c\"`".to_owned()
+        }
+        ResponseDefect::Syntax => {
+            "make sure that it speaks HTTP/1 without TLS on its `port` (for gRPC, set `protocol = \"h2c\"`), and check \
+             the response head it writes"
+                .to_owned()
+        }
+        ResponseDefect::SpaceBeforeColon => "write its header fields as `Name: value`".to_owned(),
+        ResponseDefect::HeadTooLarge => {
+            let limit = spec.response_head_max();
+            format!("send fewer or smaller header fields (usually cookies), or raise `response_head_max` (now {limit})")
+        }
+        ResponseDefect::Length | ResponseDefect::LengthAndEncoding | ResponseDefect::Encoding => {
+            "make it state the body length exactly once: one Content-Length, or `Transfer-Encoding: chunked`".to_owned()
+        }
+        ResponseDefect::Switch => "make it answer 101 only to requests that ask for an upgrade".to_owned(),
+        ResponseDefect::Chunk => "make it write chunks as RFC 9112 defines them, or send a Content-Length".to_owned(),
+    }
+}
+
+/// What it is removed for does not get ready.
+fn hands_over(name: &ServiceName, waiting: &Waiting) -> Option<Diagnosis> {
+    let Waiting::ForTaker { route, service } = waiting else { return None };
+    let cause = format!("it is being removed, and answers {} until {service} is ready to take over", route.0);
+    let fix = format!(
+        "orca why {service}; to keep it, put `{}` back into the files and deploy; to remove it now: orca rm {name}",
+        name.service
+    );
+    Some(Diagnosis::new(Code::Removing, cause, fix))
+}
+
+/// A route it has is another's, which had it before.
+fn unrouted(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    if deployed.rollout.is_some() || deployed.wanted() == 0 {
+        return None;
+    }
+    let held = deployed.spec().routes.iter().find_map(|route| {
+        let holder = view.state.routes.get(&RouteKey(route.clone())).filter(|holder| *holder != name)?;
+        Some((route, holder, view.state.services.get(holder)?))
+    });
+    let (route, holder, other) = held?;
+    if !other.claims(route) {
+        let cause = format!("{route} is answered by {holder}, its previous owner, until this service is ready");
+        return Some(Diagnosis::new(Code::RouteHeld, cause, format!("orca logs {name}")));
+    }
+    let cause = format!("{route} is answered by {holder}, which had it first and still claims it");
+    Some(Diagnosis::new(
+        Code::RouteHeld,
+        cause,
+        format!("remove the route from {holder} or from {name}, and deploy again"),
+    ))
+}
+
+/// Clients of that node are turned away, or reach another program.
+fn port_closed(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.observed(*id)?)));
+    let mut closed =
+        nodes.flat_map(|(node, seen)| seen.facts.closed_ports.iter().map(move |(port, why)| (node, port, why)));
+    let (node, port, why) = closed.find(|(_, port, _)| deployed.spec().expose.contains_key(*port))?;
+    let cause = format!("{port} is not open on node {}: {why}", node.name);
+    let fix = format!("change `expose` of {name} to another port and deploy it, or free this one on {}", node.name);
+    Some(Diagnosis::new(Code::PortClosed, cause, fix))
+}
+
+/// Some of its clients are turned away, as its file says.
+fn port_limited(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.observed(*id)?)));
+    let mut over = nodes.flat_map(|(node, seen)| {
+        // Both times are the node's own.
+        let over = |traffic: &PortTraffic| traffic.over_limit(seen.at, PORT_LIMITED_FOR);
+        seen.facts.ports.iter().filter_map(move |(port, traffic)| Some((node, *port, over(traffic)?)))
+    });
+    let (node, port, (limit, count)) = over.find(|(_, port, _)| deployed.spec().expose.contains_key(port))?;
+    let cause = format!("it serves, but clients of {port} on node {} send more than its `{limit}` allows", node.name);
+    let fix = format!("if they should be served, raise `{limit}` in the `rate_limit` of {name}, and deploy it");
+    let count = format!("{count} packets were dropped for this since the port was exposed");
+    Some(Diagnosis::new(Code::PortLimited, cause, fix).seen([count]))
+}
+
+/// What a container asks for names is fixed when it is made. With one node there is no difference.
+fn nearsighted(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+    if view.state.nodes.len() < 2 {
+        return None;
+    }
+    view.state.placements_of(name).find_map(|(id, placement)| {
+        view.inventory.observed(placement.node)?.facts.nearsighted.get(&id)?;
+        let cause = format!(
+            "{id} finds other services by name only if they are on its own node: its container was made before the \
+             node answered names"
+        );
+        Some(Diagnosis::new(Code::Nearsighted, cause, format!("orca restart {name}")))
+    })
+}
+
+/// All replicas were ready when their node's engine last answered, and as far as probes reach they still are.
+fn unwatched(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+    let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
+    serving.into_iter().find_map(|(id, placement)| {
+        // Only a container has an address.
+        view.inventory.replica(placement.node, id)?.address?;
+        let away = replica::engine_away(view, id)?;
+        let cause = format!("it serves, but {}: a container that exits now is not restarted", away.cause);
+        Some(Diagnosis { cause, ..away })
+    })
+}
+
+/// All replicas are ready, and one of them has not been for long because it ended not long ago; with when.
+fn restless(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
+    let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
+    let exits = serving.filter_map(|(id, placement)| {
+        let report = view.inventory.replica(placement.node, id)?;
+        let exit = report.last_exit.as_ref().filter(|exit| view.now.since(exit.at) < RESTLESS_FOR)?;
+        Some((exit.at, id, placement, report, exit))
+    });
+    let (at, id, placement, report, exit) = exits.max_by_key(|(at, ..)| *at)?;
+    let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+    let mut diagnosis = replica::exited(name, spec, id, report, exit);
+    let times = match report.restarts {
+        0 | 1 => String::new(),
+        many => format!(", for the {} time", ordinal(many)),
+    };
+    let ago = view.now.since(at).as_secs();
+    diagnosis.cause = format!("it serves, but was restarted {ago} s ago{times}: {}", diagnosis.cause);
+    Some((at, diagnosis))
+}
+
+fn ordinal(number: u32) -> String {
+    let ending = match (number % 10, number % 100) {
+        (_, 11..=13) => "th",
+        (1, _) => "st",
+        (2, _) => "nd",
+        (3, _) => "rd",
+        _ => "th",
+    };
+    format!("{number}{ending}")
+}
+
+/// The same, as the reason for giving a revision up.
+fn replica_failure(
+    view: View<'_>,
+    name: &ServiceName,
+    spec: &Service,
+    id: ReplicaId,
+    report: Option<&ReplicaReport>,
+) -> RolloutFailure {
+    // Ready at this moment, it has ended too often before.
+    let exits = |report: &ReplicaReport| Some(replica::exited(name, spec, id, report, report.last_exit.as_ref()?));
+    // That it is under way is no reason.
+    // Nor is it that nothing answers a program that never was ready, and has exited before: it is about to exit again.
+    let is_about_to_exit = |report: &ReplicaReport, found: &Diagnosis| {
+        let is_silent = matches!(found.code, Code::ProbeFailing | Code::NotListening);
+        let ended = report.last_exit.as_ref().is_some_and(|exit| exit.ending == ExitReason::Own);
+        is_silent && ended && report.ready_after_ms.is_none()
+    };
+    let found = |report| {
+        replica(view, name, spec, id, report)
+            .filter(|found| found.code != Code::Starting && !is_about_to_exit(report, found))
+    };
+    let diagnosis = report.and_then(|report| found(report).or_else(|| exits(report)));
+    let diagnosis = diagnosis.unwrap_or_else(|| {
+        let timeout = spec.deploy.ready_timeout.as_secs();
+        let cause = format!("it was not ready after {timeout} s");
+        // What its node has never taken up has no logs.
+        let placement = view.state.placements.get(&id).filter(|_| report.is_none());
+        match placement.and_then(|placement| not_taken(view, placement.node, placement.since)) {
+            Some(late) => Diagnosis { cause: format!("{cause}: {}", late.cause), ..late },
+            None => Diagnosis::new(Code::Late, cause, "read its logs, or raise `ready_timeout_secs`"),
+        }
+    });
+    let mut evidence = diagnosis.evidence;
+    if let Some(report) = report
+        && report.phase != Phase::Ready
+        && let Some(since) = view.now.since(report.since).as_secs().checked_sub(1).filter(|secs| *secs > 0)
+    {
+        evidence.push(Evidence::Seen(format!("{id} has been {} for {since} s", phase_word(report.phase))));
+    }
+    RolloutFailure { cause: diagnosis.cause, evidence, fix: diagnosis.fix, asked: false }
+}
+
+/// No node could take a replica in time; `refused` says why each of them cannot now.
+pub fn no_room(view: View<'_>, refused: Option<&BTreeMap<NodeId, NodeRejection>>) -> RolloutFailure {
+    let diagnosis = match refused {
+        Some(refused) => no_room_for(view, refused),
+        None => Diagnosis::new(Code::Late, "its replicas were not placed in time", "deploy again"),
+    };
+    RolloutFailure { cause: diagnosis.cause, evidence: diagnosis.evidence, fix: diagnosis.fix, asked: false }
+}
+
+fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Waiting) -> Option<Diagnosis> {
+    match waiting {
+        Waiting::ForRoom { refused } => on_drained(view, name, deployed).is_none().then(|| no_room_for(view, refused)),
+        Waiting::ForDependency { service } => {
+            let other = ServiceName::new(name.project.clone(), service.clone());
+            if let Some(awaited) = view.state.awaited_revision(name, deployed).filter(|it| it.service == service) {
+                let revision = awaited.revision;
+                let cause = match awaited.is_rolled_back {
+                    true => format!("it depends on `{service}`, whose {revision} was rolled back"),
+                    false => {
+                        format!("it depends on `{service}`, and waits until {revision} of that service is rolled out")
+                    }
+                };
+                return Some(Diagnosis::new(Code::Dependency, cause, format!("orca status {other}")));
+            }
+            let Some(its) = unready(view, &other, &[]) else {
+                let cause = format!("it waits for `{service}`, which it depends on, to be ready");
+                return Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {other}")));
+            };
+            Some(Diagnosis {
+                code: Code::Dependency,
+                cause: format!("it depends on `{service}`, which is not ready: {}", its.cause),
+                evidence: its.evidence,
+                fix: its.fix.or_else(|| Some(format!("orca why {other}"))),
+                replica: None,
+            })
+        }
+        Waiting::ForNode { node, .. } => Some(Diagnosis::new(
+            Code::NodeSilent,
+            format!("its volume is on {}, which is silent", view.state.node_name(*node)),
+            "bring the node back",
+        )),
+        Waiting::ForProxies => {
+            // The newest of what changes its tables; what other services change is not looked at.
+            let ready = view
+                .state
+                .placements_of(name)
+                .filter_map(|(id, placement)| Some(view.inventory.replica(placement.node, id)?.since));
+            let told = ready.chain(deployed.rollout.as_ref().map(|rollout| rollout.started)).max()?;
+            let late = view.state.nodes.keys().find_map(|node| {
+                let (sent, _) = view.sent.get(node)?;
+                let behind = view.inventory.observed(*node)?.acknowledged.0 < *sent;
+                (behind && !view.inventory.is_silent(*node, view.now)).then(|| not_taken(view, *node, told))?
+            })?;
+            Some(Diagnosis { cause: format!("waiting for the proxies to apply new routes: {}", late.cause), ..late })
+        }
+        Waiting::ForAttempt { number } => attempt::waits(view, name, deployed, *number),
+        // These are told of by their replicas: `worst_replica`, `stuck`.
+        Waiting::ForReady { .. }
+        | Waiting::ForDrain { .. }
+        | Waiting::ForStop { .. }
+        | Waiting::ForVolume { .. }
+        | Waiting::ForTaker { .. }
+        | Waiting::ForPromotion { .. }
+        | Waiting::ForMeasurement { .. } => None,
+    }
+}
+
+/// What to do where nodes are too small.
+const MAKE_ROOM: &str = "lower [service.resources], stop something, or add a node";
+
+/// In the words of what keeps all of them from it, where that is one thing.
+fn no_room_for(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
+    let each = refused.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
+    let home = refused.values().find_map(|reason| {
+        let NodeRejection::VolumeElsewhere { on } = reason else { return None };
+        Some((on, "its volumes are on"))
+    });
+    let pin = refused.values().find_map(|reason| {
+        let NodeRejection::Pinned { to } = reason else { return None };
+        Some((to, "it is pinned to"))
+    });
+    if let Some((node, why)) = home.or(pin) {
+        return no_room_at(view, node, why, refused).seen(each);
+    }
+    // A node that is not heard might be the one.
+    let mut reasons = refused.values().filter(|reason| **reason != NodeRejection::NotHeard);
+    let Some(first) = reasons.next() else {
+        let cause = match refused.len() {
+            0 => "there is no node it could run on".to_owned(),
+            _ => "every node it could run on is silent".to_owned(),
+        };
+        return Diagnosis::new(Code::NoNode, cause, "bring a node back; `orca nodes` lists them").seen(each);
+    };
+    let alike = |reason: &NodeRejection| std::mem::discriminant(reason) == std::mem::discriminant(first);
+    if !reasons.all(alike) {
+        let cause = format!("none of the {} nodes can take it, each for a different reason", refused.len());
+        let each = refused.iter().map(|(node, reason)| {
+            let node = view.state.node_name(*node);
+            let step = reason.next_step(&node).map(|step| format!(" ({step})")).unwrap_or_default();
+            format!("{node}: {reason}{step}")
+        });
+        return Diagnosis::new(Code::NoRoom, cause, MAKE_ROOM).seen(each);
+    }
+    let diagnosis = match first {
+        NodeRejection::Label { key, wanted, .. } => Diagnosis::new(
+            Code::NoSuchLabel,
+            format!("no node has the label {key} = `{wanted}`, which it requires"),
+            format!(
+                "correct `labels` in [service.placement], or start a node with `orca server --label {key}={wanted}`"
+            ),
+        ),
+        NodeRejection::Memory { wanted, .. } => {
+            Diagnosis::new(Code::NoRoom, format!("no node has {wanted} of unreserved memory"), MAKE_ROOM)
+        }
+        NodeRejection::Cpu { wanted, .. } => {
+            Diagnosis::new(Code::NoRoom, format!("no node has {wanted} unreserved CPUs"), MAKE_ROOM)
+        }
+        NodeRejection::Drained => Diagnosis::new(
+            Code::NodeDrained,
+            "every node it could run on is drained",
+            "let one take replicas again (`orca undrain NODE`), or add a node",
+        ),
+        NodeRejection::NoEngine { .. } => Diagnosis::new(
+            Code::NoEngine,
+            "it is a container, but no Docker engine answers on any node",
+            "install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with \
+             `orca doctor`",
+        ),
+        NodeRejection::ImageElsewhere { image, on } => Diagnosis::new(
+            Code::ImageMissing,
+            format!("image {image} is only on {}, where it was built, and in no registry", on.join(", ")),
+            "push the image to a registry, or bring a node back that has it",
+        ),
+        NodeRejection::VolumeElsewhere { .. } | NodeRejection::Pinned { .. } | NodeRejection::NotHeard => {
+            unreachable!("left out above")
+        }
+    };
+    diagnosis.seen(each)
+}
+
+/// It can run on one node only, for this reason: what keeps it from there is the cause.
+fn no_room_at(view: View<'_>, node: &str, why: &str, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
+    let has_data = refused.values().any(|reason| matches!(reason, NodeRejection::VolumeElsewhere { .. }));
+    if !view.state.nodes.values().any(|known| known.name == node) {
+        if has_data {
+            return Diagnosis::new(
+                Code::VolumeElsewhere,
+                "its volumes were on a node that has been removed",
+                "to start with empty volumes, remove the service (`orca rm`) and deploy it again",
+            );
+        }
+        let names = view.state.nodes.values().map(|node| format!("`{}`", node.name)).collect::<Vec<_>>().join(", ");
+        return Diagnosis::new(
+            Code::NoSuchNode,
+            format!("{why} node `{node}`, which does not exist"),
+            format!("correct `node` in [service.placement]; known nodes: {names}"),
+        );
+    }
+    let there = refused.iter().find(|(id, _)| view.state.node_name(**id) == *node).map(|(_, reason)| reason);
+    let cause = |reason: &NodeRejection| format!("{why} node `{node}`, which cannot take it: {reason}");
+    match there {
+        Some(NodeRejection::NotHeard) | None => Diagnosis::new(
+            Code::NodeSilent,
+            format!("{why} node `{node}`, which is silent"),
+            match has_data {
+                true => "bring that node back: no other node has their data",
+                false => "bring that node back, or correct `node` in [service.placement]",
+            },
+        ),
+        Some(reason @ (NodeRejection::Memory { .. } | NodeRejection::Cpu { .. })) => Diagnosis::new(
+            Code::NoRoom,
+            cause(reason),
+            format!("lower [service.resources], or stop something else on `{node}`"),
+        ),
+        Some(reason @ NodeRejection::ImageElsewhere { .. }) => {
+            Diagnosis::new(Code::ImageMissing, cause(reason), "push the image to a registry")
+        }
+        Some(reason @ (NodeRejection::Drained | NodeRejection::NoEngine { .. })) => {
+            let code = if *reason == NodeRejection::Drained { Code::NodeDrained } else { Code::NoEngine };
+            Diagnosis::new(code, cause(reason), reason.next_step(node).unwrap_or_default())
+        }
+        Some(
+            reason @ (NodeRejection::Pinned { .. }
+            | NodeRejection::Label { .. }
+            | NodeRejection::VolumeElsewhere { .. }),
+        ) => {
+            let fix = match has_data {
+                true => format!("allow `{node}` in [service.placement]: no other node has their data"),
+                false => "correct [service.placement]".to_owned(),
+            };
+            Diagnosis::new(Code::VolumeElsewhere, cause(reason), fix)
+        }
+    }
+}
+
+fn silent(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
+    let cause = format!("{} is silent, so the state of {id} is unknown", view.state.node_name(node));
+    let mut silent =
+        Diagnosis::new(Code::NodeSilent, cause, "check that machine; `orca nodes` shows how long it has been silent");
+    silent.replica = Some(id);
+    silent
+}
+
+pub fn saw_words(saw: &ProbeFailure) -> String {
+    match saw {
+        ProbeFailure::Refused => "connection refused".to_owned(),
+        ProbeFailure::TimedOut => "no answer in time".to_owned(),
+        ProbeFailure::Status(status) => format!("status {status}"),
+        ProbeFailure::Exit { code, .. } => format!("exit code {code}"),
+        ProbeFailure::Error(error) => error.clone(),
+    }
+}

@@ -1,0 +1,79 @@
+//! What runs once: why it is not over, and how it failed.
+
+use orca_cluster::attempts::next_try;
+use orca_cluster::view::View;
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::id::ServiceName;
+use orca_model::state::attempt::{Attempt, AttemptPurpose, AttemptResult};
+use orca_model::state::{Deployed, Evidence, RolloutFailure};
+
+fn failed(code: Code, failure: RolloutFailure) -> Diagnosis {
+    let RolloutFailure { cause, evidence, fix, asked: _ } = failure;
+    Diagnosis { code, cause, evidence, fix, replica: None }
+}
+
+/// A service, or a job, that is not as it should be because of this attempt.
+pub fn waits(view: View<'_>, name: &ServiceName, deployed: &Deployed, number: u64) -> Option<Diagnosis> {
+    let attempt = deployed.attempts.get(number)?;
+    if attempt.ended.is_some() {
+        let failure = release_failure(name, deployed, attempt)?;
+        let cause = format!("nothing of {} was started: {}", attempt.revision, failure.cause);
+        let fix = Some(format!("correct it and deploy it, or try it again: orca restart {name}"));
+        return Some(failed(Code::ReleaseFailed, RolloutFailure { cause, fix, ..failure }));
+    }
+    let replica = attempt.replica?;
+    let placement = view.state.placements.get(&replica)?;
+    let node = view.state.node_name(placement.node);
+    let what = attempt.in_words();
+    if view.inventory.is_silent(placement.node, view.now) {
+        let cause = format!("{what} was running on {node}, which is silent: whether it has ended is unknown");
+        let fix = format!("bring the node back; only if it is gone for good: orca node rm {node} --force");
+        return Some(Diagnosis { replica: Some(replica), ..Diagnosis::new(Code::NodeSilent, cause, fix) });
+    }
+    (attempt.purpose == AttemptPurpose::Release).then(|| {
+        let seconds = view.now.since(placement.since).as_secs();
+        let mut diagnosis = Diagnosis::new(
+            Code::Starting,
+            format!("{what} has been running on {node} for {seconds} s; new replicas start when it has ended well"),
+            format!("read its log: orca logs {name}/{replica}"),
+        );
+        diagnosis.replica = Some(replica);
+        diagnosis
+    })
+}
+
+/// A job whose last run failed, and is not tried again.
+pub fn last_run(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+    let is_over = !deployed.attempts.going().any(Attempt::is_run) && next_try(deployed).is_none();
+    let failure = run_failure(name, deployed).filter(|_| is_over)?;
+    Some(failed(Code::JobFailed, failure))
+}
+
+/// Why a release command makes its deploy fail.
+pub(super) fn release_failure(name: &ServiceName, deployed: &Deployed, attempt: &Attempt) -> Option<RolloutFailure> {
+    let result = &attempt.ended.as_ref()?.result;
+    let spec = &deployed.revisions.get(&attempt.revision)?.spec;
+    let command = spec.release.as_ref().map(|release| release.command.join(" ")).unwrap_or_default();
+    let logs = attempt.replica.map(|replica| format!("read its log: orca logs {name}/{replica}"));
+    Some(RolloutFailure {
+        cause: format!("the release command `{command}` {result}"),
+        evidence: evidence(result),
+        fix: logs,
+        asked: false,
+    })
+}
+
+fn evidence(result: &AttemptResult) -> Vec<Evidence> {
+    match result {
+        AttemptResult::Exited { last_lines, .. } => last_lines.iter().cloned().map(Evidence::Printed).collect(),
+        AttemptResult::Cancelled(_) | AttemptResult::NotBegun { .. } | AttemptResult::Unknown { .. } => Vec::new(),
+    }
+}
+
+/// Why a job on which something depends has not ended well.
+pub(super) fn run_failure(name: &ServiceName, deployed: &Deployed) -> Option<RolloutFailure> {
+    let last = deployed.attempts.last_run().filter(|last| last.revision == deployed.template() && last.has_failed())?;
+    let result = &last.ended.as_ref()?.result;
+    let fix = Some(format!("correct it and deploy it, or run it again: orca job run {name}"));
+    Some(RolloutFailure { cause: format!("the job `{name}` {result}"), evidence: evidence(result), fix, asked: false })
+}

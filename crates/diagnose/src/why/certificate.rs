@@ -1,0 +1,359 @@
+//! What keeps a host of a service from having a certificate that browsers trust. The replicas have no part in it, so this
+//! is asked only of a service that is ready.
+
+use std::time::Duration;
+
+use orca_cluster::view::View;
+use orca_model::certificate::{CertificateFailure, HostCertificate, Issued, Problem};
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::spec;
+use orca_model::spec::Settings;
+use orca_model::spec::edge::Tls;
+use orca_model::state::Deployed;
+use orca_model::time::Timestamp;
+
+/// How long after its time a renewal may fail before that is reported. A certificate is renewed weeks before it ends, and
+/// most failures end by themselves.
+const RENEWAL_LATE: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A certificate that is over: browsers go no further, whatever the service answers.
+pub(super) fn expired(view: View<'_>, deployed: &Deployed) -> Option<Diagnosis> {
+    let wall = view.wall();
+    let over = records(view, deployed).filter_map(|(host, record)| {
+        let issued = record.issued.as_ref().filter(|issued| issued.not_after <= wall)?;
+        Some((issued.not_after, host, record))
+    });
+    let (ended, host, record) = over.min_by_key(|(ended, ..)| *ended)?;
+    let cause = format!("browsers refuse to open {host}: its certificate expired {}", ended.to_minute());
+    let failure = last_failure(record);
+    let fix = match failure {
+        _ if view.state.settings.acme_email.is_none() => {
+            "set `acme_email` under [cluster] in cluster.toml and deploy it: without it no certificate is renewed"
+                .to_owned()
+        }
+        Some(failure) => fix(view, host, failure.problem),
+        None => format!("correct the clock if it is not {}; then: orca certs retry {host}", wall.to_minute()),
+    };
+    Some(Diagnosis::new(Code::CertificateExpired, cause, fix).seen(evidence(view, record)))
+}
+
+/// A certificate that cannot be had, or cannot be renewed.
+pub(super) fn failing(view: View<'_>, deployed: &Deployed) -> Option<Diagnosis> {
+    view.state.settings.acme_email.as_ref()?;
+    let wall = view.wall();
+    let failing = records(view, deployed).filter_map(|(host, record)| {
+        let failure = last_failure(record)?;
+        let theirs = record.issued.as_ref().filter(|issued| issued.directory == view.state.settings.acme_directory());
+        theirs.is_none_or(|issued| issued.renew_at + RENEWAL_LATE <= wall).then_some((host, record, failure))
+    });
+    // What has none is worse off than what has one for some more days.
+    let ends = |record: &HostCertificate| record.issued.as_ref().map(|issued| issued.not_after);
+    let (host, record, failure) = failing.min_by_key(|(_, record, _)| ends(record))?;
+    let problem = failure.problem;
+    let (code, cause) = match &record.issued {
+        None => (
+            Code::CertificateMissing,
+            format!("it serves, but {host} has no certificate that browsers trust: {problem}"),
+        ),
+        Some(Issued { not_after, .. }) => (
+            Code::CertificateNotRenewed,
+            format!(
+                "it serves, but the certificate of {host} ends {} and cannot be renewed: {problem}",
+                not_after.to_minute()
+            ),
+        ),
+    };
+    Some(Diagnosis::new(code, cause, fix(view, host, problem)).seen(evidence(view, record)))
+}
+
+/// What is known of its hosts whose certificates are ordered.
+fn records<'a>(view: View<'a>, deployed: &'a Deployed) -> impl Iterator<Item = (&'a str, &'a HostCertificate)> {
+    let spec = deployed.spec();
+    let routes = spec.routes.iter().filter(|_| spec.edge.tls == Tls::Auto);
+    let mut hosts: Vec<&str> = routes
+        .filter_map(|route| match &route.host {
+            spec::Host::Exact(name) => Some(name.as_str()),
+            spec::Host::Wildcard(_) | spec::Host::Any => None,
+        })
+        .collect();
+    hosts.dedup();
+    hosts.into_iter().filter_map(move |host| Some((host, view.state.certificates.hosts.get(host)?)))
+}
+
+/// That an order was interrupted says nothing about the next one.
+fn last_failure(record: &HostCertificate) -> Option<&CertificateFailure> {
+    record.failures.iter().rev().find(|failure| failure.problem != Problem::Interrupted)
+}
+
+fn evidence(view: View<'_>, record: &HostCertificate) -> Vec<String> {
+    let failure = last_failure(record);
+    let seen = failure.filter(|failure| !failure.detail.is_empty());
+    let seen = seen.map(|failure| format!("{}: {}", failure.at.to_minute(), failure.detail));
+    let next = match record.order_at(view.state.settings.acme_directory(), Timestamp(u64::MAX)) {
+        _ if view.state.settings.acme_email.is_none() => None,
+        None => Some("a new order is under way".to_owned()),
+        Some(at) if at <= view.wall() => Some("the next try begins now".to_owned()),
+        Some(at) => Some(format!("next try {}", at.to_minute())),
+    };
+    let port = failure.filter(|failure| failure.problem == Problem::Connection).and_then(|_| other_port(view));
+    seen.into_iter().chain(port).chain(next).collect()
+}
+
+/// That no proxy listens where authorities ask.
+fn other_port(view: View<'_>) -> Option<String> {
+    let mut ports = view.inventory.all().flat_map(|(_, seen)| &seen.facts.proxy).map(std::net::SocketAddr::port);
+    let first = ports.next()?;
+    let is_elsewhere = first != 80 && ports.all(|port| port != 80);
+    is_elsewhere.then(|| format!("the proxy listens on port {first}, and the authority connects to port 80"))
+}
+
+fn fix(view: View<'_>, host: &str, problem: Problem) -> String {
+    let settings = &view.state.settings;
+    let directory = settings.acme_directory();
+    let retry = format!("then: orca certs retry {host}");
+    match problem {
+        Problem::Unreachable => {
+            format!("find out why the control node cannot reach it (`curl {directory}`); Orca keeps trying")
+        }
+        Problem::Untrusted => format!(
+            "correct the control node's clock if it is not {}; for an authority of your own, make the control node \
+             trust its root certificate; {retry}",
+            view.wall().to_minute()
+        ),
+        Problem::RateLimited => {
+            "nothing to do: Orca tries again when the authority allows it; for experiments, set `acme_directory` to its staging \
+             environment"
+                .to_owned()
+        }
+        Problem::Dns => {
+            let nodes = view.state.nodes.values().filter(|node| !node.dead).map(|node| node.name.as_str());
+            let nodes: Vec<&str> = nodes.take(3).collect();
+            format!("create an A or AAAA record for {host} with the public address of {}; {retry}", nodes.join(" or "))
+        }
+        Problem::Connection => format!(
+            "open ports 80 and 443 to the internet, also at your provider, and check that {host} has only the \
+             addresses of this cluster; {retry}"
+        ),
+        Problem::WrongAnswer => format!(
+            "make {host} point only to this cluster (A and AAAA records), and let a proxy or CDN in front pass on \
+             /.well-known/acme-challenge/; {retry}"
+        ),
+        Problem::Caa => {
+            format!("allow {} in the CAA records of {host} and the domains above it; {retry}", issuer(settings))
+        }
+        Problem::Rejected => "use another domain, or give `tls` your own certificate".to_owned(),
+        Problem::Interrupted | Problem::Other => format!("do what the authority says; {retry}"),
+    }
+}
+
+/// How a CAA record names the authority.
+fn issuer(settings: &Settings) -> &str {
+    let is_lets_encrypt = settings.acme_directory().contains("letsencrypt.org");
+    if is_lets_encrypt { "`letsencrypt.org`" } else { "your certificate authority" }
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::{Expect, expect};
+    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedValue};
+    use orca_model::time::Timestamp;
+
+    use super::super::tests::World;
+    use super::*;
+
+    const HOST: &str = "shop.example.com";
+    /// 2026-12-18 21:00 UTC.
+    const NOW: Timestamp = Timestamp(1_797_627_600_000);
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+    fn world(record: HostCertificate) -> World {
+        let mut world = World::new("domain = \"shop.example.com\"\n");
+        world.wall = NOW;
+        world.state.settings.acme_email = Some("ops@example.com".to_owned());
+        world.state.certificates.hosts.insert(HOST.to_owned(), record);
+        world
+    }
+
+    fn failed(problem: Problem, detail: &str) -> CertificateFailure {
+        CertificateFailure { at: NOW - DAY / 24, problem, detail: detail.to_owned(), retry_at: Some(NOW + DAY) }
+    }
+
+    fn issued(not_after: Timestamp, renew_at: Timestamp) -> Issued {
+        let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+        let key = SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value };
+        Issued {
+            chain: String::new(),
+            key,
+            directory: Settings::ACME_DIRECTORY.to_owned(),
+            issuer: "R11".to_owned(),
+            not_before: NOW - 60 * DAY,
+            not_after,
+            renew_at,
+        }
+    }
+
+    #[track_caller]
+    fn missing(problem: Problem, detail: &str, expect: &Expect) {
+        world(HostCertificate { failures: [failed(problem, detail)].into(), ..HostCertificate::default() })
+            .says(expect);
+    }
+
+    #[test]
+    fn what_keeps_a_host_from_a_certificate_is_told_with_the_fix() {
+        missing(
+            Problem::Dns,
+            "NXDOMAIN looking up A for shop.example.com",
+            &expect![[r#"
+            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the name does not resolve
+              2026-12-18 20:00 UTC: NXDOMAIN looking up A for shop.example.com
+              next try 2026-12-19 21:00 UTC
+              fix: create an A or AAAA record for shop.example.com with the public address of n1; then: orca certs retry shop.example.com
+        "#]],
+        );
+        missing(
+            Problem::Connection,
+            "203.0.113.7: timeout during connect",
+            &expect![[r#"
+            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority cannot connect to this name
+              2026-12-18 20:00 UTC: 203.0.113.7: timeout during connect
+              next try 2026-12-19 21:00 UTC
+              fix: open ports 80 and 443 to the internet, also at your provider, and check that shop.example.com has only the addresses of this cluster; then: orca certs retry shop.example.com
+        "#]],
+        );
+        missing(
+            Problem::WrongAnswer,
+            "the key authorization is wrong: got \"<html>\"",
+            &expect![[r#"
+            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: another server answers for this name
+              2026-12-18 20:00 UTC: the key authorization is wrong: got "<html>"
+              next try 2026-12-19 21:00 UTC
+              fix: make shop.example.com point only to this cluster (A and AAAA records), and let a proxy or CDN in front pass on /.well-known/acme-challenge/; then: orca certs retry shop.example.com
+        "#]],
+        );
+        missing(
+            Problem::Caa,
+            "CAA record for example.com prevents issuance",
+            &expect![[r#"
+            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: a CAA record forbids this certificate authority
+              2026-12-18 20:00 UTC: CAA record for example.com prevents issuance
+              next try 2026-12-19 21:00 UTC
+              fix: allow `letsencrypt.org` in the CAA records of shop.example.com and the domains above it; then: orca certs retry shop.example.com
+        "#]],
+        );
+        missing(
+            Problem::RateLimited,
+            "too many certificates already issued",
+            &expect![[r#"
+            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority limits how often it is asked
+              2026-12-18 20:00 UTC: too many certificates already issued
+              next try 2026-12-19 21:00 UTC
+              fix: nothing to do: Orca tries again when the authority allows it; for experiments, set `acme_directory` to its staging environment
+        "#]],
+        );
+        missing(
+            Problem::Unreachable,
+            "connection refused",
+            &expect![[r#"
+            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority does not answer
+              2026-12-18 20:00 UTC: connection refused
+              next try 2026-12-19 21:00 UTC
+              fix: find out why the control node cannot reach it (`curl https://acme-v02.api.letsencrypt.org/directory`); Orca keeps trying
+        "#]],
+        );
+        missing(
+            Problem::Untrusted,
+            "certificate not valid yet",
+            &expect![[r#"
+            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority's own certificate is not valid here
+              2026-12-18 20:00 UTC: certificate not valid yet
+              next try 2026-12-19 21:00 UTC
+              fix: correct the control node's clock if it is not 2026-12-18 21:00 UTC; for an authority of your own, make the control node trust its root certificate; then: orca certs retry shop.example.com
+        "#]],
+        );
+        missing(
+            Problem::Rejected,
+            "policy forbids issuing for name",
+            &expect![[r#"
+            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority issues no certificate for this name
+              2026-12-18 20:00 UTC: policy forbids issuing for name
+              next try 2026-12-19 21:00 UTC
+              fix: use another domain, or give `tls` your own certificate
+        "#]],
+        );
+        missing(Problem::Interrupted, "", &expect!["nothing"]);
+    }
+
+    #[test]
+    fn a_proxy_on_another_port_is_named_where_nobody_can_connect() {
+        let mut world =
+            world(HostCertificate { failures: [failed(Problem::Connection, "")].into(), ..HostCertificate::default() });
+        world.observed.facts.proxy = vec!["0.0.0.0:8080".parse().unwrap()];
+        world.says(&expect![[r#"
+            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority cannot connect to this name
+              the proxy listens on port 8080, and the authority connects to port 80
+              next try 2026-12-19 21:00 UTC
+              fix: open ports 80 and 443 to the internet, also at your provider, and check that shop.example.com has only the addresses of this cluster; then: orca certs retry shop.example.com
+        "#]]);
+    }
+
+    #[test]
+    fn an_expired_certificate_comes_before_one_that_is_missing() {
+        let failures = [failed(Problem::Caa, "CAA record for example.com prevents issuance")];
+        let over = HostCertificate {
+            issued: Some(issued(NOW - DAY, NOW - 30 * DAY)),
+            failures: failures.into(),
+            ..HostCertificate::default()
+        };
+        let mut world = world(over.clone());
+        world.says(&expect![[r#"
+            certificate-expired: browsers refuse to open shop.example.com: its certificate expired 2026-12-17 21:00 UTC
+              2026-12-18 20:00 UTC: CAA record for example.com prevents issuance
+              next try 2026-12-19 21:00 UTC
+              fix: allow `letsencrypt.org` in the CAA records of shop.example.com and the domains above it; then: orca certs retry shop.example.com
+        "#]]);
+        world.state.settings.acme_email = None;
+        world.says(&expect![[r#"
+            certificate-expired: browsers refuse to open shop.example.com: its certificate expired 2026-12-17 21:00 UTC
+              2026-12-18 20:00 UTC: CAA record for example.com prevents issuance
+              fix: set `acme_email` under [cluster] in cluster.toml and deploy it: without it no certificate is renewed
+        "#]]);
+        world.state.settings.acme_email = Some("ops@example.com".to_owned());
+        world.state.certificates.hosts.insert(HOST.to_owned(), HostCertificate { failures: [].into(), ..over });
+        world.says(&expect![[r#"
+            certificate-expired: browsers refuse to open shop.example.com: its certificate expired 2026-12-17 21:00 UTC
+              the next try begins now
+              fix: correct the clock if it is not 2026-12-18 21:00 UTC; then: orca certs retry shop.example.com
+        "#]]);
+    }
+
+    #[test]
+    fn a_renewal_that_fails_is_reported_when_it_is_late() {
+        let renewing = |renew_at| {
+            let failures = [failed(Problem::Unreachable, "connection refused")].into();
+            world(HostCertificate {
+                issued: Some(issued(NOW + 20 * DAY, renew_at)),
+                failures,
+                ..HostCertificate::default()
+            })
+        };
+        renewing(NOW - DAY / 2).says(&expect!["nothing"]);
+        renewing(NOW - 2 * DAY).says(&expect![[r#"
+            certificate-not-renewed: it serves, but the certificate of shop.example.com ends 2027-01-07 21:00 UTC and cannot be renewed: the certificate authority does not answer
+              2026-12-18 20:00 UTC: connection refused
+              next try 2026-12-19 21:00 UTC
+              fix: find out why the control node cannot reach it (`curl https://acme-v02.api.letsencrypt.org/directory`); Orca keeps trying
+        "#]]);
+    }
+
+    #[test]
+    fn who_brings_a_certificate_has_none_ordered() {
+        let mut world = world(HostCertificate {
+            failures: [failed(Problem::Dns, "NXDOMAIN")].into(),
+            ..HostCertificate::default()
+        });
+        let deployed = world.api();
+        let record = deployed.revisions.get_mut(&deployed.target).unwrap();
+        record.spec.edge.tls = Tls::Off;
+        world.says(&expect!["nothing"]);
+    }
+}

@@ -1,0 +1,217 @@
+//! A probe that does not pass: what was asked, what came back, and what the process listens on together give
+//! the cause.
+
+use std::net::SocketAddr;
+
+use orca_cluster::reconciler::health::CHECK_OF_IMAGE;
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::report::replica::{ProbeFailure, ProbeKind};
+use orca_model::spec::{Check, Probe, Service};
+
+use super::{Evidence, saw_words};
+
+/// What the node saw of a probe.
+#[derive(Debug, Clone, Copy)]
+pub struct Seen<'a> {
+    pub purpose: ProbeKind,
+    pub check: &'a str,
+    pub saw: &'a ProbeFailure,
+    pub tries: u32,
+    pub for_ms: u64,
+    pub listening: Option<&'a [SocketAddr]>,
+    /// It had been ready before.
+    pub unready: bool,
+    /// Where it was asked.
+    pub address: Option<SocketAddr>,
+}
+
+impl Seen<'_> {
+    /// What people call the probe, and where they wrote it.
+    fn probe(&self) -> &'static str {
+        match self.purpose {
+            ProbeKind::Readiness => "readiness probe",
+            ProbeKind::Liveness => "liveness probe",
+        }
+    }
+
+    fn table(&self) -> &'static str {
+        match self.purpose {
+            ProbeKind::Readiness => "[service.readiness]",
+            ProbeKind::Liveness => "[service.liveness]",
+        }
+    }
+
+    /// What it is that a passing probe says of the process.
+    fn good(&self) -> &'static str {
+        match self.purpose {
+            ProbeKind::Readiness => "ready",
+            ProbeKind::Liveness => "alive",
+        }
+    }
+}
+
+pub fn failing(spec: &Service, seen: Seen<'_>) -> Diagnosis {
+    let Seen { check, saw, tries, for_ms, .. } = seen;
+    let span = format!("{:.1} s", for_ms as f64 / 1000.0);
+    let probe = match seen.purpose {
+        ProbeKind::Readiness => spec.readiness.as_ref(),
+        ProbeKind::Liveness => spec.liveness.as_ref(),
+    };
+    let mut diagnosis = match probe {
+        None if check == CHECK_OF_IMAGE => of_image(seen),
+        Some(Probe { check: Check::Exec(_), timeout, .. }) => command(seen, timeout.as_secs()),
+        Some(Probe { check: Check::Http(path), timeout, http: request, .. }) => {
+            let host = request.host.as_deref().or_else(|| spec.probe_host());
+            socket(spec, seen).unwrap_or_else(|| http(seen, path, timeout.as_secs(), host))
+        }
+        Some(Probe { check: Check::Grpc, .. }) => socket(spec, seen).unwrap_or_else(|| grpc(seen)),
+        Some(Probe { check: Check::Tcp | Check::OfImage, .. }) | None => {
+            socket(spec, seen).unwrap_or_else(|| tcp(seen))
+        }
+    };
+    if seen.unready {
+        diagnosis.cause = format!("it is no longer ready: {}", diagnosis.cause);
+    }
+    let times = if tries == 1 { "1 try".to_owned() } else { format!("{tries} tries") };
+    let asked = format!("{check} -> {}, {times} in {span}", saw_words(saw));
+    diagnosis.evidence.insert(0, Evidence::Seen(asked));
+    if let ProbeFailure::Exit { output, .. } = saw
+        && !output.is_empty()
+    {
+        diagnosis.evidence.push(Evidence::Seen(format!("it printed: {output}")));
+    }
+    diagnosis
+}
+
+/// No connection, because the process does not listen where it is looked for.
+fn socket(spec: &Service, seen: Seen<'_>) -> Option<Diagnosis> {
+    if !matches!(seen.saw, ProbeFailure::Refused | ProbeFailure::TimedOut) {
+        return None;
+    }
+    let (port, sockets) = (spec.port?, seen.listening?);
+    let on_port: Vec<&SocketAddr> = sockets.iter().filter(|socket| socket.port() == port).collect();
+    if let Some(first) = on_port.first() {
+        return on_port.iter().all(|socket| socket.ip().is_loopback()).then(|| {
+            Diagnosis::new(
+                Code::ListensOnLoopback,
+                format!("the process listens on {first}, but the proxy connects to the container's address"),
+                format!("make it listen on 0.0.0.0:{port} or [::]:{port}"),
+            )
+        });
+    }
+    let Some(other) = sockets.first() else {
+        return Some(Diagnosis::new(
+            Code::NotListening,
+            format!("the process runs, but listens on no port; expected {port}"),
+            "read its logs: it may be waiting for something; if it starts slowly, raise `ready_timeout_secs`",
+        ));
+    };
+    let mut ports: Vec<u16> = sockets.iter().map(SocketAddr::port).collect();
+    ports.dedup();
+    let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
+    Some(Diagnosis::new(
+        Code::ListensElsewhere,
+        format!("the process listens on port {ports}, not on {port}"),
+        format!("set `port = {}`, or make it listen on {port}", other.port()),
+    ))
+}
+
+fn http(seen: Seen<'_>, path: &str, timeout: u64, host: Option<&str>) -> Diagnosis {
+    let Seen { check, saw, .. } = seen;
+    let (probe, table, good) = (seen.probe(), seen.table(), seen.good());
+    match saw {
+        ProbeFailure::Status(404) => Diagnosis::new(
+            Code::ProbeStatus,
+            format!("its {probe} requests {path}, and the service answers 404: the path does not exist"),
+            format!("correct the path in {table} or `health`, or make the service answer 200 there when it is {good}"),
+        ),
+        // 400 of Django, 403 of Rails, 421 of what serves several hosts: each for a `Host` that it does not know.
+        ProbeFailure::Status(status @ (400 | 403 | 421)) => {
+            let address = seen.address.map(|address| address.to_string());
+            let sent = match host.or(address.as_deref()) {
+                Some(host) => format!("`Host: {host}`"),
+                None => "its address as `Host`".to_owned(),
+            };
+            let login = if *status == 403 { ", unless the path requires a login" } else { "" };
+            Diagnosis::new(
+                Code::ProbeStatus,
+                format!("its {probe} is refused with status {status}: {check} was sent with {sent}"),
+                format!("make it accept that host, or set `host` in {table} to one that it accepts{login}"),
+            )
+        }
+        ProbeFailure::Status(401) => Diagnosis::new(
+            Code::ProbeStatus,
+            format!("its {probe} is refused with status 401: {check} requires a login"),
+            format!("use a path that requires no login, or send credentials with `headers` in {table}"),
+        ),
+        ProbeFailure::Status(status) => Diagnosis::new(
+            Code::ProbeStatus,
+            format!("its {probe} gets status {status}: {check}"),
+            format!("read its logs to find out why it is not {good}; it must answer 200 to 399 when it is"),
+        ),
+        ProbeFailure::TimedOut => Diagnosis::new(
+            Code::ProbeTimeout,
+            format!("it accepts connections, but does not answer {check} within {timeout} s"),
+            format!("read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` in {table}"),
+        ),
+        ProbeFailure::Refused | ProbeFailure::Exit { .. } | ProbeFailure::Error(_) => tcp(seen),
+    }
+}
+
+/// The check that the image brings; nobody wrote it into the file.
+fn of_image(seen: Seen<'_>) -> Diagnosis {
+    const OWN: &str = "or give the service a `readiness` probe, which replaces this check";
+    match seen.saw {
+        ProbeFailure::TimedOut => Diagnosis::new(
+            Code::ProbeTimeout,
+            "the HEALTHCHECK of its image does not finish within the timeout that the image sets",
+            format!("read its logs to find out what blocks it, {OWN}"),
+        ),
+        ProbeFailure::Exit { code, .. } => Diagnosis::new(
+            Code::ProbeExit,
+            format!("the HEALTHCHECK of its image fails with exit code {code}"),
+            format!("read its logs to find out why it is not healthy, {OWN}"),
+        ),
+        ProbeFailure::Refused | ProbeFailure::Status(_) | ProbeFailure::Error(_) => Diagnosis::new(
+            Code::ProbeCommand,
+            format!("the HEALTHCHECK of its image cannot be run: {}", saw_words(seen.saw)),
+            format!("correct it in the image, {OWN}"),
+        ),
+    }
+}
+
+fn grpc(seen: Seen<'_>) -> Diagnosis {
+    let cause = format!("its gRPC health check fails: {}", saw_words(seen.saw));
+    Diagnosis::new(
+        Code::ProbeGrpc,
+        cause,
+        format!("serve grpc.health.v1.Health on that port, or use `path` or `tcp` in {}", seen.table()),
+    )
+}
+
+fn tcp(seen: Seen<'_>) -> Diagnosis {
+    let cause = format!("its {} fails: {} -> {}", seen.probe(), seen.check, saw_words(seen.saw));
+    Diagnosis::new(Code::ProbeFailing, cause, "read its logs to find out why it does not answer")
+}
+
+fn command(seen: Seen<'_>, timeout: u64) -> Diagnosis {
+    let Seen { check, saw, .. } = seen;
+    let (probe, table, good) = (seen.probe(), seen.table(), seen.good());
+    match saw {
+        ProbeFailure::TimedOut => Diagnosis::new(
+            Code::ProbeTimeout,
+            format!("the command of its {probe} does not finish within {timeout} s: {check}"),
+            format!("raise `timeout_secs` in {table}, or make the command finish sooner"),
+        ),
+        ProbeFailure::Exit { code, .. } => Diagnosis::new(
+            Code::ProbeExit,
+            format!("the command of its {probe} exits with code {code}: {check}"),
+            format!("run it with `orca exec` to see its output; it must exit with 0 when the service is {good}"),
+        ),
+        ProbeFailure::Refused | ProbeFailure::Status(_) | ProbeFailure::Error(_) => Diagnosis::new(
+            Code::ProbeCommand,
+            format!("the command of its {probe} cannot be run in the container: {}", saw_words(saw)),
+            format!("correct `exec` in {table}: name a program in the image, then its arguments"),
+        ),
+    }
+}

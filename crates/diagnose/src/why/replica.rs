@@ -1,0 +1,438 @@
+//! What is wrong with one replica: every [`Cause`] as a sentence, and how an exit is told.
+
+use orca_cluster::view::View;
+use orca_model::diagnosis::{Code, Diagnosis, phase_word};
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::replica::{
+    CRASH_LOOP_AFTER, Cause, Engine, Exit, ExitReason, Phase, ProbeFailure, Pulling, ReplicaError, ReplicaReport,
+};
+use orca_model::spec::Service;
+use orca_model::spec::image::short_digest;
+use orca_model::spec::size::TooLong;
+
+use super::output::telling;
+use super::{Evidence, probe, saw_words};
+
+/// Lines of a replica's output that are quoted.
+const LINES_QUOTED: usize = 5;
+/// A start that has outlived the one before by so much does not end for the same reason.
+const OUTLIVED_MS: u64 = 5_000;
+
+/// What is wrong with it; nothing if it is ready, or on its way out.
+pub fn replica(
+    view: View<'_>,
+    name: &ServiceName,
+    spec: &Service,
+    id: ReplicaId,
+    report: &ReplicaReport,
+) -> Option<Diagnosis> {
+    if report.phase == Phase::Ready && report.on_trial {
+        // By the probe it had before it is ready.
+        let trouble = report.trouble.as_ref()?;
+        let mut diagnosis = caused(view, name, spec, report, &trouble.cause);
+        diagnosis.cause = format!("it serves, but fails its changed probe: {}", diagnosis.cause);
+        diagnosis.replica = Some(id);
+        return Some(diagnosis);
+    }
+    if matches!(report.phase, Phase::Ready | Phase::Stopping | Phase::Gone) {
+        return None;
+    }
+    let Some(trouble) = &report.trouble else {
+        return Some(under_way(name, id, report.phase, report.pulling));
+    };
+    let mut diagnosis = match (&trouble.cause, &report.last_exit) {
+        // Of a container that answers, and of one that is asked by way of its engine, it says nothing.
+        (Cause::ProbeFailing { saw: saw @ (ProbeFailure::Refused | ProbeFailure::TimedOut), .. }, _)
+            if report.address.is_some()
+                && let Some(away) = engine_away(view, id) =>
+        {
+            let cause = format!("{}, and neither does its container, which probably stopped with Docker", away.cause);
+            Diagnosis { cause, ..away }.seen([format!("its probe: {}", saw_words(saw))])
+        }
+        (Cause::Exited | Cause::Vanished, Some(exit)) => exited(name, spec, id, report, exit),
+        (Cause::ProbeFailing { for_ms, .. }, Some(exit)) if ends_again(report, exit, *for_ms) => {
+            exited(name, spec, id, report, exit)
+        }
+        (cause, _) => caused(view, name, spec, report, cause),
+    };
+    diagnosis.evidence.extend(next_try(trouble));
+    diagnosis.replica = Some(id);
+    Some(diagnosis)
+}
+
+/// Nothing is wrong with it; it is not there yet.
+pub fn under_way(name: &ServiceName, id: ReplicaId, phase: Phase, pulling: Option<Pulling>) -> Diagnosis {
+    let doing = pulling.map_or_else(|| phase_word(phase).to_owned(), |pulling| pulling.to_string());
+    Diagnosis {
+        code: Code::Starting,
+        cause: format!("{name}/{id} is {doing}"),
+        evidence: Vec::new(),
+        fix: None,
+        replica: Some(id),
+    }
+}
+
+/// The engine that a container is run by does not answer.
+pub fn engine_away(view: View<'_>, id: ReplicaId) -> Option<Diagnosis> {
+    let node = view.state.placements.get(&id)?.node;
+    let Engine::Unreachable { reason } = &view.inventory.observed(node)?.facts.containers else { return None };
+    let node = view.state.node_name(node);
+    let cause = format!("Docker on {node} does not answer");
+    let mut diagnosis = Diagnosis::new(Code::EngineAway, cause, format!("on {node}: systemctl start docker"));
+    diagnosis.replica = Some(id);
+    Some(diagnosis.seen([reason.clone()]))
+}
+
+/// A replica that exits and is started again is not ready in between; that is not what is wrong with it.
+fn ends_again(report: &ReplicaReport, exit: &Exit, probed_ms: u64) -> bool {
+    report.failures > 0 && report.phase == Phase::Starting && probed_ms < exit.after_ms + OUTLIVED_MS
+}
+
+pub fn next_try(trouble: &ReplicaError) -> Option<Evidence> {
+    let delay = trouble.retry_at?.since(trouble.at).as_secs();
+    (delay > 0).then(|| Evidence::Seen(format!("next try after {delay} s")))
+}
+
+pub fn caused(view: View<'_>, name: &ServiceName, spec: &Service, report: &ReplicaReport, cause: &Cause) -> Diagnosis {
+    match cause {
+        Cause::NoEngine { reason } => Diagnosis::new(
+            Code::NoEngine,
+            "it is a container, but no Docker engine answers on its node",
+            "install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with \
+             `orca doctor`",
+        )
+        .seen([reason.clone()]),
+        Cause::ImageMissing { image, present: true } => Diagnosis::new(
+            Code::ImageMissing,
+            format!("the registry has no image {image} to pull; the node still has its copy"),
+            keeps_copy(name),
+        ),
+        Cause::ImageMissing { image, present: false } => Diagnosis::new(
+            Code::ImageMissing,
+            format!("image {image} exists neither on the node nor in its registry"),
+            "correct `image`, or push the image; if it is private, add [service.registry]",
+        ),
+        Cause::ImageGone { image, digest } => Diagnosis::new(
+            Code::ImageGone,
+            format!(
+                "it needs image {}, to which {image} pointed at the time; the node no longer has it, and no registry \
+                 provides it",
+                short_digest(digest)
+            ),
+            format!("restore that image, or run the current {image}: orca redeploy {name}"),
+        ),
+        Cause::ImageDenied { image } => Diagnosis::new(
+            Code::ImageDenied,
+            match spec.registry {
+                Some(_) => format!("the registry denies {image} to the credentials in [service.registry]"),
+                None => format!("the registry requires a login for {image}"),
+            },
+            match spec.registry {
+                Some(_) => "correct the credentials, and check that the account may read that image",
+                None => "set `username` and `password` in [service.registry], with the password as a secret",
+            },
+        ),
+        Cause::PullFailed { image, reason, present } => pull_failed(name, image, reason, *present),
+        Cause::WrongArchitecture { image, has, needs } => Diagnosis::new(
+            Code::WrongArchitecture,
+            format!("image {image} is built for {has}, but the node is {needs}"),
+            format!("build it for {needs} (docker build --platform linux/{needs})"),
+        ),
+        Cause::NoSuchCommand { command, reason } => Diagnosis::new(
+            Code::NoSuchCommand,
+            format!("`{command}` cannot be run: {}", reason.split(';').next().unwrap_or(reason)),
+            "correct `command` or the image's entry point; the program must exist and be executable",
+        )
+        .seen(reason.split_once("; ").map(|(_, more)| more.to_owned())),
+        Cause::SecretMissing { name: secret } => Diagnosis::new(
+            Code::SecretMissing,
+            format!("secret {secret}, which it needs, is not set"),
+            format!("orca secrets set {secret} --project {}", name.project),
+        ),
+        Cause::TooLong(too_long) => Diagnosis::new(Code::TooLong, too_long.to_string(), TooLong::HINT),
+        Cause::PortTaken { port, by } => Diagnosis::new(
+            Code::PortTaken,
+            format!("port {port} of the host is in use by {by}"),
+            "stop that process, or use another port",
+        ),
+        Cause::VolumeBusy { volume, by } => Diagnosis::new(
+            Code::VolumeBusy,
+            format!("volume {volume} is in use by {}, and only one replica may use it at a time", holder(view, *by)),
+            "it starts when the other replica has stopped; services that run at the same time need separate volumes",
+        ),
+        Cause::VolumeMissing { location } => super::volume::not_found(view, name, spec, location),
+        Cause::DiskFull { reason } => Diagnosis::new(
+            Code::DiskFull,
+            "the node's disk is full",
+            "free space there (`docker system df` shows how much images and volumes use)",
+        )
+        .seen([reason.clone()]),
+        Cause::Refused { reason } => {
+            // Of a path of the host its node knows what to do.
+            let known = reason.split_once("; ").filter(|_| reason.starts_with("the host path "));
+            let otherwise = "correct the setting that the reason names; if it is right, check the engine with `orca \
+                             doctor`";
+            let (reason, fix) = known.unwrap_or((reason, otherwise));
+            Diagnosis::new(Code::Refused, format!("it cannot be started: {reason}"), fix)
+        }
+        Cause::Unreadable { container, reason } => Diagnosis::new(
+            Code::Refused,
+            "its state is unknown: the engine cannot inspect its container",
+            format!(
+                "Orca keeps asking the engine; if this does not change, run on the node: docker rm --force {container}"
+            ),
+        )
+        .seen([reason.clone()]),
+        Cause::ModuleInvalid { reason, passing: _ } => {
+            let (what, fix) = reason.split_once("; ").unwrap_or_else(|| (reason, module_fix(reason)));
+            // What it consists of comes after; names of interfaces have a colon without a space.
+            let (what, details) = what.split_once(": ").map_or((what, None), |(what, more)| (what, Some(more)));
+            Diagnosis::new(Code::ModuleInvalid, format!("its module cannot be run: {what}"), fix)
+                .seen(details.map(str::to_owned))
+        }
+        Cause::ModuleMissing { digest } => Diagnosis::new(
+            Code::ModuleMissing,
+            "the file of its module is neither on its node nor on a control node",
+            "deploy it again from its files, which uploads the module",
+        )
+        .seen([format!("sha256:{digest}")]),
+        Cause::NotAlive { check, saw } => not_alive(check, &saw_words(saw), ""),
+        Cause::Exited => Diagnosis::new(Code::Exited, "its process exited", format!("orca logs {name}")),
+        Cause::Vanished => removed(name),
+        Cause::Lost => Diagnosis::new(
+            Code::RemovedOutside,
+            "it may have run, but its container was removed before it could be asked how it ended",
+            format!("find out what it did; it runs again only if it is asked for: orca why {name}"),
+        ),
+        Cause::Disconnected { network, container } => Diagnosis::new(
+            Code::Disconnected,
+            format!("its container was disconnected from its network {network}, so nothing can reach it"),
+            format!(
+                "run on its node: docker network connect --alias {} {network} {container}; or create new replicas: \
+                 orca restart {name}",
+                name.service
+            ),
+        ),
+        Cause::ProbeFailing { purpose, check, saw, tries, for_ms, listening } => {
+            let seen = probe::Seen {
+                purpose: *purpose,
+                check,
+                saw,
+                tries: *tries,
+                for_ms: *for_ms,
+                listening: listening.as_deref(),
+                unready: report.phase == Phase::Unready,
+                address: report.address,
+            };
+            probe::failing(spec, seen)
+        }
+    }
+}
+
+/// A volume that is to be erased, and that a container still has.
+pub fn volume_in_use(view: View<'_>, volume: &str, by: ReplicaId) -> Diagnosis {
+    let holder = holder(view, by);
+    let cause = format!("volume {volume} is in use by {holder}");
+    let fix = match view.state.placements.get(&by) {
+        Some(placement) => format!("if the volume's data may be deleted: orca stop {}", placement.service),
+        None => "if the volume's data may be deleted, remove that container".to_owned(),
+    };
+    Diagnosis::new(Code::VolumeBusy, cause, fix)
+}
+
+fn holder(view: View<'_>, id: ReplicaId) -> String {
+    match view.state.placements.get(&id) {
+        Some(placement) => format!("{}/{id}", placement.service),
+        None => id.to_string(),
+    }
+}
+
+/// Of an image that was to be pulled anew and could not be, and is there.
+fn keeps_copy(name: &ServiceName) -> String {
+    format!("to use the node's copy, such as an image built there: orca restart {name}")
+}
+
+fn module_fix(reason: &str) -> &'static str {
+    // Of earlier versions: what they said had no next step in it.
+    if reason.contains("imports") {
+        "build it without that import: Orca provides WASI 0.2 and wasi:http"
+    } else if reason.contains("compile") {
+        "build it again with current tools; if that does not help, report this and attach the module"
+    } else {
+        "build a component that exports wasi:http/incoming-handler (or wasi:cli/run for schedules)"
+    }
+}
+
+/// A registry that cannot be reached is told from one that answers something else.
+fn pull_failed(name: &ServiceName, image: &str, reason: &str, present: bool) -> Diagnosis {
+    const UNREACHABLE: [&str; 8] = [
+        "connection refused",
+        "no such host",
+        "i/o timeout",
+        "no route to host",
+        "network is unreachable",
+        "connection reset",
+        "name resolution",
+        "Client.Timeout",
+    ];
+    let host = image.split_once('/').map(|(host, _)| host).filter(|host| host.contains(['.', ':']));
+    let host = host.unwrap_or("docker.io");
+    if present {
+        let is_away = UNREACHABLE.iter().any(|words| reason.contains(words));
+        let (code, how) = match is_away {
+            true => (Code::RegistryUnreachable, format!("the node cannot reach registry {host} to pull {image} again")),
+            false => (Code::PullFailed, format!("image {image} could not be pulled again")),
+        };
+        let cause = format!("{how}; the node still has its copy");
+        return Diagnosis::new(code, cause, keeps_copy(name)).seen([reason.to_owned()]);
+    }
+    if UNREACHABLE.iter().any(|words| reason.contains(words)) {
+        return Diagnosis::new(
+            Code::RegistryUnreachable,
+            format!("the node cannot reach registry {host}, and does not have image {image}"),
+            "check the registry's name, and the node's network and DNS; Orca keeps trying",
+        )
+        .seen([reason.to_owned()]);
+    }
+    Diagnosis::new(
+        Code::PullFailed,
+        format!("image {image} could not be pulled: {reason}"),
+        format!("check the image at {host}; Orca keeps trying"),
+    )
+}
+
+fn not_alive(check: &str, saw: &str, times: &str) -> Diagnosis {
+    Diagnosis::new(
+        Code::NotAlive,
+        format!("its liveness probe failed, so it was killed and restarted{times}: {check} -> {saw}"),
+        "read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` or `failure_threshold`",
+    )
+}
+
+fn removed(name: &ServiceName) -> Diagnosis {
+    Diagnosis::new(
+        Code::RemovedOutside,
+        "its container was removed by something other than Orca",
+        format!(
+            "find out what runs `docker rm` or a clean-up on the node; to stop the service for good: orca stop {name}"
+        ),
+    )
+}
+
+fn ended_with_engine() -> Diagnosis {
+    Diagnosis::new(
+        Code::EndedWithEngine,
+        "it stopped when Docker on its node was stopped or restarted",
+        "none if this was intended; `\"live-restore\": true` in /etc/docker/daemon.json keeps containers running \
+         without Docker",
+    )
+}
+
+/// How it ended, and why, as far as that is known.
+pub fn exited(name: &ServiceName, spec: &Service, id: ReplicaId, report: &ReplicaReport, exit: &Exit) -> Diagnosis {
+    let times = match report.failures {
+        failures if failures >= CRASH_LOOP_AFTER => format!(", {failures} times in a row (crash-looping)"),
+        _ => String::new(),
+    };
+    let mut diagnosis = match &exit.ending {
+        ExitReason::Removed => removed(name),
+        ExitReason::NotAlive { check, saw } => not_alive(check, &saw_words(saw), &times),
+        ExitReason::WithEngine => ended_with_engine(),
+        ExitReason::Own => ended(name, spec, exit, &times),
+    };
+    if !matches!(exit.ending, ExitReason::Removed | ExitReason::WithEngine) {
+        quote(&mut diagnosis.evidence, exit);
+    }
+    diagnosis.replica = Some(id);
+    diagnosis
+}
+
+/// By itself, by a signal or for its memory; `times` says how often in a row, if that is a loop.
+fn ended(name: &ServiceName, spec: &Service, exit: &Exit, times: &str) -> Diagnosis {
+    if exit.out_of_memory {
+        let (limit, fix) = match spec.resources.memory {
+            Some(limit) => (
+                format!("its limit of {limit} of memory"),
+                "raise `memory` in [service.resources], or make it use less",
+            ),
+            None => (
+                "its node had left".to_owned(),
+                "set `memory` in [service.resources] to reserve memory for it, or make it use less",
+            ),
+        };
+        return Diagnosis::new(
+            Code::OutOfMemory,
+            format!("the kernel killed it for using more than {limit}{times}"),
+            fix,
+        );
+    }
+    let loops = !times.is_empty();
+    let code = if loops { Code::CrashLooping } else { Code::Exited };
+    let how = match (signal_name(exit.code), loops) {
+        (Some(signal), true) => format!("it is killed by {signal} (exit code {})", exit.code),
+        (Some(signal), false) => format!("it was killed by {signal} (exit code {})", exit.code),
+        (None, true) => format!("it exits with code {}", exit.code),
+        (None, false) => format!("it exited with code {}", exit.code),
+    };
+    let how = format!("{how} after {:.1} s{times}", exit.after_ms as f64 / 1000.0);
+    if exit.code == 0 {
+        let fix = "keep its command in the foreground; for a job that ends, use a module with a schedule";
+        return Diagnosis::new(code, format!("{how}: the command succeeded, but a service must keep running"), fix);
+    }
+    if let Some(telling) = telling(&exit.last_lines) {
+        let fix = match telling.code {
+            // Then something of the image's own stands in between.
+            Code::NotProcessOne if spec.init == Some(false) => {
+                "`init = false` is already set: make the image's entry point start it with `exec`".to_owned()
+            }
+            _ => telling.fix,
+        };
+        return Diagnosis::new(telling.code, format!("{how}: {}", telling.what), fix);
+    }
+    let fix = match exit.code {
+        126 => "the command is not executable: check its file mode and the image's architecture".to_owned(),
+        127 => "a command it ran was not found: check its last lines, and the programs in the image".to_owned(),
+        137 => {
+            "something on the node kills it, but not for its memory: find out what (`docker events`, `journalctl -k`)"
+                .to_owned()
+        }
+        132 | 134..=136 | 139 => {
+            format!("the program crashed, because of a bug or a wrong build; read its logs: orca logs {name}")
+        }
+        143 => "something on the node tells it to stop: find out what (`docker events`)".to_owned(),
+        _ if exit.last_lines.is_empty() => {
+            format!("make it print the reason before it exits; output of earlier runs: orca logs {name}")
+        }
+        _ => format!("read its last lines for the reason; more with `orca logs {name}`"),
+    };
+    Diagnosis::new(code, how, fix)
+}
+
+fn quote(evidence: &mut Vec<Evidence>, exit: &Exit) {
+    let skipped = exit.last_lines.len().saturating_sub(LINES_QUOTED);
+    evidence.extend(exit.last_lines.iter().skip(skipped).cloned().map(Evidence::Printed));
+    if exit.last_lines.is_empty() {
+        evidence.push(Evidence::Seen("it wrote nothing".to_owned()));
+    }
+}
+
+/// Of the signal that ended a process with this exit code, as shells and container engines write it.
+fn signal_name(code: i64) -> Option<String> {
+    let name = match code - 128 {
+        1 => "SIGHUP",
+        2 => "SIGINT",
+        3 => "SIGQUIT",
+        4 => "SIGILL",
+        5 => "SIGTRAP",
+        6 => "SIGABRT",
+        7 => "SIGBUS",
+        8 => "SIGFPE",
+        9 => "SIGKILL",
+        11 => "SIGSEGV",
+        13 => "SIGPIPE",
+        15 => "SIGTERM",
+        other @ 10..=64 => return Some(format!("signal {other}")),
+        _ => return None,
+    };
+    Some(name.to_owned())
+}

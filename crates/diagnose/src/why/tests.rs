@@ -1,0 +1,1606 @@
+//! Every sentence, as people read it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use expect_test::{Expect, expect};
+use orca_cluster::inventory::{Inventory, SUSPECT_AFTER};
+use orca_cluster::view::View;
+use orca_config::toml::{SourceFile, project};
+use orca_model::diagnosis::Diagnosis;
+use orca_model::event::Actor;
+use orca_model::id::{DesiredStateVersion, Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::report::port_traffic::{DropReason, PortTraffic};
+use orca_model::report::replica::{
+    Cause, Engine, Exit, ExitReason, Observed, Phase, ProbeFailure, ProbeKind, Pulling, ReplicaError, ReplicaReport,
+};
+use orca_model::report::traffic::{ResponseDefect, ResponseDefects, TrafficBaseline};
+use orca_model::report::waiting::{NodeRejection, Waiting};
+use orca_model::resource::{Cpu, Memory};
+use orca_model::route::RouteKey;
+use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::state::{
+    Deployed, Direction, Evidence, LastRun, Node, Outcome, Placement, PlacementState, Receipt, Removal, RevisionRecord,
+    Rollout, RolloutFailure, RunOutcome, ScheduleRecord, State, Window,
+};
+use orca_model::time::Timestamp;
+
+use super::{no_room, why};
+use crate::why::replica_failure;
+
+const N1: NodeId = NodeId(1);
+const R7: ReplicaId = ReplicaId(7);
+const NOW: Timestamp = Timestamp(1_000_000);
+
+/// `shop/api` with one replica, r7, on node n1.
+pub(super) struct World {
+    pub(super) state: State,
+    pub(super) observed: Observed,
+    recent: BTreeMap<ServiceName, Window>,
+    waiting: Vec<Waiting>,
+    /// The goal last sent to the node.
+    sent: DesiredStateVersion,
+    /// What the clock shows at [`NOW`].
+    pub(super) wall: Timestamp,
+}
+
+fn name(service: &str) -> ServiceName {
+    ServiceName::new(Label::new("shop").unwrap(), Label::new(service).unwrap())
+}
+
+impl World {
+    pub(super) fn new(more: &str) -> World {
+        let mut world = World {
+            state: State::default(),
+            observed: Observed::default(),
+            recent: BTreeMap::new(),
+            waiting: vec![],
+            sent: DesiredStateVersion::default(),
+            wall: NOW,
+        };
+        let node = Node {
+            name: "n1".to_owned(),
+            address: "10.0.0.1:6880".to_owned(),
+            sealing_key: SealingPublicKey(Opaque(vec![0; 32])),
+            admitted: NOW,
+            dead: false,
+            role: Default::default(),
+            duty: Default::default(),
+            root: None,
+        };
+        world.state.nodes.insert(N1, node);
+        world.add("api", R7, more);
+        world
+    }
+
+    fn add(&mut self, service: &str, replica: ReplicaId, more: &str) {
+        let text = format!("[[service]]\nname = \"{service}\"\nimage = \"myorg/{service}:1\"\nport = 8080\n{more}");
+        let file = SourceFile { name: "service.toml".to_owned(), text };
+        let read = project(&file, &Label::new("shop").unwrap());
+        let spec = read.unwrap_or_else(|problems| panic!("{problems:?}")).services.into_values().next().unwrap();
+        let revision = Revision(1);
+        let record = RevisionRecord {
+            spec,
+            template: revision,
+            digest: None,
+            built_on: BTreeSet::new(),
+            pull: false,
+            at: NOW,
+            by: Actor::Orca,
+            note: "deploy".to_owned(),
+            unreleased: false,
+            awaits: Default::default(),
+            scaled: false,
+            promoted: false,
+        };
+        let deployed = Deployed {
+            revisions: [(revision, record)].into(),
+            target: revision,
+            settled: None,
+            rollout: None,
+            stopped: false,
+            removal: None,
+            receipts: Default::default(),
+            home: Default::default(),
+            address_index: None,
+            schedules: Default::default(),
+            attempts: Default::default(),
+            down: false,
+        };
+        self.state.services.insert(name(service), deployed);
+        let state = PlacementState::Serve;
+        let placement = Placement { service: name(service), revision, node: N1, since: NOW, state };
+        self.state.placements.insert(replica, placement);
+        self.report(service, replica, Phase::Ready);
+    }
+
+    fn report(&mut self, service: &str, replica: ReplicaId, phase: Phase) -> &mut ReplicaReport {
+        let report = ReplicaReport::bare(name(service), Revision(1), phase, Timestamp(NOW.0 - 9_000));
+        self.observed.replicas.insert(replica, Arc::new(report));
+        self.reported(replica)
+    }
+
+    fn reported(&mut self, replica: ReplicaId) -> &mut ReplicaReport {
+        Arc::make_mut(self.observed.replicas.get_mut(&replica).unwrap())
+    }
+
+    pub(super) fn api(&mut self) -> &mut Deployed {
+        self.state.services.get_mut(&name("api")).unwrap()
+    }
+
+    fn placement(&mut self) -> &mut Placement {
+        self.state.placements.get_mut(&R7).unwrap()
+    }
+
+    fn with<T>(&self, look: impl FnOnce(View<'_>) -> T) -> T {
+        let mut inventory = Inventory::new(NOW);
+        inventory.record(N1, self.observed.clone(), NOW);
+        inventory.read_clock(self.wall, NOW);
+        let sent = BTreeMap::from([(N1, (self.sent, Generation::default()))]);
+        look(View { state: &self.state, inventory: &inventory, sent: &sent, recent: &self.recent, now: NOW })
+    }
+
+    fn why(&self) -> Option<Diagnosis> {
+        self.with(|view| why(view, &name("api"), &self.waiting))
+    }
+
+    #[track_caller]
+    pub(super) fn says(&self, expect: &Expect) {
+        expect.assert_eq(&text(self.why()));
+    }
+}
+
+fn text(found: Option<Diagnosis>) -> String {
+    let Some(Diagnosis { code, cause, evidence, fix, replica: _ }) = found else { return "nothing".to_owned() };
+    let code = serde_json::to_string(&code).unwrap();
+    let mut text = format!("{}: {cause}\n", code.trim_matches('"'));
+    for line in evidence {
+        writeln!(text, "  {line}").unwrap();
+    }
+    writeln!(text, "  fix: {}", fix.unwrap_or_else(|| "none".to_owned())).unwrap();
+    text
+}
+
+/// r7 in trouble, in this phase.
+#[track_caller]
+fn troubled(more: &str, phase: Phase, cause: Cause, expect: &Expect) {
+    let mut world = World::new(more);
+    world.report("api", R7, phase).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
+    world.says(expect);
+}
+
+fn exit(code: i64, lines: &[&str]) -> Exit {
+    Exit {
+        at: Timestamp(NOW.0 - 12_000),
+        code,
+        out_of_memory: false,
+        after_ms: 340,
+        last_lines: lines.iter().map(|line| (*line).to_owned()).collect(),
+        ending: ExitReason::Own,
+    }
+}
+
+/// r7 has ended so, so many times in a row, and waits for its next try.
+#[track_caller]
+fn exits(more: &str, failures: u32, exit: Exit, expect: &Expect) {
+    let mut world = World::new(more);
+    let report = world.report("api", R7, Phase::BackOff);
+    (report.failures, report.last_exit) = (failures, Some(exit));
+    report.trouble = Some(ReplicaError { at: NOW, cause: Cause::Exited, retry_at: Some(NOW + Duration::from_secs(4)) });
+    world.says(expect);
+}
+
+fn probe(saw: ProbeFailure, listening: Option<&[&str]>) -> Cause {
+    let listening = listening.map(|sockets| sockets.iter().map(|socket| socket.parse().unwrap()).collect());
+    Cause::ProbeFailing {
+        purpose: ProbeKind::Readiness,
+        check: "GET /healthz".to_owned(),
+        saw,
+        tries: 14,
+        for_ms: 10_000,
+        listening,
+    }
+}
+
+/// Of the rollout that was given up, at this time.
+fn rolled_back(ended: Timestamp) -> Receipt {
+    Receipt {
+        revision: Revision(2),
+        from: Some(Revision(1)),
+        outcome: Outcome::RolledBack,
+        started: ended,
+        ended,
+        replaced: 0,
+        before: Window::default(),
+        during: Window::default(),
+        after: None,
+        failure: Some(given_up()),
+        gap_ms: None,
+        tally: TrafficBaseline::default(),
+    }
+}
+
+fn given_up() -> RolloutFailure {
+    RolloutFailure {
+        cause: "it exits with code 1 after 0.3 s".to_owned(),
+        evidence: vec![Evidence::Printed("no DATABASE_URL".to_owned())],
+        fix: Some("the reason is in its last lines".to_owned()),
+        asked: false,
+    }
+}
+
+#[test]
+fn the_host_that_was_sent_is_named_where_it_may_be_why_a_probe_is_refused() {
+    let refused = |more: &str, status, expect: &Expect| {
+        let more = format!("readiness.path = \"/healthz\"\n{more}");
+        troubled(&more, Phase::Starting, probe(ProbeFailure::Status(status), None), expect);
+    };
+    refused(
+        "domain = \"shop.test\"\n",
+        400,
+        &expect![[r#"
+        probe-status: its readiness probe is refused with status 400: GET /healthz was sent with `Host: shop.test`
+          GET /healthz -> status 400, 14 tries in 10.0 s
+          fix: make it accept that host, or set `host` in [service.readiness] to one that it accepts
+    "#]],
+    );
+    refused(
+        "domain = \"shop.test\"\nreadiness.host = \"own.test\"\n",
+        421,
+        &expect![[r#"
+        probe-status: its readiness probe is refused with status 421: GET /healthz was sent with `Host: own.test`
+          GET /healthz -> status 421, 14 tries in 10.0 s
+          fix: make it accept that host, or set `host` in [service.readiness] to one that it accepts
+    "#]],
+    );
+    refused(
+        "",
+        403,
+        &expect![[r#"
+        probe-status: its readiness probe is refused with status 403: GET /healthz was sent with its address as `Host`
+          GET /healthz -> status 403, 14 tries in 10.0 s
+          fix: make it accept that host, or set `host` in [service.readiness] to one that it accepts, unless the path requires a login
+    "#]],
+    );
+    let mut world = World::new("readiness.path = \"/healthz\"\n");
+    let report = world.report("api", R7, Phase::Starting);
+    report.address = Some("172.18.0.2:8080".parse().unwrap());
+    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(400), None), retry_at: None });
+    world.says(&expect![[r#"
+        probe-status: its readiness probe is refused with status 400: GET /healthz was sent with `Host: 172.18.0.2:8080`
+          GET /healthz -> status 400, 14 tries in 10.0 s
+          fix: make it accept that host, or set `host` in [service.readiness] to one that it accepts
+    "#]]);
+}
+
+#[test]
+fn a_variable_that_is_too_long_is_named_with_its_size() {
+    let too_long = orca_model::spec::size::TooLong {
+        what: orca_model::spec::size::OversizedPart::Variable("BIG".to_owned()),
+        bytes: 140_004,
+        max: 131_071,
+    };
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::TooLong(too_long),
+        &expect![[r#"
+        too-long: the variable `BIG` has 140004 bytes, including its name and substituted secrets; Linux accepts at most 131071 for one variable
+          fix: pass it to the container as a file: in a volume, in the image, or with `secrets_as = "files"`
+    "#]],
+    );
+}
+
+#[test]
+fn an_init_that_is_not_process_1_is_told_how_to_be() {
+    let s6 = ["s6-overlay-suexec: fatal: can only run as pid 1"];
+    exits(
+        "",
+        1,
+        exit(100, &s6),
+        &expect![[r#"
+            not-process-one: it exited with code 100 after 0.3 s: it must be process 1 of its container, but is not
+              log: s6-overlay-suexec: fatal: can only run as pid 1
+              next try after 4 s
+              fix: set `init = false` for this service: by default Docker's small init is process 1
+        "#]],
+    );
+    exits(
+        "init = false\n",
+        1,
+        exit(100, &s6),
+        &expect![[r#"
+            not-process-one: it exited with code 100 after 0.3 s: it must be process 1 of its container, but is not
+              log: s6-overlay-suexec: fatal: can only run as pid 1
+              next try after 4 s
+              fix: `init = false` is already set: make the image's entry point start it with `exec`
+        "#]],
+    );
+}
+
+#[test]
+fn the_check_of_the_image_is_told_with_what_it_printed() {
+    let check = |saw| Cause::ProbeFailing {
+        purpose: ProbeKind::Readiness,
+        check: orca_cluster::reconciler::health::CHECK_OF_IMAGE.to_owned(),
+        saw,
+        tries: 3,
+        for_ms: 9_000,
+        listening: None,
+    };
+    let failed = ProbeFailure::Exit { code: 1, output: "no database".to_owned() };
+    troubled(
+        "",
+        Phase::Unready,
+        check(failed),
+        &expect![[r#"
+            probe-exit: it is no longer ready: the HEALTHCHECK of its image fails with exit code 1
+              HEALTHCHECK of its image -> exit code 1, 3 tries in 9.0 s
+              it printed: no database
+              fix: read its logs to find out why it is not healthy, or give the service a `readiness` probe, which replaces this check
+        "#]],
+    );
+    troubled(
+        "",
+        Phase::Starting,
+        check(ProbeFailure::TimedOut),
+        &expect![[r#"
+            probe-timeout: the HEALTHCHECK of its image does not finish within the timeout that the image sets
+              HEALTHCHECK of its image -> no answer in time, 3 tries in 9.0 s
+              fix: read its logs to find out what blocks it, or give the service a `readiness` probe, which replaces this check
+        "#]],
+    );
+    troubled(
+        "",
+        Phase::Starting,
+        check(ProbeFailure::Error("\"curl\": executable file not found in $PATH".to_owned())),
+        &expect![[r#"
+            probe-command: the HEALTHCHECK of its image cannot be run: "curl": executable file not found in $PATH
+              HEALTHCHECK of its image -> "curl": executable file not found in $PATH, 3 tries in 9.0 s
+              fix: correct it in the image, or give the service a `readiness` probe, which replaces this check
+        "#]],
+    );
+}
+
+#[test]
+fn nothing_is_wrong_with_what_is_as_asked() {
+    World::new("").says(&expect!["nothing"]);
+}
+
+#[test]
+fn what_a_person_asked_for_comes_first() {
+    let mut world = World::new("");
+    world.report("api", R7, Phase::Pulling).pulling = Some(Pulling { bytes: 12_400_000, total: Some(80_100_000) });
+    world.says(&expect![[r#"
+        starting: shop/api/r7 is pulling 12.4 of 80.1 MB
+          fix: none
+    "#]]);
+    world.report("api", R7, Phase::Starting);
+    world.says(&expect![[r#"
+        starting: shop/api/r7 is starting
+          fix: none
+    "#]]);
+    world.api().stopped = true;
+    world.says(&expect![[r#"
+        stopped: it was stopped by `orca stop`
+          fix: orca start shop/api
+    "#]]);
+    world.state.backups.stopped.insert(name("api"));
+    world.says(&expect![[r#"
+        stopped: its volumes are being replaced by a backup
+          fix: wait until the restore ends: it starts again by itself
+    "#]]);
+}
+
+#[test]
+fn images() {
+    let image = "reg.example/api:1".to_owned();
+    let missing = Cause::ImageMissing { image: image.clone(), present: false };
+    troubled(
+        "",
+        Phase::BackOff,
+        missing,
+        &expect![[r#"
+        image-missing: image reg.example/api:1 exists neither on the node nor in its registry
+          fix: correct `image`, or push the image; if it is private, add [service.registry]
+    "#]],
+    );
+    let denied = Cause::ImageDenied { image: image.clone() };
+    troubled(
+        "",
+        Phase::BackOff,
+        denied.clone(),
+        &expect![[r#"
+        image-denied: the registry requires a login for reg.example/api:1
+          fix: set `username` and `password` in [service.registry], with the password as a secret
+    "#]],
+    );
+    let known = "[service.registry]\nusername = \"u\"\npassword = \"${secrets.P}\"";
+    troubled(
+        known,
+        Phase::BackOff,
+        denied,
+        &expect![[r#"
+        image-denied: the registry denies reg.example/api:1 to the credentials in [service.registry]
+          fix: correct the credentials, and check that the account may read that image
+    "#]],
+    );
+    let reason = "dial tcp: lookup reg.example: no such host".to_owned();
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::PullFailed { image: image.clone(), reason: reason.clone(), present: true },
+        &expect![[r#"
+        registry-unreachable: the node cannot reach registry reg.example to pull reg.example/api:1 again; the node still has its copy
+          dial tcp: lookup reg.example: no such host
+          fix: to use the node's copy, such as an image built there: orca restart shop/api
+    "#]],
+    );
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::ImageGone { image: image.clone(), digest: format!("sha256:{}", "1".repeat(64)) },
+        &expect![[r#"
+        image-gone: it needs image sha256:111111111111, to which reg.example/api:1 pointed at the time; the node no longer has it, and no registry provides it
+          fix: restore that image, or run the current reg.example/api:1: orca redeploy shop/api
+    "#]],
+    );
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::ImageMissing { image: image.clone(), present: true },
+        &expect![[r#"
+        image-missing: the registry has no image reg.example/api:1 to pull; the node still has its copy
+          fix: to use the node's copy, such as an image built there: orca restart shop/api
+    "#]],
+    );
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::PullFailed { image: image.clone(), reason, present: false },
+        &expect![[r#"
+        registry-unreachable: the node cannot reach registry reg.example, and does not have image reg.example/api:1
+          dial tcp: lookup reg.example: no such host
+          fix: check the registry's name, and the node's network and DNS; Orca keeps trying
+    "#]],
+    );
+    let reason = "toomanyrequests: slow down".to_owned();
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::PullFailed { image: image.clone(), reason, present: false },
+        &expect![[r#"
+        pull-failed: image reg.example/api:1 could not be pulled: toomanyrequests: slow down
+          fix: check the image at reg.example; Orca keeps trying
+    "#]],
+    );
+    let wrong = Cause::WrongArchitecture { image, has: "arm64".to_owned(), needs: "amd64".to_owned() };
+    troubled(
+        "",
+        Phase::BackOff,
+        wrong,
+        &expect![[r#"
+        wrong-architecture: image reg.example/api:1 is built for arm64, but the node is amd64
+          fix: build it for amd64 (docker build --platform linux/amd64)
+    "#]],
+    );
+}
+
+#[test]
+fn what_keeps_it_from_starting() {
+    let reason = "no such file in the image; looked in /bin/serve, /usr/bin/serve".to_owned();
+    let command = Cause::NoSuchCommand { command: "serve".to_owned(), reason };
+    troubled(
+        "",
+        Phase::BackOff,
+        command,
+        &expect![[r#"
+        no-such-command: `serve` cannot be run: no such file in the image
+          looked in /bin/serve, /usr/bin/serve
+          fix: correct `command` or the image's entry point; the program must exist and be executable
+    "#]],
+    );
+    let engine = Cause::NoEngine { reason: "nothing listens on /run/docker.sock".to_owned() };
+    troubled(
+        "",
+        Phase::BackOff,
+        engine,
+        &expect![[r#"
+        no-engine: it is a container, but no Docker engine answers on its node
+          nothing listens on /run/docker.sock
+          fix: install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with `orca doctor`
+    "#]],
+    );
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::SecretMissing { name: "DB_URL".to_owned() },
+        &expect![[r#"
+        secret-missing: secret DB_URL, which it needs, is not set
+          fix: orca secrets set DB_URL --project shop
+    "#]],
+    );
+    let taken = Cause::PortTaken { port: 53, by: "dnsmasq (process 812)".to_owned() };
+    troubled(
+        "",
+        Phase::BackOff,
+        taken,
+        &expect![[r#"
+        port-taken: port 53 of the host is in use by dnsmasq (process 812)
+          fix: stop that process, or use another port
+    "#]],
+    );
+    let busy = Cause::VolumeBusy { volume: "shop/data".to_owned(), by: R7 };
+    troubled(
+        "",
+        Phase::Creating,
+        busy,
+        &expect![[r#"
+        volume-busy: volume shop/data is in use by shop/api/r7, and only one replica may use it at a time
+          fix: it starts when the other replica has stopped; services that run at the same time need separate volumes
+    "#]],
+    );
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::DiskFull { reason: "no space left on device".to_owned() },
+        &expect![[r#"
+        disk-full: the node's disk is full
+          no space left on device
+          fix: free space there (`docker system df` shows how much images and volumes use)
+    "#]],
+    );
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::Refused { reason: "invalid mount".to_owned() },
+        &expect![[r#"
+        refused: it cannot be started: invalid mount
+          fix: correct the setting that the reason names; if it is right, check the engine with `orca doctor`
+    "#]],
+    );
+    let reason = "RWLayer of container 0123456789ab is unexpectedly nil".to_owned();
+    troubled(
+        "",
+        Phase::Pending,
+        Cause::Unreadable { container: "0123456789ab".to_owned(), reason },
+        &expect![[r#"
+        refused: its state is unknown: the engine cannot inspect its container
+          RWLayer of container 0123456789ab is unexpectedly nil
+          fix: Orca keeps asking the engine; if this does not change, run on the node: docker rm --force 0123456789ab
+    "#]],
+    );
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::Vanished,
+        &expect![[r#"
+        removed-outside: its container was removed by something other than Orca
+          fix: find out what runs `docker rm` or a clean-up on the node; to stop the service for good: orca stop shop/api
+    "#]],
+    );
+    let (network, container) = ("orca-shop".to_owned(), "orca-shop-api-r1".to_owned());
+    troubled(
+        "",
+        Phase::Unready,
+        Cause::Disconnected { network, container },
+        &expect![[r#"
+        disconnected: its container was disconnected from its network orca-shop, so nothing can reach it
+          fix: run on its node: docker network connect --alias api orca-shop orca-shop-api-r1; or create new replicas: orca restart shop/api
+    "#]],
+    );
+}
+
+#[test]
+fn modules() {
+    let invalid = |reason: &str| Cause::ModuleInvalid { reason: reason.to_owned(), passing: false };
+    let core = "the module is a core module, not a component; build it as a component: `wasm-tools component new`";
+    troubled(
+        "",
+        Phase::BackOff,
+        invalid(core),
+        &expect![[r#"
+        module-invalid: its module cannot be run: the module is a core module, not a component
+          fix: build it as a component: `wasm-tools component new`
+    "#]],
+    );
+    let import = "the module imports `acme:pay/api@1.0.0`, which Orca does not provide: component imports instance";
+    troubled(
+        "",
+        Phase::BackOff,
+        invalid(import),
+        &expect![[r#"
+        module-invalid: its module cannot be run: the module imports `acme:pay/api@1.0.0`, which Orca does not provide
+          component imports instance
+          fix: build it without that import: Orca provides WASI 0.2 and wasi:http
+    "#]],
+    );
+    troubled(
+        "",
+        Phase::BackOff,
+        Cause::ModuleMissing { digest: "abcd".to_owned() },
+        &expect![[r#"
+        module-missing: the file of its module is neither on its node nor on a control node
+          sha256:abcd
+          fix: deploy it again from its files, which uploads the module
+    "#]],
+    );
+}
+
+#[test]
+fn exits_are_told_by_how_they_were() {
+    exits(
+        "",
+        1,
+        exit(1, &["connecting", "no DATABASE_URL"]),
+        &expect![[r#"
+        exited: it exited with code 1 after 0.3 s
+          log: connecting
+          log: no DATABASE_URL
+          next try after 4 s
+          fix: read its last lines for the reason; more with `orca logs shop/api`
+    "#]],
+    );
+    exits(
+        "",
+        4,
+        exit(1, &["no DATABASE_URL"]),
+        &expect![[r#"
+        crash-looping: it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
+          log: no DATABASE_URL
+          next try after 4 s
+          fix: read its last lines for the reason; more with `orca logs shop/api`
+    "#]],
+    );
+    exits(
+        "",
+        3,
+        exit(0, &[]),
+        &expect![[r#"
+        crash-looping: it exits with code 0 after 0.3 s, 3 times in a row (crash-looping): the command succeeded, but a service must keep running
+          it wrote nothing
+          next try after 4 s
+          fix: keep its command in the foreground; for a job that ends, use a module with a schedule
+    "#]],
+    );
+    exits(
+        "",
+        1,
+        exit(139, &[]),
+        &expect![[r#"
+        exited: it was killed by SIGSEGV (exit code 139) after 0.3 s
+          it wrote nothing
+          next try after 4 s
+          fix: the program crashed, because of a bug or a wrong build; read its logs: orca logs shop/api
+    "#]],
+    );
+    exits(
+        "",
+        1,
+        exit(137, &[]),
+        &expect![[r#"
+        exited: it was killed by SIGKILL (exit code 137) after 0.3 s
+          it wrote nothing
+          next try after 4 s
+          fix: something on the node kills it, but not for its memory: find out what (`docker events`, `journalctl -k`)
+    "#]],
+    );
+    exits(
+        "[service.resources]\nmemory = \"512Mi\"",
+        3,
+        Exit { out_of_memory: true, ..exit(137, &[]) },
+        &expect![[r#"
+        out-of-memory: the kernel killed it for using more than its limit of 512Mi of memory, 3 times in a row (crash-looping)
+          it wrote nothing
+          next try after 4 s
+          fix: raise `memory` in [service.resources], or make it use less
+    "#]],
+    );
+    exits(
+        "",
+        1,
+        Exit { out_of_memory: true, ..exit(137, &[]) },
+        &expect![[r#"
+        out-of-memory: the kernel killed it for using more than its node had left
+          it wrote nothing
+          next try after 4 s
+          fix: set `memory` in [service.resources] to reserve memory for it, or make it use less
+    "#]],
+    );
+    exits(
+        "",
+        1,
+        exit(1, &["listen tcp :80: bind: address already in use"]),
+        &expect![[r#"
+        port-taken: it exited with code 1 after 0.3 s: the port it tries to listen on is in use
+          log: listen tcp :80: bind: address already in use
+          next try after 4 s
+          fix: make it listen on another port, or stop the process that uses this one
+    "#]],
+    );
+    let ending = ExitReason::NotAlive { check: "GET /healthz".to_owned(), saw: ProbeFailure::TimedOut };
+    exits(
+        "",
+        3,
+        Exit { ending, ..exit(143, &["got signal 15"]) },
+        &expect![[r#"
+        not-alive: its liveness probe failed, so it was killed and restarted, 3 times in a row (crash-looping): GET /healthz -> no answer in time
+          log: got signal 15
+          next try after 4 s
+          fix: read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` or `failure_threshold`
+    "#]],
+    );
+    exits(
+        "",
+        2,
+        Exit { ending: ExitReason::Removed, ..exit(137, &["bye"]) },
+        &expect![[r#"
+        removed-outside: its container was removed by something other than Orca
+          next try after 4 s
+          fix: find out what runs `docker rm` or a clean-up on the node; to stop the service for good: orca stop shop/api
+    "#]],
+    );
+}
+
+#[test]
+fn an_engine_that_is_away_or_was_is_told_of() {
+    let mut world = World::new("");
+    let mut unreachable = |reason: &str| {
+        world.observed.facts.containers = Engine::Unreachable { reason: reason.to_owned() };
+        text(world.why())
+    };
+    assert_eq!(unreachable("connection refused"), "nothing", "a module needs no engine");
+    world.report("api", R7, Phase::Ready).address = Some("172.18.0.2:8080".parse().unwrap());
+    world.says(&expect![[r#"
+        engine-away: it serves, but Docker on n1 does not answer: a container that exits now is not restarted
+          connection refused
+          fix: on n1: systemctl start docker
+    "#]]);
+
+    let report = world.report("api", R7, Phase::Unready);
+    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(503), None), retry_at: None });
+    report.address = Some("172.18.0.2:8080".parse().unwrap());
+    assert!(!text(world.why()).starts_with("engine-away"), "it answers");
+    let report = world.report("api", R7, Phase::Unready);
+    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
+    assert!(!text(world.why()).starts_with("engine-away"), "a module needs no engine");
+    world.report("api", R7, Phase::Unready).address = Some("172.18.0.2:8080".parse().unwrap());
+    world.reported(R7).trouble =
+        Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
+    world.says(&expect![[r#"
+        engine-away: Docker on n1 does not answer, and neither does its container, which probably stopped with Docker
+          connection refused
+          its probe: no answer in time
+          fix: on n1: systemctl start docker
+    "#]]);
+
+    world.observed.facts.containers = Engine::Ready { version: "28".to_owned() };
+    let exit = Exit { ending: ExitReason::WithEngine, ..exit(143, &["got signal 15"]) };
+    let report = world.report("api", R7, Phase::Ready);
+    (report.restarts, report.last_exit) = (1, Some(exit));
+    world.says(&expect![[r#"
+        ended-with-engine: it serves, but was restarted 12 s ago: it stopped when Docker on its node was stopped or restarted
+          fix: none if this was intended; `"live-restore": true` in /etc/docker/daemon.json keeps containers running without Docker
+    "#]]);
+}
+
+#[test]
+fn a_start_that_will_exit_again_is_not_blamed_on_its_probe() {
+    let mut world = World::new("");
+    let report = world.report("api", R7, Phase::Starting);
+    (report.failures, report.last_exit) = (2, Some(exit(1, &["no DATABASE_URL"])));
+    let trouble = |for_ms| {
+        let (check, saw) = ("connect to port 8080".to_owned(), ProbeFailure::Refused);
+        let purpose = ProbeKind::Readiness;
+        let cause = Cause::ProbeFailing { purpose, check, saw, tries: 2, for_ms, listening: None };
+        Some(ReplicaError { at: NOW, cause, retry_at: None })
+    };
+    report.trouble = trouble(100);
+    world.says(&expect![[r#"
+        exited: it exited with code 1 after 0.3 s
+          log: no DATABASE_URL
+          fix: read its last lines for the reason; more with `orca logs shop/api`
+    "#]]);
+    world.reported(R7).trouble = trouble(20_000);
+    world.says(&expect![[r#"
+        probe-failing: its readiness probe fails: connect to port 8080 -> connection refused
+          connect to port 8080 -> connection refused, 2 tries in 20.0 s
+          fix: read its logs to find out why it does not answer
+    "#]]);
+}
+
+#[test]
+fn it_serves_again_and_that_it_did_not_is_told_for_a_while() {
+    let mut world = World::new("");
+    let report = world.report("api", R7, Phase::Ready);
+    (report.restarts, report.last_exit) = (2, Some(exit(1, &["no DATABASE_URL"])));
+    world.says(&expect![[r#"
+        exited: it serves, but was restarted 12 s ago, for the 2nd time: it exited with code 1 after 0.3 s
+          log: no DATABASE_URL
+          fix: read its last lines for the reason; more with `orca logs shop/api`
+    "#]]);
+    let long_ago = Timestamp(NOW.0 - 601_000);
+    world.reported(R7).last_exit = Some(Exit { at: long_ago, ..exit(1, &[]) });
+    world.says(&expect!["nothing"]);
+}
+
+#[test]
+fn where_it_listens_is_the_cause_of_a_refused_probe() {
+    let http = "[service.readiness]\npath = \"/healthz\"";
+    let refused = |sockets: &[&str]| probe(ProbeFailure::Refused, Some(sockets));
+    troubled(
+        http,
+        Phase::Starting,
+        refused(&["127.0.0.1:8080"]),
+        &expect![[r#"
+        listens-on-loopback: the process listens on 127.0.0.1:8080, but the proxy connects to the container's address
+          GET /healthz -> connection refused, 14 tries in 10.0 s
+          fix: make it listen on 0.0.0.0:8080 or [::]:8080
+    "#]],
+    );
+    troubled(
+        http,
+        Phase::Starting,
+        refused(&["0.0.0.0:3000", "[::]:3000"]),
+        &expect![[r#"
+        listens-elsewhere: the process listens on port 3000, not on 8080
+          GET /healthz -> connection refused, 14 tries in 10.0 s
+          fix: set `port = 3000`, or make it listen on 8080
+    "#]],
+    );
+    troubled(
+        http,
+        Phase::Starting,
+        refused(&[]),
+        &expect![[r#"
+        not-listening: the process runs, but listens on no port; expected 8080
+          GET /healthz -> connection refused, 14 tries in 10.0 s
+          fix: read its logs: it may be waiting for something; if it starts slowly, raise `ready_timeout_secs`
+    "#]],
+    );
+    troubled(
+        http,
+        Phase::Starting,
+        refused(&["0.0.0.0:8080"]),
+        &expect![[r#"
+        probe-failing: its readiness probe fails: GET /healthz -> connection refused
+          GET /healthz -> connection refused, 14 tries in 10.0 s
+          fix: read its logs to find out why it does not answer
+    "#]],
+    );
+    troubled(
+        http,
+        Phase::Starting,
+        probe(ProbeFailure::Refused, None),
+        &expect![[r#"
+        probe-failing: its readiness probe fails: GET /healthz -> connection refused
+          GET /healthz -> connection refused, 14 tries in 10.0 s
+          fix: read its logs to find out why it does not answer
+    "#]],
+    );
+}
+
+#[test]
+fn what_a_probe_got_is_the_cause_otherwise() {
+    let http = "[service.readiness]\npath = \"/healthz\"\ntimeout_secs = 2";
+    let up: &[&str] = &["0.0.0.0:8080"];
+    troubled(
+        http,
+        Phase::Starting,
+        probe(ProbeFailure::Status(404), None),
+        &expect![[r#"
+        probe-status: its readiness probe requests /healthz, and the service answers 404: the path does not exist
+          GET /healthz -> status 404, 14 tries in 10.0 s
+          fix: correct the path in [service.readiness] or `health`, or make the service answer 200 there when it is ready
+    "#]],
+    );
+    troubled(
+        http,
+        Phase::Starting,
+        probe(ProbeFailure::Status(401), None),
+        &expect![[r#"
+            probe-status: its readiness probe is refused with status 401: GET /healthz requires a login
+              GET /healthz -> status 401, 14 tries in 10.0 s
+              fix: use a path that requires no login, or send credentials with `headers` in [service.readiness]
+        "#]],
+    );
+    troubled(
+        http,
+        Phase::Starting,
+        probe(ProbeFailure::Status(503), None),
+        &expect![[r#"
+        probe-status: its readiness probe gets status 503: GET /healthz
+          GET /healthz -> status 503, 14 tries in 10.0 s
+          fix: read its logs to find out why it is not ready; it must answer 200 to 399 when it is
+    "#]],
+    );
+    troubled(
+        http,
+        Phase::Unready,
+        probe(ProbeFailure::Status(503), None),
+        &expect![[r#"
+        probe-status: it is no longer ready: its readiness probe gets status 503: GET /healthz
+          GET /healthz -> status 503, 14 tries in 10.0 s
+          fix: read its logs to find out why it is not ready; it must answer 200 to 399 when it is
+    "#]],
+    );
+    troubled(
+        http,
+        Phase::Starting,
+        probe(ProbeFailure::TimedOut, Some(up)),
+        &expect![[r#"
+        probe-timeout: it accepts connections, but does not answer GET /healthz within 2 s
+          GET /healthz -> no answer in time, 14 tries in 10.0 s
+          fix: read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` in [service.readiness]
+    "#]],
+    );
+    let exec = "[service.readiness]\nexec = [\"pg_isready\"]\ntimeout_secs = 2";
+    let output = "no response".to_owned();
+    troubled(
+        exec,
+        Phase::Starting,
+        probe(ProbeFailure::Exit { code: 2, output }, None),
+        &expect![[r#"
+        probe-exit: the command of its readiness probe exits with code 2: GET /healthz
+          GET /healthz -> exit code 2, 14 tries in 10.0 s
+          it printed: no response
+          fix: run it with `orca exec` to see its output; it must exit with 0 when the service is ready
+    "#]],
+    );
+    troubled(
+        exec,
+        Phase::Starting,
+        probe(ProbeFailure::TimedOut, Some(up)),
+        &expect![[r#"
+        probe-timeout: the command of its readiness probe does not finish within 2 s: GET /healthz
+          GET /healthz -> no answer in time, 14 tries in 10.0 s
+          fix: raise `timeout_secs` in [service.readiness], or make the command finish sooner
+    "#]],
+    );
+    let gone = ProbeFailure::Error("\"pg_isready\": executable file not found in $PATH".to_owned());
+    troubled(
+        exec,
+        Phase::Starting,
+        probe(gone, None),
+        &expect![[r#"
+        probe-command: the command of its readiness probe cannot be run in the container: "pg_isready": executable file not found in $PATH
+          GET /healthz -> "pg_isready": executable file not found in $PATH, 14 tries in 10.0 s
+          fix: correct `exec` in [service.readiness]: name a program in the image, then its arguments
+    "#]],
+    );
+    let foreign = ProbeFailure::Error("it does not speak HTTP/2, which gRPC needs".to_owned());
+    troubled(
+        "[service.readiness]\ngrpc = true",
+        Phase::Starting,
+        probe(foreign, None),
+        &expect![[r#"
+        probe-grpc: its gRPC health check fails: it does not speak HTTP/2, which gRPC needs
+          GET /healthz -> it does not speak HTTP/2, which gRPC needs, 14 tries in 10.0 s
+          fix: serve grpc.health.v1.Health on that port, or use `path` or `tcp` in [service.readiness]
+    "#]],
+    );
+}
+
+#[test]
+fn a_probe_that_was_changed_under_a_ready_replica_is_told() {
+    let mut world = World::new("[service.readiness]\npath = \"/healthz\"");
+    let report = world.report("api", R7, Phase::Ready);
+    report.on_trial = true;
+    world.says(&expect!["nothing"]);
+    let trouble = ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(404), None), retry_at: None };
+    world.reported(R7).trouble = Some(trouble);
+    world.says(&expect![[r#"
+        probe-status: it serves, but fails its changed probe: its readiness probe requests /healthz, and the service answers 404: the path does not exist
+          GET /healthz -> status 404, 14 tries in 10.0 s
+          fix: correct the path in [service.readiness] or `health`, or make the service answer 200 there when it is ready
+    "#]]);
+}
+
+#[test]
+fn a_liveness_probe_that_was_changed_is_called_one() {
+    let mut world = World::new("[service.liveness]\npath = \"/alive\"");
+    let report = world.report("api", R7, Phase::Ready);
+    report.on_trial = true;
+    let (purpose, check, saw) = (ProbeKind::Liveness, "GET /alive".to_owned(), ProbeFailure::Status(404));
+    let cause = Cause::ProbeFailing { purpose, check, saw, tries: 3, for_ms: 3_000, listening: None };
+    report.trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
+    world.says(&expect![[r#"
+        probe-status: it serves, but fails its changed probe: its liveness probe requests /alive, and the service answers 404: the path does not exist
+          GET /alive -> status 404, 3 tries in 3.0 s
+          fix: correct the path in [service.liveness] or `health`, or make the service answer 200 there when it is alive
+    "#]]);
+}
+
+#[test]
+fn of_a_replica_on_a_silent_node_nothing_is_known() {
+    let world = World::new("");
+    let status = |now| {
+        let mut inventory = Inventory::new(NOW);
+        inventory.record(N1, world.observed.clone(), NOW);
+        let (sent, recent) = (BTreeMap::new(), BTreeMap::new());
+        let view = View { state: &world.state, inventory: &inventory, sent: &sent, recent: &recent, now };
+        let status = crate::status::service(view, &name("api"), &world.state.services[&name("api")], &[]);
+        let phase = serde_json::to_string(&status.replicas[0].phase).unwrap();
+        format!("{:?}, {} ready, {phase}\n{}", status.state, status.ready, text(status.why))
+    };
+    expect![[r#"
+        Running, 1 ready, "ready"
+        nothing"#]]
+    .assert_eq(&status(NOW));
+    expect![[r#"
+        Failing, 0 ready, "unknown"
+        node-silent: n1 is silent, so the state of r7 is unknown
+          fix: check that machine; `orca nodes` shows how long it has been silent
+    "#]]
+    .assert_eq(&status(NOW + SUSPECT_AFTER));
+}
+
+#[test]
+fn requests_that_are_refused_for_want_of_memory_are_told_while_that_is_fresh() {
+    use orca_model::report::module_memory::{ModuleMemoryUse, RefusedMemory};
+    let mut world = World::new("");
+    let refused = RefusedMemory { count: 12, last: world.observed.at };
+    let memory = |service: &str| {
+        let refused = BTreeMap::from([(name(service), refused)]);
+        Some(ModuleMemoryUse { total: Memory(96 << 20), used: Memory(90 << 20), refused })
+    };
+    world.observed.facts.module_memory = memory("other");
+    assert_eq!(text(world.why()), "nothing");
+    world.observed.facts.module_memory = memory("api");
+    expect![[r#"
+        module-memory: it is ready, but some of its requests are refused: the modules on n1 have used up the 96Mi of memory they share
+          12 of its requests were refused for this since the server on n1 started
+          fix: raise `orca server --module-memory` on n1, or lower `max_concurrent` or the memory of a service
+    "#]]
+    .assert_eq(&text(world.why()));
+    world.observed.at = world.observed.at + Duration::from_secs(60);
+    assert_eq!(text(world.why()), "nothing");
+}
+
+#[test]
+fn errors_are_told_where_most_requests_end_in_one() {
+    let mut world = World::new("");
+    let mut window = |requests, errors| {
+        world.recent.insert(name("api"), Window { requests, errors, ..Window::default() });
+        text(world.why())
+    };
+    assert_eq!(window(4, 4), "nothing");
+    assert_eq!(window(1000, 499), "nothing");
+    expect![[r#"
+        errors: it is ready, but 37 of its 40 requests in the last minute ended in an error (5xx)
+          fix: read its log: orca logs shop/api --tail 50; a 504 means that it took longer than `response_timeout_secs`
+    "#]]
+    .assert_eq(&window(40, 37));
+    // What was refused while it had no replica says nothing of those that it has.
+    world.recent.insert(name("api"), Window { requests: 40, errors: 37, unserved: 36, ..Window::default() });
+    assert_eq!(text(world.why()), "nothing");
+}
+
+#[test]
+fn responses_that_cannot_be_passed_on_are_told_with_what_is_wrong_with_them() {
+    let seen = |more: &str, ago: u64, counts: &[(ResponseDefect, u64)]| {
+        let mut world = World::new(more);
+        let faults = ResponseDefects { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago) };
+        world.observed.traffic.faults.insert(R7, faults);
+        text(world.why())
+    };
+    assert_eq!(seen("", 0, &[(ResponseDefect::NoResponse, 4)]), "nothing");
+    assert_eq!(seen("", 11 * 60_000, &[(ResponseDefect::Length, 6)]), "nothing");
+    expect![[r#"
+        bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: its Content-Length is not a single number
+          last seen 1970-01-01 00:16 UTC
+          also 60 times: it ended in the middle of its body
+          fix: make it state the body length exactly once: one Content-Length, or `Transfer-Encoding: chunked`
+    "#]].assert_eq(&seen("", 0, &[(ResponseDefect::Length, 6), (ResponseDefect::BodyCut, 60)]));
+    expect![[r#"
+        bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: the connection closed before the response began
+          last seen 1970-01-01 00:16 UTC
+          fix: find out why it closes connections: orca logs shop/api --tail 50
+    "#]].assert_eq(&seen("", 0, &[(ResponseDefect::NoResponse, 6)]));
+    expect![[r#"
+        bad-response: it is ready, but a response of shop/api/r7 could not be passed on: its header is larger than `response_head_max`
+          last seen 1970-01-01 00:16 UTC
+          fix: send fewer or smaller header fields (usually cookies), or raise `response_head_max` (now 128Ki)
+    "#]].assert_eq(&seen("response_head_max = \"128Ki\"\n", 0, &[(ResponseDefect::HeadTooLarge, 1)]));
+    let no_http = |more| seen(more, 0, &[(ResponseDefect::Syntax, 1)]);
+    assert!(no_http("").contains("set `protocol = \"h2c\"`"));
+    assert!(no_http("protocol = \"h2c\"\n").contains("remove `protocol = \"h2c\"`"));
+    expect![[r#"
+        bad-response: it is ready, but 135 responses of shop/api/r7 reached clients incomplete: it ended in the middle of its body
+          last seen 1970-01-01 00:16 UTC
+          fix: find out why it closes connections: orca logs shop/api --tail 50
+    "#]].assert_eq(&seen("", 0, &[(ResponseDefect::BodyCut, 135)]));
+}
+
+#[test]
+fn no_node_will_do() {
+    let check = |reasons: &[NodeRejection], expect: Expect| {
+        let mut world = World::new("");
+        world.state.placements.clear();
+        let refused = reasons.iter().enumerate().map(|(at, reason)| (NodeId(at as u64 + 1), reason.clone())).collect();
+        world.waiting = vec![Waiting::ForRoom { refused }];
+        world.says(&expect);
+    };
+    let gib = |n: u64| Memory(n << 30);
+    let memory = |free| NodeRejection::Memory { wanted: gib(8), free: gib(free), total: gib(16) };
+    check(
+        &[memory(2), memory(3)],
+        expect![[r#"
+        no-room: no node has 8Gi of unreserved memory
+          n1: memory: 8Gi needed, 2Gi of 16Gi unreserved
+          n2: memory: 8Gi needed, 3Gi of 16Gi unreserved
+          fix: lower [service.resources], stop something, or add a node
+    "#]],
+    );
+    check(
+        &[NodeRejection::Cpu { wanted: Cpu(4000), free: Cpu(500), total: Cpu(2000) }],
+        expect![[r#"
+        no-room: no node has 4 unreserved CPUs
+          n1: cpu: 4 needed, 0.5 of 2 unreserved
+          fix: lower [service.resources], stop something, or add a node
+    "#]],
+    );
+    check(
+        &[NodeRejection::Pinned { to: "gpu-box".to_owned() }],
+        expect![[r#"
+        no-such-node: it is pinned to node `gpu-box`, which does not exist
+          n1: the service is pinned to node `gpu-box`
+          fix: correct `node` in [service.placement]; known nodes: `n1`
+    "#]],
+    );
+    check(
+        &[NodeRejection::NotHeard, NodeRejection::Pinned { to: "n1".to_owned() }],
+        expect![[r#"
+        node-silent: it is pinned to node `n1`, which is silent
+          n1: it is silent
+          n2: the service is pinned to node `n1`
+          fix: bring that node back, or correct `node` in [service.placement]
+    "#]],
+    );
+    let elsewhere = NodeRejection::VolumeElsewhere { on: "n1".to_owned() };
+    check(
+        &[NodeRejection::NotHeard, elsewhere.clone()],
+        expect![[r#"
+        node-silent: its volumes are on node `n1`, which is silent
+          n1: it is silent
+          n2: the service's volumes are on node `n1`
+          fix: bring that node back: no other node has their data
+    "#]],
+    );
+    check(
+        &[memory(2), elsewhere.clone()],
+        expect![[r#"
+        no-room: its volumes are on node `n1`, which cannot take it: memory: 8Gi needed, 2Gi of 16Gi unreserved
+          n1: memory: 8Gi needed, 2Gi of 16Gi unreserved
+          n2: the service's volumes are on node `n1`
+          fix: lower [service.resources], or stop something else on `n1`
+    "#]],
+    );
+    check(
+        &[NodeRejection::Pinned { to: "n2".to_owned() }, elsewhere],
+        expect![[r#"
+        volume-elsewhere: its volumes are on node `n1`, which cannot take it: the service is pinned to node `n2`
+          n1: the service is pinned to node `n2`
+          n2: the service's volumes are on node `n1`
+          fix: allow `n1` in [service.placement]: no other node has their data
+    "#]],
+    );
+    let label = NodeRejection::Label { key: "zone".to_owned(), wanted: "eu".to_owned(), has: Some("us".to_owned()) };
+    check(
+        std::slice::from_ref(&label),
+        expect![[r#"
+        no-such-label: no node has the label zone = `eu`, which it requires
+          n1: label zone is `us`, not `eu`
+          fix: correct `labels` in [service.placement], or start a node with `orca server --label zone=eu`
+    "#]],
+    );
+    check(
+        &[label, memory(1)],
+        expect![[r#"
+        no-room: none of the 2 nodes can take it, each for a different reason
+          n1: label zone is `us`, not `eu`
+          n2: memory: 8Gi needed, 1Gi of 16Gi unreserved
+          fix: lower [service.resources], stop something, or add a node
+    "#]],
+    );
+    let no_engine = NodeRejection::NoEngine { reason: "no such file".to_owned() };
+    check(
+        &[NodeRejection::Drained, NodeRejection::NotHeard],
+        expect![[r#"
+        node-drained: every node it could run on is drained
+          n1: it is drained
+          n2: it is silent
+          fix: let one take replicas again (`orca undrain NODE`), or add a node
+    "#]],
+    );
+    check(
+        &[no_engine.clone(), no_engine.clone()],
+        expect![[r#"
+        no-engine: it is a container, but no Docker engine answers on any node
+          n1: no Docker engine answers there: no such file
+          n2: no Docker engine answers there: no such file
+          fix: install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with `orca doctor`
+    "#]],
+    );
+    check(
+        &[NodeRejection::Drained, no_engine],
+        expect![[r#"
+        no-room: none of the 2 nodes can take it, each for a different reason
+          n1: it is drained (orca undrain n1)
+          n2: no Docker engine answers there: no such file (install or start Docker on n2)
+          fix: lower [service.resources], stop something, or add a node
+    "#]],
+    );
+    check(
+        &[NodeRejection::Drained, NodeRejection::Pinned { to: "n1".to_owned() }],
+        expect![[r#"
+        node-drained: it is pinned to node `n1`, which cannot take it: it is drained
+          n1: it is drained
+          n2: the service is pinned to node `n1`
+          fix: orca undrain n1
+    "#]],
+    );
+    check(
+        &[NodeRejection::Drained, NodeRejection::VolumeElsewhere { on: "n1".to_owned() }],
+        expect![[r#"
+        node-drained: its volumes are on node `n1`, which cannot take it: it is drained
+          n1: it is drained
+          n2: the service's volumes are on node `n1`
+          fix: orca undrain n1
+    "#]],
+    );
+    check(
+        &[NodeRejection::VolumeElsewhere { on: "n7".to_owned() }],
+        expect![[r#"
+        volume-elsewhere: its volumes were on a node that has been removed
+          n1: the service's volumes are on node `n7`
+          fix: to start with empty volumes, remove the service (`orca rm`) and deploy it again
+    "#]],
+    );
+    let image = NodeRejection::ImageElsewhere { image: "app:dev".to_owned(), on: vec!["n3".to_owned()] };
+    check(
+        &[image.clone(), image],
+        expect![[r#"
+        image-missing: image app:dev is only on n3, where it was built, and in no registry
+          n1: image app:dev is only on n3, where it was built, and in no registry
+          n2: image app:dev is only on n3, where it was built, and in no registry
+          fix: push the image to a registry, or bring a node back that has it
+    "#]],
+    );
+    check(
+        &[NodeRejection::NotHeard],
+        expect![[r#"
+        no-node: every node it could run on is silent
+          n1: it is silent
+          fix: bring a node back; `orca nodes` lists them
+    "#]],
+    );
+    check(
+        &[],
+        expect![[r#"
+        no-node: there is no node it could run on
+          fix: bring a node back; `orca nodes` lists them
+    "#]],
+    );
+}
+
+#[test]
+fn a_dependency_is_named_with_its_own_cause() {
+    let mut world = World::new("");
+    world.state.placements.clear();
+    world.add("db", ReplicaId(8), "");
+    world.waiting = vec![Waiting::ForDependency { service: Label::new("db").unwrap() }];
+    world.says(&expect![[r#"
+        dependency: it waits for `db`, which it depends on, to be ready
+          fix: orca why shop/db
+    "#]]);
+    let report = world.report("db", ReplicaId(8), Phase::BackOff);
+    report.trouble =
+        Some(ReplicaError { at: NOW, cause: Cause::SecretMissing { name: "PW".to_owned() }, retry_at: None });
+    world.says(&expect![[r#"
+        dependency: it depends on `db`, which is not ready: secret PW, which it needs, is not set
+          fix: orca secrets set PW --project shop
+    "#]]);
+}
+
+#[test]
+fn an_update_that_was_given_up_is_told_until_the_next() {
+    let mut world = World::new("");
+    let rollout = Rollout {
+        to: Revision(2),
+        from: Some(Revision(1)),
+        started: NOW,
+        direction: Direction::Back { why: given_up() },
+        promoted: false,
+        from_zero: false,
+        baseline: None,
+        replaced: 0,
+        cut: 0,
+        left: None,
+        trial: None,
+    };
+    world.api().rollout = Some(rollout);
+    world.says(&expect![[r#"
+        rolled-back: v2 was abandoned: it exits with code 1 after 0.3 s
+          log: no DATABASE_URL
+          fix: the reason is in its last lines
+    "#]]);
+    world.api().rollout = None;
+    world.api().receipts.push_back(rolled_back(NOW));
+    world.says(&expect![[r#"
+        rolled-back: it serves v1, because v2 was abandoned: it exits with code 1 after 0.3 s
+          log: no DATABASE_URL
+          fix: the reason is in its last lines
+    "#]]);
+}
+
+#[test]
+fn a_service_that_is_scaled_to_zero_says_so() {
+    let mut world = World::new("");
+    let target = world.api().target;
+    world.api().revisions.get_mut(&target).unwrap().spec.replicas = 0;
+    world.state.placements = Default::default();
+    world.says(&expect![[r#"
+        stopped: it is scaled to 0 replicas, so nothing answers its requests
+          fix: orca scale shop/api 1
+    "#]]);
+}
+
+#[test]
+fn what_exits_before_it_is_ready_is_given_up_for_its_exit() {
+    let mut world = World::new("");
+    let report = world.report("api", R7, Phase::Starting);
+    (report.failures, report.last_exit) = (2, Some(exit(9, &["no licence"])));
+    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Refused, None), retry_at: None });
+    let failure = world.with(|view| {
+        let spec = view.state.services[&name("api")].spec();
+        replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
+    });
+    assert_eq!(failure.cause, "it exited with code 9 after 0.3 s");
+}
+
+#[test]
+fn that_it_is_under_way_is_no_reason_to_give_it_up() {
+    let mut world = World::new("");
+    world.report("api", R7, Phase::Starting);
+    let late = world.with(|view| {
+        let spec = view.state.services[&name("api")].spec();
+        replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
+    });
+    assert_eq!(late.cause, "it was not ready after 120 s");
+    assert_eq!(lines(&late), "r7 has been starting for 8 s");
+    assert_eq!(late.fix.unwrap(), "read its logs, or raise `ready_timeout_secs`");
+}
+
+fn lines(failure: &RolloutFailure) -> String {
+    failure.evidence.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn a_revision_is_given_up_for_the_cause_and_how_long_it_took() {
+    let mut world = World::new("");
+    let report = world.report("api", R7, Phase::Starting);
+    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(500), None), retry_at: None });
+    let failure = world.with(|view| {
+        let (id, spec) = (name("api"), view.state.services[&name("api")].spec());
+        replica_failure(view, &id, spec, R7, view.inventory.replica(N1, R7))
+    });
+    expect![[r#"
+        its readiness probe fails: GET /healthz -> status 500
+        GET /healthz -> status 500, 14 tries in 10.0 s
+        r7 has been starting for 8 s
+    "#]]
+    .assert_eq(&format!("{}\n{}\n", failure.cause, lines(&failure)));
+    let none = world.with(|view| no_room(view, Some(&BTreeMap::new())));
+    expect!["there is no node it could run on"].assert_eq(&none.cause);
+}
+
+#[test]
+fn routes_are_named_as_they_are_written() {
+    let mut world = World::new("routes = [\"/x/*\"]");
+    let route = world.api().spec().routes.first().unwrap().clone();
+    world.add("old", ReplicaId(8), "routes = [\"/x/*\"]");
+    world.state.routes.insert(RouteKey(route.clone()), name("old"));
+    world.says(&expect![[r#"
+        route-held: /x/* is answered by shop/old, which had it first and still claims it
+          fix: remove the route from shop/old or from shop/api, and deploy again
+    "#]]);
+    world.api().removal = Some(Removal { volumes: false, hands_over: true });
+    world.waiting = vec![Waiting::ForTaker { route: RouteKey(route), service: name("old") }];
+    world.says(&expect![[r#"
+        removing: it is being removed, and answers /x/* until shop/old is ready to take over
+          fix: orca why shop/old; to keep it, put `api` back into the files and deploy; to remove it now: orca rm shop/api
+    "#]]);
+}
+
+#[test]
+fn what_cannot_be_stopped_is_named_though_nothing_serves() {
+    let mut world = World::new("");
+    world.placement().state = PlacementState::Stop { erase: false };
+    world.waiting = vec![Waiting::ForStop { replica: R7 }];
+    world.says(&expect!["nothing"]);
+    let reason = "nothing listens on /run/docker.sock".to_owned();
+    let report = world.report("api", R7, Phase::Stopping);
+    // It was wrong with it before it was told to stop.
+    let before = Timestamp(report.since.0 - 1);
+    report.trouble = Some(ReplicaError { at: before, cause: Cause::Exited, retry_at: None });
+    world.says(&expect!["nothing"]);
+    let report = world.report("api", R7, Phase::Stopping);
+    let retry_at = Some(NOW + Duration::from_secs(4));
+    report.trouble = Some(ReplicaError { at: NOW, cause: Cause::NoEngine { reason }, retry_at });
+    world.says(&expect![[r#"
+        no-engine: r7 should stop, but cannot be stopped: it is a container, but no Docker engine answers on its node
+          nothing listens on /run/docker.sock
+          next try after 4 s
+          fix: install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with `orca doctor`
+    "#]]);
+    let cause = Cause::Refused { reason: "device or resource busy".to_owned() };
+    world.report("api", R7, Phase::Stopping).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
+    world.says(&expect![[r#"
+        refused: r7 should stop, but cannot be stopped: device or resource busy
+          fix: read the log of its node's Docker engine; Orca keeps trying
+    "#]]);
+    world.report("api", R7, Phase::Ready);
+    world.observed.facts.fault = Some("no space left on device".to_owned());
+    world.says(&expect![[r#"
+        goal-not-taken: r7 should stop, but its node has not applied this instruction: n1 starts nothing new, because it cannot save its instructions to disk
+          no space left on device
+          fix: free space on the disk of n1's data directory, or correct the directory's permissions
+    "#]]);
+}
+
+#[test]
+fn a_removal_that_goes_nowhere_says_why() {
+    let mut world = World::new("");
+    world.add("other", ReplicaId(8), "");
+    world.api().removal = Some(Removal { volumes: true, hands_over: false });
+    world.placement().state = PlacementState::Stop { erase: true };
+    world.report("api", R7, Phase::Stopping);
+    world.says(&expect![[r#"
+        removing: it is being removed
+          fix: wait until its replicas have stopped
+    "#]]);
+    let cause = Cause::VolumeBusy { volume: "shop/data".to_owned(), by: ReplicaId(8) };
+    world.report("api", R7, Phase::Stopping).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
+    world.says(&expect![[r#"
+        volume-busy: r7 and its volumes cannot be removed: volume shop/data is in use by shop/other/r8
+          fix: if the volume's data may be deleted: orca stop shop/other
+    "#]]);
+}
+
+#[test]
+fn a_node_that_does_not_do_what_it_was_told_is_named() {
+    let mut world = World::new("");
+    world.observed.replicas.clear();
+    world.says(&expect![[r#"
+        starting: shop/api/r7 is pending
+          fix: none
+    "#]]);
+    world.placement().since = Timestamp(NOW.0 - 12_000);
+    world.says(&expect![[r#"
+        goal-not-taken: n1 has not applied an instruction sent 12 s ago
+          fix: read the log of `orca server` on n1
+    "#]]);
+    world.observed.facts.fault = Some("no space left on device".to_owned());
+    world.says(&expect![[r#"
+        goal-not-taken: n1 starts nothing new, because it cannot save its instructions to disk
+          no space left on device
+          fix: free space on the disk of n1's data directory, or correct the directory's permissions
+    "#]]);
+    let late =
+        world.with(|view| replica_failure(view, &name("api"), view.state.services[&name("api")].spec(), R7, None));
+    expect!["it was not ready after 120 s: n1 starts nothing new, because it cannot save its instructions to disk"]
+        .assert_eq(&late.cause);
+}
+
+#[test]
+fn a_proxy_that_does_not_take_over_new_tables_is_named() {
+    let mut world = World::new("");
+    let at = Timestamp(NOW.0 - 40_000);
+    world.placement().state = PlacementState::Drain { since: Generation(5), at };
+    world.says(&expect![[r#"
+        goal-not-taken: r7 cannot be removed until every proxy stops sending it requests: n1 has not applied an instruction sent 40 s ago
+          fix: read the log of `orca server` on n1
+    "#]]);
+    world.observed.acknowledged.1 = Generation(5);
+    world.says(&expect!["nothing"]);
+    world.placement().state = PlacementState::Serve;
+    world.waiting = vec![Waiting::ForProxies];
+    world.says(&expect!["nothing"]);
+    world.sent = DesiredStateVersion { term: 1, count: 2 };
+    world.says(&expect![[r#"
+        goal-not-taken: waiting for the proxies to apply new routes: n1 has not applied an instruction sent 9 s ago
+          fix: read the log of `orca server` on n1
+    "#]]);
+}
+
+#[test]
+fn a_schedule_whose_last_run_failed_is_named() {
+    let mut world = World::new("");
+    let mut ended = |ending| {
+        let last = Some(LastRun { due: Timestamp(600_000), replica: Some(R7), ending });
+        let record = ScheduleRecord { last, ..ScheduleRecord::default() };
+        world.api().schedules.insert("*/10 * * * *".to_owned(), record);
+        text(world.why())
+    };
+    assert_eq!(ended(RunOutcome::Done), "nothing");
+    expect![[r#"
+        schedule-failed: it serves, but the last run of its schedule `*/10 * * * *` failed: it exited with code 3
+          it was due 1970-01-01 00:10 UTC on r7
+          fix: read its output: orca logs shop/api/r7
+    "#]]
+    .assert_eq(&ended(RunOutcome::Failed { reason: "it exited with code 3".to_owned() }));
+    // It depends on nothing that a schedule does.
+    world.waiting = vec![Waiting::ForDependency { service: Label::new("api").unwrap() }];
+    assert!(!text(world.why()).contains("schedule"), "only that it is not ready keeps others");
+}
+
+#[test]
+fn of_an_exit_and_a_rollback_the_later_one_is_told() {
+    let mut world = World::new("");
+    let report = world.report("api", R7, Phase::Ready);
+    (report.restarts, report.last_exit) = (1, Some(exit(137, &[])));
+    world.api().receipts.push_back(rolled_back(NOW));
+    assert!(text(world.why()).starts_with("rolled-back: it serves v1, because v2 was abandoned"));
+    world.api().receipts = [rolled_back(Timestamp(NOW.0 - 60_000))].into();
+    assert!(text(world.why()).starts_with("exited: it serves, but was restarted 12 s ago"));
+}
+
+#[test]
+fn clients_over_a_limit_of_the_service_are_told_of_while_they_are() {
+    let mut world = World::new("expose = [\"5432/tcp\"]\nrate_limit = { packets_per_second = 100 }\n");
+    let drops = BTreeMap::from([(DropReason::OverPacketLimit, 1234)]);
+    let traffic = PortTraffic { drops, limited: Some(NOW), ..PortTraffic::default() };
+    world.observed.facts.ports.insert("5432/tcp".to_owned().try_into().unwrap(), traffic);
+    world.observed.at = Timestamp(NOW.0 + 59_000);
+    world.says(&expect![[r#"
+        port-limited: it serves, but clients of 5432/tcp on node n1 send more than its `packets_per_second` allows
+          1234 packets were dropped for this since the port was exposed
+          fix: if they should be served, raise `packets_per_second` in the `rate_limit` of shop/api, and deploy it
+    "#]]);
+    world.observed.at = Timestamp(NOW.0 + 60_000);
+    world.says(&expect!["nothing"]);
+}
+
+#[test]
+fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
+    use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
+    use orca_model::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
+
+    let mut world = World::new("volume = [{ name = \"data\", path = \"/data\" }]");
+    let volume: VolumeName = "shop/data".parse().unwrap();
+    let record = VolumeRecord {
+        id: VolumeId(1),
+        kind: VolumeKind::Named,
+        node: N1,
+        location: Location::named(&volume),
+        generation: 1,
+        status: VolumeStatus::Ready,
+        created: NOW,
+        retained: Vec::new(),
+    };
+    world.state.volumes.insert(volume.clone(), record);
+    let last = Snapshot {
+        id: "0123456789abcdef".to_owned(),
+        volume: volume.clone(),
+        at: Timestamp(0),
+        bytes: 1,
+        added: 1,
+        resized: Vec::new(),
+        copied: CopyConsistency::Frozen,
+        why: None,
+        origin: None,
+    };
+    world.state.backups.volumes.entry(volume).or_default().last = Some(last);
+    let other = Node { name: "n2".to_owned(), ..world.state.nodes[&N1].clone() };
+    world.state.nodes.insert(NodeId(2), other);
+    world.waiting = vec![Waiting::ForNode { node: N1, last_heard: None }];
+    assert!(!text(world.why()).contains("backup"), "the node may only be slow");
+
+    world.state.nodes.get_mut(&N1).unwrap().dead = true;
+    let shown = text(world.why());
+    assert!(shown.contains("its newest backup is 01234567"), "{shown}");
+    assert!(shown.contains("orca node rm n1 --force, then orca backup restore shop/api --node n2"), "{shown}");
+}

@@ -1,0 +1,352 @@
+//! A cluster in which things go wrong. The state changes by commands, the leader's brain decides, and nodes report what
+//! their replicas do: so events, receipts, waiting reasons and diagnoses are those of a real cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_cluster::apply::Apply as _;
+use orca_cluster::leader::{Leader, LeaderAction};
+use orca_cluster::view::View;
+use orca_config::toml;
+use orca_config::toml::{SourceFile, render};
+use orca_diagnose::ask::{Facts, Line};
+use orca_diagnose::doctor;
+use orca_diagnose::why::explain_failure;
+use orca_model::command::put::PutServices;
+use orca_model::command::{Applied, Command, Entry, NewNode};
+use orca_model::event::Actor;
+use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::report::replica::{
+    Cause, Engine, Exit, ExitReason, Observed, Phase, ReplicaError, ReplicaReport, ReplicaUsage,
+};
+use orca_model::report::traffic::{Counters, ServiceTraffic};
+use orca_model::resource::{Cpu, Memory};
+use orca_model::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealedValue, SealingPublicKey, SecretName};
+use orca_model::state::{PlacementState, State};
+use orca_model::time::Timestamp;
+
+/// 2026-12-18 21:00 UTC.
+const START: Timestamp = Timestamp(1_797_627_600_000);
+const SECOND: Duration = Duration::from_secs(1);
+/// Longer spans are passed over, but for their first and last seconds.
+const LIVED: u64 = 200;
+
+/// What the replicas of a revision do.
+#[derive(Debug, Clone)]
+pub enum Way {
+    Well,
+    /// It cannot be started.
+    Never(Cause),
+    /// It runs, and this keeps it from being ready.
+    Unready(Cause),
+    /// Its process ends like this, again and again.
+    Exits(Exit),
+    /// It ended like this a minute ago, and serves again.
+    Restarted(Exit),
+}
+
+pub struct World {
+    state: Arc<State>,
+    leader: Leader,
+    index: u64,
+    pub now: Timestamp,
+    /// From which revision on.
+    ways: BTreeMap<ServiceName, Vec<(Revision, Way)>>,
+    /// Requests and errors in a second, from which revision on.
+    load: BTreeMap<ServiceName, Vec<(Revision, u64, u64)>>,
+    counted: BTreeMap<ServiceName, ServiceTraffic>,
+    away: BTreeSet<NodeId>,
+    seen: BTreeMap<NodeId, Observed>,
+    lines: BTreeMap<ServiceName, Vec<Line>>,
+}
+
+pub fn service(name: &str) -> ServiceName {
+    name.parse().expect("a service")
+}
+
+fn empty() -> Ciphertext {
+    Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) }
+}
+
+pub fn exit(code: i64, lines: &[&str]) -> Exit {
+    let last_lines = lines.iter().map(|line| (*line).to_owned()).collect();
+    Exit { at: START, code, out_of_memory: false, after_ms: 1_300, last_lines, ending: ExitReason::Own }
+}
+
+pub fn out_of_memory() -> Exit {
+    Exit { out_of_memory: true, after_ms: 95_000, ..exit(137, &["loading the catalogue"]) }
+}
+
+impl World {
+    pub fn new(nodes: &[&str]) -> World {
+        let state = Arc::new(State::default());
+        let leader = Leader::new(1, Arc::clone(&state), START, explain_failure);
+        let (ways, load, counted, away, seen, lines) = Default::default();
+        let mut world = World { state, leader, index: 0, now: START, ways, load, counted, away, seen, lines };
+        for name in nodes {
+            let key = SealingPublicKey(Opaque(vec![]));
+            world.apply(Command::Admit(NewNode::server(*name, format!("{name}:6880"), key)));
+        }
+        for node in world.state.nodes.keys() {
+            let mut seen = Observed::default();
+            seen.facts.memory = Memory(16 << 30);
+            seen.facts.memory_available = Memory(9 << 30);
+            seen.facts.disk_available = Memory(120 << 30);
+            seen.facts.cpu = Cpu(8_000);
+            seen.facts.architecture = "amd64".to_owned();
+            seen.facts.version = "0.4.0".to_owned();
+            seen.facts.proxy = vec!["0.0.0.0:80".parse().unwrap()];
+            seen.facts.containers = Engine::Ready { version: "28.0".to_owned() };
+            world.seen.insert(*node, seen);
+        }
+        world.pass(5);
+        world
+    }
+
+    /// Done by alice.
+    pub fn apply(&mut self, command: Command) {
+        let actor = Actor::Token { id: "aaaa2222".to_owned(), name: "alice".to_owned() };
+        self.apply_by(actor, command);
+    }
+
+    fn apply_by(&mut self, actor: Actor, command: Command) {
+        self.index += 1;
+        let entry = Entry { at: self.now, actor, source: None, command };
+        let applied = Arc::make_mut(&mut self.state).apply(self.index, entry);
+        assert!(!matches!(applied, Applied::Refused(_)), "{applied:?}");
+        self.leader.handle_state(Arc::new((*self.state).clone()), self.now);
+    }
+
+    pub fn secret(&mut self, name: &str) {
+        let name: SecretName = name.parse().unwrap();
+        let id = DataKeyId { scope: name.scope(), version: 1 };
+        if !self.state.data_keys.contains_key(&id) {
+            let key = SealedDataKey { id: id.clone(), root: 1, created: self.now, key: empty() };
+            self.apply(Command::NewDataKey { key, rotates: false });
+        }
+        let version = self.state.secrets.get(&name).map_or(0, |record| record.version) + 1;
+        let value = SealedValue { key: id, version, value: empty() };
+        self.apply(Command::SetSecret { name, version, value });
+    }
+
+    pub fn deploy(&mut self, project: &str, text: &str) {
+        let project: Label = project.parse().unwrap();
+        let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
+        let read = toml::project(&file, &project).unwrap_or_else(|problems| {
+            panic!("{}", problems.iter().map(|problem| render(problem, text, false)).collect::<String>())
+        });
+        self.apply(Command::PutServices(PutServices {
+            project,
+            services: read.services,
+            prune: false,
+            replace: true,
+            if_generation: None,
+            settings: None,
+            recalls: true,
+            images: BTreeMap::new(),
+            built: BTreeMap::new(),
+            addresses: true,
+        }));
+    }
+
+    pub fn settings(&mut self, text: &str) {
+        let file = SourceFile { name: "cluster.toml".to_owned(), text: text.to_owned() };
+        self.apply(Command::SetSettings(Box::new(toml::settings(&file).expect("settings"))));
+    }
+
+    /// What its replicas do from now on.
+    pub fn turns(&mut self, name: &str, way: Way) {
+        let revision = self.state.services.get(&service(name)).map_or(Revision(0), |deployed| deployed.template());
+        self.ways.entry(service(name)).or_default().push((revision, way));
+    }
+
+    /// What the replicas of the next revision do.
+    pub fn will(&mut self, name: &str, way: Way) {
+        let target = self.state.services.get(&service(name)).map_or(0, |deployed| deployed.target.0);
+        self.ways.entry(service(name)).or_default().push((Revision(target + 1), way));
+    }
+
+    /// Requests and errors in a second, of this revision on; of what runs now if it is not said to be the next.
+    pub fn gets(&mut self, name: &str, is_next: bool, requests: u64, errors: u64) {
+        let target = self.state.services.get(&service(name)).map_or(0, |deployed| deployed.target.0);
+        let revision = Revision(if is_next { target + 1 } else { target });
+        self.load.entry(service(name)).or_default().push((revision, requests, errors));
+    }
+
+    pub fn prints(&mut self, name: &str, lines: &[&str]) {
+        let at = self.now;
+        let lines = lines.iter().map(|text| Line { at, replica: None, text: (*text).to_owned() });
+        self.lines.entry(service(name)).or_default().extend(lines);
+    }
+
+    pub fn node(&self, name: &str) -> NodeId {
+        let found = self.state.nodes.iter().find(|(_, node)| node.name == name);
+        *found.expect("a node").0
+    }
+
+    /// Where the first replica of a service is.
+    pub fn node_of(&self, name: &str) -> NodeId {
+        let name = service(name);
+        self.state.placements_of(&name).next().expect("a replica").1.node
+    }
+
+    pub fn falls_silent(&mut self, node: NodeId) {
+        self.away.insert(node);
+    }
+
+    /// What a node says of itself.
+    pub fn says(&mut self, node: NodeId) -> &mut Observed {
+        self.seen.get_mut(&node).unwrap()
+    }
+
+    /// What no command does any more.
+    pub fn change_state(&mut self, change: impl FnOnce(&mut State)) {
+        change(Arc::make_mut(&mut self.state));
+        self.leader.handle_state(Arc::new((*self.state).clone()), self.now);
+    }
+
+    pub fn minutes(&mut self, minutes: u64) {
+        self.pass(minutes * 60);
+    }
+
+    pub fn hours(&mut self, hours: u64) {
+        self.pass(hours * 3600);
+    }
+
+    pub fn pass(&mut self, seconds: u64) {
+        let mut left = seconds;
+        while left > 0 {
+            // The middle of a long span is passed over.
+            let skips = if left == seconds.saturating_sub(LIVED) && left > LIVED { left - LIVED } else { 1 };
+            self.now = self.now + SECOND * u32::try_from(skips).unwrap();
+            left -= skips;
+            self.tick(skips);
+        }
+    }
+
+    fn tick(&mut self, seconds: u64) {
+        self.leader.handle_clock(self.now, self.now);
+        self.count(seconds);
+        let there: Vec<NodeId> = self.state.nodes.keys().filter(|node| !self.away.contains(node)).copied().collect();
+        if seconds > 1 {
+            there.iter().for_each(|node| self.leader.handle_contact(*node, self.now));
+        }
+        for node in there {
+            let report = self.report(node);
+            self.leader.handle_report(node, report, self.now);
+        }
+        self.leader.handle_timeout(self.now);
+        while let Some(order) = self.leader.poll_order() {
+            let LeaderAction::Propose(command) = order else { continue };
+            self.apply_by(Actor::Orca, command);
+            self.leader.handle_proposed(self.now);
+        }
+    }
+
+    fn count(&mut self, seconds: u64) {
+        for (name, load) in &self.load {
+            let serving =
+                self.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
+            let Some(revision) = serving.map(|(_, placement)| placement.revision).min() else { continue };
+            let Some((_, requests, errors)) = load.iter().rev().find(|(from, ..)| *from <= revision) else { continue };
+            let counters: &mut Counters =
+                self.counted.entry(name.clone()).or_default().revisions.entry(revision).or_default();
+            counters.requests += requests * seconds;
+            counters.statuses[1] += (requests - errors) * seconds;
+            counters.statuses[4] += errors * seconds;
+        }
+    }
+
+    fn report(&self, node: NodeId) -> Observed {
+        let mut seen = self.seen.get(&node).cloned().unwrap_or_default();
+        seen.at = self.now;
+        seen.traffic.at = self.now;
+        if let Some(sent) = self.leader.sent().get(&node) {
+            seen.acknowledged = *sent;
+        }
+        if node == NodeId(1) {
+            seen.traffic.services =
+                self.counted.iter().map(|(name, counted)| (name.clone(), Arc::new(counted.clone()))).collect();
+        }
+        let placed = self.state.placements.iter().filter(|(_, placement)| placement.node == node);
+        seen.replicas = placed.map(|(id, placement)| (*id, Arc::new(self.replica(*id, placement)))).collect();
+        seen
+    }
+
+    fn replica(&self, id: ReplicaId, placement: &orca_model::state::Placement) -> ReplicaReport {
+        let ways = self.ways.get(&placement.service);
+        let way = ways.and_then(|ways| ways.iter().rev().find(|(from, _)| *from <= placement.revision));
+        let way = way.map_or(Way::Well, |(_, way)| way.clone());
+        let port = self.state.services.get(&placement.service).and_then(|deployed| deployed.spec().port);
+        let mut report = ReplicaReport {
+            service: placement.service.clone(),
+            revision: placement.revision,
+            phase: Phase::Ready,
+            since: placement.since,
+            address: Some(([172, 18, 0, 2], port.unwrap_or(1)).into()),
+            digest: Some(format!("sha256:{}", "1".repeat(64))),
+            restarts: 0,
+            failures: 0,
+            last_exit: None,
+            trouble: None,
+            usage: ReplicaUsage { memory: Memory(100 << 20), cpu: Cpu(50) },
+            pulled: None,
+            pulling: None,
+            unasked: None,
+            ready_after_ms: Some(900),
+            on_trial: false,
+            runs: BTreeMap::new(),
+        };
+        let is_once = match placement.state {
+            PlacementState::Stop { .. } => return ReplicaReport { phase: Phase::Gone, ..report },
+            PlacementState::Prepare => return ReplicaReport { phase: Phase::Prepared, ..report },
+            PlacementState::Drain { .. } | PlacementState::Serve => false,
+            PlacementState::Once { .. } => true,
+        };
+        let trouble = |cause| Some(ReplicaError { at: self.now, cause, retry_at: None });
+        match way {
+            Way::Well if is_once => {
+                report.phase = Phase::Ended;
+                report.last_exit = Some(Exit { at: placement.since + SECOND, ..exit(0, &[]) });
+            }
+            Way::Well => {}
+            Way::Never(cause) => (report.phase, report.trouble) = (Phase::BackOff, trouble(cause)),
+            Way::Unready(cause) => (report.phase, report.trouble) = (Phase::Starting, trouble(cause)),
+            Way::Exits(exit) if is_once => {
+                report.phase = Phase::Ended;
+                report.last_exit = Some(Exit { at: placement.since + SECOND, ..exit });
+            }
+            Way::Exits(exit) => {
+                // Each time it waits twice as long.
+                let age = self.now.since(placement.since).as_secs();
+                let tries = (age / 5 + 1).ilog2();
+                let last = placement.since + Duration::from_secs(5 * ((1 << tries) - 1) + 1);
+                (report.failures, report.restarts) = (tries + 1, tries);
+                report.last_exit = Some(Exit { at: last, ..exit });
+                (report.phase, report.trouble) = (Phase::BackOff, trouble(Cause::Exited));
+            }
+            Way::Restarted(exit) => {
+                report.restarts = 1;
+                report.last_exit = Some(Exit { at: self.now - SECOND * 60, ..exit });
+            }
+        }
+        let _ = id;
+        report
+    }
+
+    /// What is known now.
+    pub fn facts(&self) -> Facts {
+        let view = View {
+            state: &self.state,
+            inventory: self.leader.inventory(),
+            sent: self.leader.sent(),
+            recent: self.leader.recent(),
+            now: self.now,
+        };
+        let mut facts = Facts::of(view, self.leader.waiting(), |_| true);
+        facts.lines.clone_from(&self.lines);
+        facts.findings = doctor::nodes(&self.state, self.leader.inventory(), self.now);
+        facts
+    }
+}

@@ -1,0 +1,321 @@
+//! Backups of volumes and of the cluster state: the replicated records, the schedule, and the work assigned to each
+//! node. The leader runs a backup outside its main loop, one node at a time, and records the result with an [`BackupUpdate`].
+//!
+//! All times are wall-clock times, because schedules use the wall clock.
+
+pub mod set;
+pub mod state;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use self::state::StateBackup;
+use crate::id::{Label, LabelError, NodeId, ServiceName, VolumeId};
+use crate::secret::SealedValue;
+use crate::spec::backup::Repository;
+use crate::time::Timestamp;
+
+/// Most characters of what is kept of a failure.
+pub const WHY_LENGTH_MAX: usize = 1_000;
+/// Characters of a snapshot's ID that people are shown, as `restic` does.
+pub const SHORT_ID_LENGTH: usize = 8;
+
+/// A named volume and its project: `shop/data`. In a repository it is the directory `/shop/data`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct VolumeName {
+    pub project: Label,
+    pub volume: Label,
+}
+
+/// One backup of one volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The repository's, in hexadecimal.
+    pub id: String,
+    pub volume: VolumeName,
+    pub at: Timestamp,
+    /// Of all its files.
+    pub bytes: u64,
+    /// That the repository grew by.
+    pub added: u64,
+    /// After a restore: files that changed while an earlier release read them, so that it recorded a wrong size.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resized: Vec<String>,
+    pub copied: CopyConsistency,
+    /// Why it is not [frozen](CopyConsistency::Frozen), if that was tried. The repository does not say it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub why: Option<String>,
+    /// Absent if an earlier release describes the snapshot, and in the state of a version 1 cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+}
+
+/// The source of a snapshot, from its host name and tags.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The cluster's name.
+    pub cluster: String,
+    /// Absent if the volume had no record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<Lineage>,
+    /// The number of snapshots in its [set]. Absent if an earlier release created it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<usize>,
+}
+
+/// Distinguishes the data that a volume name has referred to over time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Lineage {
+    pub id: VolumeId,
+    pub generation: u32,
+}
+
+/// The state of a volume while its files were read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CopyConsistency {
+    /// No container had the volume.
+    AtRest,
+    /// As [`InUse`](CopyConsistency::InUse), after the service's `before` command.
+    Prepared,
+    /// The files of all volumes of the service are from one instant, at which its containers were paused.
+    Frozen,
+    /// Services kept writing while the files were read, so the copy can be inconsistent.
+    InUse,
+}
+
+/// The operations that `[backup]` can schedule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Schedulable {
+    Backup,
+    Drill,
+}
+
+/// The backup records of a cluster.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Backups {
+    /// The repository's password, sealed by a data key of the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<SealedValue>,
+    /// Due times up to this one are decided.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub begun: BTreeMap<Schedulable, Timestamp>,
+    /// Where each node has made backups since `repository` was set.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub written: BTreeMap<NodeId, Repository>,
+    /// Services that a restore under way has stopped, or is about to. They start again whatever becomes of it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped: BTreeSet<ServiceName>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<VolumeName, Record>,
+    /// Of the cluster's own state.
+    #[serde(default, skip_serializing_if = "Record::is_empty")]
+    pub state: Record<StateBackup>,
+}
+
+/// The latest backup results of a volume, or of the cluster state if `B` is [`StateBackup`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record<B = Snapshot> {
+    /// The newest that was made.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last: Option<B>,
+    /// Why the last attempt made none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<BackupFailure>,
+    /// How the last restore on trial went.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drill: Option<Drill>,
+    /// Its node was lost with all others, and nothing was restored yet: a backup of what is there now would take the place
+    /// of the last good one. Never set for the cluster state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lost: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupFailure {
+    pub at: Timestamp,
+    pub why: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drill {
+    pub at: Timestamp,
+    /// What was restored, and when it had been made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<(String, Timestamp)>,
+    pub took_ms: u64,
+    /// Why it cannot be restored; absent if it can.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub why: Option<String>,
+}
+
+/// The result of a backup operation, as a log entry.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupUpdate {
+    Key(SealedValue),
+    /// What was due by this time has been done, or has failed.
+    Begin {
+        what: Schedulable,
+        at: Timestamp,
+    },
+    /// The node has made a backup there.
+    Written {
+        node: NodeId,
+        repository: Repository,
+    },
+    /// A restore is about to stop these, and no others; with none, it has ended.
+    Stopping(BTreeSet<ServiceName>),
+    /// The leader that restored is lost: what it had stopped starts again.
+    Resume,
+    Made(Snapshot),
+    Failed {
+        volume: VolumeName,
+        why: String,
+    },
+    Drilled {
+        volume: VolumeName,
+        drill: Drill,
+    },
+    Restored {
+        service: ServiceName,
+        snapshots: Vec<Snapshot>,
+    },
+    StateMade(StateBackup),
+    StateFailed {
+        why: String,
+    },
+    StateDrilled(Drill),
+}
+
+impl Backups {
+    pub fn is_empty(&self) -> bool {
+        *self == Backups::default()
+    }
+
+    /// Whether the node must find a repository there. If it is missing, so is its disk, and a new one would be on another.
+    pub fn expects(&self, node: NodeId, repository: &Repository) -> bool {
+        match repository {
+            Repository::Directory(_) => self.written.get(&node) == Some(repository),
+            // All see the same.
+            Repository::S3 { .. } => self.written.values().any(|written| written == repository),
+        }
+    }
+}
+
+impl<B> Default for Record<B> {
+    fn default() -> Self {
+        Record { last: None, failure: None, drill: None, lost: false }
+    }
+}
+
+impl<B> Record<B> {
+    pub fn is_empty(&self) -> bool {
+        self.last.is_none() && self.failure.is_none() && self.drill.is_none() && !self.lost
+    }
+
+    /// The failure that needs an operator's attention, if any.
+    pub fn trouble(&self) -> Option<&str> {
+        let drill = self.drill.as_ref().and_then(|drill| drill.why.as_deref());
+        self.failure.as_ref().map(|failure| failure.why.as_str()).or(drill)
+    }
+}
+
+impl fmt::Display for VolumeName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.project, self.volume)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VolumeNameError {
+    #[error("`{0}` is not a volume name; use PROJECT/VOLUME, such as shop/data")]
+    Form(String),
+    #[error(transparent)]
+    Label(#[from] LabelError),
+}
+
+impl FromStr for VolumeName {
+    type Err = VolumeNameError;
+    fn from_str(text: &str) -> Result<VolumeName, VolumeNameError> {
+        let (project, volume) = text.split_once('/').ok_or_else(|| VolumeNameError::Form(text.to_owned()))?;
+        Ok(VolumeName { project: Label::new(project)?, volume: Label::new(volume)? })
+    }
+}
+
+impl TryFrom<String> for VolumeName {
+    type Error = VolumeNameError;
+    fn try_from(text: String) -> Result<VolumeName, VolumeNameError> {
+        text.parse()
+    }
+}
+
+impl From<VolumeName> for String {
+    fn from(name: VolumeName) -> String {
+        name.to_string()
+    }
+}
+
+impl CopyConsistency {
+    pub const ALL: [CopyConsistency; 4] =
+        [CopyConsistency::AtRest, CopyConsistency::Prepared, CopyConsistency::Frozen, CopyConsistency::InUse];
+
+    pub fn is_point_in_time(self) -> bool {
+        match self {
+            CopyConsistency::AtRest | CopyConsistency::Frozen => true,
+            CopyConsistency::Prepared | CopyConsistency::InUse => false,
+        }
+    }
+
+    /// As a repository's tag has it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            CopyConsistency::AtRest => "at-rest",
+            CopyConsistency::Prepared => "prepared",
+            CopyConsistency::Frozen => "frozen",
+            CopyConsistency::InUse => "in-use",
+        }
+    }
+}
+
+impl fmt::Display for CopyConsistency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            CopyConsistency::AtRest => "copied at rest",
+            CopyConsistency::Prepared => "copied after the service's backup command",
+            CopyConsistency::Frozen => "copied at a single point in time",
+            CopyConsistency::InUse => "copied while in use",
+        })
+    }
+}
+
+impl Snapshot {
+    /// Whether an ID can begin like this.
+    pub fn is_id(text: &str) -> bool {
+        !text.is_empty() && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    }
+
+    /// How it was copied, and why in no better way.
+    pub fn manner(&self) -> String {
+        match &self.why {
+            Some(why) => format!("{}, because {why}", self.copied),
+            None => self.copied.to_string(),
+        }
+    }
+
+    /// The warning for a copy that is not point-in-time.
+    pub fn warning(&self) -> Option<String> {
+        let why = self.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        (!self.copied.is_point_in_time()).then(|| format!("not a point-in-time copy{why}"))
+    }
+
+    /// As much of its ID as people need.
+    pub fn short_id(&self) -> &str {
+        self.id.get(..SHORT_ID_LENGTH).unwrap_or(&self.id)
+    }
+}

@@ -1,0 +1,277 @@
+//! A set is the snapshots that one run took of a service's volumes. They have the same cluster and time. This module decides
+//! which set a restore uses, and which snapshots retention must keep.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Snapshot, VolumeName};
+use crate::time::Timestamp;
+
+/// The request of a restore or a drill.
+#[derive(Debug, Clone, Copy)]
+pub struct SnapshotQuery<'a> {
+    /// The volumes of the service.
+    pub volumes: &'a BTreeSet<VolumeName>,
+    /// Those among them that have no data on the target node.
+    pub required: &'a BTreeSet<VolumeName>,
+    /// A prefix of the ID of any snapshot in the set. The default is the newest set.
+    pub id: Option<&'a str>,
+    /// The cluster's name.
+    pub cluster: &'a str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Selection {
+    pub snapshots: Vec<Snapshot>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unavailable {
+    #[error("there is no backup of {0}")]
+    NoBackup(VolumeName),
+    #[error("there is no backup {0}")]
+    UnknownId(String),
+    #[error("more than one backup ID starts with {0}")]
+    AmbiguousId(String),
+    #[error("backup {id} belongs to {volume}, which is not a volume of this service")]
+    OtherVolume { id: String, volume: VolumeName },
+}
+
+/// The cluster and the time.
+type Key<'a> = (Option<&'a str>, Timestamp);
+
+fn key(snapshot: &Snapshot) -> Key<'_> {
+    (snapshot.origin.as_ref().map(|origin| origin.cluster.as_str()), snapshot.at)
+}
+
+/// Absent for a snapshot of an earlier release, which copied each volume at its own time.
+fn set_size(snapshot: &Snapshot) -> Option<usize> {
+    snapshot.origin.as_ref()?.volumes
+}
+
+/// The volumes in each set.
+struct Sets<'a>(BTreeMap<Key<'a>, BTreeSet<&'a VolumeName>>);
+
+impl<'a> Sets<'a> {
+    fn of(snapshots: &'a [Snapshot]) -> Sets<'a> {
+        let mut sets = BTreeMap::<_, BTreeSet<_>>::new();
+        for snapshot in snapshots {
+            sets.entry(key(snapshot)).or_default().insert(&snapshot.volume);
+        }
+        Sets(sets)
+    }
+
+    /// False if the run was interrupted between two volumes.
+    fn is_complete(&self, snapshot: &'a Snapshot) -> bool {
+        set_size(snapshot).is_none_or(|size| self.0[&key(snapshot)].len() >= size)
+    }
+
+    fn has_all(&self, snapshot: &'a Snapshot, volumes: &BTreeSet<VolumeName>) -> bool {
+        volumes.iter().all(|volume| self.0[&key(snapshot)].contains(volume))
+    }
+}
+
+/// Chooses the snapshots to restore from all that the repository has.
+pub fn select(all: &[Snapshot], wanted: SnapshotQuery<'_>) -> Result<Selection, Unavailable> {
+    let sets = Sets::of(all);
+    let own: Vec<&Snapshot> = all.iter().filter(|snapshot| wanted.volumes.contains(&snapshot.volume)).collect();
+    // Another cluster may have newer backups of a volume that only has the same name.
+    let is_local = |snapshot: &Snapshot| key(snapshot).0.is_none_or(|cluster| cluster == wanted.cluster);
+    let anchor = match wanted.id {
+        Some(id) => by_id(all, id, wanted.volumes)?,
+        None => {
+            let rank = |one: &&Snapshot| {
+                let has_required = set_size(one).is_none() || sets.has_all(one, wanted.required);
+                (is_local(one), has_required, sets.is_complete(one), one.at)
+            };
+            match (own.iter().copied().max_by_key(rank), wanted.required.first().or(wanted.volumes.first())) {
+                (Some(newest), _) => newest,
+                (None, Some(volume)) => return Err(Unavailable::NoBackup(volume.clone())),
+                (None, None) => return Ok(Selection { snapshots: Vec::new(), warnings: Vec::new() }),
+            }
+        }
+    };
+
+    let (mut snapshots, mut warnings) = (Vec::new(), Vec::new());
+    for volume in wanted.volumes {
+        let of_volume = || own.iter().copied().filter(|snapshot| snapshot.volume == *volume);
+        let mut in_set = of_volume().filter(|snapshot| key(snapshot) == key(anchor));
+        let in_set = if anchor.volume == *volume { Some(anchor) } else { in_set.next() };
+        let is_required = wanted.required.contains(volume);
+        let takes_newest = is_required || (wanted.id.is_none() && set_size(anchor).is_none());
+        let newest = of_volume().max_by_key(|snapshot| (is_local(snapshot), snapshot.at)).filter(|_| takes_newest);
+        let chosen = match (in_set, newest) {
+            (Some(snapshot), _) => snapshot,
+            (None, Some(newest)) => {
+                warnings.push(format!("the backups of {volume} and {} were taken at different times", anchor.volume));
+                newest
+            }
+            (None, None) if is_required => return Err(Unavailable::NoBackup(volume.clone())),
+            (None, None) => {
+                warnings.push(format!("{volume} is not in this backup and is not restored"));
+                continue;
+            }
+        };
+        if let Some(warning) = chosen.warning() {
+            let exact = of_volume().filter(|other| other.copied.is_point_in_time() && key(other).0 == key(chosen).0);
+            let advice = exact.max_by_key(|other| other.at).map(|other| {
+                format!(
+                    "; the newest point-in-time copy is `--snapshot {}`, taken {}",
+                    other.short_id(),
+                    other.at.to_minute()
+                )
+            });
+            warnings.push(format!(
+                "backup {} of {volume} is {warning}{}",
+                chosen.short_id(),
+                advice.unwrap_or_default()
+            ));
+        }
+        snapshots.push(chosen.clone());
+    }
+    Ok(Selection { snapshots, warnings })
+}
+
+fn by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &BTreeSet<VolumeName>) -> Result<&'a Snapshot, Unavailable> {
+    let mut found = all.iter().filter(|snapshot| snapshot.id.starts_with(id));
+    match (found.next(), found.next()) {
+        (None, _) => Err(Unavailable::UnknownId(id.to_owned())),
+        (Some(_), Some(_)) => Err(Unavailable::AmbiguousId(id.to_owned())),
+        (Some(one), None) if volumes.contains(&one.volume) => Ok(one),
+        (Some(one), None) => Err(Unavailable::OtherVolume { id: id.to_owned(), volume: one.volume.clone() }),
+    }
+}
+
+/// The IDs that retention keeps regardless of `keep`: the newest snapshot and the newest good one of each volume, identity and
+/// generation, with the rest of their sets. The snapshots of a volume that have no identity count as one generation.
+///
+/// An empty snapshot is not good if another has data: a host directory whose disk is not mounted keeps its identity.
+pub fn protected(all: &[Snapshot]) -> BTreeSet<String> {
+    let sets = Sets::of(all);
+    let mut generations = BTreeMap::<_, Vec<&Snapshot>>::new();
+    for snapshot in all {
+        let lineage = snapshot.origin.as_ref().and_then(|origin| origin.lineage);
+        generations.entry((&snapshot.volume, lineage)).or_default().push(snapshot);
+    }
+    let mut kept = BTreeSet::new();
+    for snapshots in generations.values() {
+        let newest = snapshots.iter().max_by_key(|one| one.at);
+        let good = snapshots
+            .iter()
+            .max_by_key(|one| (one.bytes > 0, sets.is_complete(one), one.copied.is_point_in_time(), one.at));
+        kept.extend(newest.into_iter().chain(good).map(|snapshot| key(snapshot)));
+    }
+    all.iter().filter(|snapshot| kept.contains(&key(snapshot))).map(|snapshot| snapshot.id.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::{CopyConsistency, Lineage, Origin};
+    use crate::id::VolumeId;
+
+    /// A set of the cluster `prod` with one volume for each letter. An ID is the letter and the time.
+    fn set(at: u64, letters: &str) -> Vec<Snapshot> {
+        let lineage = Some(Lineage { id: VolumeId(1), generation: 1 });
+        let snapshot = |letter: char| Snapshot {
+            id: format!("{letter}{at}"),
+            volume: format!("shop/{letter}").parse().unwrap(),
+            at: Timestamp(at),
+            bytes: 1,
+            added: 1,
+            resized: Vec::new(),
+            copied: CopyConsistency::Frozen,
+            why: None,
+            origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(letters.len()) }),
+        };
+        letters.chars().map(snapshot).collect()
+    }
+
+    fn with(mut set: Vec<Snapshot>, change: impl Fn(&mut Origin)) -> Vec<Snapshot> {
+        set.iter_mut().for_each(|snapshot| change(snapshot.origin.as_mut().unwrap()));
+        set
+    }
+
+    fn untagged(at: u64, letter: &str) -> Vec<Snapshot> {
+        with(set(at, letter), |origin| (origin.lineage, origin.volumes) = (None, None))
+    }
+
+    fn in_use(set: Vec<Snapshot>) -> Vec<Snapshot> {
+        set.into_iter().map(|snapshot| Snapshot { copied: CopyConsistency::InUse, ..snapshot }).collect()
+    }
+
+    /// The IDs and warnings for a service with the volumes `a` and `b`.
+    fn selected(sets: &[Vec<Snapshot>], required: &str, id: Option<&str>) -> String {
+        let names = |letters: &str| set(0, letters).into_iter().map(|snapshot| snapshot.volume).collect();
+        let wanted = SnapshotQuery { volumes: &names("ab"), required: &names(required), id, cluster: "prod" };
+        match select(&sets.concat(), wanted) {
+            Ok(Selection { snapshots, warnings }) => {
+                Vec::from_iter(snapshots.into_iter().map(|snapshot| snapshot.id).chain(warnings)).join(", ")
+            }
+            Err(error) => error.to_string(),
+        }
+    }
+
+    fn kept(sets: &[Vec<Snapshot>]) -> String {
+        Vec::from_iter(protected(&sets.concat())).join(" ")
+    }
+
+    #[test]
+    fn a_restore_takes_all_volumes_from_one_set() {
+        let sets = [set(1, "ab"), set(2, "ab"), set(3, "c")];
+        assert_eq!(selected(&sets, "", None), "a2, b2");
+        assert_eq!(selected(&sets, "", Some("b1")), "a1, b1");
+        assert_eq!(selected(&sets, "", Some("a")), "more than one backup ID starts with a");
+        assert_eq!(selected(&sets, "", Some("f")), "there is no backup f");
+        assert_eq!(selected(&sets, "", Some("c")), "backup c belongs to shop/c, which is not a volume of this service");
+        assert_eq!(selected(&[], "", None), "there is no backup of shop/a");
+    }
+
+    #[test]
+    fn an_excluded_volume_is_left_alone_unless_its_data_is_gone() {
+        let sets = [set(1, "ab"), set(2, "a")];
+        assert_eq!(selected(&sets, "", None), "a2, shop/b is not in this backup and is not restored");
+        assert_eq!(selected(&sets, "b", None), "a1, b1");
+        assert_eq!(selected(&sets[1..], "b", None), "there is no backup of shop/b");
+    }
+
+    #[test]
+    fn interrupted_runs_and_other_clusters_are_used_only_if_there_is_nothing_else() {
+        let interrupted = set(2, "ab")[..1].to_vec();
+        let foreign = with(set(3, "ab"), |origin| origin.cluster = "test".to_owned());
+        assert_eq!(selected(&[set(1, "ab"), interrupted, foreign.clone()], "", None), "a1, b1");
+        assert_eq!(selected(&[foreign], "ab", None), "a3, b3");
+    }
+
+    #[test]
+    fn backups_of_earlier_releases_and_inexact_copies_are_restored_with_a_warning() {
+        let earlier = [untagged(1, "a"), untagged(2, "b"), untagged(3, "a"), untagged(4, "b")];
+        assert_eq!(
+            selected(&earlier, "", None),
+            "a3, b4, the backups of shop/a and shop/b were taken at different times"
+        );
+        let warned = selected(&[set(1, "ab"), in_use(set(2, "ab"))], "", None);
+        assert!(warned.starts_with("a2, b2, backup a2 of shop/a is not a point-in-time copy"), "{warned}");
+        assert!(warned.contains("`--snapshot a1`"), "{warned}");
+    }
+
+    #[test]
+    fn retention_keeps_the_last_backup_with_data_of_a_volume_that_became_empty() {
+        let empty = |at| Vec::from_iter(set(at, "a").into_iter().map(|snapshot| Snapshot { bytes: 0, ..snapshot }));
+        assert_eq!(kept(&[set(1, "a"), set(2, "a"), empty(3), empty(4)]), "a2 a4");
+        assert_eq!(kept(&[empty(1), empty(2)]), "a2");
+    }
+
+    #[test]
+    fn retention_keeps_the_last_good_set_of_every_identity_and_generation() {
+        let of = |at, id, generation| {
+            with(set(at, "a"), |origin| origin.lineage = Some(Lineage { id: VolumeId(id), generation }))
+        };
+        let history =
+            [untagged(1, "a"), untagged(2, "a"), of(3, 1, 1), of(4, 1, 1), of(5, 1, 2), of(6, 2, 1), of(7, 2, 1)];
+        assert_eq!(kept(&history), "a2 a4 a5 a7");
+        assert_eq!(kept(&[set(1, "a"), set(2, "a"), in_use(set(3, "a")), in_use(set(4, "a"))]), "a2 a4");
+        assert_eq!(kept(&[set(1, "ab"), set(2, "ab"), set(3, "a"), set(4, "a")]), "a2 a4 b2");
+        assert_eq!(kept(&[set(1, "ab"), set(2, "ab")[..1].to_vec()]), "a1 a2 b1");
+    }
+}

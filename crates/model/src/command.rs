@@ -1,0 +1,463 @@
+//! The entries of the Raft log and their results. A command is the only way to change the
+//! [`State`](crate::state::State), and `orca_cluster::apply` executes it.
+
+pub mod put;
+pub mod requirement;
+pub mod step;
+pub mod volume;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use self::put::{PutOutcome, PutPreview, PutServices};
+use self::step::Step;
+use self::volume::{VolumeRefusal, VolumeUpdate};
+use crate::certificate::CertificateUpdate;
+use crate::event::{Actor, DeliveryCursors, EventKind};
+use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use crate::limit::{Excess, Limits};
+use crate::secret::{DataKeyId, Sealed, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName, TokenId};
+use crate::spec::size::TooLong;
+use crate::spec::{Allowance, ExposedPort, Exposure, Host, Route, Settings};
+use crate::state::preview::PreviewError;
+use crate::state::{Availability, JoinToken, NodeRole, Token};
+use crate::time::Timestamp;
+use crate::version::ClusterVersion;
+use crate::webhook::WebhookUpdate;
+
+impl From<VolumeRefusal> for Refusal {
+    fn from(refusal: VolumeRefusal) -> Refusal {
+        Refusal::Volume(refusal)
+    }
+}
+
+/// A command with the inputs that must be identical on every server: the proposer's time and the actor.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Entry {
+    /// The steady time of its proposer.
+    pub at: Timestamp,
+    pub actor: Actor,
+    /// The address the request came from.
+    pub source: Option<String>,
+    pub command: Command,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Command {
+    Found(Box<BootstrapConfig>),
+    Admit(NewNode),
+    CreateJoinToken {
+        id: TokenId,
+        token: JoinToken,
+    },
+    /// What is wanted of a node from now on; [`Availability::Leave`] ends in its removal.
+    SetNodeDuty {
+        node: NodeId,
+        duty: Availability,
+    },
+    /// It is a member no more, and what it ran is given up.
+    RemoveNode {
+        node: NodeId,
+    },
+    /// A node is reached elsewhere from now on.
+    MoveNode {
+        node: NodeId,
+        address: String,
+    },
+    /// Move these replicas to these nodes, if the state is still the one that the plan was made from.
+    Rebalance {
+        parent: Generation,
+        targets: BTreeMap<ReplicaId, NodeId>,
+    },
+    SetSettings(Box<Settings>),
+    PutServices(PutServices),
+    Scale {
+        service: ServiceName,
+        replicas: u32,
+    },
+    Stop {
+        service: ServiceName,
+    },
+    Start {
+        service: ServiceName,
+    },
+    /// New replicas of the same specification; with `pull`, of whatever the image's name means now.
+    Restart {
+        service: ServiceName,
+        pull: bool,
+    },
+    Remove {
+        service: ServiceName,
+        volumes: bool,
+    },
+    /// A job, or with `command` that in a container of its own; see [`Attempts`](crate::state::attempt::Attempts).
+    RunOnce {
+        service: ServiceName,
+        command: Vec<String>,
+    },
+    /// As [`RunOnce`](Command::RunOnce), for a client that receives the output directly.
+    RunAttached {
+        service: ServiceName,
+        command: Vec<String>,
+    },
+    /// An attempt is to stop before its end.
+    StopAttempt {
+        service: ServiceName,
+        attempt: u64,
+    },
+    /// Let the canary (or blue-green's new replicas) take over now.
+    Promote {
+        service: ServiceName,
+    },
+    /// Out of the rollout that runs, or back to this revision. Which one is the default is for
+    /// [`Deployed::previous`] to say before this is proposed.
+    Rollback {
+        service: ServiceName,
+        to: Option<Revision>,
+    },
+    /// What the leader decided, if the state is still the one it decided on.
+    Adopt {
+        parent: Generation,
+        steps: Vec<Step>,
+        announcements: Vec<Announcement>,
+    },
+    /// As entries of earlier versions have it: without an event. Now it is `NewDataKey`.
+    AddDataKey(SealedDataKey),
+    /// The next data key of a scope; with `rotates`, what older ones have sealed is to be sealed anew by it.
+    NewDataKey {
+        key: SealedDataKey,
+        rotates: bool,
+    },
+    SetSecret {
+        name: SecretName,
+        version: u32,
+        value: SealedValue,
+    },
+    RemoveSecret {
+        name: SecretName,
+        /// Refuse while a service refers to it; entries of earlier versions do not ask for that.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        if_unused: bool,
+    },
+    /// A scope's secrets under a new data key, all at once, as entries of earlier versions have it. All of them, as of
+    /// these versions, or it is refused.
+    RotateDataKey {
+        key: SealedDataKey,
+        values: BTreeMap<SecretName, SealedValue>,
+    },
+    /// Some secrets under this data key, which is there. One that has another version by now stays as it is.
+    ResealSecrets {
+        key: DataKeyId,
+        values: BTreeMap<SecretName, SealedValue>,
+    },
+    /// The older data keys of the scope go; refused while one of them is in use.
+    FinishRotation {
+        key: DataKeyId,
+    },
+    CreateToken {
+        id: TokenId,
+        token: Token,
+    },
+    RevokeToken {
+        id: TokenId,
+    },
+    /// What has come of the certificates.
+    Certificate(Box<CertificateUpdate>),
+    /// What has come of the webhooks.
+    Webhook(Box<WebhookUpdate>),
+    /// A copy of a project, for a limited time; or what it is to be from now on.
+    PutPreview(Box<PutPreview>),
+    RemovePreview {
+        project: Label,
+    },
+    /// What has come of backups.
+    Backup(Box<crate::backup::BackupUpdate>),
+    /// Moves, replaces or deletes copies of volumes.
+    Volume(VolumeUpdate),
+    /// Only an event: somebody was refused, a replica exited.
+    Announce(Vec<Announcement>),
+    /// Those who get events outside the cluster are done with all up to these.
+    Notified(DeliveryCursors),
+    /// Every node of the state at `parent` supports this version.
+    RaiseVersion {
+        parent: Generation,
+        to: ClusterVersion,
+    },
+    /// The command within, if what it makes stays within these limits.
+    Limited {
+        limits: Limits,
+        command: Box<Command>,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct BootstrapConfig {
+    pub id: String,
+    pub name: Label,
+    pub ca_certificate: String,
+    pub ca_key: SealedValue,
+    pub root: SealedRoot,
+    pub data_key: SealedDataKey,
+    /// The first administrator's.
+    pub token: (TokenId, Token),
+    pub node: NewNode,
+    #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
+    pub version: ClusterVersion,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct NewNode {
+    pub name: String,
+    /// `host:port` of its QUIC plane; of an agent, which has none, where it joined from.
+    pub address: String,
+    pub sealing_key: SealingPublicKey,
+    #[serde(default, skip_serializing_if = "NodeRole::is_default")]
+    pub role: NodeRole,
+    /// The token that it joins with; the founder has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<TokenId>,
+    /// The root key of the vault, sealed to it; only a server needs it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub root: Option<Sealed>,
+}
+
+impl NewNode {
+    pub fn server(name: impl Into<String>, address: impl Into<String>, sealing_key: SealingPublicKey) -> NewNode {
+        let (role, token, root) = (NodeRole::Server, None, None);
+        NewNode { name: name.into(), address: address.into(), sealing_key, role, token, root }
+    }
+}
+
+/// An event without the fields that `apply` fills in.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Announcement {
+    pub kind: EventKind,
+    pub service: Option<ServiceName>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<ReplicaId>,
+    pub text: String,
+}
+
+/// The result of a command.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Applied {
+    /// It changed the state to this generation.
+    Done {
+        generation: Generation,
+        detail: Detail,
+    },
+    /// The state already matched the request; nothing changed.
+    Unchanged {
+        generation: Generation,
+    },
+    Refused(Refusal),
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Detail {
+    None,
+    Node(NodeId),
+    Put(PutOutcome),
+    Revision(Revision),
+    /// The number of the attempt that was asked for.
+    Attempt(u64),
+}
+
+/// Why a command changed nothing.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum Refusal {
+    #[error("there is no service {0}")]
+    NoService(ServiceName),
+    #[error("{service} has no revision {revision}; `orca history {service}` lists them")]
+    NoRevision { service: ServiceName, revision: Revision },
+    #[error("{0} has no earlier revision to roll back to")]
+    NothingBefore(ServiceName),
+    #[error("there is no secret {0}")]
+    NoSecret(SecretName),
+    #[error("there is no token {0}")]
+    NoToken(TokenId),
+    #[error("there is no node {0}")]
+    NoNode(NodeId),
+    #[error(
+        "a node named {name} already exists; choose another name with --name, or remove that node first: orca node rm \
+         {name}"
+    )]
+    NodeNameTaken { name: String },
+    #[error(
+        "this join token was used by node {by} and is valid only once; create another with `orca token create --join`"
+    )]
+    JoinTokenUsed { by: String },
+    #[error("this join token has expired; create another with `orca token create --join`")]
+    JoinTokenExpired,
+    #[error("{0} is the last server and cannot be removed")]
+    LastServer(String),
+    #[error(
+        "the cluster has changed since the plan was created: it is at index {now}, and the plan is for index {planned}"
+    )]
+    Moved { planned: Generation, now: Generation },
+    #[error(
+        "{service} is being rolled out to {to}; wait for it, undo it with `orca rollback {service}`, or replace it \
+         with `orca deploy --replace`"
+    )]
+    Busy { service: ServiceName, to: Revision, since: Timestamp },
+    #[error("{service} cannot be scaled to {replicas}: {reason}")]
+    CannotScale { service: ServiceName, replicas: u32, reason: String },
+    #[error("{service} cannot run this: {reason}")]
+    CannotRun { service: ServiceName, reason: String },
+    #[error("{0} is being removed; deploy it again when the removal is done")]
+    Removing(ServiceName),
+    #[error("{route} is already routed to {owner}; give {service} another domain or path")]
+    RouteTaken { service: ServiceName, route: Route, owner: ServiceName },
+    #[error("{port} is already exposed by {owner}; {}", Exposure::ELSEWHERE)]
+    PortTaken { service: ServiceName, port: ExposedPort, owner: ServiceName },
+    #[error("{}", MissingSecrets(.missing))]
+    SecretsMissing { missing: Vec<(ServiceName, String)> },
+    #[error("{service} cannot be started: {too_long}; {}", TooLong::HINT)]
+    TooLong { service: ServiceName, too_long: TooLong },
+    #[error(
+        "{service} cannot get a certificate for {host}: a wildcard requires a DNS challenge, which is not supported \
+         yet; {WILDCARD_HINT}"
+    )]
+    NoCertificate { service: ServiceName, host: Box<Host> },
+    #[error("{service} depends on `{needs}`, which is not a service of its project")]
+    NoDependency { service: ServiceName, needs: Label },
+    #[error("{0} is not waiting for a promotion")]
+    NothingToPromote(ServiceName),
+    #[error("secret {name} is used by {}; first deploy these services without it", Joined(.by, ", "))]
+    SecretInUse { name: SecretName, by: Vec<ServiceName> },
+    #[error("{}", host_taken(.service, .host, .owner, .held))]
+    HostTaken { service: ServiceName, host: Box<Host>, owner: ServiceName, held: Box<Host> },
+    #[error("{host} is the host name of this cluster's API; a token limited to {} cannot claim it", .service.project)]
+    HostOfCluster { service: ServiceName, host: Box<Host> },
+    /// Never of an entry of the log: what may be asked for is judged before it is proposed.
+    #[error("{service} needs {}, which this cluster does not allow", .wanted.in_words())]
+    HostForbidden { service: ServiceName, wanted: Allowance },
+    #[error("another client changed secret {name} at the same time; try again")]
+    SecretMoved { name: SecretName },
+    #[error("the data key {0} is unknown")]
+    NoDataKey(DataKeyId),
+    #[error("another client created data key {0} at the same time; try again")]
+    DataKeyTaken(DataKeyId),
+    #[error("no certificate for {host} is being ordered")]
+    NoOrder { host: String },
+    #[error("the cluster already exists")]
+    Founded,
+    #[error("{0}")]
+    TooMuch(Excess),
+    #[error("the last administrator's token cannot be revoked; create another one first")]
+    LastAdmin,
+    #[error("there is no webhook {0}")]
+    NoWebhook(String),
+    #[error("webhook {0} already exists; remove it first: orca webhooks rm {0}")]
+    WebhookTaken(String),
+    #[error("a cluster can have at most {} webhooks; remove one with `orca webhooks rm`", crate::webhook::WEBHOOKS_MAX)]
+    TooManyWebhooks,
+    #[error("{0}")]
+    Preview(PreviewError),
+    #[error("{0}")]
+    Volume(VolumeRefusal),
+    /// Each for a reason of its own.
+    #[error("{}", Joined(.0, "; "))]
+    Several(Vec<Refusal>),
+}
+
+/// What to do instead of a wildcard whose certificate should come from an authority.
+pub const WILDCARD_HINT: &str =
+    "list each host in `domains`, or give `tls` your own certificate; `tls = \"off\"` is HTTP only";
+
+/// All of these, with this between them.
+struct Joined<'a, T>(&'a [T], &'a str);
+
+impl<T: std::fmt::Display> std::fmt::Display for Joined<'_, T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        for (at, one) in self.0.iter().enumerate() {
+            let between = if at > 0 { self.1 } else { "" };
+            write!(f, "{between}{one}")?;
+        }
+        Ok(())
+    }
+}
+
+struct MissingSecrets<'a>(&'a [(ServiceName, String)]);
+
+impl std::fmt::Display for MissingSecrets<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        for (at, (service, name)) in self.0.iter().enumerate() {
+            if at > 0 {
+                f.write_str("; ")?;
+            }
+            let project = &service.project;
+            write!(
+                f,
+                "{service} needs secret {name}, which is not set: `orca secrets set {name} --project {project}`"
+            )?;
+        }
+        Ok(())
+    }
+}
+
+impl Limits {
+    /// The command as people's changes are proposed: within these limits, if it can make anything more.
+    pub fn hold(&self, command: Command) -> Command {
+        match command {
+            Command::PutServices(_)
+            | Command::PutPreview(_)
+            | Command::Scale { .. }
+            | Command::Restart { .. }
+            | Command::Rollback { .. }
+            | Command::SetSecret { .. }
+            | Command::CreateToken { .. } => Command::Limited { limits: *self, command: Box::new(command) },
+            Command::Found(_)
+            | Command::Admit(_)
+            | Command::CreateJoinToken { .. }
+            | Command::SetNodeDuty { .. }
+            | Command::RemoveNode { .. }
+            | Command::MoveNode { .. }
+            | Command::Rebalance { .. }
+            | Command::SetSettings(_)
+            | Command::Stop { .. }
+            | Command::Start { .. }
+            | Command::Remove { .. }
+            | Command::Promote { .. }
+            | Command::Adopt { .. }
+            | Command::AddDataKey(_)
+            | Command::NewDataKey { .. }
+            | Command::RemoveSecret { .. }
+            | Command::RotateDataKey { .. }
+            | Command::ResealSecrets { .. }
+            | Command::FinishRotation { .. }
+            | Command::RevokeToken { .. }
+            | Command::Certificate(_)
+            | Command::Webhook(_)
+            | Command::Backup(_)
+            | Command::Volume(_)
+            | Command::Announce(_)
+            | Command::Notified(_)
+            | Command::RunOnce { .. }
+            | Command::RunAttached { .. }
+            | Command::StopAttempt { .. }
+            | Command::RemovePreview { .. }
+            | Command::RaiseVersion { .. }
+            | Command::Limited { .. } => command,
+        }
+    }
+}
+
+/// Why `service` may not have `host`, for its refusal.
+pub(super) fn host_taken(service: &ServiceName, host: &Host, owner: &ServiceName, held: &Host) -> String {
+    let limited = format!("a token limited to {} cannot claim", service.project);
+    match host {
+        Host::Any => format!(
+            "{service} has no domain, and {owner} already serves requests to any host; {limited} them: give {service} \
+             a domain"
+        ),
+        Host::Exact(_) | Host::Wildcard(_) => {
+            format!("{host} belongs to {owner}, which has {held}; {limited} it: give {service} another domain")
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! The command that deploys services, and its result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::certificate::Untrusted;
+use crate::id::{Generation, Label, NodeId, Revision, ServiceName};
+use crate::spec::image::{LocalImage, can_move};
+use crate::spec::{Allowance, Service, Settings, Source};
+use crate::state::{Deployed, RolloutFailure, State};
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PutServices {
+    pub project: Label,
+    pub services: BTreeMap<Label, Service>,
+    /// Remove services of the project that are not among these.
+    pub prune: bool,
+    /// Take the place of a rollout that runs instead of being refused.
+    pub replace: bool,
+    /// Refuse if the state is not at this generation any more.
+    pub if_generation: Option<Generation>,
+    /// The cluster's settings from now on, for these services already; entries of earlier versions have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<Box<Settings>>,
+    /// What was left out of the files, and stays until another has its routes, comes back if it is among these; entries of
+    /// earlier versions refuse that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub recalls: bool,
+    /// What the images of these services mean on the nodes, as far as that was asked and can matter: by it, a name that
+    /// has moved on is a change.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<NodeId, BTreeMap<String, LocalImage>>,
+    /// The nodes that have an image which no registry has: it was built or loaded there.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub built: BTreeMap<String, BTreeSet<NodeId>>,
+    /// Services without a virtual address get one. Entries of earlier versions give none, also when they are read again:
+    /// servers that begin at different places of the log must agree.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub addresses: bool,
+}
+
+impl PutServices {
+    /// Notes which of the images that were asked about are in no registry, as far as their nodes know.
+    pub fn note_built(&mut self) {
+        let mut there: BTreeMap<&String, (bool, BTreeSet<NodeId>)> = BTreeMap::new();
+        for (node, images) in &self.images {
+            for (name, image) in images {
+                let (known, nodes) = there.entry(name).or_default();
+                *known |= !image.digests.is_empty();
+                nodes.insert(*node);
+            }
+        }
+        let built = there.into_iter().filter(|(_, (known, _))| !known);
+        self.built = built.map(|(name, (_, nodes))| (name.clone(), nodes)).collect();
+    }
+
+    /// The images whose names may mean another image by now than what runs: those that are deployed as they are written.
+    pub fn images_that_may_have_moved<'a>(&'a self, state: &'a State) -> BTreeSet<&'a str> {
+        let images = self.services.iter().filter_map(|(label, spec)| {
+            let deployed = state.services.get(&ServiceName::new(self.project.clone(), label.clone()))?;
+            pinned(deployed, spec).map(|(image, _)| image)
+        });
+        images.collect()
+    }
+
+    /// Leaves out what was asked and makes no difference.
+    pub fn forget_images_that_stayed(&mut self, state: &State) {
+        let mut moved = BTreeSet::new();
+        for (label, spec) in &self.services {
+            let name = ServiceName::new(self.project.clone(), label.clone());
+            let Some(deployed) = state.services.get(&name) else { continue };
+            if let (Some((node, _, _)), Some((image, _))) =
+                (self.moved(state, &name, deployed, spec), pinned(deployed, spec))
+            {
+                moved.insert((node, image.to_owned()));
+            }
+        }
+        for (node, images) in &mut self.images {
+            images.retain(|image, _| moved.contains(&(*node, image.clone())));
+        }
+        self.images.retain(|_, images| !images.is_empty());
+    }
+
+    /// Where the name of a service's image means another one than what the service runs; what it ran, and the other one.
+    pub fn moved(
+        &self,
+        state: &State,
+        name: &ServiceName,
+        deployed: &Deployed,
+        spec: &Service,
+    ) -> Option<(NodeId, String, &LocalImage)> {
+        let (image, digest) = pinned(deployed, spec)?;
+        let placed: BTreeSet<NodeId> = state.placements_of(name).map(|(_, placement)| placement.node).collect();
+        // One that has no replicas may get them anywhere.
+        let counts = |node: &NodeId| placed.is_empty() || placed.contains(node);
+        let there = self.images.iter().filter(|(node, _)| counts(node));
+        let mut there = there.filter_map(|(node, images)| Some((*node, images.get(image)?)));
+        let (node, local) = there.find(|(_, local)| !local.is(digest))?;
+        Some((node, digest.to_owned(), local))
+    }
+}
+
+/// The image of a service that is to be deployed as it is, under a name that can move, and what it was found to be.
+pub fn pinned<'a>(deployed: &'a Deployed, spec: &'a Service) -> Option<(&'a str, &'a str)> {
+    let Source::Image(image) = &spec.source else { return None };
+    let is_same = matches!(&deployed.spec().source, Source::Image(before) if before == image);
+    let digest = deployed.revisions.get(&deployed.template())?.digest.as_deref()?;
+    (is_same && can_move(image)).then_some((image, digest))
+}
+
+/// The effect of the command on each service and on the cluster settings.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct PutOutcome {
+    pub services: BTreeMap<ServiceName, ServiceOutcome>,
+    /// What becomes different in the settings.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub settings: Vec<String>,
+    /// Services of the project that are not among these, and stay: nobody asked to prune.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unlisted: BTreeSet<ServiceName>,
+    /// What services that stay have of the host, and the new settings do not allow any more: they run on, and their next
+    /// deploy is refused.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub taken_away: BTreeMap<ServiceName, BTreeSet<Allowance>>,
+    /// Hosts of what changes that will have no certificate which clients trust.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub untrusted: BTreeMap<String, Untrusted>,
+    /// Services that have too few nodes to run on as things are, and why. Only a plan says so: when it is deployed, things may
+    /// be otherwise.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unplaced: BTreeMap<ServiceName, RolloutFailure>,
+    /// Only in a plan; see [`warning`](super::warning).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ServiceOutcome {
+    Created {
+        revision: Revision,
+        replicas: u32,
+    },
+    /// `replaces` tells whether new replicas are needed; if not, nothing is started or stopped for it but for a
+    /// change in their number.
+    Changed {
+        from: Revision,
+        revision: Revision,
+        replaces: bool,
+        differences: Vec<String>,
+        /// It stays stopped: nothing is started until somebody says so.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        stopped: bool,
+        /// How long no replica was there when the old one last had to end before the new one started.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        gap_ms: Option<u64>,
+        /// Data in an image volume or a host directory makes the old replica stop first, whatever the strategy is.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pinned: bool,
+    },
+    /// The same as what is wanted already.
+    Unchanged {
+        revision: Revision,
+        rolling_out: bool,
+        /// Whether it is known to get ready: a first deploy that failed is wanted still, and is not.
+        #[serde(default)]
+        proven: bool,
+    },
+    Removed,
+}
+
+impl PutOutcome {
+    /// Of services that were picked from their files: whether those list the others too is not known from these.
+    #[must_use]
+    pub fn of_picked(self) -> PutOutcome {
+        PutOutcome { unlisted: BTreeSet::new(), ..self }
+    }
+
+    pub fn changes_anything(&self) -> bool {
+        !self.settings.is_empty()
+            || self.services.values().any(|outcome| !matches!(outcome, ServiceOutcome::Unchanged { .. }))
+    }
+}
+
+use crate::secret::{SealedValue, SecretName};
+
+/// A preview's services and its link to the original project.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PutPreview {
+    pub name: Label,
+    pub from: Label,
+    pub lifetime: Duration,
+    /// How many previews `from` may have.
+    pub limit: u64,
+    /// All of them: others that the preview has are removed.
+    pub put: PutServices,
+    /// The preview's own secrets. They are set in the same entry, so that no replica starts with an inherited value.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<SecretName, SealedValue>,
+}

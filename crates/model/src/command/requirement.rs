@@ -1,0 +1,392 @@
+//! The cluster version that each command and each step of the leader needs. No pattern here has `..` or a `_` arm: see
+//! [`version`](crate::version) for what to do when a new field or variant stops the build.
+
+pub mod spec;
+
+use crate::command::put::{PutPreview, PutServices};
+use crate::command::step::Step;
+use crate::command::{Announcement, BootstrapConfig, Command, NewNode};
+use crate::limit::Limits;
+use crate::report::traffic::{Counters, ProxyCount, ResponseDefect, TrafficBaseline};
+use crate::secret::Role;
+use crate::state::attempt::{AttemptPurpose, AttemptResult, Cancelled};
+use crate::state::{
+    Availability, Baseline, JoinToken, NodeRole, Outcome, Receipt, RolloutFailure, RunOutcome, Token, Trial, Window,
+};
+use crate::version::{ClusterVersion, Requirement};
+use crate::{backup, certificate, webhook};
+
+pub const ATTACH: Requirement = Requirement::new(ClusterVersion::V2, "attaching to a job or a command");
+pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
+pub const VOLUME_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "managing volumes");
+
+/// The oldest version whose nodes can read a log entry with this command. For the commands that set the version, it is
+/// newer than the version that they need to be proposed.
+pub fn format(value: &Command) -> ClusterVersion {
+    if let Command::RaiseVersion { parent: _, to } = value {
+        return *to;
+    }
+    if let Command::Found(founding) = value {
+        return founding.version;
+    }
+    command(value).version
+}
+
+/// The version that the cluster must have before this command is proposed.
+pub fn command(value: &Command) -> Requirement {
+    match value {
+        Command::Found(value) => founding(value),
+        Command::Admit(node) => new_node(node),
+        Command::CreateJoinToken { id: _, token } => join_token(token),
+        Command::SetNodeDuty { node: _, duty } => node_duty(duty),
+        Command::Rebalance { parent: _, targets: _ } => REBALANCE,
+        Command::SetSettings(settings) => spec::settings(settings),
+        Command::PutServices(put) => put_services(put),
+        Command::Adopt { parent: _, steps, announcements } => {
+            Requirement::all(steps.iter().map(step).chain(announcements.iter().map(announcement)))
+        }
+        Command::CreateToken { id: _, token } => self::token(token),
+        Command::NewDataKey { key, rotates: _ } => spec::secret_scope(&key.id.scope),
+        Command::ResealSecrets { key, values: _ } | Command::FinishRotation { key } => spec::secret_scope(&key.scope),
+        Command::SetSecret { name, version: _, value: _ } | Command::RemoveSecret { name, if_unused: _ } => {
+            spec::secret_scope(&name.scope())
+        }
+        Command::Certificate(update) => certificate_update(update),
+        Command::Webhook(update) => webhook_update(update),
+        Command::PutPreview(preview) => put_preview(preview),
+        Command::Backup(update) => backup_update(update),
+        Command::Volume(_) => VOLUME_COMMANDS,
+        Command::RunAttached { service: _, command: _ } => ATTACH,
+        Command::Announce(announcements) => Requirement::all(announcements.iter().map(announcement)),
+        Command::Limited { limits, command } => self::limits(limits).max(self::command(command)),
+        // The leader proposes it only when every node can read it.
+        Command::RaiseVersion { parent: _, to: _ } => Requirement::NONE,
+        Command::RemoveNode { node: _ }
+        | Command::MoveNode { node: _, address: _ }
+        | Command::Scale { service: _, replicas: _ }
+        | Command::Stop { service: _ }
+        | Command::Start { service: _ }
+        | Command::Restart { service: _, pull: _ }
+        | Command::Remove { service: _, volumes: _ }
+        | Command::RunOnce { service: _, command: _ }
+        | Command::StopAttempt { service: _, attempt: _ }
+        | Command::Promote { service: _ }
+        | Command::Rollback { service: _, to: _ }
+        | Command::AddDataKey(_)
+        | Command::RotateDataKey { key: _, values: _ }
+        | Command::RevokeToken { id: _ }
+        | Command::RemovePreview { project: _ }
+        | Command::Notified(_) => Requirement::NONE,
+    }
+}
+
+fn step(value: &Step) -> Requirement {
+    match value {
+        Step::Begin { service: _, baseline } => self::baseline(baseline),
+        Step::StartMove { service: _, replica: _ } | Step::EndMove { service: _, replica: _, failure: _ } => REBALANCE,
+        Step::Cut { replica: _, connections: _ } => Requirement::new(ClusterVersion::V2, "counting cut connections"),
+        Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
+        Step::PlaceSettled { service: _, node: _ } => {
+            Requirement::new(ClusterVersion::V2, "replacing an old replica during a rollout")
+        }
+        Step::Try { service: _, trial } => self::trial(trial),
+        Step::GiveUp { service: _, failure, receipt } => {
+            self::failure(failure).max(Requirement::all(receipt.as_deref().map(self::receipt)))
+        }
+        Step::Settle { service: _, receipt } => self::receipt(receipt),
+        Step::Complete { service: _, revision: _, after } => window(after),
+        Step::Ran { service: _, cron: _, due: _, ending } => run_ending(ending),
+        Step::AddAttempt { service: _, purpose, tries: _ } => self::purpose(purpose),
+        Step::CancelAttempt { service: _, number: _, cancelled } => self::cancelled(cancelled),
+        Step::EndAttempt { service: _, number: _, result } => attempt_result(result),
+        Step::Place { service: _, node: _ }
+        | Step::Prepare { service: _, node: _ }
+        | Step::Start { replica: _ }
+        | Step::Drain { replica: _ }
+        | Step::Stop { replica: _, erase: _ }
+        | Step::Forget { replica: _ }
+        | Step::Pin { service: _, revision: _, digest: _ }
+        | Step::Promote { service: _, because: _ }
+        | Step::Recover { service: _ }
+        | Step::Down { service: _ }
+        | Step::Up { service: _ }
+        | Step::Erase { service: _, node: _ }
+        | Step::Schedule { service: _, next: _ }
+        | Step::Reset { service: _, cron: _, next: _ }
+        | Step::Run { service: _, cron: _, due: _, replica: _, next: _ }
+        | Step::Skip { service: _, cron: _, due: _, reason: _, next: _ }
+        | Step::RunDue { service: _, cron: _, due: _, next: _ }
+        | Step::PlaceAttempt { service: _, number: _, node: _ }
+        | Step::Clock { ahead: _, set: _ }
+        | Step::Route { route: _, service: _ }
+        | Step::Delete { service: _ }
+        | Step::AnnouncePreview { project: _ }
+        | Step::EndPreview { project: _ }
+        | Step::ForgetPreview { project: _ }
+        | Step::Bury { node: _ }
+        | Step::Revive { node: _ }
+        | Step::Remove { node: _ } => Requirement::NONE,
+    }
+}
+
+fn founding(value: &BootstrapConfig) -> Requirement {
+    let BootstrapConfig {
+        id: _,
+        name: _,
+        ca_certificate: _,
+        ca_key: _,
+        root: _,
+        data_key: _,
+        token: _,
+        node,
+        version: _,
+    } = value;
+    new_node(node)
+}
+
+fn new_node(value: &NewNode) -> Requirement {
+    let NewNode { name: _, address: _, sealing_key: _, role, token: _, root: _ } = value;
+    node_role(role)
+}
+
+fn node_role(value: &NodeRole) -> Requirement {
+    match value {
+        NodeRole::Server | NodeRole::Agent => Requirement::NONE,
+    }
+}
+
+fn node_duty(value: &Availability) -> Requirement {
+    match value {
+        Availability::Serve | Availability::Drain | Availability::Leave => Requirement::NONE,
+    }
+}
+
+fn join_token(value: &JoinToken) -> Requirement {
+    let JoinToken { hash: _, role, created: _, expires: _, used: _ } = value;
+    Requirement::all(role.iter().map(node_role))
+}
+
+fn token(value: &Token) -> Requirement {
+    let Token { name: _, hash: _, role, project: _, created: _, expires: _ } = value;
+    self::role(role)
+}
+
+fn role(value: &Role) -> Requirement {
+    match value {
+        Role::Viewer | Role::Deployer | Role::Admin => Requirement::NONE,
+    }
+}
+
+fn put_services(value: &PutServices) -> Requirement {
+    let PutServices {
+        project: _,
+        services,
+        prune: _,
+        replace: _,
+        if_generation: _,
+        settings,
+        recalls: _,
+        images: _,
+        built: _,
+        addresses: _,
+    } = value;
+    Requirement::all([
+        Requirement::all(services.values().map(spec::service)),
+        Requirement::all(settings.as_deref().map(spec::settings)),
+    ])
+}
+
+/// An older agent cannot give such a value to a replica.
+pub const BINARY_SECRET: Requirement = Requirement::new(ClusterVersion::V2, "a secret that is not UTF-8 text");
+
+pub const fn preview_secrets(is_used: bool) -> Requirement {
+    Requirement::when(is_used, ClusterVersion::V2, "`orca env create --secrets`")
+}
+
+fn put_preview(value: &PutPreview) -> Requirement {
+    let PutPreview { name: _, from: _, lifetime: _, limit: _, put, secrets } = value;
+    put_services(put).max(preview_secrets(!secrets.is_empty()))
+}
+
+fn announcement(value: &Announcement) -> Requirement {
+    let Announcement { kind, service: _, replica: _, text: _ } = value;
+    spec::event_kind(kind)
+}
+
+fn limits(value: &Limits) -> Requirement {
+    let Limits {
+        projects: _,
+        services: _,
+        tokens: _,
+        secrets: _,
+        secret_bytes: _,
+        scope_secrets: _,
+        scope_secret_bytes: _,
+        goal_bytes: _,
+    } = value;
+    Requirement::NONE
+}
+
+fn certificate_update(value: &certificate::CertificateUpdate) -> Requirement {
+    match value {
+        certificate::CertificateUpdate::Own(_)
+        | certificate::CertificateUpdate::Account(_)
+        | certificate::CertificateUpdate::Begin { host: _ }
+        | certificate::CertificateUpdate::Show { host: _, challenge: _ }
+        | certificate::CertificateUpdate::Issue { host: _, issued: _ }
+        | certificate::CertificateUpdate::RenewAt { host: _, at: _ }
+        | certificate::CertificateUpdate::Fail { host: _, failure: _ }
+        | certificate::CertificateUpdate::Retry { host: _ }
+        | certificate::CertificateUpdate::Forget { host: _ } => Requirement::NONE,
+    }
+}
+
+fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
+    match value {
+        webhook::WebhookUpdate::Add { id: _, webhook } => {
+            Requirement::all(webhook.credential.iter().map(|name| spec::secret_scope(&name.scope())))
+        }
+        webhook::WebhookUpdate::Remove { id: _ }
+        | webhook::WebhookUpdate::Take { id: _, delivery: _, push: _ }
+        | webhook::WebhookUpdate::Ask { id: _ }
+        | webhook::WebhookUpdate::Finish { id: _, since: _, handled: _ } => Requirement::NONE,
+    }
+}
+
+fn backup_update(value: &backup::BackupUpdate) -> Requirement {
+    match value {
+        backup::BackupUpdate::Made(made) => snapshot(made),
+        backup::BackupUpdate::Restored { service: _, snapshots } => Requirement::all(snapshots.iter().map(snapshot)),
+        backup::BackupUpdate::Key(_)
+        | backup::BackupUpdate::Begin { what: _, at: _ }
+        | backup::BackupUpdate::Written { node: _, repository: _ }
+        | backup::BackupUpdate::Stopping(_)
+        | backup::BackupUpdate::Resume
+        | backup::BackupUpdate::Failed { volume: _, why: _ }
+        | backup::BackupUpdate::Drilled { volume: _, drill: _ }
+        | backup::BackupUpdate::StateMade(_)
+        | backup::BackupUpdate::StateFailed { why: _ }
+        | backup::BackupUpdate::StateDrilled(_) => Requirement::NONE,
+    }
+}
+
+fn snapshot(value: &backup::Snapshot) -> Requirement {
+    let backup::Snapshot { id: _, volume: _, at: _, bytes: _, added: _, resized: _, copied: _, why: _, origin } = value;
+    Requirement::when(origin.is_some(), ClusterVersion::V2, "the origin of a backup")
+}
+
+fn baseline(value: &Baseline) -> Requirement {
+    let Baseline { at: _, tally, before } = value;
+    Requirement::all([self::tally(tally), window(before)])
+}
+
+fn trial(value: &Trial) -> Requirement {
+    let Trial { since: _, tried, settled } = value;
+    Requirement::all([tally(tried), tally(settled)])
+}
+
+fn receipt(value: &Receipt) -> Requirement {
+    let Receipt {
+        revision: _,
+        from: _,
+        outcome,
+        started: _,
+        ended: _,
+        replaced: _,
+        before,
+        during,
+        after,
+        failure,
+        gap_ms: _,
+        tally,
+    } = value;
+    Requirement::all([
+        self::outcome(outcome),
+        window(before),
+        window(during),
+        Requirement::all(after.iter().map(window)),
+        Requirement::all(failure.iter().map(self::failure)),
+        self::tally(tally),
+    ])
+}
+
+fn outcome(value: &Outcome) -> Requirement {
+    match value {
+        Outcome::Done | Outcome::RolledBack | Outcome::Failed => Requirement::NONE,
+    }
+}
+
+fn window(value: &Window) -> Requirement {
+    let Window { from: _, to: _, requests: _, errors: _, unserved: _, cut: _, moved: _, p99_us: _, at_least: _ } =
+        value;
+    Requirement::NONE
+}
+
+fn failure(value: &RolloutFailure) -> Requirement {
+    let RolloutFailure { cause: _, evidence: _, fix: _, asked: _ } = value;
+    Requirement::NONE
+}
+
+fn tally(value: &TrafficBaseline) -> Requirement {
+    Requirement::all(value.0.values().map(proxy_count))
+}
+
+fn proxy_count(value: &ProxyCount) -> Requirement {
+    let ProxyCount { started: _, gaps: _, counted } = value;
+    counters(counted)
+}
+
+fn counters(value: &Counters) -> Requirement {
+    let Counters { requests: _, statuses: _, cut: _, moved: _, latency: _, latency_total_us: _, unserved: _, faults } =
+        value;
+    Requirement::all(faults.keys().map(fault))
+}
+
+fn fault(value: &ResponseDefect) -> Requirement {
+    match value {
+        ResponseDefect::NoResponse
+        | ResponseDefect::Late
+        | ResponseDefect::Syntax
+        | ResponseDefect::SpaceBeforeColon
+        | ResponseDefect::HeadTooLarge
+        | ResponseDefect::Length
+        | ResponseDefect::LengthAndEncoding
+        | ResponseDefect::Encoding
+        | ResponseDefect::HeadCut
+        | ResponseDefect::Switch
+        | ResponseDefect::Chunk
+        | ResponseDefect::BodyCut => Requirement::NONE,
+    }
+}
+
+fn run_ending(value: &RunOutcome) -> Requirement {
+    match value {
+        RunOutcome::Done
+        | RunOutcome::Failed { reason: _ }
+        | RunOutcome::Skipped { reason: _ }
+        | RunOutcome::Unknown { reason: _ } => Requirement::NONE,
+    }
+}
+
+fn purpose(value: &AttemptPurpose) -> Requirement {
+    match value {
+        AttemptPurpose::Release | AttemptPurpose::Job { due: _ } | AttemptPurpose::Command { command: _ } => {
+            Requirement::NONE
+        }
+    }
+}
+
+fn cancelled(value: &Cancelled) -> Requirement {
+    match value {
+        Cancelled::TimedOut { after_secs: _ } | Cancelled::Because { reason: _ } => Requirement::NONE,
+    }
+}
+
+fn attempt_result(value: &AttemptResult) -> Requirement {
+    match value {
+        AttemptResult::Cancelled(reason) => cancelled(reason),
+        AttemptResult::Exited { code: _, out_of_memory: _, last_lines: _ }
+        | AttemptResult::NotBegun { reason: _ }
+        | AttemptResult::Unknown { reason: _ } => Requirement::NONE,
+    }
+}

@@ -1,0 +1,544 @@
+//! The cluster version that each key of `cluster.toml` and `service.toml` needs. No pattern here has `..` or a `_` arm:
+//! see [`version`](crate::version) for what to do when a new field or variant stops the build.
+
+use super::{ClusterVersion, Requirement};
+use crate::event::EventKind;
+use crate::resource::Resources;
+use crate::secret::Scope;
+use crate::spec::ai::Ai;
+use crate::spec::backup::{Repository, RetentionPolicy};
+use crate::spec::container::{File, LogLimits, Owner, PullPolicy, Ulimit};
+use crate::spec::edge::{HeaderRules, Headers, RateLimit, Redirect, RedirectFrom, Sticky, Tls};
+use crate::spec::gitops::GitOps;
+use crate::spec::notify::Email;
+use crate::spec::template::Template;
+use crate::spec::{
+    Allowance, AutoPromote, BackupSettings, Check, Condition, ContainerOptions, Deploy, Edge, ExposedPort, Exposure,
+    Host, HostAccess, HttpRequest, Job, Module, ModuleLimits, Notify, Observability, Placement, PortLimits,
+    Preparation, Probe, Protocol, Receiver, Registry, Release, Route, Schedule, Scheme, SecretsAs, Service, Settings,
+    Source, Strategy, Transport, Update, Volume, VolumeSource,
+};
+
+/// The requirement of `cluster.toml`.
+pub fn settings(value: &Settings) -> Requirement {
+    let Settings {
+        name: _,
+        domain: _,
+        log_level: _,
+        acme_email: _,
+        acme_directory: _,
+        allow_host,
+        allow_outbound,
+        service_cidr: _,
+        xdp,
+        gitops,
+        ai,
+        update,
+        backup,
+        observability,
+        notify,
+    } = value;
+    Requirement::all([
+        Requirement::when(!xdp.is_auto(), ClusterVersion::V2, "`[network] xdp`"),
+        Requirement::all(allow_host.iter().map(allowance)),
+        Requirement::when(!allow_outbound.is_empty(), ClusterVersion::V2, "`[policy] allow_outbound`"),
+        Requirement::all(gitops.iter().map(self::gitops)),
+        Requirement::all(ai.iter().map(self::ai)),
+        Requirement::all(update.iter().map(self::update)),
+        Requirement::all(backup.iter().map(self::backup)),
+        Requirement::all(observability.as_deref().map(self::observability)),
+        Requirement::all(notify.iter().map(self::notify)),
+    ])
+}
+
+fn allowance(value: &Allowance) -> Requirement {
+    match value {
+        Allowance::Below(_) | Allowance::Capability(_) | Allowance::Network | Allowance::Privileged => {
+            Requirement::NONE
+        }
+    }
+}
+
+fn gitops(value: &GitOps) -> Requirement {
+    let GitOps { repo: _, branch: _, path: _, interval_secs: _, credential, prune: _, allow_hosts: _ } = value;
+    Requirement::all(credential.iter().map(|name| secret_scope(&name.scope())))
+}
+
+pub fn secret_scope(value: &Scope) -> Requirement {
+    match value {
+        Scope::Cluster | Scope::Global | Scope::Project(_) => Requirement::NONE,
+        Scope::Settings => Requirement::new(ClusterVersion::V2, "the settings scope of secrets"),
+    }
+}
+
+fn ai(value: &Ai) -> Requirement {
+    let Ai { endpoint: _, model: _, key: _ } = value;
+    Requirement::NONE
+}
+
+fn update(value: &Update) -> Requirement {
+    let Update { index: _, key: _ } = value;
+    Requirement::NONE
+}
+
+fn backup(value: &BackupSettings) -> Requirement {
+    let BackupSettings { repository, region: _, access_key, secret_key, schedule, drill, keep, exclude: _, pause } =
+        value;
+    let pause = Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`");
+    let keys = Requirement::all(access_key.iter().chain(secret_key).map(template));
+    let schedules = Requirement::all(schedule.iter().chain(drill).map(String::as_str).map(cron));
+    Requirement::all([self::repository(repository), self::keep(keep), pause, keys, schedules])
+}
+
+fn repository(value: &Repository) -> Requirement {
+    match value {
+        Repository::Directory(_) | Repository::S3 { endpoint: _, bucket: _, prefix: _ } => Requirement::NONE,
+    }
+}
+
+fn keep(value: &RetentionPolicy) -> Requirement {
+    let RetentionPolicy { last: _, daily: _, weekly: _, monthly: _, yearly: _ } = value;
+    Requirement::NONE
+}
+
+fn observability(value: &Observability) -> Requirement {
+    let Observability { otlp_endpoint: _, loki_endpoint: _, headers } = value;
+    Requirement::all(headers.values().map(template))
+}
+
+fn notify(value: &Notify) -> Requirement {
+    let Notify { to, events } = value;
+    Requirement::all([receiver(to), Requirement::all(events.iter().map(event_kind))])
+}
+
+fn receiver(value: &Receiver) -> Requirement {
+    match value {
+        Receiver::Webhook(address) => template(address),
+        Receiver::Email(Email { to: _, from: _, smtp: _, username, password }) => {
+            Requirement::all(username.iter().chain(password).map(template))
+        }
+    }
+}
+
+pub(super) fn event_kind(value: &EventKind) -> Requirement {
+    match value {
+        EventKind::BackupWarning => Requirement::new(ClusterVersion::V2, "the event `backup-warning`"),
+        EventKind::Rebalanced => Requirement::new(ClusterVersion::V2, "the event `rebalanced`"),
+        EventKind::VolumePinned => Requirement::new(ClusterVersion::V2, "the event `volume_pinned`"),
+        EventKind::VolumeAdopted => Requirement::new(ClusterVersion::V2, "the event `volume_adopted`"),
+        EventKind::VolumeMissing => Requirement::new(ClusterVersion::V2, "the event `volume_missing`"),
+        EventKind::VolumeRetained => Requirement::new(ClusterVersion::V2, "the event `volume_retained`"),
+        EventKind::VolumeMoved => Requirement::new(ClusterVersion::V2, "the event `volume_moved`"),
+        EventKind::VolumeMoveFailed => Requirement::new(ClusterVersion::V2, "the event `volume_move_failed`"),
+        EventKind::VolumeRemoved => Requirement::new(ClusterVersion::V2, "the event `volume_removed`"),
+        EventKind::NodeCloned => Requirement::new(ClusterVersion::V2, "the event `node_cloned`"),
+        EventKind::ClusterFounded
+        | EventKind::NodeAdmitted
+        | EventKind::NodeDead
+        | EventKind::NodeAlive
+        | EventKind::NodeDrained
+        | EventKind::NodeRemoved
+        | EventKind::SettingsChanged
+        | EventKind::Deployed
+        | EventKind::Scaled
+        | EventKind::Stopped
+        | EventKind::Started
+        | EventKind::Restarted
+        | EventKind::Promoted
+        | EventKind::RolledBack
+        | EventKind::ServiceRemoved
+        | EventKind::RolloutStarted
+        | EventKind::RolloutStep
+        | EventKind::RolloutDone
+        | EventKind::RolloutFailed
+        | EventKind::ServiceDown
+        | EventKind::ServiceRecovered
+        | EventKind::ReplicaExited
+        | EventKind::ReplicaRecovered
+        | EventKind::ScheduleRan
+        | EventKind::ScheduleFailed
+        | EventKind::ScheduleSkipped
+        | EventKind::RunAsked
+        | EventKind::RunStarted
+        | EventKind::RunDone
+        | EventKind::RunFailed
+        | EventKind::Executed
+        | EventKind::SecretSet
+        | EventKind::SecretRemoved
+        | EventKind::SecretsRotated
+        | EventKind::DataKeyMade
+        | EventKind::TokenCreated
+        | EventKind::TokenRevoked
+        | EventKind::ClockSet
+        | EventKind::CertificateIssued
+        | EventKind::CertificateFailed
+        | EventKind::WebhookCreated
+        | EventKind::WebhookRemoved
+        | EventKind::Pushed
+        | EventKind::PushFailed
+        | EventKind::PreviewCreated
+        | EventKind::PreviewEnds
+        | EventKind::PreviewRemoved
+        | EventKind::BackupMade
+        | EventKind::BackupFailed
+        | EventKind::BackupDrilled
+        | EventKind::BackupRestored
+        | EventKind::BackupKeyUsed
+        | EventKind::NotifyFailed
+        | EventKind::LogsLost
+        | EventKind::Refused => Requirement::NONE,
+    }
+}
+
+/// The requirement of one service of `service.toml`.
+pub fn service(value: &Service) -> Requirement {
+    let Service {
+        name: _,
+        source,
+        command: _,
+        port: _,
+        replicas: _,
+        routes,
+        env: _,
+        secrets_as,
+        resources,
+        liveness,
+        readiness,
+        depends_on: _,
+        deploy,
+        placement,
+        volumes,
+        schedules,
+        limits,
+        registry,
+        host,
+        response_timeout: _,
+        init: _,
+        main_domain: _,
+        response_head_max: _,
+        edge,
+        internal: _,
+        expose,
+        container,
+        release,
+        job,
+        conditions,
+        backup,
+    } = value;
+    Requirement::all([
+        self::source(source),
+        Requirement::all(routes.iter().map(route)),
+        self::secrets_as(secrets_as),
+        Requirement::all(value.templates().iter().map(template)),
+        self::resources(resources),
+        Requirement::all(liveness.iter().map(probe)),
+        Requirement::all(readiness.iter().map(probe)),
+        self::deploy(deploy),
+        self::placement(placement),
+        Requirement::all(volumes.iter().map(volume)),
+        Requirement::all(schedules.iter().map(schedule)),
+        module_limits(limits),
+        Requirement::all(registry.iter().map(self::registry)),
+        host_access(host),
+        self::edge(edge),
+        Requirement::all(expose.iter().map(exposure)),
+        self::container(container),
+        Requirement::all(release.iter().map(self::release)),
+        Requirement::all(job.iter().map(self::job)),
+        Requirement::all(conditions.values().map(condition)),
+        Requirement::all(backup.iter().map(preparation)),
+    ])
+}
+
+fn source(value: &Source) -> Requirement {
+    match value {
+        Source::Image(_) | Source::Module(Module { path: _, digest: _ }) => Requirement::NONE,
+    }
+}
+
+fn route(value: &Route) -> Requirement {
+    let Route { host, path: _ } = value;
+    self::host(host)
+}
+
+fn host(value: &Host) -> Requirement {
+    match value {
+        Host::Exact(_) | Host::Wildcard(_) | Host::Any => Requirement::NONE,
+    }
+}
+
+fn template(value: &Template) -> Requirement {
+    Requirement::when(value.has_filter(), ClusterVersion::V2, "`urlencode` in a reference to a secret")
+}
+
+fn secrets_as(value: &SecretsAs) -> Requirement {
+    match value {
+        SecretsAs::Env | SecretsAs::Files => Requirement::NONE,
+    }
+}
+
+fn resources(value: &Resources) -> Requirement {
+    let Resources { memory: _, cpu: _ } = value;
+    Requirement::NONE
+}
+
+fn probe(value: &Probe) -> Requirement {
+    let Probe { check, interval: _, timeout: _, failure_threshold: _, success_threshold: _, initial_delay: _, http } =
+        value;
+    Requirement::all([self::check(check), http_request(http)])
+}
+
+fn check(value: &Check) -> Requirement {
+    match value {
+        Check::Http(_) | Check::Tcp | Check::Exec(_) | Check::Grpc | Check::OfImage => Requirement::NONE,
+    }
+}
+
+fn http_request(value: &HttpRequest) -> Requirement {
+    let HttpRequest { host: _, headers: _, scheme, protocol } = value;
+    Requirement::all([self::scheme(scheme), self::protocol(protocol)])
+}
+
+fn scheme(value: &Scheme) -> Requirement {
+    match value {
+        Scheme::Http | Scheme::Https => Requirement::NONE,
+    }
+}
+
+fn protocol(value: &Protocol) -> Requirement {
+    match value {
+        Protocol::Http1 | Protocol::H2c => Requirement::NONE,
+    }
+}
+
+fn deploy(value: &Deploy) -> Requirement {
+    let Deploy {
+        strategy,
+        max_unavailable: _,
+        max_surge: _,
+        ready_timeout: _,
+        drain_timeout: _,
+        websocket_drain: _,
+        hold: _,
+        stop_grace: _,
+        auto_promote,
+    } = value;
+    Requirement::all([self::strategy(strategy), Requirement::all(auto_promote.iter().map(self::auto_promote))])
+}
+
+fn strategy(value: &Strategy) -> Requirement {
+    match value {
+        Strategy::Rolling | Strategy::Recreate | Strategy::BlueGreen | Strategy::Canary { weight: _ } => {
+            Requirement::NONE
+        }
+    }
+}
+
+fn auto_promote(value: &AutoPromote) -> Requirement {
+    let AutoPromote { after: _, success_per_10_000: _ } = value;
+    Requirement::NONE
+}
+
+fn placement(value: &Placement) -> Requirement {
+    let Placement { node: _, labels: _, spread: _ } = value;
+    Requirement::NONE
+}
+
+fn volume(value: &Volume) -> Requirement {
+    let Volume { source, path: _, backup, read_only: _ } = value;
+    volume_source(source).max(Requirement::when(backup.is_some(), ClusterVersion::V2, "`backup` of a volume"))
+}
+
+fn volume_source(value: &VolumeSource) -> Requirement {
+    match value {
+        VolumeSource::Named(_) | VolumeSource::Host(_) => Requirement::NONE,
+    }
+}
+
+fn schedule(value: &Schedule) -> Requirement {
+    let Schedule { cron: text } = value;
+    cron(text)
+}
+
+fn cron(text: &str) -> Requirement {
+    let subject = "a schedule with a `timezone`, an `@` name, a step such as `0/5` or a range that wraps";
+    Requirement::when(crate::spec::cron::is_extended(text), ClusterVersion::V2, subject)
+}
+
+fn module_limits(value: &ModuleLimits) -> Requirement {
+    let ModuleLimits { memory: _, timeout: _, concurrency: _, outbound: _, host } = value;
+    let subject = "a module's `max_resources`, `max_call_size`, `max_header_size` or `max_random_size`";
+    Requirement::when(!host.is_default(), ClusterVersion::V2, subject)
+}
+
+fn registry(value: &Registry) -> Requirement {
+    let Registry { username: _, password: _ } = value;
+    Requirement::NONE
+}
+
+fn host_access(value: &HostAccess) -> Requirement {
+    let HostAccess { privileged: _, network: _ } = value;
+    Requirement::NONE
+}
+
+fn edge(value: &Edge) -> Requirement {
+    let Edge {
+        protocol,
+        tls,
+        hsts: _,
+        redirects,
+        strip_prefix: _,
+        headers,
+        compress: _,
+        basic_auth: _,
+        allow: _,
+        deny: _,
+        max_body: _,
+        sticky,
+        rate_limit,
+    } = value;
+    Requirement::all([
+        self::protocol(protocol),
+        self::tls(tls),
+        Requirement::all(redirects.iter().map(redirect)),
+        self::headers(headers),
+        self::sticky(sticky),
+        Requirement::all(rate_limit.iter().map(self::rate_limit)),
+    ])
+}
+
+fn tls(value: &Tls) -> Requirement {
+    match value {
+        Tls::Auto | Tls::Off | Tls::Own { certificate: _, key: _ } => Requirement::NONE,
+    }
+}
+
+fn redirect(value: &Redirect) -> Requirement {
+    let Redirect { from, to: _, status: _ } = value;
+    redirect_from(from)
+}
+
+fn redirect_from(value: &RedirectFrom) -> Requirement {
+    match value {
+        RedirectFrom::Host(_) | RedirectFrom::Path(_) | RedirectFrom::Prefix(_) => Requirement::NONE,
+    }
+}
+
+fn headers(value: &Headers) -> Requirement {
+    let Headers { request, response } = value;
+    Requirement::all([header_rules(request), header_rules(response)])
+}
+
+fn header_rules(value: &HeaderRules) -> Requirement {
+    let HeaderRules { remove: _, set: _, add: _ } = value;
+    Requirement::NONE
+}
+
+fn sticky(value: &Sticky) -> Requirement {
+    match value {
+        Sticky::Off | Sticky::Cookie | Sticky::SourceIp => Requirement::NONE,
+    }
+}
+
+fn rate_limit(value: &RateLimit) -> Requirement {
+    let RateLimit { requests_per_second: _, burst: _ } = value;
+    Requirement::NONE
+}
+
+fn exposure((port, value): (&ExposedPort, &Exposure)) -> Requirement {
+    let ExposedPort { number: _, transport } = port;
+    let Exposure { to: _, from: _, proxy_protocol: _, limits } = value;
+    self::transport(transport).max(port_limits(limits))
+}
+
+fn transport(value: &Transport) -> Requirement {
+    match value {
+        Transport::Tcp | Transport::Udp => Requirement::NONE,
+    }
+}
+
+fn port_limits(value: &PortLimits) -> Requirement {
+    let PortLimits { packets_per_second: _, connections_per_second: _ } = value;
+    Requirement::NONE
+}
+
+fn container(value: &ContainerOptions) -> Requirement {
+    let ContainerOptions {
+        entrypoint: _,
+        user: _,
+        working_dir: _,
+        hostname: _,
+        stop_signal: _,
+        read_only: _,
+        tmpfs: _,
+        shm_size: _,
+        ulimits,
+        cap_add: _,
+        cap_drop: _,
+        extra_hosts: _,
+        labels: _,
+        pull_policy,
+        log,
+        files,
+        shared_paths,
+        ephemeral_paths,
+    } = value;
+    Requirement::all([
+        Requirement::when(!shared_paths.is_empty(), ClusterVersion::V2, "`shared_paths`"),
+        Requirement::when(!ephemeral_paths.is_empty(), ClusterVersion::V2, "`ephemeral_paths`"),
+        Requirement::all(ulimits.values().map(ulimit)),
+        self::pull_policy(pull_policy),
+        log_limits(log),
+        Requirement::all(files.iter().map(file)),
+    ])
+}
+
+fn ulimit(value: &Ulimit) -> Requirement {
+    let Ulimit { soft: _, hard: _ } = value;
+    Requirement::NONE
+}
+
+fn pull_policy(value: &PullPolicy) -> Requirement {
+    match value {
+        PullPolicy::Missing | PullPolicy::Always | PullPolicy::Never => Requirement::NONE,
+    }
+}
+
+fn log_limits(value: &LogLimits) -> Requirement {
+    let LogLimits { max_size: _, max_files: _ } = value;
+    Requirement::NONE
+}
+
+fn file(value: &File) -> Requirement {
+    let File { path: _, content: _, mode: _, owner } = value;
+    self::owner(owner)
+}
+
+fn owner(value: &Owner) -> Requirement {
+    let Owner { user: _, group: _ } = value;
+    Requirement::NONE
+}
+
+fn release(value: &Release) -> Requirement {
+    let Release { command: _, timeout: _ } = value;
+    Requirement::NONE
+}
+
+fn job(value: &Job) -> Requirement {
+    let Job { retries: _, timeout: _ } = value;
+    Requirement::NONE
+}
+
+fn condition(value: &Condition) -> Requirement {
+    match value {
+        Condition::Healthy | Condition::Started | Condition::Completed => Requirement::NONE,
+    }
+}
+
+fn preparation(value: &Preparation) -> Requirement {
+    let Preparation { before: _, pause, check, check_timeout } = value;
+    Requirement::all([
+        Requirement::when(pause.is_some(), ClusterVersion::V2, "`[service.backup] pause_secs`"),
+        Requirement::when(!check.is_empty() || check_timeout.is_some(), ClusterVersion::V2, "`[service.backup] check`"),
+    ])
+}

@@ -1,0 +1,99 @@
+//! The commands that move, replace and delete volumes.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::backup::VolumeName;
+use crate::id::{NodeId, ServiceName};
+use crate::state::volume_move::Destination;
+use crate::time::Timestamp;
+use crate::volume::{Location, RetainedReason, VolumeId, VolumeStatus};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeUpdate {
+    /// Makes these copies on `node` the current ones, for all of the volumes or for none.
+    ///
+    /// Replicas that use the volumes on another node are given up if that node is dead. On a live node they refuse the switch.
+    Switch {
+        node: NodeId,
+        copies: BTreeMap<VolumeName, NewCopy>,
+        /// Recorded on the previous copies, which are retained unless they were missing.
+        reason: RetainedReason,
+        /// Wall-clock time at which the previous copies are deleted.
+        expires: Option<Timestamp>,
+    },
+    Delete(Deletion),
+    /// Records a move before its target creates any copy.
+    BeginMove {
+        id: u64,
+        to: NodeId,
+        destinations: BTreeMap<VolumeName, Destination>,
+    },
+    /// Stops all services that use the volumes.
+    StopForMove {
+        id: u64,
+    },
+    /// Switches to the new copies and starts the services, unless a container had a volume since they stopped.
+    FinishMove {
+        id: u64,
+    },
+    /// Starts the services on the old copies, and has the incomplete ones deleted.
+    AbortMove {
+        id: u64,
+        why: String,
+    },
+    /// Drops the record of a move that has ended.
+    ForgetMove {
+        id: u64,
+    },
+}
+
+/// The copies of a volume that a user has confirmed for deletion. It is refused if the volume has changed since.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deletion {
+    pub volume: VolumeName,
+    pub id: VolumeId,
+    pub generation: u32,
+    /// The status of the current copy, if that is to be deleted.
+    pub current: Option<VolumeStatus>,
+    /// Retained copies.
+    pub copies: Vec<(NodeId, Location)>,
+}
+
+/// The copy that replaces the current one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewCopy {
+    /// The generation that the volume must have. It is incremented.
+    pub generation: u32,
+    pub location: Location,
+    /// Where the replaced data is now, if it has left its recorded location: an in-place restore keeps `location` and
+    /// exchanges the content with that of another Docker volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Location>,
+}
+
+/// Why an [`VolumeUpdate`] changed nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeRefusal {
+    #[error("there is no volume {0}; `orca volume ls` lists all volumes")]
+    NoVolume(VolumeName),
+    #[error("volume {0} was moved, restored or removed in the meantime; check `orca volume ls` and try again")]
+    Changed(VolumeName),
+    #[error("volume {volume} is in use by {service}")]
+    InUse { volume: VolumeName, service: ServiceName },
+    #[error("volume {volume} is in use by {service}; remove the service, or deploy it without the volume")]
+    Mounted { volume: VolumeName, service: ServiceName },
+    #[error("a volume move is in progress; try again when it has finished")]
+    MoveInProgress,
+    #[error("the move was cancelled")]
+    MoveEnded,
+    #[error("a container of {0} was started during the final copy, which may therefore be incomplete")]
+    Interrupted(ServiceName),
+    #[error("volume {0} was added to its services during the move")]
+    Added(VolumeName),
+    #[error("{0} is stopped while its volumes are moved; it starts automatically when the move ends")]
+    StoppedForMove(ServiceName),
+}

@@ -1,0 +1,185 @@
+//! The desired state of one node. It is complete and numbered, so delivery is idempotent and an outdated one is
+//! rejected. Its secrets are sealed to the node's key, so the node's checkpoint contains no plaintext secrets.
+
+pub mod delta;
+pub mod drill;
+mod log_destinations;
+pub mod volumes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+pub use self::delta::{DesiredStateDelta, MapDelta};
+pub use self::log_destinations::LogDestinations;
+pub use self::volumes::copies_on;
+use crate::certificate::KeyName;
+use crate::id::{DesiredStateVersion, Generation, Label, ReplicaId, Revision, ServiceName};
+use crate::resource::Resources;
+use crate::route::Tables;
+use crate::secret::{Sealed, SecretName};
+use crate::spec::template::{Template, argument_secrets};
+use crate::spec::{ContainerOptions, Deploy, HostAccess, ModuleLimits, Probe, Registry, SecretsAs, Volume};
+use crate::time::Timestamp;
+use crate::volume::scan::{DesiredVolumes, Mount};
+
+/// A scheduled run may begin this long after it was due: time enough to give a silent node up and to have another replica
+/// ready elsewhere.
+pub const RUN_WITHIN: Duration = Duration::from_secs(5 * 60);
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct DesiredState {
+    pub number: DesiredStateVersion,
+    /// Of the state it was derived from.
+    pub generation: Generation,
+    /// Shared by the goals in which they are the same.
+    pub replicas: BTreeMap<ReplicaId, Arc<DesiredReplica>>,
+    pub tables: Tables,
+    /// Every secret that its replicas or its tables refer to, newest version, for this node only.
+    pub secrets: BTreeMap<SecretName, Sealed>,
+    /// The private keys of the certificates in its tables, and what proxies have of their own, for this node only.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub keys: BTreeMap<KeyName, Sealed>,
+    #[serde(default, skip_serializing_if = "LogDestinations::is_nowhere")]
+    pub forwarding: LogDestinations,
+    /// `[policy] allow_outbound`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub allow_outbound: BTreeSet<IpNet>,
+    #[serde(default, skip_serializing_if = "DesiredVolumes::is_empty")]
+    pub volumes: DesiredVolumes,
+}
+
+impl DesiredState {
+    /// The secrets that it refers to.
+    pub fn secret_names(&self) -> BTreeSet<&SecretName> {
+        let of_replicas = self.replicas.values().flat_map(|replica| replica.secrets.values());
+        let of_tables = self.tables.services.values().flat_map(|upstream| upstream.secrets.values());
+        of_replicas.chain(of_tables).chain(self.forwarding.secrets.values()).collect()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DesiredReplica {
+    pub service: ServiceName,
+    /// The template it was made from; it never changes in a replica's life.
+    pub revision: Revision,
+    pub duty: DesiredPhase,
+    /// How long the start of the container waits for a client to attach to its output.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attach_timeout: Option<Duration>,
+    pub workload: Workload,
+    pub port: Option<u16>,
+    /// Whether that port is for datagrams only: nothing accepts connections there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub datagrams: bool,
+    pub env: BTreeMap<String, Template>,
+    /// Which secret each name in a template means: the project's own, else the global one. A name that is absent
+    /// has no secret behind it.
+    pub secrets: BTreeMap<String, SecretName>,
+    pub resources: Resources,
+    pub liveness: Option<Probe>,
+    pub readiness: Option<Probe>,
+    /// The scheduled runs that are its to make, once: when each was due, by the schedule's cron expression.
+    #[serde(default)]
+    pub runs: BTreeMap<String, Timestamp>,
+    pub deploy: Deploy,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DesiredPhase {
+    /// Be up; whether requests come is for the tables to say.
+    Run,
+    /// Have the image and the container ready to start, and do not start: another replica has to end first.
+    Prepare,
+    /// Run to its end, once: what has ended is not started again, and what may have begun is not made anew.
+    Once,
+    /// Stop with the grace the service asks for, then be gone.
+    Stop,
+    /// As [`Stop`](DesiredPhase::Stop), and take the service's volumes along.
+    StopAndErase,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Workload {
+    Container(Container),
+    Module(DesiredModule),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Container {
+    /// As written.
+    pub image: String,
+    /// `sha256:…` once the first replica of the revision has resolved it: every later one runs the same bytes.
+    pub digest: Option<String>,
+    /// Ask the registry even when an image of this name is here (`orca redeploy`).
+    pub pull: bool,
+    pub registry: Option<Registry>,
+    pub command: Vec<String>,
+    pub secrets_as: SecretsAs,
+    pub volumes: Vec<Volume>,
+    /// The storage of the volumes that have records, by the path in the container. A named volume without an entry is
+    /// created under its plain name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub mounts: BTreeMap<String, Mount>,
+    pub host: HostAccess,
+    /// Whether an init is process 1. Not said: unless the image brings its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub init: Option<bool>,
+    #[serde(default, skip_serializing_if = "ContainerOptions::is_default")]
+    pub options: Box<ContainerOptions>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DesiredModule {
+    /// For people.
+    pub path: String,
+    /// Hex SHA-256: how the node asks a control node for its bytes.
+    pub digest: String,
+    pub limits: ModuleLimits,
+}
+
+impl DesiredReplica {
+    pub fn is_running(&self) -> bool {
+        self.duty == DesiredPhase::Run
+    }
+
+    /// The secrets in its variables, arguments and files; see [`Service::replica_secrets`].
+    pub fn replica_secrets(&self) -> BTreeSet<&SecretName> {
+        let mut names: Vec<&str> = self.env.values().flat_map(Template::secrets).collect();
+        if let Workload::Container(container) = &self.workload {
+            names.extend(container.command.iter().flat_map(|argument| argument_secrets(argument)));
+            names.extend(container.options.secrets());
+        }
+        names.into_iter().filter_map(|name| self.secrets.get(name)).collect()
+    }
+
+    /// The port that accepts connections once the replica is up.
+    pub fn accepts_on(&self) -> Option<u16> {
+        self.port.filter(|_| !self.datagrams)
+    }
+
+    /// The project's network: containers of a project reach each other by service name, and no others.
+    pub fn network(&self) -> String {
+        network_name(&self.service)
+    }
+
+    /// What its container is called on its node.
+    pub fn container_name(&self, replica: ReplicaId) -> String {
+        format!("orca-{}-{}-{replica}", self.service.project, self.service.service)
+    }
+}
+
+/// What the network of a service's project is called on its node.
+pub fn network_name(service: &ServiceName) -> String {
+    format!("orca-{}", service.project.hyphenated())
+}
+
+/// The project whose network is called so.
+pub fn project_of_network(name: &str) -> Option<Label> {
+    Label::new(name.strip_prefix("orca-")?).ok()
+}

@@ -1,0 +1,200 @@
+//! The delta between two consecutive desired states of a node. Typically one of hundreds of services changes, in
+//! several steps; without deltas, each step would serialize, send, parse and checkpoint all the others.
+//!
+//! A delta is valid only against the desired state that it names as its base.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use ipnet::{IpNet, Ipv4Net};
+use serde::{Deserialize, Serialize};
+
+use super::{DesiredReplica, DesiredState, LogDestinations};
+use crate::certificate::KeyName;
+use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
+use crate::network::xdp::XdpMode;
+use crate::route::{Certificates, Exposed, RouteKey, Tables, Upstream};
+use crate::secret::{Sealed, SecretName};
+use crate::spec::ExposedPort;
+use crate::volume::scan::DesiredVolumes;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct DesiredStateDelta {
+    /// The goal that it is to be applied to.
+    pub from: DesiredStateVersion,
+    pub number: DesiredStateVersion,
+    pub generation: Generation,
+    /// The numbers of the tables.
+    pub tables: (DesiredStateVersion, Generation),
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub replicas: MapDelta<ReplicaId, Arc<DesiredReplica>>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub routes: MapDelta<RouteKey, ServiceName>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub services: MapDelta<ServiceName, Arc<Upstream>>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub secrets: MapDelta<SecretName, Sealed>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub keys: MapDelta<KeyName, Sealed>,
+    /// All of them, if any is another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificates: Option<Certificates>,
+    /// The same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub neighbours: Option<BTreeMap<NodeId, SocketAddr>>,
+    /// The same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_cidr: Option<Ipv4Net>,
+    /// Present if it has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub xdp: Option<XdpMode>,
+    #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
+    pub exposed: MapDelta<ExposedPort, Exposed>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forwarding: Option<LogDestinations>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_outbound: Option<BTreeSet<IpNet>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<DesiredVolumes>,
+}
+
+/// The delta between two versions of a map.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound(
+    serialize = "K: Ord + Serialize, V: Serialize",
+    deserialize = "K: Ord + Deserialize<'de>, V: Deserialize<'de>"
+))]
+pub struct MapDelta<K, V> {
+    /// What is new or another than it was.
+    #[serde(default = "BTreeMap::new", skip_serializing_if = "BTreeMap::is_empty")]
+    pub set: BTreeMap<K, V>,
+    #[serde(default = "BTreeSet::new", skip_serializing_if = "BTreeSet::is_empty")]
+    pub gone: BTreeSet<K>,
+}
+
+impl DesiredStateDelta {
+    pub fn between(before: &DesiredState, after: &DesiredState) -> DesiredStateDelta {
+        let DesiredState { number, generation, replicas, tables, secrets, keys, forwarding, allow_outbound, volumes } =
+            after;
+        let Tables {
+            number: tables_number,
+            generation: tables_generation,
+            routes,
+            services,
+            certificates,
+            neighbours,
+            service_cidr,
+            xdp,
+            exposed,
+        } = tables;
+        DesiredStateDelta {
+            from: before.number,
+            number: *number,
+            generation: *generation,
+            tables: (*tables_number, *tables_generation),
+            replicas: MapDelta::between(&before.replicas, replicas),
+            routes: MapDelta::between(&before.tables.routes, routes),
+            services: MapDelta::between(&before.tables.services, services),
+            secrets: MapDelta::between(&before.secrets, secrets),
+            keys: MapDelta::between(&before.keys, keys),
+            certificates: (before.tables.certificates != *certificates).then(|| certificates.clone()),
+            neighbours: (before.tables.neighbours != *neighbours).then(|| neighbours.clone()),
+            // It never goes: leaders that know of it always say it.
+            service_cidr: service_cidr.filter(|_| before.tables.service_cidr != *service_cidr),
+            xdp: (before.tables.xdp != *xdp).then_some(*xdp),
+            exposed: MapDelta::between(&before.tables.exposed, exposed),
+            forwarding: (before.forwarding != *forwarding).then(|| forwarding.clone()),
+            allow_outbound: (before.allow_outbound != *allow_outbound).then(|| allow_outbound.clone()),
+            volumes: (before.volumes != *volumes).then(|| volumes.clone()),
+        }
+    }
+
+    /// Makes the goal that came before into the one after. False, and nothing is changed, if it is not that one.
+    #[must_use]
+    pub fn apply_to(self, goal: &mut DesiredState) -> bool {
+        let DesiredStateDelta {
+            from,
+            number,
+            generation,
+            tables,
+            replicas,
+            routes,
+            services,
+            secrets,
+            keys,
+            certificates,
+            neighbours,
+            service_cidr,
+            xdp,
+            exposed,
+            forwarding,
+            allow_outbound,
+            volumes,
+        } = self;
+        if goal.number != from {
+            return false;
+        }
+        goal.number = number;
+        goal.generation = generation;
+        (goal.tables.number, goal.tables.generation) = tables;
+        replicas.apply_to(&mut goal.replicas);
+        routes.apply_to(&mut goal.tables.routes);
+        exposed.apply_to(&mut goal.tables.exposed);
+        services.apply_to(&mut goal.tables.services);
+        secrets.apply_to(&mut goal.secrets);
+        keys.apply_to(&mut goal.keys);
+        if let Some(certificates) = certificates {
+            goal.tables.certificates = certificates;
+        }
+        if let Some(neighbours) = neighbours {
+            goal.tables.neighbours = neighbours;
+        }
+        if let Some(forwarding) = forwarding {
+            goal.forwarding = forwarding;
+        }
+        if let Some(allow_outbound) = allow_outbound {
+            goal.allow_outbound = allow_outbound;
+        }
+        if let Some(volumes) = volumes {
+            goal.volumes = volumes;
+        }
+        if let Some(xdp) = xdp {
+            goal.tables.xdp = xdp;
+        }
+        if service_cidr.is_some() {
+            goal.tables.service_cidr = service_cidr;
+        }
+        true
+    }
+}
+
+impl<K, V> Default for MapDelta<K, V> {
+    fn default() -> MapDelta<K, V> {
+        MapDelta { set: BTreeMap::new(), gone: BTreeSet::new() }
+    }
+}
+
+impl<K, V> MapDelta<K, V> {
+    fn is_empty(&self) -> bool {
+        self.set.is_empty() && self.gone.is_empty()
+    }
+}
+
+impl<K: Ord + Clone, V: PartialEq + Clone> MapDelta<K, V> {
+    fn between(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> MapDelta<K, V> {
+        let other = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
+        let gone = before.keys().filter(|key| !after.contains_key(*key));
+        MapDelta {
+            set: other.map(|(key, value)| (key.clone(), value.clone())).collect(),
+            gone: gone.cloned().collect(),
+        }
+    }
+
+    fn apply_to(self, map: &mut BTreeMap<K, V>) {
+        map.extend(self.set);
+        for key in self.gone {
+            map.remove(&key);
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! The container that checks a restored copy during a drill.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::backup::VolumeName;
+use crate::desired::Container;
+use crate::resource::Resources;
+
+/// The temporary container in which a drill checks restored volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Check {
+    pub command: Vec<String>,
+    pub timeout: Duration,
+    pub container: Container,
+    /// `NAME=value` for the service's variables that have no secret.
+    pub env: Vec<String>,
+    pub resources: Resources,
+    /// By the path in the container.
+    pub mounts: BTreeMap<String, VolumeName>,
+}

@@ -1,0 +1,72 @@
+//! The volumes in a node's desired state: the storage that each container mounts, and the copies that the node checks
+//! or deletes.
+
+use super::Container;
+use crate::backup::VolumeName;
+use crate::id::{Label, NodeId, ServiceName};
+use crate::spec::{Service, VolumeSource};
+use crate::state::State;
+use crate::volume::scan::{DesiredCopy, Mount};
+use crate::volume::{VolumeKind, VolumeRecord, VolumeStatus};
+
+impl Container {
+    /// Replaces these named volumes with empty read-only directories. A write then fails, where it would otherwise succeed
+    /// and be deleted with the container.
+    pub fn omit_volumes(&mut self, names: &[Label]) {
+        let tmpfs = &mut self.options.tmpfs;
+        self.volumes.retain(|volume| {
+            let is_omitted = matches!(&volume.source, VolumeSource::Named(name) if names.contains(name));
+            if is_omitted {
+                tmpfs.insert(volume.path.clone(), "ro".to_owned());
+            }
+            !is_omitted
+        });
+    }
+
+    /// Names the current copy of each volume that has a record. `target` decides which paths count as data, also for
+    /// replicas of older revisions. A one-off command runs beside the replica, so it gets image volumes of its own and
+    /// shares the host directories.
+    pub fn mount_volumes(&mut self, state: &State, service: &ServiceName, target: &Service, is_command: bool) {
+        let mount = |record: &VolumeRecord, exclusive| Mount {
+            location: record.location.clone(),
+            create: record.status == VolumeStatus::New,
+            exclusive,
+        };
+        for volume in &self.volumes {
+            let record = match &volume.source {
+                VolumeSource::Named(name) => state.current_volume(&VolumeName::of(service, name)),
+                VolumeSource::Host(host) if target.exclusive_host_paths().any(|own| own == host) => {
+                    state.current_volume(&VolumeName::of_host(service, host))
+                }
+                VolumeSource::Host(_) => None,
+            };
+            let is_shared = is_command && matches!(volume.source, VolumeSource::Host(_));
+            let exclusive = !volume.read_only && !is_shared;
+            self.mounts.extend(record.map(|record| (volume.path.clone(), mount(record, exclusive))));
+        }
+        for (_, record) in state.detected_volumes(service, target).filter(|_| !is_command) {
+            if let VolumeKind::Image { path, .. } = &record.kind
+                && self.volumes.iter().all(|volume| volume.path != *path)
+                && !self.options.tmpfs.contains_key(path)
+            {
+                self.mounts.insert(path.clone(), mount(record, record.kind.is_exclusive(target)));
+            }
+        }
+        // Data from before the declaration is retained like that of any replaced replica.
+        let has_record = |path: &&String| state.current_volume(&VolumeName::of_image(service, path)).is_some();
+        let ephemeral = self.options.ephemeral_paths.intersection(&target.container.ephemeral_paths);
+        self.options.ephemeral_paths = ephemeral.filter(|path| !has_record(path)).cloned().collect();
+    }
+}
+
+/// The current and retained copies on a node.
+pub fn copies_on(state: &State, node: NodeId) -> Vec<DesiredCopy> {
+    let mut copies = Vec::new();
+    for record in state.volumes.values() {
+        if record.node == node && record.status != VolumeStatus::Absent {
+            copies.push(record.copy_goal());
+        }
+        copies.extend(record.retained.iter().filter(|copy| copy.node == node).map(|copy| copy.goal(record.id)));
+    }
+    copies
+}

@@ -1,0 +1,137 @@
+//! The result of `orca why`. Its codes are stable, so that scripts can match them.
+
+pub mod answer;
+pub mod finding;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::ReplicaId;
+use crate::report::replica::Phase;
+use crate::state::Evidence;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Diagnosis {
+    pub code: Code,
+    /// One sentence, no full stop.
+    pub cause: String,
+    /// What was seen, most telling first.
+    pub evidence: Vec<Evidence>,
+    pub fix: Option<String>,
+    pub replica: Option<ReplicaId>,
+}
+
+/// What is wrong, as a word for programs: `probe-status`, `out-of-memory`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Code {
+    // What was asked for, and what takes its time.
+    Starting,
+    Stopped,
+    Removing,
+    // What keeps a replica from a node.
+    NoNode,
+    NoRoom,
+    NoSuchNode,
+    NoSuchLabel,
+    NodeSilent,
+    NodeDrained,
+    VolumeElsewhere,
+    Dependency,
+    // What keeps it from starting.
+    NoEngine,
+    EngineAway,
+    ImageMissing,
+    ImageGone,
+    ImageDenied,
+    RegistryUnreachable,
+    PullFailed,
+    WrongArchitecture,
+    NoSuchCommand,
+    SecretMissing,
+    TooLong,
+    PortTaken,
+    VolumeBusy,
+    VolumeMissing,
+    DiskFull,
+    DiskHangs,
+    Refused,
+    ModuleInvalid,
+    ModuleMissing,
+    /// Its node has not applied an instruction.
+    GoalNotTaken,
+    /// One of its routes is answered by another service.
+    RouteHeld,
+    // How it ended.
+    Exited,
+    CrashLooping,
+    OutOfMemory,
+    NotAlive,
+    RemovedOutside,
+    EndedWithEngine,
+    ExecFailed,
+    MissingLibrary,
+    NotProcessOne,
+    ReadOnly,
+    PermissionDenied,
+    // Why it is not ready.
+    Disconnected,
+    Late,
+    ListensOnLoopback,
+    ListensElsewhere,
+    NotListening,
+    ProbeStatus,
+    ProbeTimeout,
+    ProbeFailing,
+    ProbeExit,
+    ProbeCommand,
+    ProbeGrpc,
+    // What is wrong although it serves.
+    /// Requests are refused, since the modules of a node have no memory left.
+    ModuleMemory,
+    Errors,
+    /// Its responses cannot be passed on.
+    BadResponse,
+    CertificateExpired,
+    CertificateMissing,
+    CertificateNotRenewed,
+    RolledBack,
+    ScheduleFailed,
+    /// The command that runs before new replicas.
+    ReleaseFailed,
+    /// The last run of a job.
+    JobFailed,
+    /// It finds other services only on its own node.
+    Nearsighted,
+    /// A port that it exposes is not open on some node.
+    PortClosed,
+    /// Clients of a port that it exposes send more than its own limits allow.
+    PortLimited,
+}
+
+impl Diagnosis {
+    pub fn new(code: Code, cause: impl Into<String>, fix: impl Into<String>) -> Diagnosis {
+        Diagnosis { code, cause: cause.into(), evidence: Vec::new(), fix: Some(fix.into()), replica: None }
+    }
+
+    pub fn seen(mut self, evidence: impl IntoIterator<Item = String>) -> Diagnosis {
+        self.evidence.extend(evidence.into_iter().map(Evidence::Seen));
+        self
+    }
+}
+
+pub fn phase_word(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Pending => "pending",
+        Phase::Pulling => "pulling",
+        Phase::Creating => "being created",
+        Phase::Prepared => "ready to start",
+        Phase::Starting => "starting",
+        Phase::Ready => "ready",
+        Phase::Unready => "unready",
+        Phase::BackOff => "backing off",
+        Phase::Ended => "ended",
+        Phase::Stopping => "stopping",
+        Phase::Gone => "gone",
+        Phase::Unknown => "unknown",
+    }
+}

@@ -1,0 +1,130 @@
+//! The result of `orca ask`.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::ServiceName;
+use crate::time::Timestamp;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Answer {
+    pub at: Timestamp,
+    /// In one sentence, without a full stop.
+    pub summary: String,
+    /// What it is about: the services that were named, else those that are not well.
+    pub services: Vec<ServiceName>,
+    /// Most likely first.
+    pub causes: Vec<Cause>,
+    /// In the order of their numbers, which begin with 1.
+    pub evidence: Vec<Evidence>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cause {
+    /// One sentence, no full stop.
+    pub text: String,
+    pub confidence: Confidence,
+    /// Where it has to be put right; absent if that is a node, or the cluster.
+    pub service: Option<ServiceName>,
+    pub fix: Option<String>,
+    /// Numbers of what it rests on.
+    pub evidence: Vec<u32>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Confidence {
+    /// It may have to do with it.
+    Possible,
+    /// It fits, and something else may be behind it.
+    Likely,
+    /// It was seen, and explains what is asked about.
+    Certain,
+}
+
+/// Something that was seen.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evidence {
+    pub number: u32,
+    pub kind: Kind,
+    /// Absent if it is so now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<ServiceName>,
+    pub text: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    /// Somebody or something changed or ended.
+    Event,
+    /// A line that a replica wrote.
+    Log,
+    /// What Orca sees now: probes, counters, reasons of the plan.
+    Seen,
+    /// What a node says of itself.
+    Node,
+}
+
+impl Answer {
+    /// Its number; the same if it is there already.
+    pub fn number(&mut self, evidence: Evidence) -> u32 {
+        let is_same = |known: &&Evidence| Evidence { number: 0, ..(*known).clone() } == evidence;
+        if let Some(known) = self.evidence.iter().find(is_same) {
+            return known.number;
+        }
+        let number = u32::try_from(self.evidence.len() + 1).unwrap_or(u32::MAX);
+        self.evidence.push(Evidence { number, ..evidence });
+        number
+    }
+}
+
+impl fmt::Display for Confidence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Confidence::Possible => "possible",
+            Confidence::Likely => "likely",
+            Confidence::Certain => "certain",
+        })
+    }
+}
+
+/// One sentence, or one item of a list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// Without its citations.
+    pub text: String,
+    /// Numbers of evidence that exists.
+    pub cites: Vec<u32>,
+    /// It cites nothing that exists.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unfounded: bool,
+    /// A paragraph ends with it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ends_paragraph: bool,
+}
+
+impl Claim {
+    pub fn cite(&mut self, numbers: &[u32], count: usize) {
+        let exists = |number: &&u32| (1..=count).contains(&usize::try_from(**number).unwrap_or(usize::MAX));
+        for number in numbers.iter().filter(exists) {
+            if !self.cites.contains(number) {
+                self.cites.push(*number);
+            }
+        }
+        self.unfounded = self.cites.is_empty();
+    }
+}
+
+impl Evidence {
+    pub fn of(kind: Kind, at: Option<Timestamp>, service: Option<&ServiceName>, text: impl Into<String>) -> Evidence {
+        Evidence { number: 0, kind, at, service: service.cloned(), text: text.into() }
+    }
+
+    pub fn seen(service: &ServiceName, text: impl Into<String>) -> Evidence {
+        Evidence::of(Kind::Seen, None, Some(service), text)
+    }
+}

@@ -1,0 +1,31 @@
+//! One result of `orca doctor`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// One check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    pub subject: String,
+    pub ok: bool,
+    pub message: String,
+    pub fix: Option<String>,
+    pub details: BTreeMap<String, u64>,
+}
+
+impl Finding {
+    pub fn good(subject: impl Into<String>, message: impl Into<String>) -> Finding {
+        let details = BTreeMap::new();
+        Finding { subject: subject.into(), ok: true, message: message.into(), fix: None, details }
+    }
+
+    /// Nothing is wrong, and there is something that one may want to do.
+    pub fn note(subject: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Finding {
+        Finding { fix: Some(fix.into()), ..Finding::good(subject, message) }
+    }
+
+    pub fn bad(subject: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Finding {
+        Finding { ok: false, fix: Some(fix.into()), ..Finding::good(subject, message) }
+    }
+}

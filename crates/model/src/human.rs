@@ -1,0 +1,100 @@
+//! Formats numbers, times and names consistently for display.
+
+use std::time::Duration;
+
+use crate::report::traffic::Counters;
+use crate::state::Window;
+
+/// `48,211`.
+pub fn grouped(number: u64) -> String {
+    let digits = number.to_string();
+    let mut text = String::new();
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
+}
+
+/// `1 replica`, `2 replicas`.
+pub fn count(number: impl Into<u64>, noun: &str) -> String {
+    let number = number.into();
+    if number == 1 { format!("1 {noun}") } else { format!("{} {noun}s", grouped(number)) }
+}
+
+/// `41 ms`, `0.4 ms`, `1.2 s`.
+pub fn latency(micros: u64) -> String {
+    match micros {
+        0..=9_999 => format!("{:.1} ms", micros as f64 / 1e3),
+        10_000..=999_999 => format!("{:.0} ms", micros as f64 / 1e3),
+        _ => format!("{:.1} s", micros as f64 / 1e6),
+    }
+}
+
+/// Requests a second: `0.3`, `12.4`, `1,204`.
+pub fn rate(window: &Window) -> String {
+    let seconds = window.to.since(window.from).as_secs_f64();
+    let rate = if seconds > 0.0 { window.requests as f64 / seconds } else { 0.0 };
+    if rate > 0.0 && rate < 0.05 {
+        "<0.1".to_owned()
+    } else if rate < 99.95 {
+        format!("{rate:.1}")
+    } else {
+        grouped(rate.round() as u64)
+    }
+}
+
+/// How old something is, coarsely: `45s`, `12m`, `2h`, `3d`.
+pub fn age(span: Duration) -> String {
+    match span.as_secs() {
+        seconds @ 0..=59 => format!("{seconds}s"),
+        seconds @ 60..=599 if seconds % 60 != 0 => format!("{}m {}s", seconds / 60, seconds % 60),
+        seconds @ 60..=3_599 => format!("{}m", seconds / 60),
+        seconds @ 3_600..=86_399 => format!("{}h", seconds / 3_600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
+/// An image as short as people call it: without the usual registry and without the digest.
+pub fn short_source(source: &str) -> String {
+    let source = source.strip_prefix("docker.io/").unwrap_or(source);
+    let source = source.strip_prefix("library/").unwrap_or(source);
+    match source.split_once("@sha256:") {
+        Some((name, digest)) if name.contains(':') || digest.len() < 12 => name.to_owned(),
+        Some((name, digest)) => format!("{name}@{}", digest.get(..12).unwrap_or(digest)),
+        None => source.to_owned(),
+    }
+}
+
+/// `99.93% of 1500 requests succeeded`.
+pub fn succeeded(counters: &Counters) -> String {
+    let (requests, failures) = (counters.requests, counters.failures());
+    match requests {
+        0 => "no requests".to_owned(),
+        _ => format!("{} of {requests} requests succeeded", per_cent(requests - failures, requests)),
+    }
+}
+
+/// To a hundredth, rounded down, so that nothing that is less than all reads as 100%.
+pub fn per_cent(part: u64, whole: u64) -> String {
+    let hundredths = part.saturating_mul(10_000) / whole.max(1);
+    format!("{}%", hundredths as f64 / 100.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_and_images_are_short() {
+        assert_eq!([grouped(7), grouped(48_211), grouped(1_000_000)], ["7", "48,211", "1,000,000"]);
+        assert_eq!([latency(400), latency(41_200), latency(1_250_000)], ["0.4 ms", "41 ms", "1.2 s"]);
+        let image = "docker.io/library/redis@sha256:0123456789abcdef0123456789abcdef";
+        assert_eq!(
+            [short_source(image), short_source("redis:7@sha256:0123456789abcdef")],
+            ["redis@0123456789ab", "redis:7"]
+        );
+    }
+}

@@ -1,0 +1,295 @@
+//! Names and numeric IDs. Each ID has its own type so that IDs cannot be confused. Numeric IDs are allocated by
+//! [`State`](crate::state::State) and never reused.
+
+use std::cmp::Ordering;
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::str::FromStr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+/// Most characters in a [`Label`]: the limit of one DNS label (RFC 1035, section 2.3.4).
+pub const LABEL_LENGTH_MAX: usize = 63;
+
+/// A name people choose: `[a-z0-9_-]`, 1 to 63 characters, not starting or ending with a hyphen or an underscore, so that
+/// it is also one DNS label. Host names have no underscores (RFC 952), and Compose files do: `my_app` is shown as it was
+/// written, and is the same name as `my-app`.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+// Shared: each service's name is in the state, in tables, goals and reports, and all of these are copied all the time.
+pub struct Label(Arc<Spelling>);
+
+struct Spelling {
+    /// With hyphens only: what is compared.
+    name: Box<str>,
+    /// As it was written, if that is something else.
+    written: Option<Box<str>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LabelError {
+    #[error("a name cannot be empty")]
+    Empty,
+    #[error("a name can have at most {LABEL_LENGTH_MAX} characters, this one has {0}")]
+    TooLong(usize),
+    #[error("a name can contain only a-z, 0-9, hyphens and underscores, not `{0}`")]
+    Character(char),
+    #[error("a name cannot start or end with a hyphen or an underscore")]
+    Hyphen,
+}
+
+impl Label {
+    /// What [`new`](Label::new) accepts, but for the length.
+    pub const PATTERN: &str = "^[a-z0-9]([a-z0-9_-]*[a-z0-9])?$";
+
+    pub fn new(text: &str) -> Result<Label, LabelError> {
+        if text.is_empty() {
+            return Err(LabelError::Empty);
+        }
+        if let Some(bad) = text.chars().find(|c| !matches!(c, 'a'..='z' | '0'..='9' | '-' | '_')) {
+            return Err(LabelError::Character(bad));
+        }
+        if text.len() > LABEL_LENGTH_MAX {
+            return Err(LabelError::TooLong(text.len()));
+        }
+        if text.starts_with(['-', '_']) || text.ends_with(['-', '_']) {
+            return Err(LabelError::Hyphen);
+        }
+        let hyphenated = text.replace('_', "-");
+        let written = (hyphenated != text).then(|| text.into());
+        Ok(Label(Arc::new(Spelling { name: hyphenated.into(), written })))
+    }
+
+    pub fn as_str(&self) -> &str {
+        self.0.written.as_deref().unwrap_or(&self.0.name)
+    }
+
+    /// As a host name.
+    pub fn hyphenated(&self) -> &str {
+        &self.0.name
+    }
+}
+
+impl PartialEq for Label {
+    fn eq(&self, other: &Label) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) || self.0.name == other.0.name
+    }
+}
+
+impl Eq for Label {}
+
+impl PartialOrd for Label {
+    fn partial_cmp(&self, other: &Label) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Label {
+    fn cmp(&self, other: &Label) -> Ordering {
+        self.0.name.cmp(&other.0.name)
+    }
+}
+
+impl Hash for Label {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.name.hash(state);
+    }
+}
+
+impl TryFrom<String> for Label {
+    type Error = LabelError;
+    fn try_from(text: String) -> Result<Label, LabelError> {
+        Label::new(&text)
+    }
+}
+
+impl FromStr for Label {
+    type Err = LabelError;
+    fn from_str(text: &str) -> Result<Label, LabelError> {
+        Label::new(text)
+    }
+}
+
+impl From<Label> for String {
+    fn from(label: Label) -> String {
+        label.as_str().to_owned()
+    }
+}
+
+impl fmt::Display for Label {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl fmt::Debug for Label {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// A service, with the project whose namespace it lives in. Written `project/service`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ServiceName {
+    pub project: Label,
+    pub service: Label,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ServiceNameError {
+    #[error("`{0}` does not have the form project/service")]
+    Form(String),
+    #[error(transparent)]
+    Label(#[from] LabelError),
+}
+
+impl ServiceName {
+    /// What it is parsed from, but for the length: two [`Label`]s.
+    pub const PATTERN: &str = "^[a-z0-9]([a-z0-9_-]*[a-z0-9])?/[a-z0-9]([a-z0-9_-]*[a-z0-9])?$";
+    pub const LENGTH_MAX: usize = 2 * LABEL_LENGTH_MAX + 1;
+
+    pub fn new(project: Label, service: Label) -> ServiceName {
+        ServiceName { project, service }
+    }
+}
+
+impl FromStr for ServiceName {
+    type Err = ServiceNameError;
+    fn from_str(text: &str) -> Result<ServiceName, ServiceNameError> {
+        let (project, service) = text.split_once('/').ok_or_else(|| ServiceNameError::Form(text.to_owned()))?;
+        Ok(ServiceName { project: Label::new(project)?, service: Label::new(service)? })
+    }
+}
+
+impl TryFrom<String> for ServiceName {
+    type Error = ServiceNameError;
+    fn try_from(text: String) -> Result<ServiceName, ServiceNameError> {
+        text.parse()
+    }
+}
+
+impl From<ServiceName> for String {
+    fn from(name: ServiceName) -> String {
+        name.to_string()
+    }
+}
+
+impl fmt::Display for ServiceName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.project, self.service)
+    }
+}
+
+impl fmt::Debug for ServiceName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.project, self.service)
+    }
+}
+
+/// A cluster ID: 128 random bits generated at bootstrap, so that a certificate or backup from another cluster is never
+/// accepted. Formatted as 32 hexadecimal digits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ClusterId(pub u128);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` is not a cluster ID: expected 32 lowercase hexadecimal digits")]
+pub struct ClusterIdError(String);
+
+impl FromStr for ClusterId {
+    type Err = ClusterIdError;
+    fn from_str(text: &str) -> Result<ClusterId, ClusterIdError> {
+        let form = text.len() == 32 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+        match u128::from_str_radix(text, 16) {
+            Ok(id) if form => Ok(ClusterId(id)),
+            _ => Err(ClusterIdError(text.to_owned())),
+        }
+    }
+}
+
+impl TryFrom<String> for ClusterId {
+    type Error = ClusterIdError;
+    fn try_from(text: String) -> Result<ClusterId, ClusterIdError> {
+        text.parse()
+    }
+}
+
+impl From<ClusterId> for String {
+    fn from(id: ClusterId) -> String {
+        id.to_string()
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl fmt::Debug for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+macro_rules! number {
+    ($(#[$doc:meta])* $name:ident, $prefix:literal) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+        #[serde(transparent)]
+        pub struct $name(pub u64);
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, concat!($prefix, "{}"), self.0)
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, concat!($prefix, "{}"), self.0)
+            }
+        }
+
+        impl FromStr for $name {
+            type Err = std::num::ParseIntError;
+            fn from_str(text: &str) -> Result<$name, std::num::ParseIntError> {
+                text.strip_prefix($prefix).unwrap_or(text).parse().map($name)
+            }
+        }
+    };
+}
+
+number!(
+    /// A node: the index of the log entry that admitted it. A wiped disk means a new one.
+    NodeId, "n");
+number!(
+    /// One running (or wanted) copy of a service. Unique in the cluster's life.
+    ReplicaId, "r");
+number!(
+    /// A service's specification at one deploy. Counts up from 1 for each service.
+    Revision, "v");
+number!(
+    /// Counts the changes to [`State`](crate::state::State).
+    Generation, "");
+
+/// The identity of a volume, unique within a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct VolumeId(pub u64);
+
+/// The version of a [`Goal`](crate::desired::DesiredState): the leader's term, then a counter within that term. It increases
+/// monotonically, also across leader changes; a node rejects a lower one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+pub struct DesiredStateVersion {
+    pub term: u64,
+    pub count: u64,
+}
+
+impl fmt::Display for DesiredStateVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.term, self.count)
+    }
+}

@@ -1,0 +1,27 @@
+//! The types that Orca stores or transmits, with their validation and the queries on them. This crate does no I/O.
+//!
+//! Field and variant names of serialized types are keys on disk and on the wire. A renamed one needs `#[serde(rename)]`, and
+//! [`version`] explains how to add one.
+
+pub mod backup;
+pub mod certificate;
+pub mod command;
+pub mod desired;
+pub mod diagnosis;
+pub mod event;
+pub mod human;
+pub mod id;
+pub mod limit;
+pub mod network;
+pub mod release;
+pub mod report;
+pub mod resource;
+pub mod route;
+pub mod secret;
+pub mod spec;
+pub mod state;
+pub mod status;
+pub mod time;
+pub mod version;
+pub mod volume;
+pub mod webhook;

@@ -1,0 +1,170 @@
+//! The limits on the size of a cluster, which keep the log, its snapshots and the desired state of a node transmittable.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::LABEL_LENGTH_MAX;
+use crate::resource::Memory;
+use crate::secret::Scope;
+use crate::spec::template::SECRET_NAME_LENGTH_MAX;
+
+/// Largest module, in bytes: what the largest components with an interpreter in them come to, twice. Whoever takes one
+/// in refuses a larger one: the command line before it is sent, the control node, the node that runs it.
+pub const MODULE_BYTES_MAX: u64 = 64 << 20;
+
+/// The maximum usage; see [`Limits::OURS`]. A limit that an entry omits does not apply to that entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Limits {
+    /// Names under which there are services or secrets.
+    pub projects: u64,
+    /// Services of all projects.
+    pub services: u64,
+    pub tokens: u64,
+    /// Secrets of all projects, and those that every project may read.
+    pub secrets: u64,
+    /// Bytes of their values, as they are sealed.
+    pub secret_bytes: u64,
+    /// Secrets of one project, or those that every project may read.
+    pub scope_secrets: u64,
+    pub scope_secret_bytes: u64,
+    /// Bytes that a node would be told if every replica of every service were on it, with the certificates and without the
+    /// secrets.
+    pub goal_bytes: u64,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        let none = u64::MAX;
+        Limits {
+            projects: none,
+            services: none,
+            tokens: none,
+            secrets: none,
+            secret_bytes: none,
+            scope_secrets: none,
+            scope_secret_bytes: none,
+            goal_bytes: none,
+        }
+    }
+}
+
+impl Limits {
+    /// What this version asks of new changes. Far above what 20 servers run, and so that the last three together fit
+    /// into one message: any service may use any secrets, and any node may be left with every replica.
+    pub const OURS: Limits = Limits {
+        projects: 500,
+        services: 2_000,
+        tokens: 1_000,
+        secrets: 2_000,
+        secret_bytes: 5 << 20,
+        scope_secrets: 500,
+        scope_secret_bytes: 2 << 20,
+        goal_bytes: 8 << 20,
+    };
+
+    /// The same as it is written into entries. How long a goal is depends on how a version writes it, and an entry means
+    /// the same to every version: that limit is looked at before an entry is made.
+    pub const IN_ENTRIES: Limits = Limits { goal_bytes: u64::MAX, ..Limits::OURS };
+
+    /// The longest message, in JSON, that a goal within these limits comes to.
+    pub const fn message_bytes(&self) -> u64 {
+        // Base64 has four characters for three bytes.
+        let values = (self.secret_bytes + self.secrets * SEAL_BYTES) / 3 * 4;
+        ENVELOPE_BYTES + self.goal_bytes + values + self.secrets * SECRET_NAME_BYTES
+    }
+}
+
+/// The `{"goal": …}` around it, its numbers, the names of its fields, and what proxies have of their own: an authority and
+/// two keys.
+pub const ENVELOPE_BYTES: u64 = 5 << 10;
+
+/// What sealing a value to a node adds to it, and filling up to whole groups of Base64.
+const SEAL_BYTES: u64 = 32 + 16 + 3;
+
+/// The name of a secret in a goal, with its project and what JSON puts around the two.
+const SECRET_NAME_BYTES: u64 = (LABEL_LENGTH_MAX + 1 + SECRET_NAME_LENGTH_MAX + 6) as u64;
+
+/// One limit that a change would exceed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Excess {
+    pub what: Limit,
+    pub limit: u64,
+    /// How much it would be.
+    pub wanted: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Limit {
+    Projects,
+    Services,
+    Tokens,
+    Secrets,
+    SecretBytes,
+    ScopeSecrets(Scope),
+    ScopeSecretBytes(Scope),
+    GoalBytes,
+}
+
+impl fmt::Display for Excess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Excess { what, limit, wanted } = self;
+        // Rounded up, so that it is never the same as the limit.
+        let (kib, max) = (wanted.div_ceil(1 << 10), Memory(*limit));
+        match what {
+            Limit::Projects => write!(
+                f,
+                "the cluster would have {wanted} projects, and the limit is {limit}; remove the services and secrets \
+                 of a project that you no longer need"
+            ),
+            Limit::Services => write!(
+                f,
+                "the cluster would have {wanted} services, and the limit is {limit}; remove some with `orca rm`"
+            ),
+            Limit::Tokens => write!(
+                f,
+                "the cluster would have {wanted} tokens, and the limit is {limit}; revoke some with `orca token revoke`"
+            ),
+            Limit::Secrets => write!(
+                f,
+                "the cluster would have {wanted} secrets, and the limit is {limit}; remove some with `orca secrets rm`"
+            ),
+            Limit::SecretBytes => write!(
+                f,
+                "the secrets of all projects would take {kib} KiB in total, and the limit is {max}; remove some with \
+                 `orca secrets rm`, and keep large files in a volume"
+            ),
+            Limit::ScopeSecrets(scope) => write!(
+                f,
+                "{} would have {wanted} secrets, and the limit is {limit}; remove some with `orca secrets rm`",
+                Owner(scope)
+            ),
+            Limit::ScopeSecretBytes(scope) => write!(
+                f,
+                "the secrets of {} would take {kib} KiB in total, and the limit is {max}; remove some with `orca \
+                 secrets rm`, and keep large files in a volume",
+                Owner(scope)
+            ),
+            Limit::GoalBytes => write!(
+                f,
+                "the desired state sent to each node would take {kib} KiB, and the limit is {max}; use fewer \
+                 replicas, smaller environments and commands, or fewer routes and domains"
+            ),
+        }
+    }
+}
+
+struct Owner<'a>(&'a Scope);
+
+impl fmt::Display for Owner<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Scope::Project(project) => write!(f, "project {project}"),
+            Scope::Global => f.write_str("the global scope"),
+            Scope::Settings => f.write_str("the settings scope"),
+            Scope::Cluster => f.write_str("the cluster itself"),
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Virtual IP addresses. Each service has one, which is the same on every node and stable for the lifetime of the
+//! service, so `cache:6379` resolves identically everywhere, regardless of the replicas. The state stores an offset
+//! into the cluster's range (`service_cidr`), so changing the range moves all addresses without collisions. Packets
+//! with a virtual address never leave a node.
+
+pub mod path;
+pub mod xdp;
+
+use std::net::Ipv4Addr;
+
+use ipnet::Ipv4Net;
+
+pub const SERVICE_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 212, 0, 0), 16);
+
+pub const CIDR_HINT: &str = "for example \"10.90.0.0/16\"";
+
+/// Of the resolver, on every node.
+const RESOLVER: u32 = 1;
+/// The lowest that a service gets. Those between are for what a node may offer besides names.
+pub const FIRST: u32 = 16;
+/// Room for twice the services that a cluster may have.
+const PREFIX_MAX: u8 = 20;
+const PREFIX_MIN: u8 = 8;
+
+/// Where containers ask for names.
+pub fn resolver(range: Ipv4Net) -> Ipv4Addr {
+    Ipv4Addr::from_bits(range.network().to_bits() + RESOLVER)
+}
+
+/// The address at this place of the range; none past its end.
+pub fn address(range: Ipv4Net, index: u32) -> Option<Ipv4Addr> {
+    let address = Ipv4Addr::from_bits(range.network().to_bits().checked_add(index)?);
+    (range.contains(&address) && address != range.broadcast()).then_some(address)
+}
+
+/// A range as people write it.
+pub fn range(text: &str) -> Result<Ipv4Net, &'static str> {
+    let range: Ipv4Net = text.parse().map_err(|_| "this is not a range of IPv4 addresses")?;
+    problem(range).map_or(Ok(range), Err)
+}
+
+/// Why services cannot have their addresses there.
+pub(crate) fn problem(range: Ipv4Net) -> Option<&'static str> {
+    let shared = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
+    let is_private = range.network().is_private() && range.broadcast().is_private();
+    if range != range.trunc() {
+        Some("the address has bits set outside the prefix")
+    } else if !(PREFIX_MIN..=PREFIX_MAX).contains(&range.prefix_len()) {
+        Some("the prefix must have 8 to 20 bits, so that there is an address for every service")
+    } else if !is_private && !shared.contains(&range) {
+        Some("this is not a private range; use a subnet of 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or 100.64.0.0/10")
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_has_the_resolver_first_and_ends_before_its_broadcast_address() {
+        let small = range("192.168.16.0/20").unwrap();
+        assert_eq!(resolver(small), Ipv4Addr::new(192, 168, 16, 1));
+        assert_eq!(address(small, 4094), Some(Ipv4Addr::new(192, 168, 31, 254)));
+        assert_eq!((address(small, 4095), address(small, u32::MAX)), (None, None));
+        for wrong in ["10.0.0.0", "10.0.0.1/16", "10.0.0.0/24", "8.0.0.0/8", "172.0.0.0/8", "::/8", "x"] {
+            assert!(range(wrong).is_err(), "{wrong}");
+        }
+    }
+}

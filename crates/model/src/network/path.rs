@@ -1,0 +1,337 @@
+//! Request path normalization. The proxy routes by path and the replica parses the path again. If the two disagree,
+//! `/public/../secret` can bypass a route that was meant to block it. Paths are therefore normalized according to RFC
+//! 3986, section 6.2.2, before routing, and the replica receives the normalized path. A path that is still ambiguous is
+//! rejected.
+//!
+//! Empty segments (`//`), which are significant to some applications, escapes of reserved bytes and the query are left
+//! unchanged.
+
+use std::borrow::Cow;
+
+/// Why a path is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PathProblem {
+    #[error("the path escapes the root with `..`")]
+    Climbs,
+    #[error("the path contains a backslash, which some servers treat as a slash; write `/` instead, or remove it")]
+    Backslash,
+    #[error("the path contains a NUL byte")]
+    Nul,
+    #[error("the path contains a `%` that is not followed by two hexadecimal digits; write a percent sign as `%25`")]
+    Escape,
+    #[error("the path contains `%2F` where a `/` would route to another service; write `/` instead")]
+    HiddenSeparator,
+}
+
+/// The path that a request means: dot segments are followed, and bytes that need no escape are written without one.
+/// Gives back what it was given if there is nothing to do.
+pub fn resolve(path: &[u8]) -> Result<Cow<'_, [u8]>, PathProblem> {
+    if is_plain(path) {
+        return Ok(Cow::Borrowed(path));
+    }
+    let unescaped = unescape(path, false)?;
+    Ok(match follow_dots(&unescaped)? {
+        Some(resolved) => Cow::Owned(resolved),
+        None => unescaped,
+    })
+}
+
+/// The path as a server reads it that takes an escaped slash for a slash; nothing if there is none in it. `path` is a
+/// [resolved](resolve) one.
+pub fn with_separators(path: &[u8]) -> Result<Option<Vec<u8>>, PathProblem> {
+    if !path.windows(3).any(is_escaped_slash) {
+        return Ok(None);
+    }
+    let open = unescape(path, true)?.into_owned();
+    let resolved = follow_dots(&open).map_err(|_| PathProblem::HiddenSeparator)?;
+    Ok(Some(resolved.unwrap_or(open)))
+}
+
+fn is_escaped_slash(bytes: &[u8]) -> bool {
+    matches!(bytes, [b'%', b'2', b'F' | b'f'])
+}
+
+/// Whether a path means itself, as nearly all do: no escape, no backslash, and no segment that begins with a dot.
+fn is_plain(path: &[u8]) -> bool {
+    let mut before = 0;
+    for &byte in path {
+        if matches!(byte, b'%' | b'\\' | 0) || (byte == b'.' && before == b'/') {
+            return false;
+        }
+        before = byte;
+    }
+    true
+}
+
+/// Without the escapes of bytes that need none, and of slashes where those are asked for.
+fn unescape(path: &[u8], slashes_too: bool) -> Result<Cow<'_, [u8]>, PathProblem> {
+    let mut unescaped: Option<Vec<u8>> = None;
+    let mut at = 0;
+    while let Some(&byte) = path.get(at) {
+        let (meant, length) = match byte {
+            b'\\' => return Err(PathProblem::Backslash),
+            0 => return Err(PathProblem::Nul),
+            b'%' => match escaped(&path[at..]).ok_or(PathProblem::Escape)? {
+                0 => return Err(PathProblem::Nul),
+                b'\\' => return Err(PathProblem::Backslash),
+                b'/' if slashes_too => (Some(b'/'), 3),
+                meant if is_unreserved(meant) => (Some(meant), 3),
+                _ => (None, 3),
+            },
+            _ => (None, 1),
+        };
+        match (meant, &mut unescaped) {
+            (Some(meant), Some(unescaped)) => unescaped.push(meant),
+            (Some(meant), None) => {
+                let mut begun = Vec::with_capacity(path.len());
+                begun.extend_from_slice(&path[..at]);
+                begun.push(meant);
+                unescaped = Some(begun);
+            }
+            (None, Some(unescaped)) => unescaped.extend_from_slice(&path[at..at + length]),
+            (None, None) => {}
+        }
+        at += length;
+    }
+    Ok(unescaped.map_or(Cow::Borrowed(path), Cow::Owned))
+}
+
+/// The byte that an escape at the beginning of these stands for.
+fn escaped(bytes: &[u8]) -> Option<u8> {
+    let digit = |at: usize| char::from(*bytes.get(at)?).to_digit(16);
+    u8::try_from(digit(1)? << 4 | digit(2)?).ok()
+}
+
+/// RFC 3986, section 2.3.
+fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
+}
+
+/// Follows `.` and `..` (RFC 3986, section 5.2.4), also with parameters behind them: Tomcat and others take those off
+/// first. Nothing if there are none.
+fn follow_dots(path: &[u8]) -> Result<Option<Vec<u8>>, PathProblem> {
+    let Some(rest) = path.strip_prefix(b"/") else { return Ok(None) };
+    if !rest.split(|byte| *byte == b'/').any(|segment| dots(segment) > 0) {
+        return Ok(None);
+    }
+    // As nowhere else, more may be left out than follows: each segment is put in with the slash in front of it.
+    let mut resolved: Vec<u8> = Vec::with_capacity(path.len());
+    let mut ends_in_dots = false;
+    for segment in rest.split(|byte| *byte == b'/') {
+        let dots = dots(segment);
+        ends_in_dots = dots > 0;
+        match dots {
+            0 => {
+                resolved.push(b'/');
+                resolved.extend_from_slice(segment);
+            }
+            1 => {}
+            _ => {
+                let parent = resolved.iter().rposition(|byte| *byte == b'/').ok_or(PathProblem::Climbs)?;
+                resolved.truncate(parent);
+            }
+        }
+    }
+    if ends_in_dots {
+        // What a directory is called: `/a/b/..` is `/a/`.
+        resolved.push(b'/');
+    }
+    Ok(Some(resolved))
+}
+
+/// 1 for a segment that means the one it is in, 2 for one that means the one above.
+fn dots(segment: &[u8]) -> u8 {
+    let name = segment.iter().position(|byte| *byte == b';').map_or(segment, |end| &segment[..end]);
+    match name {
+        b"." => 1,
+        b".." => 2,
+        _ => 0,
+    }
+}
+
+/// Whether a prefix matches whole segments of a path: `/api` covers `/api` and `/api/x`, not `/apix`. Both are resolved;
+/// the digits of an escape mean the same in either case.
+pub fn covers(prefix: &[u8], path: &[u8]) -> bool {
+    let prefix = prefix.strip_suffix(b"/").unwrap_or(prefix);
+    let Some((start, rest)) = path.split_at_checked(prefix.len()) else { return false };
+    (rest.is_empty() || rest[0] == b'/') && (start == prefix || (prefix.contains(&b'%') && is_same(prefix, start)))
+}
+
+/// Of the same length, and apart from the case of their escapes' digits the same.
+fn is_same(a: &[u8], b: &[u8]) -> bool {
+    let mut digits = 0;
+    std::iter::zip(a, b).all(|(a, b)| {
+        let same = a == b || (digits > 0 && a.eq_ignore_ascii_case(b));
+        digits = if *a == b'%' { 2 } else { digits.max(1) - 1 };
+        same
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn resolved(path: &str) -> Result<String, PathProblem> {
+        resolve(path.as_bytes()).map(|path| String::from_utf8(path.into_owned()).unwrap())
+    }
+
+    #[test]
+    fn a_path_is_what_it_means() {
+        for (path, expected) in [
+            ("/", "/"),
+            ("/a/b.js", "/a/b.js"),
+            ("/a/.well-known/x", "/a/.well-known/x"),
+            ("/a/..b/...", "/a/..b/..."),
+            ("/public/../secret", "/secret"),
+            ("/public/%2e%2e/secret", "/secret"),
+            ("/public/.%2E/secret", "/secret"),
+            ("/public/%2E./secret", "/secret"),
+            ("/public/..;/secret", "/secret"),
+            ("/public/..;a=b;c/secret", "/secret"),
+            ("/public/%2e%2e;a=%2f/secret", "/secret"),
+            ("/public/.;x/a", "/public/a"),
+            ("/public/a;x/../b", "/public/b"),
+            ("/a/./b/.", "/a/b/"),
+            ("/a/b/..", "/a/"),
+            ("/a/..", "/"),
+            ("/.", "/"),
+            ("/a/b/../../", "/"),
+            ("//", "//"),
+            ("//a//b", "//a//b"),
+            ("/a//../b", "/a/b"),
+            ("//../b", "/b"),
+            ("/%61dmin/%7euser/%2D%5F", "/admin/~user/-_"),
+            ("/a%2fb/%2F", "/a%2fb/%2F"),
+            ("/a%20b%C3%a4", "/a%20b%C3%a4"),
+            ("/%25%32%65", "/%252e"),
+            ("/%252e%252e/x", "/%252e%252e/x"),
+            ("/a/..%3b/x", "/a/..%3b/x"),
+            ("/\"<>^`{|}", "/\"<>^`{|}"),
+        ] {
+            assert_eq!(resolved(path).as_deref(), Ok(expected), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_path_that_can_be_read_in_two_ways_is_refused() {
+        use PathProblem::*;
+        for (path, expected) in [
+            ("/..", Climbs),
+            ("/../a", Climbs),
+            ("/a/../../b", Climbs),
+            ("/%2e%2e/a", Climbs),
+            ("/..;/a", Climbs),
+            ("/./../a", Climbs),
+            ("/a\\..\\b", Backslash),
+            ("/a%5cb", Backslash),
+            ("/a%5Cb", Backslash),
+            ("/a%00b", Nul),
+            ("/a\0b", Nul),
+            ("/a%", Escape),
+            ("/a%2", Escape),
+            ("/a%2/b", Escape),
+            ("/a%zz", Escape),
+            ("/a%%32e", Escape),
+            ("/%u002e", Escape),
+        ] {
+            assert_eq!(resolved(path), Err(expected), "{path}");
+        }
+    }
+
+    #[test]
+    fn an_escaped_slash_is_read_as_one_only_to_compare() {
+        let open =
+            |path: &str| with_separators(path.as_bytes()).map(|path| path.map(|path| String::from_utf8(path).unwrap()));
+        assert_eq!(open("/a/b"), Ok(None));
+        assert_eq!(open("/@npm%2fpackage"), Ok(Some("/@npm/package".to_owned())));
+        assert_eq!(open("/public/..%2Fsecret"), Ok(Some("/secret".to_owned())));
+        assert_eq!(open("/public%2f..%2f..%2fsecret"), Err(PathProblem::HiddenSeparator));
+    }
+
+    #[test]
+    fn a_prefix_covers_whole_segments() {
+        for (prefix, path, expected) in [
+            ("/", "/x", true),
+            ("/api", "/api", true),
+            ("/api", "/api/x", true),
+            ("/api", "/apix", false),
+            ("/api", "/ap", false),
+            ("/caf%C3%A9", "/caf%c3%a9/x", true),
+            ("/caf%C3%A9", "/Caf%c3%a9/x", false),
+            ("/caf%C3%A9", "/caf%c3%b9/x", false),
+            ("/a%2fb", "/A%2FB", false),
+        ] {
+            assert_eq!(covers(prefix.as_bytes(), path.as_bytes()), expected, "{prefix} {path}");
+        }
+    }
+
+    fn paths() -> impl Strategy<Value = String> {
+        let part = proptest::sample::select(vec![
+            "a", "b", ".", "..", "%2e", "%2E", "%61", "%2f", "%25", "%C3", ";", ";x=1", "/", "//", "~", "%7e", "\\",
+            "%5c", "%", "2e",
+        ]);
+        proptest::collection::vec(part, 0..12).prop_map(|parts| format!("/{}", parts.concat()))
+    }
+
+    /// The reader with the loosest habits: decodes everything once, takes parameters off, merges slashes, follows dots.
+    fn as_a_server_reads_it(path: &[u8]) -> Vec<Vec<u8>> {
+        let mut read: Vec<Vec<u8>> = Vec::new();
+        for segment in path.split(|byte| *byte == b'/') {
+            let name = segment.split(|byte| *byte == b';').next().unwrap_or_default();
+            let mut meant = Vec::new();
+            let mut at = 0;
+            while at < name.len() {
+                match (name[at], escaped(&name[at..])) {
+                    // Which slashes are which is asked by `with_separators`.
+                    (b'%', Some(byte)) if byte != b'/' => {
+                        meant.push(byte);
+                        at += 3;
+                    }
+                    (byte, _) => {
+                        meant.push(byte);
+                        at += 1;
+                    }
+                }
+            }
+            match &meant[..] {
+                b"" | b"." => {}
+                b".." => drop(read.pop()),
+                _ => read.push(meant),
+            }
+        }
+        read
+    }
+
+    proptest! {
+        #[test]
+        fn resolving_again_changes_nothing(path in paths()) {
+            if let Ok(once) = resolve(path.as_bytes()) {
+                let again = resolve(&once);
+                prop_assert_eq!(again.as_deref(), Ok(&*once));
+                prop_assert!(once.starts_with(b"/"));
+            }
+        }
+
+        #[test]
+        fn a_server_reads_what_was_matched(path in paths()) {
+            if let Ok(resolved) = resolve(path.as_bytes()) {
+                // Segment for segment: nothing in it is followed or decoded into something else by whoever reads it.
+                let segments: Vec<Vec<u8>> = resolved.split(|byte| *byte == b'/')
+                    .filter(|segment| !matches!(segment.split(|byte| *byte == b';').next(), None | Some(b"")))
+                    .flat_map(as_a_server_reads_it)
+                    .collect();
+                prop_assert_eq!(as_a_server_reads_it(&resolved), segments);
+                prop_assert!(!resolved.split(|byte| *byte == b'/').any(|segment| dots(segment) > 0));
+            }
+        }
+
+        #[test]
+        fn no_bytes_panic(path in proptest::collection::vec(any::<u8>(), 0..60)) {
+            if let Ok(resolved) = resolve(&path) {
+                let _ = with_separators(&resolved);
+            }
+        }
+    }
+}

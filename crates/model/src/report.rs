@@ -1,0 +1,8 @@
+//! The observations that nodes report to the leader, and the reasons for which a service waits.
+
+pub mod log_export;
+pub mod module_memory;
+pub mod port_traffic;
+pub mod replica;
+pub mod traffic;
+pub mod waiting;

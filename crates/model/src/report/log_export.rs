@@ -1,0 +1,508 @@
+//! The queue of log lines from a node to one collector. It selects the next lines to send, drops lines when the
+//! collector is unreachable or too slow, and schedules retries. Memory is bounded, so lines may be lost. Lost lines are
+//! counted, and the count is sent to the collector as soon as it responds.
+//!
+//! Every enqueued line is always in exactly one state: acknowledged, lost or queued.
+//!
+//! Lines are stored in batches, which are sent or dropped whole. A batch keeps its text in one allocation, so allocator
+//! overhead does not distort the memory accounting.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::human::grouped;
+use crate::id::{ReplicaId, ServiceName};
+use crate::time::Timestamp;
+
+/// A batch has no more than this, unless it is a single line.
+pub const BATCH_BYTES: usize = 256 << 10;
+/// What a line takes besides its text.
+pub const LINE_BYTES: usize = size_of::<Entry>();
+/// How long the first line of a batch waits for others.
+pub const LINGER: Duration = Duration::from_millis(500);
+/// The longest pause between two tries.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// A collector that asks for a longer pause is asked again after this.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogStream {
+    Stdout,
+    Stderr,
+}
+
+/// One log line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Line<'a> {
+    pub at: Timestamp,
+    pub service: &'a ServiceName,
+    pub replica: ReplicaId,
+    pub stream: LogStream,
+    pub text: &'a str,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Entry {
+    at: Timestamp,
+    replica: ReplicaId,
+    /// Where its text ends; it begins where that of the line before ends.
+    end: u32,
+    stream: LogStream,
+}
+
+#[derive(Debug, Default)]
+pub struct Batch {
+    /// How many lines came before its first one.
+    first: u64,
+    text: String,
+    entries: Vec<Entry>,
+    services: BTreeMap<ReplicaId, ServiceName>,
+}
+
+impl Batch {
+    /// Each with its number among all lines: it tells apart two lines that are the same otherwise.
+    pub fn lines(&self) -> impl Iterator<Item = (u64, Line<'_>)> {
+        let mut begin = 0;
+        (self.first..).zip(&self.entries).filter_map(move |(number, entry)| {
+            let text = &self.text[begin..entry.end as usize];
+            begin = entry.end as usize;
+            let Entry { at, replica, stream, .. } = *entry;
+            Some((number, Line { at, service: self.services.get(&replica)?, replica, stream, text }))
+        })
+    }
+
+    fn bytes(&self) -> usize {
+        self.text.len() + self.entries.len() * LINE_BYTES
+    }
+
+    fn count(&self) -> u64 {
+        self.entries.len() as u64
+    }
+}
+
+/// Lines that were never delivered to the collector.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loss {
+    pub lines: u64,
+    /// Whether an unknown number of lines was lost in addition to `lines`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_count_incomplete: bool,
+    /// When the first and the last of them were written.
+    pub from: Timestamp,
+    pub until: Timestamp,
+}
+
+impl Loss {
+    /// Both losses as one.
+    pub fn with(self, other: Option<Loss>) -> Loss {
+        let Some(other) = other else { return self };
+        let is_count_incomplete = self.is_count_incomplete || other.is_count_incomplete;
+        Loss {
+            lines: self.lines + other.lines,
+            is_count_incomplete,
+            from: self.from.min(other.from),
+            until: self.until.max(other.until),
+        }
+    }
+}
+
+/// As the collector reads it.
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Loss { lines, is_count_incomplete, from, until } = *self;
+        let (count, were) = (grouped(lines), if lines == 1 { "line was" } else { "lines were" });
+        let time = format!("between {} and {}", from.to_second(), until.to_second());
+        match (lines, is_count_incomplete) {
+            (0, true) => write!(f, "an unknown number of lines were lost {time}"),
+            (_, true) => write!(f, "{count} {were} lost {time}, and an unknown number of others"),
+            (_, false) => write!(f, "{count} {were} lost {time}"),
+        }
+    }
+}
+
+/// The content of the next export request.
+#[derive(Debug, Clone)]
+pub struct ExportBatch {
+    pub batch: Arc<Batch>,
+    /// What the collector has missed and was not told yet. The batch may be empty then.
+    pub loss: Option<Loss>,
+}
+
+/// The result of an export request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExportResult {
+    /// It has them, but for so many that it rejected.
+    Accepted { rejected: u64 },
+    /// It will never take this batch.
+    Refused,
+    /// It did not answer, or wants to be asked later: after this time, if it says so.
+    Later { after: Option<Duration> },
+}
+
+/// How long to wait after so many failures in a row; `after` is what the other side asked for.
+pub fn pause(failures: u32, after: Option<Duration>) -> Duration {
+    let pause = Duration::from_secs(1 << failures.saturating_sub(1).min(5)).min(PAUSE_MAX);
+    after.map_or(pause, |after| after.min(RETRY_AFTER_MAX))
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Counts {
+    pub put: u64,
+    pub acknowledged: u64,
+    pub lost: u64,
+    pub held: u64,
+}
+
+/// The position up to which a replica's lines are acknowledged or lost, and so must not be read again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct ExportPosition {
+    pub at: Timestamp,
+    /// How many lines of that millisecond.
+    pub lines: u32,
+}
+
+impl ExportPosition {
+    /// Includes the next line.
+    pub fn pass(&mut self, at: Timestamp) {
+        if at > self.at {
+            *self = ExportPosition { at, lines: 1 };
+        } else if at == self.at {
+            self.lines += 1;
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Outbox {
+    bytes_max: usize,
+    /// Oldest first. The first one may be on its way.
+    full: VecDeque<Arc<Batch>>,
+    open: Batch,
+    /// When the first line of `open` came.
+    opened: Timestamp,
+    bytes: usize,
+    is_sending: bool,
+    failures: u32,
+    /// Not before this.
+    again: Option<Timestamp>,
+    /// What the collector is being told of, and what it has yet to be.
+    telling: Option<Loss>,
+    untold: Option<Loss>,
+    counts: Counts,
+    settled: BTreeMap<ReplicaId, ExportPosition>,
+}
+
+impl Outbox {
+    /// Holds no more than `bytes_max`, but always the batch that is being sent and the one that is being filled. `settled`
+    /// and `untold` are what an earlier one ended with.
+    pub fn new(bytes_max: usize, settled: BTreeMap<ReplicaId, ExportPosition>, untold: Option<Loss>) -> Outbox {
+        Outbox {
+            bytes_max,
+            full: VecDeque::new(),
+            open: Batch::default(),
+            opened: Timestamp::default(),
+            bytes: 0,
+            is_sending: false,
+            failures: 0,
+            again: None,
+            telling: None,
+            untold,
+            counts: Counts::default(),
+            settled,
+        }
+    }
+
+    pub fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn settled(&self) -> &BTreeMap<ReplicaId, ExportPosition> {
+        &self.settled
+    }
+
+    /// What was lost and the collector does not know of, as far as we know.
+    pub fn untold(&self) -> Option<Loss> {
+        self.untold.map(|untold| untold.with(self.telling)).or(self.telling)
+    }
+
+    /// Forgets how far replicas are that are not coming back.
+    pub fn retain_settled(&mut self, keep: impl Fn(ReplicaId) -> bool) {
+        self.settled.retain(|replica, _| keep(*replica));
+    }
+
+    /// From the next line on.
+    pub fn set_bytes_max(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+    }
+
+    pub fn put(&mut self, line: Line<'_>, now: Timestamp) {
+        let Line { at, service, replica, stream, text } = line;
+        if self.open.count() > 0 && self.open.bytes() + LINE_BYTES + text.len() > BATCH_BYTES {
+            self.seal();
+        }
+        if self.open.count() == 0 {
+            self.opened = now;
+            self.open.first = self.counts.put;
+        }
+        self.open.text.push_str(text);
+        // A line has 256 KiB at most, and so has a batch of several.
+        let end = u32::try_from(self.open.text.len()).unwrap_or(u32::MAX);
+        self.open.entries.push(Entry { at, replica, end, stream });
+        self.open.services.entry(replica).or_insert_with(|| service.clone());
+        self.bytes += LINE_BYTES + text.len();
+        self.counts.put += 1;
+        self.counts.held += 1;
+        while self.bytes > self.bytes_max {
+            // The one on its way may have arrived.
+            let Some(oldest) = self.full.remove(usize::from(self.is_sending)) else { break };
+            self.settle(&oldest);
+            self.lose(&oldest, oldest.count());
+        }
+    }
+
+    /// Records lines that were lost before they could be put in. The collector is notified as for any other loss.
+    pub fn put_loss(&mut self, loss: Loss) {
+        self.counts.put += loss.lines;
+        self.counts.lost += loss.lines;
+        self.untold = Some(loss.with(self.untold));
+    }
+
+    /// What to send now, if anything. [`handle_answer`](Outbox::handle_answer) must follow.
+    pub fn poll(&mut self, now: Timestamp) -> Option<ExportBatch> {
+        if self.poll_timeout().is_none_or(|at| at > now) {
+            return None;
+        }
+        if self.full.is_empty() {
+            // Without lines if there is only a loss to tell.
+            self.seal();
+        }
+        let batch = Arc::clone(self.full.front()?);
+        self.is_sending = true;
+        if let Some(untold) = self.untold.take() {
+            self.telling = Some(untold.with(self.telling));
+        }
+        Some(ExportBatch { batch, loss: self.telling })
+    }
+
+    /// When there will be something to send, unless a line comes before.
+    pub fn poll_timeout(&self) -> Option<Timestamp> {
+        if self.is_sending {
+            return None;
+        }
+        let has_loss = self.untold.is_some() || self.telling.is_some();
+        let ready = match self.open.count() {
+            _ if !self.full.is_empty() || has_loss => Timestamp::default(),
+            0 => return None,
+            _ => self.opened + LINGER,
+        };
+        Some(self.again.map_or(ready, |again| again.max(ready)))
+    }
+
+    pub fn handle_answer(&mut self, answer: ExportResult, now: Timestamp) {
+        self.is_sending = false;
+        let after = match answer {
+            ExportResult::Accepted { rejected } => {
+                let Some(batch) = self.full.pop_front() else { return };
+                let rejected = rejected.min(batch.count());
+                self.telling = None;
+                self.settle(&batch);
+                self.lose(&batch, rejected);
+                self.counts.acknowledged += batch.count() - rejected;
+                self.counts.held -= batch.count() - rejected;
+                self.failures = 0;
+                self.again = None;
+                return;
+            }
+            ExportResult::Refused => {
+                let Some(batch) = self.full.pop_front() else { return };
+                self.settle(&batch);
+                self.lose(&batch, batch.count());
+                None
+            }
+            ExportResult::Later { after } => after,
+        };
+        self.failures = self.failures.saturating_add(1);
+        self.again = Some(now + pause(self.failures, after));
+    }
+
+    fn seal(&mut self) {
+        let mut batch = std::mem::take(&mut self.open);
+        batch.text.shrink_to_fit();
+        batch.entries.shrink_to_fit();
+        self.full.push_back(Arc::new(batch));
+    }
+
+    /// It is not held any more.
+    fn settle(&mut self, batch: &Batch) {
+        self.bytes -= batch.bytes();
+        for entry in &batch.entries {
+            self.settled.entry(entry.replica).or_default().pass(entry.at);
+        }
+    }
+
+    /// So many of its lines did not arrive.
+    fn lose(&mut self, batch: &Batch, lines: u64) {
+        let times = || batch.entries.iter().map(|entry| entry.at);
+        let (Some(from), Some(until)) = (times().min(), times().max()) else { return };
+        if lines > 0 {
+            self.counts.lost += lines;
+            self.counts.held -= lines;
+            self.untold = Some(Loss { lines, is_count_incomplete: false, from, until }.with(self.untold));
+        }
+    }
+}
+
+/// The export status for one collector, as a node reports it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ExportStatus {
+    /// The address as it was given.
+    pub to: String,
+    pub acknowledged: u64,
+    pub lost: u64,
+    pub held: u64,
+    /// Why the last request failed, in words; absent if it did not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[derive(Debug, Clone)]
+    enum Step {
+        Put { replica: u64, length: usize, later: u64 },
+        Wait(u64),
+        Poll,
+        Answer(ExportResult),
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        let answer = prop_oneof![
+            4 => (0..3u64).prop_map(|rejected| ExportResult::Accepted { rejected }),
+            1 => Just(ExportResult::Refused),
+            3 => prop::option::of(0..400u64)
+                .prop_map(|after| ExportResult::Later { after: after.map(Duration::from_secs) }),
+        ];
+        prop_oneof![
+            12 => (0..4u64, 0..90_000usize, 0..3u64)
+                .prop_map(|(replica, length, later)| Step::Put { replica, length, later }),
+            2 => (0..40_000u64).prop_map(Step::Wait),
+            6 => Just(Step::Poll),
+            5 => answer.prop_map(Step::Answer),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn every_line_is_acknowledged_or_lost_or_held(steps in prop::collection::vec(step(), 0..300)) {
+            const MAX: usize = 1 << 20;
+            let service: ServiceName = "shop/web".parse().unwrap();
+            let mut outbox = Outbox::new(MAX, BTreeMap::new(), None);
+            let mut now = Timestamp(1_000);
+            let (mut sent, mut told, mut arrived) = (None::<ExportBatch>, 0, BTreeSet::new());
+            let mut passed: BTreeMap<ReplicaId, ExportPosition> = BTreeMap::new();
+            for step in steps {
+                match step {
+                    Step::Put { replica, length, later } => {
+                        now = now + Duration::from_millis(later);
+                        let (replica, text) = (ReplicaId(replica), "x".repeat(length));
+                        let line = Line { at: now, service: &service, replica, stream: LogStream::Stdout, text: &text };
+                        outbox.put(line, now);
+                        passed.entry(replica).or_default().pass(now);
+                    }
+                    Step::Wait(span) => now = now + Duration::from_millis(span),
+                    Step::Poll => {
+                        let parcel = outbox.poll(now);
+                        prop_assert!(sent.is_none() || parcel.is_none(), "one at a time");
+                        sent = sent.or(parcel);
+                    }
+                    Step::Answer(answer) => {
+                        let Some(ExportBatch { batch, loss }) = sent.take() else { continue };
+                        if let ExportResult::Accepted { .. } = answer {
+                            told += loss.map_or(0, |loss| loss.lines);
+                            for (number, _) in batch.lines() {
+                                prop_assert!(arrived.insert(number), "line {number} came twice");
+                            }
+                        }
+                        outbox.handle_answer(answer, now);
+                    }
+                }
+                let Counts { put, acknowledged, lost, held } = outbox.counts();
+                prop_assert_eq!(put, acknowledged + lost + held);
+                let untold = [outbox.telling, outbox.untold].into_iter().flatten().map(|loss| loss.lines).sum::<u64>();
+                prop_assert_eq!(lost, told + untold, "what was lost is told once");
+                prop_assert!(outbox.bytes() <= MAX + 2 * BATCH_BYTES);
+                let held: u64 = outbox.full.iter().map(|batch| batch.count()).sum::<u64>() + outbox.open.count();
+                prop_assert_eq!(outbox.counts().held, held);
+            }
+            // A collector that is well again gets the rest, and nothing is left to say.
+            if sent.take().is_some() {
+                outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, now);
+            }
+            while let Some(at) = outbox.poll_timeout() {
+                now = now.max(at);
+                prop_assert!(outbox.poll(now).is_some());
+                outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, now);
+            }
+            prop_assert_eq!((outbox.counts().held, outbox.bytes(), outbox.untold), (0, 0, None));
+            prop_assert_eq!(outbox.settled(), &passed, "and a restart reads none of them again");
+        }
+    }
+
+    #[test]
+    fn a_loss_is_told_in_words() {
+        let loss = |lines| {
+            Loss { lines, is_count_incomplete: false, from: Timestamp(1_000), until: Timestamp(3_600_000) }.to_string()
+        };
+        let times = "between 1970-01-01 00:00:01 UTC and 1970-01-01 01:00:00 UTC";
+        assert_eq!(loss(1), format!("1 line was lost {times}"));
+        assert_eq!(loss(1_234_567), format!("1,234,567 lines were lost {times}"));
+        assert_eq!(loss(999), format!("999 lines were lost {times}"));
+    }
+
+    #[test]
+    fn a_loss_is_told_after_a_restart() {
+        let loss = Loss { lines: 3, is_count_incomplete: false, from: Timestamp(1), until: Timestamp(2) };
+        let mut outbox = Outbox::new(1 << 20, BTreeMap::new(), Some(loss));
+        assert_eq!(outbox.poll(Timestamp(5)).unwrap().loss, Some(loss));
+        assert_eq!(outbox.untold(), Some(loss), "it may not arrive");
+        outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, Timestamp(5));
+        assert_eq!((outbox.untold(), outbox.poll_timeout()), (None, None));
+    }
+
+    #[test]
+    fn a_collector_that_is_away_is_asked_less_and_less_often_and_one_that_names_a_time_then() {
+        let service: ServiceName = "shop/web".parse().unwrap();
+        let mut outbox = Outbox::new(1 << 20, BTreeMap::new(), None);
+        let line =
+            Line { at: Timestamp(5), service: &service, replica: ReplicaId(1), stream: LogStream::Stderr, text: "a" };
+        outbox.put(line, Timestamp(0));
+        assert!(outbox.poll(Timestamp(0)).is_none(), "others may come");
+        let mut now = Timestamp(0) + LINGER;
+        let mut pauses = Vec::new();
+        for after in [None, None, None, None, None, None, None, Some(7), Some(9_999)] {
+            assert!(outbox.poll(now).is_some());
+            outbox.handle_answer(ExportResult::Later { after: after.map(Duration::from_secs) }, now);
+            let next = outbox.poll_timeout().unwrap();
+            pauses.push(next.since(now).as_secs());
+            now = next;
+        }
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30, 7, 300]);
+        let parcel = outbox.poll(now).unwrap();
+        assert_eq!(parcel.batch.lines().collect::<Vec<_>>(), [(0, line)]);
+    }
+}

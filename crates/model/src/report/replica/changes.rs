@@ -1,0 +1,174 @@
+//! The delta between two consecutive reports. On a node with hundreds of replicas, usually one or none has changed;
+//! without deltas, all the others would be serialized, sent and parsed every second.
+//!
+//! A delta is valid only against its base report. A receiver without that report needs a complete one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{HostFacts, Observed, ReplicaReport};
+use crate::id::{DesiredStateVersion, Generation, ReplicaId, ServiceName};
+use crate::report::traffic::Traffic;
+use crate::time::Timestamp;
+use crate::volume::scan::VolumeReport;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ReportDelta {
+    pub at: Timestamp,
+    /// Those that are new or that something else is said of.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub replicas: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub replicas_gone: BTreeSet<ReplicaId>,
+    pub acknowledged: (DesiredStateVersion, Generation),
+    /// Of its services, those that are new or counted something; all the rest of it.
+    pub traffic: Traffic,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub services_gone: BTreeSet<ServiceName>,
+    /// Absent if they are the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub facts: Option<HostFacts>,
+    /// Absent if they are the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<VolumeReport>,
+}
+
+impl ReportDelta {
+    pub fn between(before: &Observed, after: &Observed) -> ReportDelta {
+        let Observed { at, replicas, acknowledged, traffic, facts, volumes } = after;
+        let Traffic { at: counted_at, started, gaps, services, in_flight, faults, refused } = traffic;
+        ReportDelta {
+            at: *at,
+            replicas: changed(&before.replicas, replicas),
+            replicas_gone: gone(&before.replicas, replicas),
+            acknowledged: *acknowledged,
+            traffic: Traffic {
+                at: *counted_at,
+                started: *started,
+                gaps: *gaps,
+                services: changed(&before.traffic.services, services),
+                in_flight: in_flight.clone(),
+                // Few, and empty for most nodes.
+                faults: faults.clone(),
+                refused: refused.clone(),
+            },
+            services_gone: gone(&before.traffic.services, services),
+            facts: (*facts != before.facts).then(|| facts.clone()),
+            volumes: (*volumes != before.volumes).then(|| volumes.clone()),
+        }
+    }
+
+    /// Makes the report that came before into the one after.
+    pub fn apply_to(self, report: &mut Observed) {
+        let ReportDelta { at, replicas, replicas_gone, acknowledged, traffic, services_gone, facts, volumes } = self;
+        report.at = at;
+        report.acknowledged = acknowledged;
+        report.replicas.extend(replicas);
+        report.replicas.retain(|id, _| !replicas_gone.contains(id));
+        let Traffic { at, started, gaps, services, in_flight, faults, refused } = traffic;
+        report.traffic = Traffic {
+            at,
+            started,
+            gaps,
+            in_flight,
+            faults,
+            refused,
+            services: std::mem::take(&mut report.traffic.services),
+        };
+        report.traffic.services.extend(services);
+        report.traffic.services.retain(|name, _| !services_gone.contains(name));
+        if let Some(volumes) = volumes {
+            report.volumes = volumes;
+        }
+        if let Some(facts) = facts {
+            report.facts = facts;
+        }
+    }
+}
+
+fn changed<K: Ord + Clone, V: PartialEq + Clone>(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> BTreeMap<K, V> {
+    let other = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
+    other.map(|(key, value)| (key.clone(), value.clone())).collect()
+}
+
+fn gone<K: Ord + Clone, V>(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> BTreeSet<K> {
+    before.keys().filter(|key| !after.contains_key(*key)).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::btree_map;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::id::Revision;
+    use crate::report::replica::Phase;
+    use crate::report::traffic::{Counters, InFlight, ServiceTraffic};
+    use crate::resource::Memory;
+
+    fn report(restarts: u32) -> ReplicaReport {
+        ReplicaReport {
+            restarts,
+            ..ReplicaReport::bare("app/web".parse().unwrap(), Revision(1), Phase::Ready, Timestamp(1))
+        }
+    }
+
+    fn observed() -> impl Strategy<Value = Observed> {
+        let services = btree_map(0..4u8, 0..3u64, 0..4);
+        let in_flight = btree_map(0..3u64, 0..3u32, 0..3);
+        (any::<u64>(), btree_map(0..5u64, 0..3u32, 0..5), services, in_flight, 0..3u64).prop_map(
+            |(at, replicas, services, in_flight, facts)| {
+                let counted = |requests| ServiceTraffic {
+                    revisions: BTreeMap::from([(Revision(1), Counters { requests, ..Counters::default() })]),
+                    ..ServiceTraffic::default()
+                };
+                let name = |service: u8| format!("app/s{service}").parse().unwrap();
+                let flight = |requests| InFlight { requests, ..InFlight::default() };
+                Observed {
+                    at: Timestamp(at),
+                    volumes: VolumeReport { unscanned: [ReplicaId(facts)].into(), ..VolumeReport::default() },
+                    replicas: replicas
+                        .into_iter()
+                        .map(|(id, restarts)| (ReplicaId(id), Arc::new(report(restarts))))
+                        .collect(),
+                    acknowledged: (DesiredStateVersion { term: 1, count: at }, Generation(at)),
+                    traffic: Traffic {
+                        at: Timestamp(at),
+                        started: Timestamp(facts),
+                        gaps: facts,
+                        services: services
+                            .into_iter()
+                            .map(|(name_of, count)| (name(name_of), Arc::new(counted(count))))
+                            .collect(),
+                        in_flight: in_flight.into_iter().map(|(id, count)| (ReplicaId(id), flight(count))).collect(),
+                        ..Traffic::default()
+                    },
+                    facts: HostFacts { memory: Memory(facts), ..HostFacts::default() },
+                }
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn a_report_and_what_changed_after_it_are_the_next_report(before in observed(), after in observed()) {
+            let sent = serde_json::to_string(&ReportDelta::between(&before, &after)).unwrap();
+            let changes: ReportDelta = serde_json::from_str(&sent).unwrap();
+            let mut report = before;
+            changes.apply_to(&mut report);
+            prop_assert_eq!(report, after);
+        }
+    }
+
+    #[test]
+    fn where_nothing_happens_next_to_nothing_is_said() {
+        let replicas = (1..=500).map(|id| (ReplicaId(id), Arc::new(report(0)))).collect();
+        let before = Observed { at: Timestamp(1_700_000_000_000), replicas, ..Observed::default() };
+        let after = Observed { at: Timestamp(1_700_000_001_000), ..before.clone() };
+        let changes = ReportDelta::between(&before, &after);
+        assert_eq!((changes.replicas.len(), changes.facts.is_some()), (0, false));
+        assert!(serde_json::to_string(&changes).unwrap().len() < 200);
+    }
+}

@@ -1,0 +1,157 @@
+//! The reasons why a service is waiting. They are typed values that the CLI, the API and the tests share.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::backup::VolumeName;
+use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
+use crate::report::replica::ReplicaError;
+use crate::resource::{Cpu, Memory};
+use crate::route::RouteKey;
+use crate::time::Timestamp;
+
+/// The condition that blocks a service from reaching its desired state.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Waiting {
+    ForReady {
+        replica: ReplicaId,
+        since: Timestamp,
+        trouble: Option<ReplicaError>,
+    },
+    /// No node has room; each says what it lacks.
+    ForRoom {
+        refused: BTreeMap<NodeId, NodeRejection>,
+    },
+    /// A replica's node is not heard and what it holds is not given to another.
+    ForNode {
+        node: NodeId,
+        last_heard: Option<Timestamp>,
+    },
+    /// A volume is missing, lost or being deleted.
+    ForVolume {
+        volume: VolumeName,
+    },
+    ForDependency {
+        service: Label,
+    },
+    /// What runs once, by its number.
+    ForAttempt {
+        number: u64,
+    },
+    /// Connections of a replica that leaves.
+    ForDrain {
+        replica: ReplicaId,
+        in_flight: u64,
+        until: Timestamp,
+    },
+    ForStop {
+        replica: ReplicaId,
+    },
+    /// The proxies take over new tables.
+    ForProxies,
+    /// It is to go, and answers this route until that service is ready to.
+    ForTaker {
+        route: RouteKey,
+        service: ServiceName,
+    },
+    /// The canary runs; a person promotes it or rolls back.
+    ForPromotion {
+        revision: Revision,
+        weight: u8,
+    },
+    /// The canary runs and is judged at `until`, or when it has answered `requests_min` requests.
+    ForMeasurement {
+        revision: Revision,
+        weight: u8,
+        until: Timestamp,
+        requests: u64,
+        requests_min: u64,
+    },
+}
+
+/// Why a node cannot take a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeRejection {
+    /// The service is pinned to another.
+    Pinned {
+        to: String,
+    },
+    /// What is in the service's volumes is on another, and nowhere else.
+    VolumeElsewhere {
+        on: String,
+    },
+    Label {
+        key: String,
+        wanted: String,
+        has: Option<String>,
+    },
+    Memory {
+        wanted: Memory,
+        free: Memory,
+        total: Memory,
+    },
+    Cpu {
+        wanted: Cpu,
+        free: Cpu,
+        total: Cpu,
+    },
+    NotHeard,
+    /// It is drained, or is to leave.
+    Drained,
+    /// The image was built on others, and no registry has it.
+    ImageElsewhere {
+        image: String,
+        on: Vec<String>,
+    },
+    /// It has no container engine that answers.
+    NoEngine {
+        reason: String,
+    },
+}
+
+impl NodeRejection {
+    /// What a person can do about it on that node, if it is about the node.
+    pub fn next_step(&self, node: &str) -> Option<String> {
+        match self {
+            NodeRejection::NotHeard => Some(format!("check that Orca is running on {node}")),
+            NodeRejection::Drained => Some(format!("orca undrain {node}")),
+            NodeRejection::NoEngine { .. } => Some(format!("install or start Docker on {node}")),
+            NodeRejection::Pinned { .. }
+            | NodeRejection::VolumeElsewhere { .. }
+            | NodeRejection::ImageElsewhere { .. }
+            | NodeRejection::Label { .. }
+            | NodeRejection::Memory { .. }
+            | NodeRejection::Cpu { .. } => None,
+        }
+    }
+}
+
+impl std::fmt::Display for NodeRejection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            NodeRejection::Pinned { to } => write!(f, "the service is pinned to node `{to}`"),
+            NodeRejection::VolumeElsewhere { on } => write!(f, "the service's volumes are on node `{on}`"),
+            NodeRejection::Label { key, wanted, has: Some(has) } => write!(f, "label {key} is `{has}`, not `{wanted}`"),
+            NodeRejection::Label { key, wanted, has: None } => write!(f, "it lacks the label {key} = `{wanted}`"),
+            NodeRejection::Memory { wanted, free, total } => {
+                write!(f, "memory: {wanted} needed, {free} of {total} unreserved")
+            }
+            NodeRejection::Cpu { wanted, free, total } => {
+                write!(f, "cpu: {wanted} needed, {free} of {total} unreserved")
+            }
+            NodeRejection::NotHeard => f.write_str("it is unreachable"),
+            NodeRejection::Drained => f.write_str("it is drained"),
+            NodeRejection::ImageElsewhere { image, on } => {
+                write!(
+                    f,
+                    "image {image} exists only on {}, where it was built, and is not in a registry",
+                    on.join(", ")
+                )
+            }
+            NodeRejection::NoEngine { reason } => write!(f, "its Docker engine does not respond: {reason}"),
+        }
+    }
+}

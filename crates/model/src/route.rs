@@ -1,0 +1,342 @@
+//! The routing tables of a node, which map requests to replicas. They are always computed in full, and [`Tables`] is
+//! the data plane's only input.
+//!
+//! Tables are specific to one node. A local replica is listed by address; a remote replica is listed by number, which
+//! its own node resolves. Container addresses are never sent between nodes, because the same address identifies a
+//! different container on another node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+
+use crate::certificate::Challenge;
+use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
+use crate::network::xdp::XdpMode;
+use crate::resource::Memory;
+use crate::secret::SecretName;
+use crate::spec::edge::HeaderRules;
+use crate::spec::{Edge, ExposedPort, Exposure, Host, Protocol, Route, Service};
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Tables {
+    /// The goal this came with: what a node acknowledges.
+    pub number: DesiredStateVersion,
+    pub generation: Generation,
+    /// Each route belongs to one service; [`plan::route`](mod@orca_cluster::plan::route) says to which.
+    pub routes: BTreeMap<RouteKey, ServiceName>,
+    /// Shared by the tables of all nodes in which they are the same.
+    pub services: BTreeMap<ServiceName, Arc<Upstream>>,
+    #[serde(default, skip_serializing_if = "Certificates::is_empty")]
+    pub certificates: Certificates,
+    /// Where the mesh of each other node is reached.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub neighbours: BTreeMap<NodeId, SocketAddr>,
+    /// Where the virtual addresses of services are; absent in tables from before there were any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_cidr: Option<Ipv4Net>,
+    #[serde(default, skip_serializing_if = "XdpMode::is_auto")]
+    pub xdp: XdpMode,
+    /// The ports that every node opens for services.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub exposed: BTreeMap<ExposedPort, Exposed>,
+}
+
+impl Tables {
+    /// Whether they say the same, under whatever number.
+    pub fn is_same(&self, other: &Tables) -> bool {
+        // Without `..`: nodes are not told of what is not compared.
+        let Tables { number: _, generation: _, routes, services, certificates, neighbours, service_cidr, xdp, exposed } =
+            other;
+        self.routes == *routes
+            && self.services == *services
+            && self.certificates == *certificates
+            && self.neighbours == *neighbours
+            && self.service_cidr == *service_cidr
+            && self.xdp == *xdp
+            && self.exposed == *exposed
+    }
+
+    /// Whether a replica of this revision expects a PROXY header on connections from an exposed port. `None` if the port
+    /// is not exposed.
+    pub fn expects_proxy_header(&self, port: ExposedPort, revision: Revision) -> Option<bool> {
+        let Exposed { service, exposure, .. } = self.exposed.get(&port)?;
+        let rewrite = self.services.get(service).and_then(|upstream| upstream.rewrites.get(&revision));
+        Some(rewrite.and_then(|rewrite| rewrite.proxy_protocol.get(&port).copied()).unwrap_or(exposure.proxy_protocol))
+    }
+
+    /// Whether any replica behind an exposed port expects a PROXY header, which the kernel cannot send.
+    pub fn needs_proxy_header(&self, port: ExposedPort) -> bool {
+        let Some(Exposed { service, exposure, .. }) = self.exposed.get(&port) else { return false };
+        let mut rewrites = self.services.get(service).into_iter().flat_map(|upstream| upstream.rewrites.values());
+        exposure.proxy_protocol || rewrites.any(|rewrite| rewrite.proxy_protocol.get(&port) == Some(&true))
+    }
+}
+
+/// The target of an exposed port.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exposed {
+    pub service: ServiceName,
+    #[serde(flatten)]
+    pub exposure: Exposure,
+    /// Nodes that could not open it. Another program may answer there.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub closed_on: BTreeSet<NodeId>,
+}
+
+impl Exposed {
+    pub fn new(service: ServiceName, exposure: Exposure) -> Exposed {
+        Exposed { service, exposure, closed_on: BTreeSet::new() }
+    }
+}
+
+/// The certificates that the proxy presents to TLS clients, and its responses to ACME challenges. The private keys are
+/// sealed and sent separately, in [`Goal::keys`](crate::desired::DesiredState::keys).
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Certificates {
+    /// The edge's own authority, PEM: it signs what a host shows that has no other certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub authority: Option<String>,
+    /// From the ACME authority, by host: PEM, the host's own certificate first. Clients trust these.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub chains: BTreeMap<String, String>,
+    /// By host.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub challenges: BTreeMap<String, Challenge>,
+    /// The host under which the cluster's own HTTP API is reached.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api_host: Option<String>,
+}
+
+impl Certificates {
+    pub fn is_empty(&self) -> bool {
+        *self == Certificates::default()
+    }
+}
+
+/// [`Route`] as a map key, because JSON keys must be strings. This encoding is internal: users see the route itself.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct RouteKey(pub Route);
+
+/// One service as the proxy sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Upstream {
+    /// Ready replicas only. One that drains is absent: what it is serving goes on, nothing new goes to it.
+    pub backends: Vec<Backend>,
+    /// Why there is none, when there is none; shown on the 503 page.
+    pub absence: Absence,
+    /// How long a request that was sent may wait for the first byte of a response's head; of a module a little more than
+    /// it has itself.
+    pub response_timeout: Duration,
+    /// The largest head of a response that is read; absent in tables from before it could be said.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub response_head_max: Option<Memory>,
+    /// Whether the replicas are Wasm: they are called in this process, not over a socket.
+    pub module: bool,
+    /// How long a request may wait for a replica, from its arrival, while one takes the place of another. Absent at any
+    /// other time: then the proxy's own limit holds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold: Option<Duration>,
+    /// Replicas that leave, and within which time their WebSockets are asked to connect again. Whichever is merely not
+    /// ready is not among them: its WebSockets go on.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub leaving: BTreeMap<ReplicaId, Duration>,
+    #[serde(default, skip_serializing_if = "Edge::is_default")]
+    pub edge: Edge,
+    /// The revisions among `backends` that expect requests in another form than the target revision.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rewrites: BTreeMap<Revision, Rewrite>,
+    /// Which secret each name in `edge` means.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, SecretName>,
+    #[serde(default, skip_serializing_if = "Endpoint::is_default")]
+    pub endpoint: Endpoint,
+    /// A canary with `auto_promote` runs. HTTP calls by name go through the proxy, so that they count for its verdict.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub measured: bool,
+}
+
+/// The keys that change a request on its way to a replica, as one revision has them. They follow the replica's revision,
+/// because its code depends on them. Access rules and all other keys follow the target revision immediately.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rewrite {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub strip_prefix: Option<String>,
+    /// The rules for request headers.
+    pub headers: HeaderRules,
+    /// Only the exposed ports for which the target revision has the opposite setting.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub proxy_protocol: BTreeMap<ExposedPort, bool>,
+}
+
+impl Rewrite {
+    /// The keys of `spec`, if they differ from those of `target`.
+    pub fn between(spec: &Service, target: &Service) -> Option<Rewrite> {
+        let ports = spec.expose.iter().map(|(port, exposure)| (*port, exposure.proxy_protocol));
+        let proxy_protocol: BTreeMap<ExposedPort, bool> =
+            ports.filter(|(port, own)| target.expose.get(port).is_some_and(|it| it.proxy_protocol != *own)).collect();
+        let (strip_prefix, headers) = (&spec.edge.strip_prefix, &spec.edge.headers.request);
+        let is_same = *strip_prefix == target.edge.strip_prefix
+            && *headers == target.edge.headers.request
+            && proxy_protocol.is_empty();
+        (!is_same).then(|| Rewrite { strip_prefix: strip_prefix.clone(), headers: headers.clone(), proxy_protocol })
+    }
+}
+
+/// How containers and modules of the cluster reach a service by its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Endpoint {
+    /// The same on every node, for the service's whole life. None in a cluster of before, until its next deploy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<Ipv4Addr>,
+    /// The port that callers use, TCP and UDP. A service without one is reached on its own node only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// Other projects may use it too.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub internal: bool,
+}
+
+impl Endpoint {
+    fn is_default(&self) -> bool {
+        *self == Endpoint::default()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredBackend")]
+pub struct Backend {
+    pub replica: ReplicaId,
+    pub revision: Revision,
+    pub reach: Reach,
+    /// Share of the requests relative to the other backends, 1 to 1000; equal for all but a canary.
+    pub weight: u16,
+    /// Follows the replica's revision, as the keys of [`Rewrite`] do: during a rollout there may be replicas of both kinds.
+    #[serde(default, skip_serializing_if = "Protocol::is_default")]
+    pub protocol: Protocol,
+}
+
+/// How the node that has these tables reaches a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reach {
+    /// A container of this node.
+    Here(SocketAddr),
+    /// A module, which runs in this process.
+    Module,
+    /// It is on another node, which knows it by its number.
+    Via(NodeId),
+}
+
+impl Reach {
+    /// Of a container on this node.
+    pub fn address(self) -> Option<SocketAddr> {
+        match self {
+            Reach::Here(address) => Some(address),
+            Reach::Module | Reach::Via(_) => None,
+        }
+    }
+}
+
+/// A [`Backend`] as it is read. Version 0.1 had one node, so all its addresses were of that node.
+#[derive(Deserialize)]
+struct StoredBackend {
+    replica: ReplicaId,
+    revision: Revision,
+    reach: Option<Reach>,
+    address: Option<SocketAddr>,
+    weight: u16,
+    #[serde(default)]
+    protocol: Protocol,
+}
+
+impl From<StoredBackend> for Backend {
+    fn from(stored: StoredBackend) -> Backend {
+        let StoredBackend { replica, revision, reach, address, weight, protocol } = stored;
+        let reach = reach.unwrap_or_else(|| address.map_or(Reach::Module, Reach::Here));
+        Backend { replica, revision, reach, weight, protocol }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Absence {
+    /// The first replica is not ready yet.
+    Starting,
+    /// `orca stop` was called.
+    Stopped,
+    /// No replicas are wanted: it is scaled to 0.
+    ScaledToZero,
+    /// There are replicas and none is ready, or the first revision did not get ready and was given up. With
+    /// [`Upstream::hold`]: one takes the place of another. No word of its own, since a node of an earlier release would not
+    /// understand the whole goal.
+    #[serde(alias = "replacing")]
+    Failing,
+}
+
+impl Absence {
+    /// Whether a replica may be there in a moment, so that a request had better wait for it.
+    pub fn may_end_soon(self) -> bool {
+        match self {
+            Absence::Starting | Absence::Failing => true,
+            Absence::Stopped | Absence::ScaledToZero => false,
+        }
+    }
+}
+
+impl From<RouteKey> for String {
+    fn from(RouteKey(Route { host, path }): RouteKey) -> String {
+        match host {
+            Host::Exact(name) => format!("{name}{path}"),
+            Host::Wildcard(name) => format!("*.{name}{path}"),
+            Host::Any => format!("*{path}"),
+        }
+    }
+}
+
+impl TryFrom<String> for RouteKey {
+    type Error = String;
+    fn try_from(text: String) -> Result<RouteKey, String> {
+        let slash = text.find('/').ok_or_else(|| format!("`{text}` is not a route: it has no path"))?;
+        let (host, path) = text.split_at(slash);
+        let host = match (host, host.strip_prefix("*.")) {
+            ("*", _) => Host::Any,
+            (_, Some(rest)) => Host::Wildcard(rest.to_owned()),
+            (exact, None) => Host::Exact(exact.to_owned()),
+        };
+        Ok(RouteKey(Route { host, path: path.to_owned() }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_of_the_first_release_know_why_there_is_no_replica() {
+        const KNOWN: [&str; 4] = ["starting", "stopped", "scaled_to_zero", "failing"];
+        let all = [Absence::Starting, Absence::Stopped, Absence::ScaledToZero, Absence::Failing];
+        let known = |absence: Absence| match absence {
+            Absence::Starting | Absence::Stopped | Absence::ScaledToZero | Absence::Failing => {
+                serde_json::to_value(absence).unwrap()
+            }
+        };
+        assert_eq!(all.map(known), KNOWN.map(serde_json::Value::from));
+        // It was written for a while.
+        assert_eq!(serde_json::from_str::<Absence>("\"replacing\"").unwrap(), Absence::Failing);
+    }
+
+    #[test]
+    fn keys_are_stored_as_they_always_were() {
+        for key in ["a.test/x", "*.a.test/", "*/x"] {
+            assert_eq!(String::from(RouteKey::try_from(key.to_owned()).unwrap()), key);
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Backup configuration: the repository, schedule and retention in `[backup]` of cluster.toml, and the per-service
+//! preparation in `[service.backup]`.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::template::Template;
+use super::{Service, Volume, VolumeSource};
+
+/// The cluster's backup settings. Only an administrator can set them, so the repository location is unrestricted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupSettings {
+    pub repository: Repository,
+    /// Of an S3 repository.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_key: Option<Template>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_key: Option<Template>,
+    /// When all volumes are backed up; see [`cron`](crate::spec::cron).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// When the newest backups are restored on trial.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drill: Option<String>,
+    /// Nothing is ever deleted if this says nothing.
+    #[serde(default, skip_serializing_if = "RetentionPolicy::is_all")]
+    pub keep: RetentionPolicy,
+    /// Patterns as in `.gitignore`, relative to each volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<String>,
+    /// The longest time for which a backup pauses a container. The default is [`PAUSE`](BackupSettings::PAUSE).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause: Option<Duration>,
+}
+
+/// The location of a restic repository, in `restic` syntax.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Repository {
+    /// An absolute path on each node that has a volume to back up.
+    Directory(String),
+    S3 {
+        /// `https://s3.example.com`
+        endpoint: String,
+        bucket: String,
+        /// Without slashes around it; empty if the bucket itself is the repository.
+        prefix: String,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RepositoryError {
+    #[error("`{0}` must be an absolute path or start with `s3:`")]
+    Unknown(String),
+    #[error("`{0}` does not specify a bucket")]
+    NoBucket(String),
+    #[error("`{0}` contains characters that are not allowed in a URL")]
+    Character(String),
+}
+
+/// Snapshot retention per volume, as in `restic forget`: the newest snapshot of each of the last N days, weeks and so
+/// on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RetentionPolicy {
+    /// The newest ones, whatever their age.
+    pub last: u32,
+    pub daily: u32,
+    pub weekly: u32,
+    pub monthly: u32,
+    pub yearly: u32,
+}
+
+/// `[service.backup]`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Preparation {
+    /// Runs in a replica before its volumes are read, such as a database's dump into the volume. May be empty.
+    pub before: Vec<String>,
+    /// Overrides [`BackupSettings::pause`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause: Option<Duration>,
+    /// A drill runs it in a temporary container that has the restored volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub check: Vec<String>,
+    /// The default is [`CHECK_TIMEOUT`](Preparation::CHECK_TIMEOUT).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check_timeout: Option<Duration>,
+}
+
+impl Preparation {
+    pub const CHECK_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+    /// Other backups wait for a drill.
+    pub const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(6 * 60 * 60);
+}
+
+impl BackupSettings {
+    pub const PAUSE: Duration = Duration::from_secs(5);
+    pub const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
+    /// Of S3 repositories that do not say theirs, and of most servers that are not Amazon's.
+    pub const REGION: &str = "us-east-1";
+
+    /// The global secrets that it refers to.
+    pub fn secrets(&self) -> impl Iterator<Item = &str> {
+        [&self.access_key, &self.secret_key].into_iter().flatten().flat_map(Template::secrets)
+    }
+}
+
+impl Volume {
+    /// Named volumes are backed up by default, and host directories on request.
+    pub fn is_backed_up(&self) -> bool {
+        self.backup.unwrap_or(matches!(self.source, VolumeSource::Named(_)))
+    }
+}
+
+impl Service {
+    /// The command that runs in a replica before a backup.
+    pub fn before_backup(&self) -> Option<&[String]> {
+        self.backup.as_ref().map(|backup| backup.before.as_slice()).filter(|command| !command.is_empty())
+    }
+}
+
+impl RetentionPolicy {
+    /// Whether nothing is to be deleted.
+    pub fn is_all(&self) -> bool {
+        *self == RetentionPolicy::default()
+    }
+}
+
+impl Repository {
+    /// Whether each node that writes to it may have one of its own.
+    pub fn is_directory(&self) -> bool {
+        matches!(self, Repository::Directory(_))
+    }
+}
+
+impl FromStr for Repository {
+    type Err = RepositoryError;
+    fn from_str(text: &str) -> Result<Repository, RepositoryError> {
+        if text.starts_with('/') {
+            return match text.trim_end_matches('/') {
+                "" => Err(RepositoryError::Unknown(text.to_owned())),
+                path => Ok(Repository::Directory(path.to_owned())),
+            };
+        }
+        let address = text.strip_prefix("s3:").ok_or_else(|| RepositoryError::Unknown(text.to_owned()))?;
+        if !address.chars().all(|c| c.is_ascii_graphic() && !matches!(c, '?' | '#' | '@' | '%' | '\\')) {
+            return Err(RepositoryError::Character(text.to_owned()));
+        }
+        let (scheme, rest) = match address.split_once("://") {
+            Some((scheme @ ("https" | "http"), rest)) => (scheme, rest),
+            Some(_) => return Err(RepositoryError::Unknown(text.to_owned())),
+            None => ("https", address),
+        };
+        let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let (bucket, prefix) = path.trim_matches('/').split_once('/').unwrap_or((path.trim_matches('/'), ""));
+        if host.is_empty() || bucket.is_empty() {
+            return Err(RepositoryError::NoBucket(text.to_owned()));
+        }
+        let (endpoint, prefix) = (format!("{scheme}://{host}"), prefix.trim_matches('/').to_owned());
+        Ok(Repository::S3 { endpoint, bucket: bucket.to_owned(), prefix })
+    }
+}
+
+impl fmt::Display for Repository {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Repository::Directory(path) => f.write_str(path),
+            Repository::S3 { endpoint, bucket, prefix } if prefix.is_empty() => write!(f, "s3:{endpoint}/{bucket}"),
+            Repository::S3 { endpoint, bucket, prefix } => write!(f, "s3:{endpoint}/{bucket}/{prefix}"),
+        }
+    }
+}
+
+impl TryFrom<String> for Repository {
+    type Error = RepositoryError;
+    fn try_from(text: String) -> Result<Repository, RepositoryError> {
+        text.parse()
+    }
+}
+
+impl From<Repository> for String {
+    fn from(repository: Repository) -> String {
+        repository.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repositories_are_written_as_restic_takes_them() {
+        let same = |text: &str| text.parse::<Repository>().unwrap().to_string();
+        for text in ["/mnt/backups", "s3:https://s3.example.com/orca", "s3:http://10.0.0.5:9000/orca/prod/a"] {
+            assert_eq!(same(text), text);
+        }
+        assert_eq!(same("/mnt/backups/"), "/mnt/backups");
+        assert_eq!(same("s3:s3.amazonaws.com/orca/"), "s3:https://s3.amazonaws.com/orca");
+        for text in ["", "/", "backups", "s3:", "s3:https://host", "s3:https:///b", "s3:ftp://h/b", "s3:https://u@h/b"]
+        {
+            assert!(text.parse::<Repository>().is_err(), "{text}");
+        }
+    }
+}

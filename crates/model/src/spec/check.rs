@@ -1,0 +1,374 @@
+//! Validation of services, projects and cluster settings. TOML files and JSON requests are decoded into the same
+//! values, so each rule is implemented once, on those values. An error identifies its key by a [`KeyPath`], and the
+//! [`toml`](super::toml) reader maps that to a position in the file.
+
+mod backup;
+mod container;
+mod deploy;
+mod edge;
+mod job;
+mod module;
+mod observability;
+mod port;
+mod probe;
+mod process;
+mod project;
+mod settings;
+mod syntax;
+mod volume;
+
+use std::borrow::Cow;
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::deploy::node_label;
+pub use self::process::is_env_name;
+pub use self::project::{project, together};
+pub use self::settings::{LOG_LEVELS, settings};
+pub use super::paths::{FILE_PATH_LENGTH_MAX, file_path, is_within, request_path};
+use super::size::{self, TooLong};
+use super::{Host, Service, Source};
+use crate::resource::{Cpu, Memory};
+pub use crate::spec::cron::check as cron;
+
+/// Most services of one project: five times the largest we are built for.
+pub const SERVICES_MAX: usize = 500;
+/// Most replicas of one service: 25 on each of 20 servers.
+pub const REPLICAS_MAX: u32 = 500;
+/// Bounds of `response_head_max`: room for a status and a few fields, and what one connection may take at most.
+pub const RESPONSE_HEAD_MIN: Memory = Memory(4 << 10);
+pub const RESPONSE_HEAD_LIMIT: Memory = Memory(1 << 20);
+/// Most routes of one service; each is a row in every proxy's table.
+pub const ROUTES_MAX: usize = 256;
+/// Most bytes of all names and values of a module's environment, which every instance has a copy of. What a process may
+/// have is in [`size`].
+pub const MODULE_ENV_BYTES_MAX: usize = 128 << 10;
+/// Most characters of a variable's name.
+pub const ENV_NAME_LENGTH_MAX: usize = 255;
+/// Most arguments of a command.
+pub const ARGUMENTS_MAX: usize = 256;
+/// Most bytes of all arguments of a command as they are written: what is longer is a file.
+pub const ARGUMENT_BYTES_MAX: usize = 128 << 10;
+/// Most services one service starts after.
+pub const DEPENDENCIES_MAX: usize = 64;
+/// Most exposed ports of one service: each is a socket on every node.
+pub const EXPOSED_MAX: usize = 32;
+/// Most volumes of one service.
+pub const VOLUMES_MAX: usize = 32;
+/// Most schedules of one service.
+pub const SCHEDULES_MAX: usize = 32;
+/// Most hosts on a module's list.
+pub const OUTBOUND_MAX: usize = 64;
+/// Most labels a placement asks for, and most paths of a policy.
+pub const LABELS_MAX: usize = 32;
+/// Most headers of a probe, and most characters of their names and values.
+pub const HEADERS_MAX: usize = 32;
+pub const HEADER_NAME_LENGTH_MAX: usize = 128;
+pub const HEADER_VALUE_LENGTH_MAX: usize = 4096;
+
+/// The longest any time-out, delay or interval may be: beyond an hour it is a typing error in every case we know.
+pub const SPAN_MAX: Duration = Duration::from_secs(3600);
+/// The shortest interval between probes: more often is a load test.
+pub const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The shortest time a probe or a request may be given.
+pub const TIMEOUT_MIN: Duration = Duration::from_millis(10);
+/// Most failures or successes in a row that a probe may wait for.
+pub const THRESHOLD_MAX: u32 = 100;
+/// The least share of a CPU that Docker accepts as a limit.
+pub const CPU_MIN: Cpu = Cpu(10);
+/// More CPUs than any server we know has.
+pub const CPU_MAX: Cpu = Cpu(1_024_000);
+/// All that a 32-bit module can address.
+pub const MODULE_MEMORY_MAX: Memory = Memory(4 << 30);
+/// Most requests at once in one replica of a module.
+pub const CONCURRENCY_MAX: u32 = 10_000;
+
+/// Where the routes of a service are written.
+const ROUTE_KEYS: [&str; 5] = ["domain", "domains", "routes", "triggers", "module"];
+
+/// Where secrets appear as files.
+const SECRETS_PATH: &str = "/run/secrets";
+
+/// A validation error in a service, a project or the cluster settings.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{at}: {message}")]
+pub struct ValidationError {
+    pub at: KeyPath,
+    pub kind: Kind,
+    pub message: String,
+    pub hint: Option<String>,
+    /// Whether the key at `at` is to be pointed at and not its value.
+    pub is_key: bool,
+    /// What it was concluded from besides `at`: if one of these is wrong itself, this may be no fault at all.
+    pub given: Vec<KeyPath>,
+}
+
+/// The machine-readable category of an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    /// Not TOML.
+    Syntax,
+    /// Too long or too deep to be looked at.
+    Size,
+    UnknownKey,
+    /// A number where a text belongs, and the like.
+    Type,
+    /// The right type and not a possible value.
+    Value,
+    Missing,
+    /// Possible by itself, and not together with something else.
+    Conflict,
+    /// Right, and Orca cannot do it yet.
+    Unsupported,
+}
+
+/// The path of a key as written in a file: `deploy.strategy`, `volume[0].path`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct KeyPath(Vec<KeySegment>);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeySegment {
+    Key(Cow<'static, str>),
+    Index(usize),
+}
+
+impl KeySegment {
+    pub fn as_key(&self) -> Option<&str> {
+        match self {
+            KeySegment::Key(key) => Some(key),
+            KeySegment::Index(_) => None,
+        }
+    }
+}
+
+impl KeyPath {
+    /// From keys with dots in between.
+    pub fn of(keys: &'static str) -> KeyPath {
+        KeyPath(keys.split('.').filter(|key| !key.is_empty()).map(|key| KeySegment::Key(Cow::Borrowed(key))).collect())
+    }
+
+    #[must_use]
+    pub fn key(&self, key: impl Into<Cow<'static, str>>) -> KeyPath {
+        self.and(KeySegment::Key(key.into()))
+    }
+
+    #[must_use]
+    pub fn index(&self, index: usize) -> KeyPath {
+        self.and(KeySegment::Index(index))
+    }
+
+    /// `inner`, seen from where `self` is seen from.
+    #[must_use]
+    pub fn within(&self, inner: &KeyPath) -> KeyPath {
+        KeyPath(self.0.iter().chain(&inner.0).cloned().collect())
+    }
+
+    pub fn steps(&self) -> &[KeySegment] {
+        &self.0
+    }
+
+    /// Whether one of the two contains the other. Case makes no difference: names of headers are kept in lower case,
+    /// whatever was written.
+    pub fn touches(&self, other: &KeyPath) -> bool {
+        self.0.iter().zip(&other.0).all(|steps| match steps {
+            (KeySegment::Key(mine), KeySegment::Key(theirs)) => mine.eq_ignore_ascii_case(theirs),
+            (mine, theirs) => mine == theirs,
+        })
+    }
+
+    fn and(&self, step: KeySegment) -> KeyPath {
+        let mut steps = self.0.clone();
+        steps.push(step);
+        KeyPath(steps)
+    }
+}
+
+impl FromIterator<KeySegment> for KeyPath {
+    fn from_iter<I: IntoIterator<Item = KeySegment>>(steps: I) -> KeyPath {
+        KeyPath(steps.into_iter().collect())
+    }
+}
+
+impl fmt::Display for KeyPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, step) in self.0.iter().enumerate() {
+            match step {
+                KeySegment::Key(key) if at == 0 => write!(f, "{key}")?,
+                KeySegment::Key(key) => write!(f, ".{key}")?,
+                KeySegment::Index(index) => write!(f, "[{index}]")?,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ValidationError {
+    pub fn new(at: KeyPath, message: impl Into<String>) -> ValidationError {
+        ValidationError { at, kind: Kind::Value, message: message.into(), hint: None, is_key: false, given: Vec::new() }
+    }
+
+    fn conflict(at: KeyPath, message: impl Into<String>, hint: &str) -> ValidationError {
+        ValidationError { kind: Kind::Conflict, hint: Some(hint.to_owned()), ..ValidationError::new(at, message) }
+    }
+
+    fn given(&mut self, places: &[&'static str]) -> &mut ValidationError {
+        if self.kind == Kind::Value {
+            self.kind = Kind::Conflict;
+        }
+        self.given.extend(places.iter().map(|keys| KeyPath::of(keys)));
+        self
+    }
+
+    fn of_key(&mut self) -> &mut ValidationError {
+        self.is_key = true;
+        self
+    }
+
+    fn of_kind(&mut self, kind: Kind) -> &mut ValidationError {
+        self.kind = kind;
+        self
+    }
+
+    fn advise(&mut self, hint: impl Into<String>) -> &mut ValidationError {
+        self.hint = Some(hint.into());
+        self
+    }
+}
+
+#[derive(Default)]
+struct SpecValidator(Vec<ValidationError>);
+
+impl SpecValidator {
+    fn add(&mut self, at: &'static str, message: impl Into<String>) -> &mut ValidationError {
+        self.add_at(KeyPath::of(at), message)
+    }
+
+    fn add_at(&mut self, at: KeyPath, message: impl Into<String>) -> &mut ValidationError {
+        self.0.push(ValidationError::new(at, message));
+        self.0.last_mut().expect("one was pushed")
+    }
+
+    fn push(&mut self, at: &'static str, message: String) {
+        self.0.push(ValidationError::new(KeyPath::of(at), message));
+    }
+
+    /// Of more than there may be, only as many are looked at: the rest may be a million.
+    fn at_most(&mut self, at: &'static str, count: usize, max: usize, what: &str) {
+        if count > max {
+            self.push(at, format!("there can be at most {max} {what}"));
+        }
+    }
+
+    fn span(&mut self, at: KeyPath, span: Duration, min: Duration, max: Duration) {
+        if span < min || span > max {
+            let [span, min, max] = [span, min, max].map(|span| span.as_secs_f64());
+            self.add_at(at, format!("{span} seconds is out of range: {min} to {max}"));
+        }
+    }
+}
+
+/// All that is wrong with one service by itself.
+pub fn service(service: &Service) -> Vec<ValidationError> {
+    // Without `..`: a field that is added is checked, here or in what is called, or someone decides that it need not be.
+    let Service {
+        name,
+        source,
+        command,
+        port: _,
+        replicas,
+        routes: _,
+        env,
+        secrets_as,
+        resources,
+        liveness,
+        readiness,
+        depends_on,
+        deploy,
+        placement,
+        volumes,
+        schedules,
+        limits,
+        registry: _,
+        host: _,
+        response_timeout,
+        init: _,
+        main_domain,
+        response_head_max,
+        edge: _,
+        internal: _,
+        expose: _,
+        container: _,
+        release,
+        job,
+        conditions: _,
+        backup,
+    } = service;
+    let mut faults = SpecValidator::default();
+    match source {
+        Source::Image(image) => {
+            faults.image(image);
+            faults.image_only(limits, if job.is_some() { 0 } else { schedules.len() });
+        }
+        Source::Module(module) => {
+            faults.module(module);
+            faults.module_only(service);
+        }
+    }
+    faults.arguments("command", command, *secrets_as);
+    if let Some(too_long) = size::too_long(service, |_| 0) {
+        faults.add_at(too_long.place(), too_long.to_string()).advise(TooLong::HINT);
+    }
+    faults.port(service);
+    faults.response_timeout(service, *response_timeout);
+    faults.response_head_max(service, *response_head_max);
+    if *replicas > REPLICAS_MAX {
+        faults.add("replicas", format!("a service can have at most {REPLICAS_MAX} replicas, not {replicas}"));
+    }
+    faults.routes(service);
+    if let Some(main) = main_domain
+        && !service.routes.iter().any(|route| matches!(&route.host, Host::Exact(name) if name == main))
+    {
+        faults.push("domain", format!("`{main}` is not one of the service's domains"));
+    }
+    faults.env(env, service.is_module());
+    faults.resources(resources, limits, service.is_module());
+    for (key, probe) in [("liveness", liveness), ("readiness", readiness)] {
+        if let Some(probe) = probe {
+            faults.probe(key, probe, service);
+        }
+    }
+    if depends_on.contains(name) {
+        faults.add("depends_on", format!("`{name}` cannot depend on itself"));
+    }
+    faults.at_most("depends_on", depends_on.len(), DEPENDENCIES_MAX, "dependencies");
+    faults.deploy(service, deploy);
+    faults.placement(placement);
+    faults.volumes(volumes, *secrets_as);
+    faults.schedules(service);
+    faults.limits(limits);
+    faults.edge(service);
+    faults.expose(service);
+    faults.container(service);
+    if let Some(release) = release {
+        faults.release(service, release);
+    }
+    if let Some(job) = job {
+        faults.job(service, job);
+    }
+    if let Some(backup) = backup {
+        faults.preparation(service, backup);
+    }
+    faults.0
+}
+
+/// The words in quotes: `one of "a", "b"`.
+pub fn one_of(words: &[&str]) -> String {
+    if let [only] = words {
+        return format!("\"{only}\"");
+    }
+    let words: Vec<String> = words.iter().map(|word| format!("\"{word}\"")).collect();
+    format!("one of {}", words.join(", "))
+}

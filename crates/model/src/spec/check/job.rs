@@ -1,0 +1,63 @@
+//! Validation of jobs, release commands and dependency conditions.
+
+use super::{KeyPath, SpecValidator, TIMEOUT_MIN};
+use crate::spec::{Condition, Job, Release, Service};
+
+impl SpecValidator {
+    pub(super) fn release(&mut self, service: &Service, release: &Release) {
+        if service.is_module() {
+            let message = "only a container can have a release command".to_owned();
+            self.add_at(KeyPath::of("release"), message).advise("run it as a `[[job]]` with an image");
+            return;
+        }
+        if release.command.is_empty() {
+            let at = KeyPath::of("release").key("command");
+            self.add_at(at, "the release command is empty".to_owned()).advise("for example [\"./migrate\"]");
+        }
+        self.arguments("release.command", &release.command, service.secrets_as);
+        self.span(KeyPath::of("release.timeout_secs"), release.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
+    }
+
+    /// What a program sends; the reader of files has its own words for keys that a job does not have.
+    pub(super) fn job(&mut self, service: &Service, job: &Job) {
+        if service.is_module() {
+            let message = "a job can only be a container".to_owned();
+            self.add_at(KeyPath::of("module"), message)
+                .advise("to schedule a module, define it as a `[[service]]` with the trigger \"cron:…\"");
+        }
+        let has_no = [
+            ("port", service.port.is_some()),
+            ("routes", !service.routes.is_empty()),
+            ("expose", !service.expose.is_empty()),
+            ("replicas", service.replicas != 0),
+            ("liveness", service.liveness.is_some()),
+            ("readiness", service.readiness.is_some()),
+            ("release", service.release.is_some()),
+        ];
+        for (key, _) in has_no.into_iter().filter(|(_, has)| *has) {
+            self.add_at(KeyPath::of(key), format!("a job cannot have `{key}`"))
+                .advise("remove it, or make it a `[[service]]`");
+        }
+        if job.retries > Job::RETRIES_MAX {
+            let message = format!("a job can be retried at most {} times, not {}", Job::RETRIES_MAX, job.retries);
+            self.add_at(KeyPath::of("retries"), message);
+        }
+        self.span(KeyPath::of("timeout_secs"), job.timeout, TIMEOUT_MIN, Job::TIMEOUT_MAX);
+    }
+}
+
+/// Whether another one can be waited for in the way that is asked: a job ends, and no service does.
+pub(super) fn condition(other: &Service, condition: Condition) -> Result<(), (String, &'static str)> {
+    let name = &other.name;
+    match (&other.job, condition) {
+        (Some(_), Condition::Started) => {
+            Err((format!("`{name}` is a job, so a dependency on it must wait for completion"), "write \"completed\""))
+        }
+        (None, Condition::Completed) => {
+            Err((format!("`{name}` is a service, which does not complete"), "write \"healthy\" or \"started\""))
+        }
+        (Some(_), Condition::Healthy | Condition::Completed) | (None, Condition::Healthy | Condition::Started) => {
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Validation of a service's image, arguments, environment and resources.
+
+use std::collections::BTreeMap;
+
+use super::{
+    ARGUMENT_BYTES_MAX, ARGUMENTS_MAX, CPU_MAX, CPU_MIN, ENV_NAME_LENGTH_MAX, KeyPath, MODULE_ENV_BYTES_MAX,
+    MODULE_MEMORY_MAX, SpecValidator,
+};
+use crate::resource::{MEMORY_MIN, Resources};
+use crate::spec::size::{OversizedPart, TooLong};
+use crate::spec::template::Template;
+use crate::spec::{ModuleLimits, SecretsAs, image};
+
+impl SpecValidator {
+    pub(super) fn image(&mut self, image: &str) {
+        if let Err(error) = image::check(image) {
+            let hint = match &error {
+                image::ImageError::Scheme(scheme) => format!("write `{}`", &image[scheme.len()..]),
+                image::ImageError::UpperCase(_) => format!("write `{}`", image.to_lowercase()),
+                _ => "for example `redis:7` or `ghcr.io/org/app:1.4.2`".to_owned(),
+            };
+            self.add("image", error.to_string()).advise(hint);
+        }
+    }
+
+    pub(super) fn arguments(&mut self, at: &'static str, arguments: &[String], secrets_as: SecretsAs) {
+        self.at_most(at, arguments.len(), ARGUMENTS_MAX, "arguments");
+        let bytes: usize = arguments.iter().map(String::len).sum();
+        if bytes > ARGUMENT_BYTES_MAX {
+            self.push(at, format!("the arguments total {bytes} bytes; the limit is {ARGUMENT_BYTES_MAX}"));
+        }
+        for (index, argument) in arguments.iter().enumerate().take(ARGUMENTS_MAX) {
+            let place = KeyPath::of(at).index(index);
+            match Template::of_argument(argument) {
+                Err(error) => {
+                    self.add_at(place, error.to_string())
+                        .advise("write `${secrets.NAME}` for a secret, or `$${secrets.` for a literal `${secrets.`");
+                }
+                Ok(template) => {
+                    if let (SecretsAs::Files, Some(name)) = (secrets_as, template.secrets().next()) {
+                        let message = format!(
+                            "with `secrets_as = \"files\"` ${{secrets.{name}}} cannot be an argument: Docker stores \
+                             arguments on disk and displays them"
+                        );
+                        let hint = "put it in `env`, and have the command read the file /run/secrets/VARIABLE";
+                        self.add_at(place, message).advise(hint).given(&["secrets_as"]);
+                    }
+                }
+            }
+        }
+        if arguments.iter().any(|argument| argument.contains('\0')) {
+            self.push(at, "an argument cannot contain a NUL character".to_owned());
+        }
+        if arguments.first().is_some_and(String::is_empty) {
+            self.push(at, "the first argument cannot be empty".to_owned());
+        }
+    }
+
+    pub(super) fn env(&mut self, env: &BTreeMap<String, Template>, is_module: bool) {
+        let mut bytes = 0;
+        for (name, value) in env {
+            let value = value.to_string();
+            bytes += name.len() + value.len();
+            if !is_env_name(name) {
+                self.add_at(KeyPath::of("env").key(name.clone()), format!("`{name}` is not a valid variable name"))
+                    .of_key()
+                    .advise("use letters, digits, `_`, `.` and `-`, and do not start with a digit, `.` or `-`");
+            }
+            if value.contains('\0') {
+                self.add_at(KeyPath::of("env").key(name.clone()), "a value cannot contain a NUL character");
+            }
+        }
+        // A process has limits of its own.
+        if is_module && bytes > MODULE_ENV_BYTES_MAX {
+            let message = format!(
+                "the environment of a module can have at most {MODULE_ENV_BYTES_MAX} bytes, this one has {bytes}"
+            );
+            self.add("env", message).advise("store large values elsewhere, and have the module fetch them");
+        }
+    }
+
+    pub(super) fn resources(&mut self, resources: &Resources, limits: &ModuleLimits, is_module: bool) {
+        let Resources { memory, cpu } = *resources;
+        for amount in memory.into_iter().chain([limits.memory]) {
+            if amount < MEMORY_MIN {
+                self.add("resources.memory", format!("{amount} of memory is below the minimum of {MEMORY_MIN}"));
+                break;
+            }
+        }
+        if is_module && limits.memory > MODULE_MEMORY_MAX {
+            self.push("resources.memory", format!("a module can use at most {MODULE_MEMORY_MAX} of memory"));
+        }
+        if let Some(cpu) = cpu
+            && (cpu < CPU_MIN || cpu > CPU_MAX)
+        {
+            self.push("resources.cpu", format!("{cpu} CPUs is out of range: {CPU_MIN} to {CPU_MAX}"));
+        }
+    }
+}
+
+impl TooLong {
+    /// The key at which the error is reported.
+    pub fn place(&self) -> KeyPath {
+        match &self.what {
+            OversizedPart::Variable(name) => KeyPath::of("env").key(name.clone()),
+            OversizedPart::Argument(index) => KeyPath::of("command").index(*index),
+            OversizedPart::All => KeyPath::of("env"),
+        }
+    }
+}
+
+/// Whether this can be the name of a variable. More than a shell allows: `discovery.type` is one that people need.
+pub fn is_env_name(text: &str) -> bool {
+    text.len() <= ENV_NAME_LENGTH_MAX
+        && text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'))
+}

@@ -1,0 +1,137 @@
+//! Validation of the cluster settings in `cluster.toml`.
+
+use super::syntax::{authority, is_address};
+use super::{KeyPath, Kind, LABELS_MAX, SpecValidator, ValidationError, observability};
+use crate::network;
+use crate::spec::ai::Ai;
+use crate::spec::gitops::GitOps;
+use crate::spec::host::allowable;
+use crate::spec::paths::file_path;
+use crate::spec::{Allowance, Host, PATH_LENGTH_MAX, Settings, Update, host_name};
+
+const NAME_HINT: &str = "remove it; to name a node, use `orca server --name`";
+const LOG_LEVEL_HINT: &str = "remove it, and set the ORCA_LOG environment variable for the server";
+
+pub const LOG_LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
+
+/// All that is wrong with the settings of a cluster.
+pub fn settings(settings: &Settings) -> Vec<ValidationError> {
+    let Settings {
+        name,
+        domain,
+        log_level,
+        allow_host,
+        allow_outbound,
+        acme_email,
+        acme_directory,
+        service_cidr,
+        xdp: _,
+        gitops,
+        ai,
+        update,
+        backup,
+        observability,
+        notify,
+    } = settings;
+    let mut faults = SpecValidator::default();
+    let later = [
+        (name.is_some(), "cluster.name", "a cluster name in the settings", NAME_HINT),
+        (log_level.is_some(), "cluster.log_level", "a cluster-wide log level", LOG_LEVEL_HINT),
+    ];
+    for (_, at, what, hint) in later.into_iter().filter(|(is_set, ..)| *is_set) {
+        faults.add(at, format!("not supported yet: {what}")).of_key().of_kind(Kind::Unsupported).advise(hint);
+    }
+    if domain.as_ref().is_some_and(|domain| domain.parse() != Ok(Host::Exact(domain.clone()))) {
+        faults.push("cluster.domain", "this is not a lowercase host name".to_owned());
+    }
+    if acme_email.as_ref().is_some_and(|email| !is_email(email)) {
+        faults.add("cluster.acme_email", "this is not an e-mail address").advise("for example \"ops@example.com\"");
+    }
+    if acme_directory.as_ref().is_some_and(|url| !is_directory(url)) {
+        faults.add("cluster.acme_directory", "this is not the https:// URL of an ACME directory").advise(
+            "for example \"https://acme-staging-v02.api.letsencrypt.org/directory\", which issues \
+                 test certificates; the default is Let's Encrypt",
+        );
+    }
+    if let Some(problem) = service_cidr.and_then(network::problem) {
+        faults.add("network.service_cidr", problem).advise(network::CIDR_HINT);
+    }
+    if let Some(gitops) = gitops {
+        check_gitops(gitops, &mut faults);
+    }
+    for (at, message, hint) in ai.iter().flat_map(Ai::faults) {
+        faults.add(at, message).advise(hint);
+    }
+    if let Some(Update { index, key }) = update {
+        if !Update::is_index(index) {
+            faults.add("update.index", "this is not the URL of a release index").advise(Update::INDEX_HINT);
+        }
+        if key.as_ref().is_some_and(|key| !Update::is_key(key)) {
+            faults.add("update.key", "this is not a minisign public key").advise(Update::KEY_HINT);
+        }
+    }
+    if let Some(backup) = backup {
+        faults.backup_settings(backup);
+    }
+    if let Some(observability) = observability {
+        observability::observability(&mut faults, observability);
+    }
+    observability::notify(&mut faults, notify);
+    faults.networks(&KeyPath::of("policy.allow_outbound"), allow_outbound);
+    faults.at_most("policy.allow_host", allow_host.len(), LABELS_MAX, "entries");
+    for entry in allow_host.iter().take(LABELS_MAX) {
+        let problem = match entry {
+            Allowance::Privileged | Allowance::Network => continue,
+            Allowance::Capability(text) => match text.split_once(':') {
+                Some((_, name)) if crate::spec::container::capabilities().any(|known| known == name) => continue,
+                _ => format!("`{text}` is not a known capability"),
+            },
+            Allowance::Below(path) => match file_path(path) {
+                Err(problem) => problem,
+                Ok(()) if path == "/" => "`/` would allow every host path".to_owned(),
+                Ok(()) => match allowable(path) {
+                    Ok(()) => continue,
+                    Err(unmountable) => format!("`{path}` can never be mounted: {unmountable}"),
+                },
+            },
+        };
+        faults
+            .add_at(KeyPath::of("policy.allow_host").key(entry.to_string()), problem)
+            .advise("write a host path such as \"/srv/media\", \"cap:NET_ADMIN\", \"privileged\" or \"network\"");
+    }
+    faults.0
+}
+
+fn check_gitops(gitops: &GitOps, faults: &mut SpecValidator) {
+    let GitOps { repo, branch: _, path, interval_secs, credential: _, prune: _, allow_hosts } = gitops;
+    if let Some(problem) = repo.as_ref().and_then(|repo| gitops.refuses(repo)) {
+        faults.push("gitops.repo", problem);
+    }
+    if let Some(Err(problem)) = path.as_deref().map(crate::spec::gitops::directory) {
+        faults.push("gitops.path", problem.to_owned());
+    }
+    if interval_secs.is_some_and(|secs| secs < GitOps::INTERVAL_SECS_MIN) {
+        let problem = format!("the shortest interval is {} seconds", GitOps::INTERVAL_SECS_MIN);
+        faults.add("gitops.interval", problem).advise("for an immediate deploy, use a webhook: orca webhooks add");
+    }
+    faults.at_most("gitops.allow_hosts", allow_hosts.len(), GitOps::ALLOW_HOSTS_MAX, "entries");
+    for host in allow_hosts.iter().take(GitOps::ALLOW_HOSTS_MAX) {
+        if host.parse::<std::net::IpAddr>().is_err() && host_name(host).is_err() {
+            let at = KeyPath::of("gitops.allow_hosts").key(host.clone());
+            faults
+                .add_at(at, format!("`{host}` is not a valid host"))
+                .advise("write a name or an address without a port");
+        }
+    }
+}
+
+/// Rejects only addresses that a CA would reject immediately.
+fn is_email(text: &str) -> bool {
+    is_address(text) && text.split_once('@').is_some_and(|(_, host)| host.contains('.'))
+}
+
+fn is_directory(text: &str) -> bool {
+    let Some(rest) = text.strip_prefix("https://") else { return false };
+    let host = rest.split('/').next().unwrap_or_default();
+    authority(host).is_ok() && text.len() <= PATH_LENGTH_MAX && text.chars().all(|c| c.is_ascii_graphic())
+}

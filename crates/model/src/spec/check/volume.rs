@@ -1,0 +1,40 @@
+//! Validation of volumes and host mounts.
+
+use super::{KeyPath, SECRETS_PATH, SpecValidator, VOLUMES_MAX};
+use crate::spec::host::mountable;
+use crate::spec::paths::{file_path, is_within};
+use crate::spec::{SecretsAs, Volume, VolumeSource};
+
+impl SpecValidator {
+    pub(super) fn volumes(&mut self, volumes: &[Volume], secrets_as: SecretsAs) {
+        self.at_most("volume", volumes.len(), VOLUMES_MAX, "volumes");
+        for (index, volume) in volumes.iter().enumerate().take(VOLUMES_MAX) {
+            let Volume { source, path, backup, read_only } = volume;
+            let place = KeyPath::of("volume").index(index);
+            if *read_only && *backup == Some(true) {
+                self.add_at(place.key("backup"), "a read-only volume is not backed up with this service".to_owned())
+                    .advise("set `backup` in the service that writes to it");
+            }
+            if let VolumeSource::Host(host) = source {
+                if let Err(problem) = file_path(host) {
+                    self.add_at(place.key("host"), problem).advise("use an absolute host path: \"/srv/media\"");
+                } else if let Err(unmountable) = mountable(host, *read_only) {
+                    self.add_at(place.key("host"), format!("`{host}` cannot be mounted: {unmountable}"))
+                        .advise(unmountable.advice());
+                }
+            }
+            let at = place.key("path");
+            if let Err(problem) = file_path(path) {
+                self.add_at(at, problem).advise("use an absolute path inside the container: \"/data\"");
+            } else if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|dir| is_within(path, dir)) {
+                self.add_at(at, format!("a volume cannot be mounted at `{path}`")).advise("for example \"/data\"");
+            } else if secrets_as == SecretsAs::Files && (is_within(path, SECRETS_PATH) || is_within(SECRETS_PATH, path))
+            {
+                self.add_at(at, format!("a volume at `{path}` would hide the secrets in `{SECRETS_PATH}`"))
+                    .given(&["secrets_as"]);
+            } else if volumes[..index].iter().any(|before| before.path == *path) {
+                self.add_at(at, format!("there is already a volume at `{path}`"));
+            }
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! The host resources that a service can request, and the cluster policy that allows them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::paths::{file_path, is_within};
+use super::{Service, Settings, VolumeSource};
+
+/// A container's access to the host. Any non-default value requires `admin` and `[policy] allow_host`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct HostAccess {
+    pub privileged: bool,
+    pub network: bool,
+}
+
+/// One kind of host access that a service requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HostDemand<'a> {
+    Privileged,
+    Network,
+    Path(&'a str),
+    /// One that an engine does not give to every container.
+    Capability(&'a str),
+}
+
+/// One entry of `[policy] allow_host`. It is validated by [`check::settings`](super::check::settings), not when it is
+/// decoded, so that stored values can always be read.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum Allowance {
+    // In the order of their texts, which is the one they have always been stored in.
+    /// This path of the host and all below it.
+    Below(String),
+    /// `cap:NET_ADMIN`.
+    Capability(String),
+    Network,
+    Privileged,
+}
+
+/// How an allowance of a capability begins.
+const CAPABILITY: &str = "cap:";
+
+impl Service {
+    /// What of this service reaches into the host, as an operator would say it; empty for nearly all.
+    pub fn host_demands(&self) -> Vec<HostDemand<'_>> {
+        let mut demands = Vec::new();
+        if self.host.privileged {
+            demands.push(HostDemand::Privileged);
+        }
+        if self.host.network {
+            demands.push(HostDemand::Network);
+        }
+        for volume in &self.volumes {
+            if let VolumeSource::Host(path) = &volume.source {
+                demands.push(HostDemand::Path(path));
+            }
+        }
+        demands.extend(self.container.special_capabilities().map(HostDemand::Capability));
+        demands
+    }
+}
+
+impl Settings {
+    /// What a service wants of the host and may not have.
+    pub fn forbids<'a>(&self, service: &'a Service) -> Vec<HostDemand<'a>> {
+        service.host_demands().into_iter().filter(|demand| !self.allows(*demand)).collect()
+    }
+
+    fn allows(&self, demand: HostDemand<'_>) -> bool {
+        self.allow_host.iter().any(|allowance| allowance.allows(demand))
+    }
+
+    /// What a service has of the host by these settings, and would not be allowed any more by others.
+    pub fn takes_away(&self, next: &Settings, service: &Service) -> BTreeSet<Allowance> {
+        let lost = next.forbids(service).into_iter().filter(|demand| self.allows(*demand));
+        lost.map(Allowance::from).collect()
+    }
+}
+
+/// These, everything below them, and whatever has one of them in it would hand a container the host itself or Orca's
+/// secrets. Of the sockets each is a way to root: containers are made through the engine's and containerd's, processes
+/// started through systemd's.
+const NEVER: [&str; 13] = [
+    "/proc",
+    "/sys",
+    "/etc",
+    "/boot",
+    "/var/lib/docker",
+    "/var/lib/containerd",
+    "/var/lib/orca",
+    "/var/run/docker.sock",
+    "/run/docker.sock",
+    "/run/containerd",
+    "/run/systemd",
+    "/run/dbus",
+    "/run/orca",
+];
+
+/// What is in `/etc` and no secret, and programs ask for: read-only.
+const READABLE: [&str; 11] = [
+    "/etc/ca-certificates",
+    "/etc/hostname",
+    "/etc/hosts",
+    "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/os-release",
+    "/etc/pki/ca-trust",
+    "/etc/pki/tls/certs",
+    "/etc/resolv.conf",
+    "/etc/ssl/certs",
+    "/etc/timezone",
+];
+
+/// Why a path of the host can never be mounted, whatever a cluster allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Unmountable {
+    #[error("it is the host's root directory")]
+    Whole,
+    #[error("it would expose {0} to the container")]
+    Opens(&'static str),
+    #[error("it can only be mounted with `read_only = true`")]
+    Writable,
+}
+
+/// The one rule about what may be mounted, for plans and for nodes, which alone know of links, of where their engine's
+/// socket is, and of other places of Orca's state.
+pub fn mountable(path: &str, read_only: bool) -> Result<(), Unmountable> {
+    if path == "/" {
+        return Err(Unmountable::Whole);
+    }
+    if READABLE.iter().any(|readable| is_within(path, readable)) {
+        return if read_only { Ok(()) } else { Err(Unmountable::Writable) };
+    }
+    match NEVER.iter().find(|never| is_within(path, never) || is_within(never, path)) {
+        Some(never) => Err(Unmountable::Opens(never)),
+        None => Ok(()),
+    }
+}
+
+/// Why allowing a path would have no effect: neither it nor anything below it can be mounted.
+pub fn allowable(path: &str) -> Result<(), Unmountable> {
+    match mountable(path, true) {
+        // Some of what is below it may be.
+        Err(Unmountable::Opens(never)) if is_within(path, never) => {
+            let has_readable = READABLE.iter().any(|readable| is_within(readable, path));
+            if has_readable { Ok(()) } else { Err(Unmountable::Opens(never)) }
+        }
+        Err(Unmountable::Opens(_)) | Ok(()) => Ok(()),
+        Err(unmountable @ (Unmountable::Whole | Unmountable::Writable)) => Err(unmountable),
+    }
+}
+
+/// What to do about it.
+impl Unmountable {
+    pub fn advice(self) -> String {
+        match self {
+            Unmountable::Whole => {
+                "specify only the directory that the service needs, such as \"/srv/media\"".to_owned()
+            }
+            Unmountable::Writable => "add `read_only = true`".to_owned(),
+            Unmountable::Opens("/etc") => {
+                "copy the required files into a separate directory, such as \"/srv/NAME\"; from \
+                     /etc, only files without secrets can be mounted, read-only: /etc/ssl/certs, \
+                     /etc/localtime, /etc/hosts and similar"
+                    .to_owned()
+            }
+            Unmountable::Opens(_) => "put the required files into a separate directory, such as \"/srv/NAME\", and \
+                     mount that directory"
+                .to_owned(),
+        }
+    }
+}
+
+impl Allowance {
+    fn allows(&self, demand: HostDemand<'_>) -> bool {
+        match (self, demand) {
+            // By whole parts, so that `/data` does not allow `/database`, and of paths that have no second spelling, so
+            // that it does not allow `/data/../etc` either.
+            (Allowance::Below(directory), HostDemand::Path(path)) => {
+                file_path(directory).is_ok() && file_path(path).is_ok() && is_within(path, directory)
+            }
+            (Allowance::Capability(allowed), HostDemand::Capability(wanted)) => {
+                allowed.strip_prefix(CAPABILITY) == Some(wanted)
+            }
+            (Allowance::Network, HostDemand::Network)
+            | (Allowance::Privileged, HostDemand::Privileged | HostDemand::Capability(_)) => true,
+            (Allowance::Below(_), HostDemand::Network | HostDemand::Privileged | HostDemand::Capability(_))
+            | (Allowance::Capability(_), HostDemand::Path(_) | HostDemand::Network | HostDemand::Privileged)
+            | (Allowance::Network, HostDemand::Path(_) | HostDemand::Privileged | HostDemand::Capability(_))
+            | (Allowance::Privileged, HostDemand::Path(_) | HostDemand::Network) => false,
+        }
+    }
+
+    /// As one who wants it would say it.
+    pub fn in_words(&self) -> String {
+        match self {
+            Allowance::Privileged => "to be privileged".to_owned(),
+            Allowance::Network => "the host's network".to_owned(),
+            Allowance::Below(path) => format!("the host's {path}"),
+            Allowance::Capability(text) => {
+                format!("the capability {}", text.strip_prefix(CAPABILITY).unwrap_or(text))
+            }
+        }
+    }
+
+    pub fn as_str(&self) -> &str {
+        match self {
+            Allowance::Below(text) | Allowance::Capability(text) => text,
+            Allowance::Network => "network",
+            Allowance::Privileged => "privileged",
+        }
+    }
+}
+
+/// The least that allows it.
+impl From<HostDemand<'_>> for Allowance {
+    fn from(demand: HostDemand<'_>) -> Allowance {
+        match demand {
+            HostDemand::Privileged => Allowance::Privileged,
+            HostDemand::Network => Allowance::Network,
+            HostDemand::Path(path) => Allowance::Below(path.to_owned()),
+            HostDemand::Capability(name) => Allowance::Capability(format!("{CAPABILITY}{name}")),
+        }
+    }
+}
+
+impl From<String> for Allowance {
+    fn from(text: String) -> Allowance {
+        match text.as_str() {
+            "network" => Allowance::Network,
+            "privileged" => Allowance::Privileged,
+            name if name.starts_with(CAPABILITY) => Allowance::Capability(text),
+            _ => Allowance::Below(text),
+        }
+    }
+}
+
+impl From<Allowance> for String {
+    fn from(allowance: Allowance) -> String {
+        allowance.as_str().to_owned()
+    }
+}
+
+impl fmt::Display for Allowance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl fmt::Debug for Allowance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self.as_str(), f)
+    }
+}

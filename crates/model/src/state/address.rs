@@ -1,0 +1,25 @@
+//! The virtual addresses of services, stored as offsets into the [range](crate::network).
+
+use std::collections::BTreeSet;
+
+use super::State;
+use crate::id::ServiceName;
+use crate::network::FIRST;
+
+impl State {
+    /// Gives every service that has no address the lowest free one.
+    pub fn allocate_addresses(&mut self) {
+        let lacks = self.services.iter().filter(|(_, deployed)| deployed.address_index.is_none());
+        let lacking: Vec<ServiceName> = lacks.map(|(name, _)| name.clone()).collect();
+        if lacking.is_empty() {
+            return;
+        }
+        let taken: BTreeSet<u32> = self.services.values().filter_map(|deployed| deployed.address_index).collect();
+        let mut free = (FIRST..).filter(|index| !taken.contains(index));
+        for name in lacking {
+            if let Some(deployed) = self.services.get_mut(&name) {
+                deployed.address_index = free.next();
+            }
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! One-off work: release commands, jobs, and commands that users run. An *attempt* is one container that runs to
+//! completion, and its exit status is the result.
+//!
+//! An attempt starts at most once. It has a number that is unique within its service, and one placement, whose replica
+//! number names its container. A retry is a new attempt, which starts only after the previous one is known to have
+//! finished: an unreachable node may still be running it.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{Label, ReplicaId, Revision};
+use crate::time::Timestamp;
+
+/// Attempts kept for each service after they have ended.
+pub const ATTEMPTS_KEPT: usize = 20;
+
+/// The attempts of one service.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Attempts {
+    /// The last number given out.
+    pub made: u64,
+    /// The template of the last run of a job that ended well.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub completed: Option<Revision>,
+    /// Oldest first.
+    pub all: VecDeque<Attempt>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Attempt {
+    pub number: u64,
+    pub purpose: AttemptPurpose,
+    /// The template whose image and settings it has.
+    pub revision: Revision,
+    /// 1, and one more each time that the same run is tried again.
+    pub tries: u32,
+    pub asked: Timestamp,
+    /// A client receives its output directly, so its node waits for that client before it starts the container.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub attached: bool,
+    /// The named volumes that a one-off command does not get, because a replica writes to them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted_volumes: Vec<Label>,
+    /// Absent as long as no node has room for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<ReplicaId>,
+    /// Why it is told to stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cancelled: Option<Cancelled>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<AttemptEnd>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AttemptPurpose {
+    /// The release command of a deploy.
+    Release,
+    /// A run of a job; `due` if its schedule asked for it.
+    Job {
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        due: Option<Timestamp>,
+    },
+    /// `orca run`.
+    Command { command: Vec<String> },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cancelled {
+    TimedOut { after_secs: u64 },
+    Because { reason: String },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttemptEnd {
+    pub at: Timestamp,
+    pub result: AttemptResult,
+}
+
+/// The result of an attempt. In every case its container is no longer running.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AttemptResult {
+    Exited {
+        code: i64,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        out_of_memory: bool,
+        /// Of one that failed, oldest first.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        last_lines: Vec<String>,
+    },
+    Cancelled(Cancelled),
+    /// Its command was never started.
+    NotBegun {
+        reason: String,
+    },
+    /// It may have run, and nobody can say how it ended.
+    Unknown {
+        reason: String,
+    },
+}
+
+impl Attempts {
+    pub fn is_empty(&self) -> bool {
+        *self == Attempts::default()
+    }
+
+    /// Those that have not ended, as far as is known.
+    pub fn going(&self) -> impl Iterator<Item = &Attempt> {
+        self.all.iter().filter(|attempt| attempt.ended.is_none())
+    }
+
+    pub fn get(&self, number: u64) -> Option<&Attempt> {
+        self.all.iter().find(|attempt| attempt.number == number)
+    }
+
+    pub fn get_mut(&mut self, number: u64) -> Option<&mut Attempt> {
+        self.all.iter_mut().find(|attempt| attempt.number == number)
+    }
+
+    /// The one whose container this replica is.
+    pub fn of(&self, replica: ReplicaId) -> Option<&Attempt> {
+        self.all.iter().find(|attempt| attempt.replica == Some(replica))
+    }
+
+    /// The newest run of a job.
+    pub fn last_run(&self) -> Option<&Attempt> {
+        self.all.iter().rev().find(|attempt| attempt.is_run())
+    }
+
+    /// The newest attempt at the release command of this template.
+    pub fn release_of(&self, template: Revision) -> Option<&Attempt> {
+        self.all.iter().rev().find(|attempt| attempt.purpose == AttemptPurpose::Release && attempt.revision == template)
+    }
+
+    /// Adds one that is yet to be placed.
+    pub fn add(&mut self, purpose: AttemptPurpose, revision: Revision, tries: u32, asked: Timestamp) -> &mut Attempt {
+        self.made += 1;
+        self.all.push_back(Attempt {
+            number: self.made,
+            purpose,
+            revision,
+            tries,
+            asked,
+            attached: false,
+            omitted_volumes: Vec::new(),
+            replica: None,
+            cancelled: None,
+            ended: None,
+        });
+        self.forget_old();
+        self.all.back_mut().expect("only attempts that have ended are forgotten")
+    }
+
+    fn forget_old(&mut self) {
+        while self.all.iter().filter(|attempt| attempt.ended.is_some()).count() > ATTEMPTS_KEPT {
+            let oldest = self.all.iter().position(|attempt| attempt.ended.is_some());
+            self.all.remove(oldest.expect("some have ended"));
+        }
+    }
+}
+
+impl Attempt {
+    pub fn is_run(&self) -> bool {
+        matches!(self.purpose, AttemptPurpose::Job { .. })
+    }
+
+    pub fn has_succeeded(&self) -> bool {
+        matches!(&self.ended, Some(AttemptEnd { result: AttemptResult::Exited { code: 0, .. }, .. }))
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.ended.is_some() && !self.has_succeeded()
+    }
+}
+
+impl AttemptResult {
+    /// The exit code that a command which waited for it should have.
+    pub fn exit_code(&self) -> Option<i64> {
+        match self {
+            AttemptResult::Exited { code, .. } => Some(*code),
+            AttemptResult::Cancelled(_) | AttemptResult::NotBegun { .. } | AttemptResult::Unknown { .. } => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Cancelled {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Cancelled::TimedOut { after_secs } => write!(f, "it was stopped after {after_secs} s (`timeout_secs`)"),
+            Cancelled::Because { reason } => write!(f, "it was stopped: {reason}"),
+        }
+    }
+}
+
+/// After the name of what ran: `… failed with exit code 1`.
+impl std::fmt::Display for AttemptResult {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            AttemptResult::Exited { code: 0, .. } => f.write_str("succeeded"),
+            AttemptResult::Exited { out_of_memory: true, .. } => f.write_str("failed: it ran out of memory"),
+            AttemptResult::Exited { code, .. } => write!(f, "failed with exit code {code}"),
+            AttemptResult::Cancelled(cancelled) => write!(f, "did not finish: {cancelled}"),
+            AttemptResult::NotBegun { reason } => write!(f, "could not be started: {reason}"),
+            AttemptResult::Unknown { reason } => write!(f, "ended with an unknown result: {reason}"),
+        }
+    }
+}
+
+impl Attempt {
+    pub fn in_words(&self) -> String {
+        let Attempt { number, revision, tries, .. } = self;
+        match &self.purpose {
+            AttemptPurpose::Release => format!("the release command of {revision} (attempt {number})"),
+            AttemptPurpose::Command { command } => {
+                format!("`{}` (attempt {number})", command.first().map(String::as_str).unwrap_or_default())
+            }
+            AttemptPurpose::Job { .. } if *tries > 1 => format!("attempt {number} (try {tries} of this run)"),
+            AttemptPurpose::Job { .. } => format!("attempt {number}"),
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The volumes that are backed up, and the time of the next backup.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::backup::{BackupFailure, Schedulable, VolumeName};
+use crate::id::ServiceName;
+use crate::spec::VolumeSource;
+use crate::spec::cron::next_after;
+use crate::state::State;
+use crate::time::{SET_MIN, Timestamp};
+use crate::volume::{VolumeKind, VolumeStatus};
+
+/// A failed backup is retried after as much time as has passed since the scheduled run began, within these bounds.
+pub const RETRY_MIN: Duration = Duration::from_secs(30);
+
+const RETRY_MAX: Duration = Duration::from_secs(4 * 60 * 60);
+
+impl State {
+    /// What is due now by the settings, and has been for longest. What was missed without a leader is made up for,
+    /// once.
+    pub fn due_backup(&self, now: Timestamp) -> Option<Schedulable> {
+        let due = self.backup_moments(now).filter(|(_, at)| *at <= now);
+        due.min_by_key(|(_, at)| *at).map(|(what, _)| what)
+    }
+
+    /// When something is due next.
+    pub fn next_backup(&self, now: Timestamp) -> Option<Timestamp> {
+        self.backup_moments(now).map(|(_, at)| at).min()
+    }
+
+    /// When to retry the backups that have failed since the last scheduled run began.
+    pub fn backup_retry(&self) -> Option<Timestamp> {
+        // A run records its beginning when it ends, also if the schedule was removed meanwhile.
+        let is_scheduled = self.settings.backup.as_ref().is_some_and(|settings| settings.schedule.is_some());
+        let begun = *self.backups.begun.get(&Schedulable::Backup).filter(|_| is_scheduled)?;
+        let volumes = self.services.keys().flat_map(|name| self.backed_up_volumes(name));
+        let volumes = volumes.filter(|volume| self.backup_hindrance(volume).is_none());
+        let records = volumes.filter_map(|volume| self.backups.volumes.get(&volume));
+        let failures = records.filter(|record| !record.lost).filter_map(|record| record.failure.as_ref());
+        let due = |failure: &BackupFailure| failure.at + failure.at.since(begun).clamp(RETRY_MIN, RETRY_MAX);
+        // `begun` is from the leader's wall clock. The state's clock, which dates a failure, can be behind by `SET_MIN`.
+        failures.chain(&self.backups.state.failure).filter(|failure| failure.at + SET_MIN >= begun).map(due).min()
+    }
+
+    /// The volumes of a service that its file does not exclude from backups.
+    pub fn backed_up_volumes(&self, name: &ServiceName) -> BTreeSet<VolumeName> {
+        let Some(deployed) = self.services.get(name) else { return BTreeSet::new() };
+        let declared = deployed.spec().volumes.iter().filter(|volume| volume.is_backed_up());
+        let declared: BTreeSet<_> = declared.map(|volume| declared_name(name, &volume.source)).collect();
+        let is_image = |volume: &VolumeName| {
+            self.volumes.get(volume).is_some_and(|record| matches!(record.kind, VolumeKind::Image { .. }))
+        };
+        self.volumes_of(name).into_iter().filter(|volume| declared.contains(volume) || is_image(volume)).collect()
+    }
+
+    /// Why a volume has no data that a backup may read.
+    pub fn backup_hindrance(&self, volume: &VolumeName) -> Option<&'static str> {
+        match self.volumes.get(volume).map(|record| record.status) {
+            Some(VolumeStatus::Missing) => Some("it is missing on its node"),
+            Some(VolumeStatus::Lost) => Some("its node is no longer in the cluster"),
+            Some(VolumeStatus::Deleting) => Some("it is being deleted"),
+            Some(VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Absent) | None => None,
+        }
+    }
+
+    fn backup_moments(&self, now: Timestamp) -> impl Iterator<Item = (Schedulable, Timestamp)> {
+        let settings = self.settings.backup.as_ref();
+        let schedules = settings.map(|settings| {
+            [(Schedulable::Backup, settings.schedule.as_deref()), (Schedulable::Drill, settings.drill.as_deref())]
+        });
+        schedules.into_iter().flatten().filter_map(move |(what, cron)| {
+            // A clock that was set back must not silence it.
+            let decided = self.backups.begun.get(&what).map_or(now, |begun| (*begun).min(now));
+            next_after(cron?, decided).map(|at| (what, at))
+        })
+    }
+}
+
+/// The name of a volume that a service's file declares.
+pub fn declared_name(service: &ServiceName, source: &VolumeSource) -> VolumeName {
+    match source {
+        VolumeSource::Named(volume) => VolumeName::of(service, volume),
+        VolumeSource::Host(host) => VolumeName::of_host(service, host),
+    }
+}

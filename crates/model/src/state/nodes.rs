@@ -1,0 +1,57 @@
+//! The role of a new node, and the loss of all nodes in a restore.
+
+use std::collections::BTreeSet;
+
+use crate::spec::Source;
+use crate::state::{NodeRole, State};
+use crate::time::Timestamp;
+use crate::volume::VolumeStatus;
+
+/// Servers that are made if nobody says what a machine is to become: with three, one may be lost.
+const SERVERS_WANTED: usize = 3;
+
+impl State {
+    /// What the next machine becomes that joins, if that was not said.
+    pub fn next_role(&self) -> NodeRole {
+        let servers = self.nodes.values().filter(|node| node.role == NodeRole::Server).count();
+        if servers < SERVERS_WANTED { NodeRole::Server } else { NodeRole::Agent }
+    }
+
+    /// The images of current revisions that no registry has.
+    pub fn local_images(&self) -> BTreeSet<String> {
+        let records = self.services.values().map(|deployed| deployed.target_record());
+        let images = records.filter_map(|record| match &record.spec.source {
+            Source::Image(image) if !record.built_on.is_empty() => Some(image.clone()),
+            Source::Image(_) | Source::Module(_) => None,
+        });
+        images.collect()
+    }
+
+    /// The nodes that had these images are gone, and an image that is built again has another ID.
+    pub fn unpin_local_images(&mut self) {
+        let names: Vec<_> = self.services.keys().cloned().collect();
+        for name in names {
+            let Some(deployed) = self.services.get_mut(&name) else { continue };
+            let local = deployed.revisions.values().filter(|record| !record.built_on.is_empty());
+            let templates: BTreeSet<_> = local.map(|record| record.template).collect();
+            for record in deployed.revisions.values_mut().filter(|record| templates.contains(&record.template)) {
+                record.built_on.clear();
+                record.digest = None;
+            }
+        }
+    }
+
+    /// The volumes were on nodes that are gone, so their services wait for a restore.
+    pub fn lose_volumes(&mut self, now: Timestamp) {
+        self.lose_volume_records(|_| true);
+        let lost = self.volumes.iter().filter(|(_, record)| record.status == VolumeStatus::Lost);
+        for (volume, _) in lost {
+            // The repository may have newer backups than this state knows of.
+            if self.settings.backup.is_some() || self.backups.volumes.contains_key(volume) {
+                self.backups.volumes.entry(volume.clone()).or_default().lost = true;
+            }
+        }
+        // What was due while there was no cluster is not made up for.
+        self.backups.begun.values_mut().for_each(|begun| *begun = now);
+    }
+}

@@ -1,0 +1,143 @@
+//! The link between a preview environment and its original; see [`preview`](mod@orca_cluster::preview) for the rules.
+
+pub mod identity;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{LABEL_LENGTH_MAX, Label, ServiceName};
+use crate::state::State;
+use crate::time::Timestamp;
+
+/// An event announces the end this long before, or a tenth of the lifetime if that is less.
+const NOTICE: Duration = Duration::from_secs(24 * 3600);
+
+/// The stored record of a preview, keyed by its project name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Preview {
+    pub name: Label,
+    /// The project it is a copy of, whose secrets it reads.
+    pub from: Label,
+    /// When it was created or last updated.
+    pub since: Timestamp,
+    /// From then on.
+    pub lifetime: Duration,
+    /// An event has announced its end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub announced: bool,
+}
+
+impl Preview {
+    /// The lifetime of a preview that does not expire. No request can ask for it.
+    pub const PERMANENT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+    pub fn ends(&self) -> Timestamp {
+        self.since + self.lifetime
+    }
+
+    /// When its end is announced.
+    pub fn announced_from(&self) -> Timestamp {
+        self.ends() - NOTICE.min(self.lifetime / 10)
+    }
+}
+
+/// Previews that one project can have.
+pub const PREVIEWS_MAX: u64 = 20;
+
+/// Long enough for a review over a weekend.
+pub const LIFETIME: Duration = Duration::from_secs(3 * 24 * 3600);
+
+/// What is needed for longer is a project.
+pub const LIFETIME_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
+
+/// A request for a preview.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreviewParams {
+    pub from: Label,
+    pub name: Label,
+    pub lifetime: Duration,
+    /// Instead of what the original runs, by service.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<Label, String>,
+    /// Jobs and modules run by their schedules, too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub schedules: bool,
+}
+
+/// Why a preview cannot be created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum PreviewError {
+    #[error("there is no preview {0}; `orca env list` lists them")]
+    Absent(Label),
+    #[error("there is no project {0}; `orca ls` lists them")]
+    NoProject(Label),
+    #[error("{project} is a preview itself; create the new one from {from}")]
+    OfPreview { project: Label, from: Label },
+    #[error("project {0} already exists and is not this preview; choose another name")]
+    Taken(Label),
+    #[error("the name {project} belongs to another project, which still has {by}; choose another name")]
+    NameInUse { project: Label, by: String },
+    #[error(
+        "{project} is a preview of {from}, and will be deleted with its volumes; update it with `orca env create`, give \
+         this project another name, or remove the preview first: orca env rm {project}"
+    )]
+    IsPreview { project: Label, from: Label },
+    #[error("{from} has {limit} previews, which is the limit for a project; remove one with `orca env rm`")]
+    TooMany { from: Label, limit: u64 },
+    #[error(
+        "the preview's project would be called {from}-{name}, and a name can have at most {LABEL_LENGTH_MAX} \
+         characters; choose a shorter name"
+    )]
+    TooLong { from: Label, name: Label },
+    #[error("a preview's lifetime must be greater than zero and at most {} days", LIFETIME_MAX.as_secs() / 86_400)]
+    Lifetime,
+    #[error("{0} is not a service of the preview, so its image cannot be overridden")]
+    NoService(ServiceName),
+    #[error("{0} is a module and has no image")]
+    Module(ServiceName),
+    #[error("{from} has no service that can be copied to a preview{}", Because(.notes))]
+    Empty { from: Label, notes: Vec<String> },
+    #[error("{service} cannot be copied: {fault}")]
+    Invalid { service: ServiceName, fault: String },
+}
+
+struct Because<'a>(&'a [String]);
+
+impl fmt::Display for Because<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().enumerate().try_for_each(|(at, note)| write!(f, "{}{note}", if at == 0 { ": " } else { "; " }))
+    }
+}
+
+impl State {
+    /// The project whose rights count for this one: of a preview, that of its original.
+    pub fn owner<'a>(&'a self, project: &'a Label) -> &'a Label {
+        self.previews.get(project).map_or(project, |preview| &preview.from)
+    }
+
+    /// Whether this project may become, or stay, a preview of `from`.
+    pub fn can_preview(&self, project: &Label, from: &Label, limit: u64) -> Result<(), PreviewError> {
+        match self.previews.get(project) {
+            Some(there) if there.from == *from => return Ok(()),
+            Some(_) => return Err(PreviewError::Taken(project.clone())),
+            None => {}
+        }
+        if let Some(preview) = self.previews.get(from) {
+            return Err(PreviewError::OfPreview { project: from.clone(), from: preview.from.clone() });
+        }
+        // Secrets without services count as well: whoever may change the original would get to read them.
+        let is_taken = self.services.keys().any(|name| name.project == *project)
+            || self.secrets.keys().any(|name| name.project() == Some(project))
+            // The preview would find them, and take them with it when it ends.
+            || self.kept_volumes.contains(project);
+        if is_taken {
+            return Err(PreviewError::Taken(project.clone()));
+        }
+        let count = self.previews.values().filter(|preview| preview.from == *from).count() as u64;
+        if count >= limit { Err(PreviewError::TooMany { from: from.clone(), limit }) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,117 @@
+//! Separates the projects that have had the same name. A preview takes its name without an administrator's consent, and
+//! backups, logs and events are stored by name and outlive their project.
+//!
+//! A preview cannot take a name that anything else still refers to. The state does not know everything that a repository or a
+//! node has under a name, so anything older than [`State::history_start`] also counts as another project's.
+
+use crate::backup::Snapshot;
+use crate::event::EventKind;
+use crate::id::Label;
+use crate::state::preview::PreviewError;
+use crate::state::{Preview, State};
+use crate::time::Timestamp;
+use crate::version::ClusterVersion;
+use crate::volume::{VolumeRecord, VolumeStatus};
+
+impl State {
+    /// The wall-clock time from which this name has meant its current project, if a preview has or had the name. Revisions
+    /// are pruned, so for a preview this can be later than its creation, but never earlier.
+    pub fn history_start(&self, project: &Label) -> Option<Timestamp> {
+        if !self.previews.contains_key(project) {
+            return self.preview_end(project);
+        }
+        let services = self.services.iter().filter(|(name, _)| name.project == *project);
+        let first = services.flat_map(|(_, deployed)| deployed.revisions.values()).map(|record| record.at).min();
+        Some(first.unwrap_or(Timestamp(u64::MAX)))
+    }
+
+    /// When the last preview of this name ended. Before cluster version 2, only an event recorded that.
+    fn preview_end(&self, project: &Label) -> Option<Timestamp> {
+        self.ended_previews.get(project).copied().or_else(|| {
+            let mut removals = self.events.iter().rev().filter(|event| event.kind == EventKind::PreviewRemoved);
+            removals.find(|event| event.text.split(' ').next() == Some(project.as_str())).map(|event| event.at)
+        })
+    }
+
+    /// Whether a backup is of the project that has its name now.
+    pub fn is_own_backup(&self, snapshot: &Snapshot) -> bool {
+        let Some(start) = self.history_start(&snapshot.volume.project) else { return true };
+        // Another cluster can write to the same repository.
+        let origins = snapshot.origin.as_ref().zip(self.cluster.as_ref());
+        if origins.is_some_and(|(origin, cluster)| origin.cluster != cluster.name.as_str()) {
+            return false;
+        }
+        // An older node does not report the origin.
+        let last = self.backups.volumes.get(&snapshot.volume).and_then(|record| record.last.as_ref());
+        last.is_some_and(|last| (start..=last.at).contains(&snapshot.at))
+    }
+
+    /// Refuses a new preview whose name belongs to a project without services. Log entries are not checked by this, since
+    /// earlier releases accepted them.
+    pub fn check_name_unused(&self, project: &Label) -> Result<(), PreviewError> {
+        if self.previews.contains_key(project) {
+            return Ok(());
+        }
+        let ended = self.preview_end(project);
+        let backups = self.backups.volumes.iter().filter(|(volume, _)| volume.project == *project);
+        let uses = [
+            ("volumes", self.stored_volumes(project).next().is_some()),
+            ("backups", backups.filter_map(|(_, record)| record.last.as_ref()).any(|last| Some(last.at) > ended)),
+            ("tokens", self.tokens.values().any(|token| token.project.as_ref() == Some(project))),
+            ("webhooks", self.webhooks.hooks.values().any(|hook| hook.project.as_ref() == Some(project))),
+            ("previews", self.previews.values().any(|preview| preview.from == *project)),
+        ];
+        match uses.into_iter().find(|(_, is_used)| *is_used) {
+            Some((by, _)) => Err(PreviewError::NameInUse { project: project.clone(), by: by.to_owned() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses a normal deploy into a preview, which would be deleted with it. A caller that is limited to the project also
+    /// cannot take over volumes that a preview left behind.
+    pub fn check_not_preview(&self, project: &Label, is_limited: bool) -> Result<(), PreviewError> {
+        if let Some(preview) = self.previews.get(project).filter(|_| !self.is_permanent_preview(project)) {
+            return Err(PreviewError::IsPreview { project: project.clone(), from: preview.from.clone() });
+        }
+        let is_new = || self.services.keys().all(|name| name.project != *project);
+        let is_left = |record: &VolumeRecord| Some(record.created) <= self.preview_end(project);
+        match is_limited && is_new() && self.stored_volumes(project).any(is_left) {
+            true => Err(PreviewError::NameInUse { project: project.clone(), by: "volumes".to_owned() }),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether an earlier release accepted a normal deploy into this preview. It may hold a real project's data, so it does
+    /// not expire. Events are pruned, so the migration to version 2 stores the result.
+    pub fn is_permanent_preview(&self, project: &Label) -> bool {
+        let Some(preview) = self.previews.get(project) else { return false };
+        preview.lifetime == Preview::PERMANENT || (self.version < ClusterVersion::V2 && self.was_deployed_last(project))
+    }
+
+    /// Whether the last deploy into a project was a normal one, after which `orca env create` has not run. That command
+    /// records its event after those of its services.
+    fn was_deployed_last(&self, project: &Label) -> bool {
+        let created = format!("{project}, a preview of ");
+        let last = self.events.iter().rev().find(|event| {
+            let is_own = event.service.as_ref().is_some_and(|service| service.project == *project);
+            (event.kind == EventKind::Deployed && is_own)
+                || (event.kind == EventKind::PreviewCreated && event.text.starts_with(&created))
+        });
+        last.is_some_and(|event| event.kind == EventKind::Deployed)
+    }
+
+    /// The migration to version 2 that stores which previews are [permanent](State::is_permanent_preview).
+    pub fn keep_deployed_previews(&mut self) {
+        let deployed: Vec<Label> =
+            self.previews.keys().filter(|project| self.was_deployed_last(project)).cloned().collect();
+        for (_, preview) in self.previews.iter_mut().filter(|(project, _)| deployed.contains(project)) {
+            preview.lifetime = Preview::PERMANENT;
+        }
+    }
+
+    fn stored_volumes<'a>(&'a self, project: &'a Label) -> impl Iterator<Item = &'a VolumeRecord> {
+        let records = self.volumes.iter().filter(move |(volume, _)| volume.project == *project);
+        let is_gone = |record: &VolumeRecord| matches!(record.status, VolumeStatus::Deleting | VolumeStatus::Absent);
+        records.map(|(_, record)| record).filter(move |record| !is_gone(record))
+    }
+}

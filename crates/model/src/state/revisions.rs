@@ -1,0 +1,63 @@
+//! Queries on a service's revisions: which have served, which have the same configuration, and which one a rollback
+//! returns to.
+
+use super::{Deployed, Direction, RevisionRecord};
+use crate::id::Revision;
+use crate::spec::change::change;
+use crate::spec::{Service, Strategy};
+
+impl Deployed {
+    /// The revision that `orca rollback` returns to without `--to`. [`None`] if it only cancels the current rollout, or
+    /// if there is nothing to return to.
+    pub fn rollback_target(&self) -> Option<Revision> {
+        let Some(rollout) = &self.rollout else { return self.previous() };
+        let (target, settled) = (self.target_record(), self.settled_record()?);
+        // Cancelling a restart or a `scale` would leave the same configuration.
+        let changes_nothing = rollout.direction == Direction::Forward
+            && settled.has_configuration_of(target)
+            && (target.scaled || settled.spec.replicas == target.spec.replicas);
+        self.previous().filter(|_| changes_nothing)
+    }
+
+    /// The newest revision before the target that has another configuration and was rolled out completely.
+    pub fn previous(&self) -> Option<Revision> {
+        let target = self.target_record();
+        let mut before = self.revisions.range(..self.target).rev();
+        let found = before.find(|(revision, record)| {
+            // The rollout of a stopped service completes without a replica, and so without a promotion.
+            let is_accepted = self.is_done(**revision) && !self.is_unpromoted_canary(record);
+            !record.has_configuration_of(target) && (self.has_settled(**revision) || is_accepted)
+        });
+        found.map(|(revision, _)| *revision)
+    }
+
+    /// Whether this revision is the settled one, or was. Every rollout starts from the settled revision.
+    pub fn has_settled(&self, revision: Revision) -> bool {
+        self.settled == Some(revision) || self.receipts.iter().any(|receipt| receipt.from == Some(revision))
+    }
+
+    /// Whether the last rollout of this revision succeeded.
+    pub fn is_done(&self, revision: Revision) -> bool {
+        let last = self.receipts.iter().rev().find(|receipt| receipt.revision == revision);
+        last.is_some_and(|receipt| receipt.outcome.is_done())
+    }
+
+    pub fn is_promoted(&self, template: Revision) -> bool {
+        self.revisions.get(&template).is_some_and(|record| record.promoted)
+    }
+
+    /// Only meaningful for a revision that has not settled: a first deploy settles without a promotion.
+    pub fn is_unpromoted_canary(&self, record: &RevisionRecord) -> bool {
+        matches!(record.spec.deploy.strategy, Strategy::Canary { .. }) && !self.is_promoted(record.template)
+    }
+}
+
+impl RevisionRecord {
+    /// Whether a later revision differs from this one only by restarts and the replica count. An image that was pulled
+    /// again is a difference, unless it has resolved to the same digest.
+    pub fn has_configuration_of(&self, later: &RevisionRecord) -> bool {
+        let rescaled = Service { replicas: later.spec.replicas, ..self.spec.clone() };
+        let is_same_image = self.template == later.template || self.digest.is_none() || self.digest == later.digest;
+        is_same_image && change(&rescaled, &later.spec).is_nothing()
+    }
+}

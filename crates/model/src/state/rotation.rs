@@ -1,0 +1,63 @@
+//! Data key selection and rotation. A rotation re-encrypts all values of a scope with a new key, in batches, and then
+//! deletes the older keys. Each step depends only on the state, so any server can resume an interrupted rotation when
+//! it is requested again. The old key is kept until the last value is re-encrypted, so every value stays readable.
+//! Values that are set during a rotation use the new key, so every step makes progress.
+
+use std::collections::BTreeMap;
+
+use crate::secret::{DataKeyId, Scope, SealedDataKey, SecretName};
+use crate::state::{DataKey, SecretRecord, State};
+use crate::time::Timestamp;
+
+/// The next step of a scope's rotation. The vault, which holds the keys, performs it.
+#[derive(Debug, Clone, PartialEq)]
+pub enum RotationStep<'a> {
+    /// It begins, with a data key of this version.
+    NewKey { version: u32 },
+    /// These are to be sealed anew by this key.
+    Reseal { key: &'a SealedDataKey, secrets: Vec<(&'a SecretName, &'a SecretRecord)> },
+    /// All are under this key.
+    Finish { key: &'a DataKeyId },
+}
+
+impl State {
+    /// The scope's data key for new values; none if there is none, or the newest has served its time.
+    pub fn sealing_key(&self, scope: &Scope, now: Timestamp) -> Option<&SealedDataKey> {
+        self.newest_data_key(scope).filter(|newest| !newest.key.is_spent(newest.uses, now)).map(|newest| &newest.key)
+    }
+
+    /// The version of the scope's next data key.
+    pub fn next_data_key(&self, scope: &Scope) -> u32 {
+        self.newest_data_key(scope).map_or(0, |newest| newest.key.id.version) + 1
+    }
+
+    /// What a rotation of the scope's secrets does next. It seals at most so many bytes of values anew in one step, or
+    /// one value: other changes need not wait long behind it.
+    pub fn next_of_rotation(&self, scope: &Scope, now: Timestamp, bytes_max: usize) -> RotationStep<'_> {
+        let under_way = self.newest_data_key(scope).is_some_and(|newest| newest.rotating);
+        let Some(key) = self.sealing_key(scope, now).filter(|_| under_way) else {
+            return RotationStep::NewKey { version: self.next_data_key(scope) };
+        };
+        let (mut secrets, mut bytes) = (Vec::new(), 0);
+        for (name, record) in self.older_secrets(&key.id) {
+            bytes += record.value.value.bytes.0.len();
+            if bytes > bytes_max && !secrets.is_empty() {
+                break;
+            }
+            secrets.push((name, record));
+        }
+        if secrets.is_empty() { RotationStep::Finish { key: &key.id } } else { RotationStep::Reseal { key, secrets } }
+    }
+
+    /// The scopes whose rotation has begun and not ended, each with the number of secrets that an older key sealed.
+    /// Nothing is lost by that but the old key, which stays.
+    pub fn open_rotations(&self) -> BTreeMap<&Scope, usize> {
+        let open = self.data_keys.values().filter(|key| key.rotating).map(|key| &key.key.id);
+        // In the order of their versions: of two in one scope the later one is what counts.
+        open.map(|id| (&id.scope, self.older_secrets(id).count())).collect()
+    }
+
+    fn newest_data_key(&self, scope: &Scope) -> Option<&DataKey> {
+        self.data_keys.values().filter(|key| key.key.id.scope == *scope).max_by_key(|key| key.key.id.version)
+    }
+}

@@ -1,0 +1,203 @@
+//! The volumes that each service uses, and the restrictions on its placement and rollouts that follow from them.
+
+use crate::backup::VolumeName;
+use crate::id::{Label, NodeId, ServiceName};
+use crate::spec::{Service, VolumeSource};
+use crate::state::State;
+use crate::time::Timestamp;
+use crate::version::ClusterVersion;
+use crate::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
+
+impl State {
+    pub fn has_volume_records(&self) -> bool {
+        self.version >= ClusterVersion::V2
+    }
+
+    /// The record of a volume, unless only retained copies remain of it.
+    pub fn current_volume(&self, volume: &VolumeName) -> Option<&VolumeRecord> {
+        self.volumes.get(volume).filter(|record| record.status != VolumeStatus::Absent)
+    }
+
+    /// The location of a volume's current copy, also in a cluster that has no records yet.
+    pub fn volume_location(&self, volume: &VolumeName) -> Location {
+        self.volumes.get(volume).map_or_else(|| Location::named(volume), |record| record.location.clone())
+    }
+
+    /// The node that a volume is on, once a service that writes to it was placed.
+    pub fn volume_home(&self, project: &Label, volume: &Label) -> Option<NodeId> {
+        match self.volumes.get(&VolumeName { project: project.clone(), volume: volume.clone() }) {
+            Some(record) => (record.status != VolumeStatus::Absent).then_some(record.node),
+            None => self.users_of_volume(project, volume).find_map(|(_, deployed)| deployed.home),
+        }
+    }
+
+    /// The node with the data of a service's target revision. A rollback can change it without changing any record.
+    pub fn data_node(&self, service: &ServiceName) -> Option<NodeId> {
+        if !self.has_volume_records() {
+            return self.services.get(service)?.home;
+        }
+        let volumes = self.volumes_of(service);
+        let mut records = volumes.iter().filter_map(|volume| self.current_volume(volume));
+        records.find(|record| record.status != VolumeStatus::Deleting).map(|record| record.node)
+    }
+
+    /// All writable data of a service: its named volumes, with or without a record, then its image and host volumes.
+    pub fn volumes_of(&self, service: &ServiceName) -> Vec<VolumeName> {
+        let Some(deployed) = self.services.get(service) else { return Vec::new() };
+        let named = deployed.spec().written_volumes().map(|volume| VolumeName::of(service, volume));
+        named.chain(self.detected_volumes(service, deployed.spec()).map(|(name, _)| name.clone())).collect()
+    }
+
+    /// All records of a service's image and host volumes, whether it uses them or not.
+    pub fn detected_records<'a>(
+        &'a self,
+        service: &'a ServiceName,
+    ) -> impl Iterator<Item = (&'a VolumeName, &'a VolumeRecord)> {
+        let is_own = |kind: &VolumeKind| kind.service() == Some(&service.service);
+        self.volumes.iter().filter(move |(name, record)| is_own(&record.kind) && name.project == service.project)
+    }
+
+    /// The image and host volumes that a replica with this specification uses.
+    pub fn detected_volumes<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        spec: &'a Service,
+    ) -> impl Iterator<Item = (&'a VolumeName, &'a VolumeRecord)> {
+        self.detected_records(service).filter(move |(_, record)| match (&record.kind, &record.location) {
+            _ if record.status == VolumeStatus::Absent => false,
+            (VolumeKind::Image { path, .. }, _) => spec.keeps_image_path(path),
+            (VolumeKind::Host { .. }, Location::Host(host)) => spec.exclusive_host_paths().any(|own| own == host),
+            (VolumeKind::Host { .. }, Location::Docker(_)) | (VolumeKind::Named, _) => false,
+        })
+    }
+
+    /// The records of all volumes that a replica with this specification mounts, also read-only.
+    pub fn mounted_volumes<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        spec: &'a Service,
+    ) -> impl Iterator<Item = (&'a VolumeName, &'a VolumeRecord)> {
+        let named =
+            spec.named_volumes().filter_map(|volume| self.volumes.get_key_value(&VolumeName::of(service, volume)));
+        named.filter(|(_, record)| record.status != VolumeStatus::Absent).chain(self.detected_volumes(service, spec))
+    }
+
+    /// A volume without which no replica with this specification may start.
+    pub fn unavailable_volume<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        spec: &'a Service,
+    ) -> Option<(&'a VolumeName, &'a VolumeRecord)> {
+        self.mounted_volumes(service, spec).find(|(_, record)| match record.status {
+            VolumeStatus::Missing | VolumeStatus::Lost | VolumeStatus::Deleting => true,
+            VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Absent => false,
+        })
+    }
+
+    /// Whether a service writes data that only one node has.
+    pub fn is_pinned(&self, service: &ServiceName) -> bool {
+        let spec = self.services.get(service).map(|deployed| deployed.spec());
+        spec.is_some_and(|spec| spec.keeps_data() || self.detected_volumes(service, spec).next().is_some())
+    }
+
+    /// Whether a service has an image or host volume that only one container may use at a time.
+    pub fn has_exclusive_data(&self, service: &ServiceName) -> bool {
+        let spec = self.services.get(service).map(|deployed| deployed.spec());
+        spec.is_some_and(|spec| self.detected_volumes(service, spec).any(|(_, record)| record.kind.is_exclusive(spec)))
+    }
+}
+
+impl VolumeKind {
+    /// Whether only one container with this specification may use the volume at a time.
+    pub fn is_exclusive(&self, spec: &Service) -> bool {
+        match self {
+            VolumeKind::Image { path, .. } => !spec.container.shared_paths.contains(path),
+            VolumeKind::Named | VolumeKind::Host { .. } => true,
+        }
+    }
+}
+
+impl Service {
+    /// Whether the content of an image's `VOLUME` at this path passes from each replica to its successor.
+    pub fn keeps_image_path(&self, path: &str) -> bool {
+        self.replicas <= 1
+            && !self.is_module()
+            && !self.container.ephemeral_paths.contains(path)
+            && !self.container.tmpfs.contains_key(path)
+            && self.volumes.iter().all(|volume| volume.path != path)
+    }
+
+    pub fn written_host_paths(&self) -> impl Iterator<Item = &String> {
+        self.volumes.iter().filter(|volume| !volume.read_only).filter_map(|volume| match &volume.source {
+            VolumeSource::Host(host) => Some(host),
+            VolumeSource::Named(_) => None,
+        })
+    }
+
+    /// The host paths that count as the data of its one replica if they are directories.
+    pub fn exclusive_host_paths(&self) -> impl Iterator<Item = &String> {
+        let options = &self.container;
+        let is_declared = |path: &str| options.shared_paths.contains(path) || options.ephemeral_paths.contains(path);
+        let own = self
+            .volumes
+            .iter()
+            .filter(move |volume| self.replicas <= 1 && !volume.read_only && !is_declared(&volume.path));
+        own.filter_map(|volume| match &volume.source {
+            VolumeSource::Host(host) => Some(host),
+            VolumeSource::Named(_) => None,
+        })
+    }
+}
+
+impl State {
+    /// Makes this the current copy of a volume, which keeps its retained copies. A volume without a current copy gets a new
+    /// identity.
+    pub fn put_volume(
+        &mut self,
+        name: &VolumeName,
+        copy: (NodeId, Location),
+        kind: VolumeKind,
+        status: VolumeStatus,
+        now: Timestamp,
+    ) {
+        let (node, location) = copy;
+        if let Some(record) = self.volumes.get_mut(name).filter(|record| record.status != VolumeStatus::Absent) {
+            (record.node, record.location, record.status) = (node, location, status);
+            return;
+        }
+        let retained = self.volumes.remove(name).map(|record| record.retained).unwrap_or_default();
+        let generation = retained.iter().map(|copy| copy.generation).max().unwrap_or(0) + 1;
+        self.volumes_created += 1;
+        let id = VolumeId(self.volumes_created);
+        self.volumes.insert(
+            name.clone(),
+            VolumeRecord { id, kind, node, location, generation, status, created: now, retained },
+        );
+    }
+
+    /// Sets the home of each service to the node of its data.
+    pub fn update_homes(&mut self) {
+        let changed = self.services.iter().filter_map(|(name, deployed)| {
+            let home = self.data_node(name);
+            (deployed.home != home).then(|| (name.clone(), home))
+        });
+        for (name, home) in changed.collect::<Vec<_>>() {
+            self.services.get_mut(&name).expect("it was listed above").home = home;
+        }
+    }
+
+    /// Marks the volumes of nodes that are no longer members as lost. One that was never created is forgotten.
+    pub fn lose_volume_records(&mut self, is_removed: impl Fn(NodeId) -> bool) {
+        if !self.has_volume_records() {
+            return;
+        }
+        for record in self.volumes.values_mut().filter(|record| is_removed(record.node)) {
+            record.status = match record.status {
+                VolumeStatus::Ready | VolumeStatus::Missing | VolumeStatus::Lost => VolumeStatus::Lost,
+                VolumeStatus::New | VolumeStatus::Deleting | VolumeStatus::Absent => VolumeStatus::Absent,
+            };
+        }
+        self.volumes.retain(|_, record| record.status != VolumeStatus::Absent || !record.retained.is_empty());
+        self.update_homes();
+    }
+}

@@ -1,0 +1,51 @@
+//! The plan of a volume move, and the status of the moves of a rebalance.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::backup::VolumeName;
+use crate::id::{NodeId, ReplicaId, ServiceName};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveStatus {
+    pub replica: ReplicaId,
+    pub service: ServiceName,
+    pub from: String,
+    pub to: String,
+    pub state: MoveState,
+    pub successor: Option<ReplicaId>,
+    /// Why it failed.
+    pub reason: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveState {
+    Pending,
+    Starting,
+    /// The successor serves, and the old replica is not gone yet.
+    Draining,
+    Done,
+    Failed,
+}
+
+impl MoveStatus {
+    pub fn is_running(&self) -> bool {
+        match self.state {
+            MoveState::Pending | MoveState::Starting | MoveState::Draining => true,
+            MoveState::Done | MoveState::Failed => false,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovePlan {
+    pub volumes: BTreeSet<VolumeName>,
+    pub services: BTreeSet<ServiceName>,
+    pub from: String,
+    pub to: String,
+    pub from_id: NodeId,
+    /// Equal to `from_id` if there is nothing to do.
+    pub to_id: NodeId,
+}

@@ -1,0 +1,89 @@
+//! The plan of a rebalance.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{Label, NodeId, ReplicaId, ServiceName};
+use crate::report::waiting::NodeRejection;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Rebalance {
+    pub moves: Vec<PlannedMove>,
+    /// Replicas that cannot move. Those that merely have no better node are not listed.
+    pub fixed: Vec<Fixed>,
+    pub nodes: Vec<NodeReplicas>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedMove {
+    pub replica: ReplicaId,
+    pub service: ServiceName,
+    pub from: String,
+    pub to: String,
+    pub to_id: NodeId,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fixed {
+    pub replica: ReplicaId,
+    pub service: ServiceName,
+    pub node: String,
+    pub reason: RebalanceObstacle,
+}
+
+/// The number of serving replicas on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReplicas {
+    pub name: String,
+    pub before: usize,
+    pub after: usize,
+}
+
+/// Why a replica cannot move.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RebalanceObstacle {
+    Volume(Label),
+    HostPath(String),
+    Pinned,
+    /// The old replica would have to stop before the new one starts.
+    Recreate,
+    Rollout,
+    Removal,
+    NotReady,
+    Dependency(Label),
+    NodeDrained,
+    /// Every other node refuses it; by node name.
+    NoOtherNode(BTreeMap<String, NodeRejection>),
+}
+
+impl Rebalance {
+    /// The new node of each replica that moves.
+    pub fn targets(&self) -> BTreeMap<ReplicaId, NodeId> {
+        self.moves.iter().map(|planned| (planned.replica, planned.to_id)).collect()
+    }
+}
+
+impl fmt::Display for RebalanceObstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RebalanceObstacle::Volume(name) => write!(f, "its volume `{name}` is on this node"),
+            RebalanceObstacle::HostPath(path) => write!(f, "it mounts the host path {path}"),
+            RebalanceObstacle::Pinned => f.write_str("it is pinned to this node"),
+            RebalanceObstacle::Recreate => {
+                f.write_str("it must stop before its successor starts, which would interrupt it")
+            }
+            RebalanceObstacle::Rollout => f.write_str("a rollout is in progress"),
+            RebalanceObstacle::Removal => f.write_str("the service is being removed"),
+            RebalanceObstacle::NotReady => f.write_str("not all replicas of the service are ready"),
+            RebalanceObstacle::Dependency(name) => write!(f, "it depends on `{name}`, which is not ready"),
+            RebalanceObstacle::NodeDrained => f.write_str("its node is being drained"),
+            RebalanceObstacle::NoOtherNode(refused) => {
+                let reasons: Vec<String> = refused.iter().map(|(node, why)| format!("{node}: {why}")).collect();
+                write!(f, "no other node can run it ({})", reasons.join("; "))
+            }
+        }
+    }
+}

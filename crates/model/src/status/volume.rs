@@ -1,0 +1,54 @@
+//! The status of volumes.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::backup::VolumeName;
+use crate::id::{NodeId, ServiceName};
+use crate::time::Timestamp;
+use crate::volume::{Location, RetainedReason, VolumeId, VolumeKind, VolumeStatus};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinnedBy {
+    pub volume: VolumeName,
+    /// In the container.
+    pub path: String,
+    pub node: String,
+    /// The keys that undo the pin.
+    pub hint: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedVolume {
+    pub name: VolumeName,
+    pub id: VolumeId,
+    pub kind: VolumeKind,
+    #[serde(flatten)]
+    pub stored: StoredAt,
+    pub status: VolumeStatus,
+    pub generation: u32,
+    /// Empty for a volume that is unused.
+    pub services: BTreeSet<ServiceName>,
+    pub created: Timestamp,
+    pub retained: Vec<ListedCopy>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedCopy {
+    #[serde(flatten)]
+    pub stored: StoredAt,
+    pub status: RetainedReason,
+    pub generation: u32,
+    pub since: Option<Timestamp>,
+    pub expires: Option<Timestamp>,
+    pub deleting: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredAt {
+    pub node: String,
+    pub node_id: NodeId,
+    pub node_removed: bool,
+    pub location: Location,
+}

@@ -1,0 +1,355 @@
+//! Webhooks: deploys triggered by a push to a Git repository. The webhook of an infrastructure repository deploys the
+//! projects in it. The webhook of a service replaces its replicas, using the image that its tag currently refers to.
+//!
+//! The ID and time of a delivery are not signed, so a recorded delivery can be replayed under another ID. Each webhook
+//! therefore remembers the commits that it has processed, and ignores those and older ones. An accepted push stays
+//! [`pending`](Progress::pending) until a leader has applied it, so it survives a change of leader and an unreachable
+//! repository. Every push with a new commit is accepted, because a Git host sends it only once. Pushes in quick
+//! succession are coalesced ([`PushThrottle`]).
+
+pub mod delivery;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use repo::{Branch, Repo};
+use serde::{Deserialize, Serialize};
+
+use self::delivery::{Commit, Push};
+use crate::event::Actor;
+use crate::id::{Label, ServiceName};
+use crate::secret::{Role, SealedValue, SecretName, TokenId};
+use crate::spec::gitops::GitOps;
+pub use crate::spec::repo;
+use crate::time::Timestamp;
+
+/// Pushes of one hook that are begun in a [`RATE_WINDOW`].
+pub const RATE_MAX: usize = 10;
+const RATE_WINDOW: Duration = Duration::from_secs(60);
+/// How long the ids of deliveries are remembered, and how many of each hook.
+const DELIVERIES_KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+pub const DELIVERIES_MAX: usize = 1_000;
+/// Commits that are remembered of each hook. Older ones are known by their time.
+pub const COMMITS_MAX: usize = 300;
+/// Webhooks that a cluster may have.
+pub const WEBHOOKS_MAX: usize = 200;
+
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Webhooks {
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hooks: BTreeMap<TokenId, Webhook>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub polled: Option<Polled>,
+}
+
+/// The repository that `[gitops]` named when it was last polled.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Polled {
+    pub repo: Repo,
+    pub branch: Branch,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    pub progress: Progress,
+}
+
+/// What that repository is called among the webhooks.
+pub const POLLED: &str = "gitops";
+
+impl Polled {
+    /// What these settings name, followed from the beginning.
+    pub fn anew(gitops: &GitOps) -> Option<Polled> {
+        Some(Polled {
+            repo: gitops.repo.clone()?,
+            branch: gitops.branch.clone().unwrap_or_default(),
+            path: gitops.path.clone(),
+            progress: Progress::default(),
+        })
+    }
+
+    /// Whether the other one stands for the same files.
+    pub fn is_same(&self, other: &Polled) -> bool {
+        (&self.repo, &self.branch, &self.path) == (&other.repo, &other.branch, &other.path)
+    }
+}
+
+impl Webhooks {
+    pub fn is_empty(&self) -> bool {
+        *self == Webhooks::default()
+    }
+
+    /// By its id, or by its name.
+    pub fn find(&self, named: &str) -> Option<(&TokenId, &Webhook)> {
+        self.hooks.iter().find(|(id, webhook)| id.as_str() == named || webhook.name == named)
+    }
+}
+
+/// One webhook. Its secret is a credential: anyone who knows it can trigger a deploy of the repository.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Webhook {
+    pub name: String,
+    pub repo: Repo,
+    pub branch: Branch,
+    pub target: WebhookTarget,
+    /// What deliveries are signed with.
+    pub secret: SealedValue,
+    /// What a private repository asks for: a token, or for SSH a private key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credential: Option<SecretName>,
+    /// What it may do, whoever pushes.
+    pub role: Role,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Label>,
+    pub created: Timestamp,
+    pub by: Actor,
+    #[serde(default)]
+    pub progress: Progress,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WebhookTarget {
+    /// Deploy the projects of the repository, below this directory of it.
+    Infra {
+        path: Option<String>,
+    },
+    Redeploy(ServiceName),
+}
+
+/// The processed and pending commits of one repository.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Progress {
+    /// What was taken lately, with the ids of deliveries.
+    #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
+    pub deliveries: VecDeque<(Timestamp, String)>,
+    /// Newest last.
+    #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
+    pub commits: VecDeque<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending: Option<Pending>,
+    /// What was last carried out, or tried.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last: Option<Handled>,
+    /// The commit that was last taken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newest: Option<Commit>,
+    /// The commit whose files were last carried out, or could not be.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub head: Option<String>,
+    /// They could not be.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub head_failed: bool,
+}
+
+/// A push that has not been applied yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pending {
+    /// When it was taken; no two of one hook have the same.
+    pub since: Timestamp,
+    /// Absent if somebody asked for whatever the branch has.
+    pub commit: Option<Commit>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handled {
+    pub at: Timestamp,
+    /// Absent if the repository could not be read.
+    pub commit: Option<Commit>,
+    pub ending: PushOutcome,
+    /// What came of it, in one sentence.
+    pub outcome: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PushOutcome {
+    Done,
+    /// The commit was not to be deployed.
+    Ignored,
+    Failed,
+}
+
+/// A change to the webhooks, as a log entry.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WebhookUpdate {
+    Add {
+        id: TokenId,
+        webhook: Box<Webhook>,
+    },
+    Remove {
+        id: TokenId,
+    },
+    /// A delivery, if it is [new](Webhook::judge) still.
+    Take {
+        id: TokenId,
+        delivery: Option<String>,
+        push: Push,
+    },
+    /// Somebody asks for what the branch has now, whether or not it was dealt with.
+    Ask {
+        id: Option<TokenId>,
+    },
+    /// Of a hook, or without one of the repository that is polled.
+    Finish {
+        id: Option<TokenId>,
+        /// Of the push that is over. Without it, what is pending stays so.
+        since: Option<Timestamp>,
+        handled: Handled,
+    },
+}
+
+/// Why a delivery changes nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Ignored {
+    #[error("the push is to another repository")]
+    OtherRepo,
+    #[error("the push is to another branch")]
+    OtherBranch,
+    #[error("this delivery has already been received")]
+    Seen,
+    #[error("this commit has already been processed")]
+    Known,
+    #[error("the commit is older than the last processed commit")]
+    Older,
+}
+
+impl Webhook {
+    /// Whether a delivery with a valid signature is to be carried out.
+    pub fn judge(&self, delivery: Option<&str>, push: &Push) -> Result<(), Ignored> {
+        // Some hosts sign the deliveries of many repositories with one secret.
+        if push.repo.as_ref().is_some_and(|name| !self.repo.is_named(name)) {
+            return Err(Ignored::OtherRepo);
+        }
+        if push.branch != self.branch {
+            return Err(Ignored::OtherBranch);
+        }
+        self.progress.judge(delivery, push)?;
+        match &self.target {
+            // Its history says what is new. The time of a commit is only that of somebody's clock.
+            WebhookTarget::Infra { .. } => Ok(()),
+            WebhookTarget::Redeploy(_) if self.progress.is_older(push) => Err(Ignored::Older),
+            WebhookTarget::Redeploy(_) => Ok(()),
+        }
+    }
+}
+
+impl Progress {
+    fn judge(&self, delivery: Option<&str>, push: &Push) -> Result<(), Ignored> {
+        if delivery.is_some_and(|id| self.deliveries.iter().any(|(_, seen)| seen == id)) {
+            return Err(Ignored::Seen);
+        }
+        if self.commits.contains(&push.commit.id) { Err(Ignored::Known) } else { Ok(()) }
+    }
+
+    fn is_older(&self, push: &Push) -> bool {
+        self.newest.as_ref().is_some_and(|newest| {
+            push.before.as_ref() != Some(&newest.id)
+                && push.commit.at < newest.at
+                // Not every program says when a commit was made.
+                && push.commit.at != Timestamp::default()
+        })
+    }
+
+    pub fn take(&mut self, delivery: Option<String>, push: Push, now: Timestamp) {
+        self.deliveries.retain(|(at, _)| now.since(*at) < DELIVERIES_KEPT_FOR);
+        self.deliveries.push_back((now, delivery.unwrap_or_else(|| push.commit.id.clone())));
+        while self.deliveries.len() > DELIVERIES_MAX {
+            self.deliveries.pop_front();
+        }
+        let Push { before, commit, with, .. } = push;
+        before.into_iter().chain(with).chain([commit.id.clone()]).for_each(|id| self.know(id));
+        self.newest = Some(commit.clone());
+        self.pending = Some(Pending { since: now, commit: Some(commit) });
+    }
+
+    fn know(&mut self, commit: String) {
+        self.commits.retain(|known| *known != commit);
+        self.commits.push_back(commit);
+        while self.commits.len() > COMMITS_MAX {
+            self.commits.pop_front();
+        }
+    }
+
+    /// What was pending since then is done, unless something newer came meanwhile. False if nothing is new to say.
+    pub fn finish(&mut self, since: Option<Timestamp>, handled: Handled) -> bool {
+        if self.pending.as_ref().is_some_and(|pending| Some(pending.since) == since) {
+            self.pending = None;
+        }
+        if let Some(commit) = &handled.commit {
+            self.know(commit.id.clone());
+            if handled.ending != PushOutcome::Ignored {
+                self.head = Some(commit.id.clone());
+                self.head_failed = handled.ending == PushOutcome::Failed;
+            }
+            // What the delivery said of it may be more than Git knows, and the reverse.
+            if self.newest.as_ref().is_none_or(|newest| newest.at <= commit.at) {
+                self.newest = Some(commit.clone());
+            }
+        }
+        let said = |handled: &Handled| (handled.commit.clone(), handled.outcome.clone());
+        let is_new = self.last.as_ref().map(said) != Some(said(&handled));
+        self.last = Some(handled);
+        is_new
+    }
+
+    /// Whether the files of the newest commit could not be carried out. A host that does not answer says nothing about them.
+    pub fn has_failed(&self) -> bool {
+        self.head_failed
+    }
+}
+
+/// The leader's record of when it last started to apply the pushes of one webhook.
+#[derive(Debug, Default)]
+pub struct PushThrottle(VecDeque<Timestamp>);
+
+impl PushThrottle {
+    /// How long the next one has to wait. Whatever comes until then is carried out with it.
+    pub fn wait(&self, now: Timestamp) -> Duration {
+        match self.0.front() {
+            Some(first) if self.0.len() >= RATE_MAX => (*first + RATE_WINDOW).since(now),
+            Some(_) | None => Duration::ZERO,
+        }
+    }
+
+    pub fn begin(&mut self, now: Timestamp) {
+        self.0.push_back(now);
+        while self.0.len() > RATE_MAX {
+            self.0.pop_front();
+        }
+    }
+}
+
+/// The relation in Git history between the head of a branch and the last commit deployed from it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Relation {
+    First,
+    Same,
+    Follows,
+    /// The branch was moved back.
+    Precedes,
+    /// Neither is part of the other's history.
+    Rewritten,
+}
+
+/// Why the repository is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SyncTrigger {
+    Push,
+    Poll,
+    /// Somebody asked for just this.
+    Person,
+}
+
+/// Whether what the branch has is to be deployed; if not, why.
+pub fn is_due(cause: SyncTrigger, relation: Relation, last_failed: bool) -> Result<(), &'static str> {
+    match (cause, relation) {
+        (SyncTrigger::Person, _) | (_, Relation::First | Relation::Follows) => Ok(()),
+        // What was missing may be there by now, a secret for instance.
+        (SyncTrigger::Poll, Relation::Same) if last_failed => Ok(()),
+        (_, Relation::Same) => Err("the commit has already been processed"),
+        (_, Relation::Precedes) => Err("the branch was moved back to an older commit; nothing was deployed"),
+        (_, Relation::Rewritten) => Err(
+            "the branch was rewritten: its head is not a descendant of the last deployed commit; nothing was deployed",
+        ),
+    }
+}

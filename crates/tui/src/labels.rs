@@ -1,0 +1,101 @@
+//! The status labels and colours that the CLI also uses. A test in `orca` checks that both agree.
+
+use std::time::Duration;
+
+use orca_model::diagnosis::phase_word;
+use orca_model::human::age;
+use orca_model::report::replica::Phase;
+use orca_model::state::{Availability, NodeRole};
+use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState};
+use ratatui::style::Style;
+
+use crate::paint::{BLUE, CYAN, DIM, GREEN, MAGENTA, RED, YELLOW};
+
+pub fn state(state: ServiceState) -> (Style, &'static str, &'static str) {
+    match state {
+        ServiceState::Running => (GREEN, "●", "running"),
+        ServiceState::Starting => (CYAN, "◐", "starting"),
+        ServiceState::Updating => (CYAN, "◐", "updating"),
+        ServiceState::RollingBack => (YELLOW, "◑", "rolling back"),
+        ServiceState::Canary => (MAGENTA, "◇", "canary"),
+        ServiceState::Degraded => (YELLOW, "▲", "degraded"),
+        ServiceState::Failing => (RED, "✖", "failing"),
+        ServiceState::CrashLooping => (RED, "✖", "crash-looping"),
+        ServiceState::Stopped => (DIM, "■", "stopped"),
+        ServiceState::Removing => (DIM, "◌", "removing"),
+    }
+}
+
+/// How much it wants to be looked at.
+pub fn urgency(state: ServiceState) -> u64 {
+    match state {
+        ServiceState::Failing | ServiceState::CrashLooping => 9,
+        ServiceState::Degraded => 8,
+        ServiceState::RollingBack => 7,
+        ServiceState::Canary => 6,
+        ServiceState::Updating => 5,
+        ServiceState::Starting => 4,
+        ServiceState::Removing => 3,
+        ServiceState::Stopped => 2,
+        ServiceState::Running => 1,
+    }
+}
+
+pub fn phase(replica: &ReplicaStatus) -> (Style, String) {
+    let style = match replica.phase {
+        Phase::Ready if replica.leaving => DIM,
+        Phase::Ready => GREEN,
+        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Prepared | Phase::Starting => CYAN,
+        Phase::Unready | Phase::BackOff => RED,
+        Phase::Unknown => YELLOW,
+        Phase::Ended | Phase::Stopping | Phase::Gone => DIM,
+    };
+    let word = match replica.phase {
+        Phase::Ready if replica.once => "running once",
+        Phase::Ready if replica.leaving => "draining",
+        Phase::Unknown => "unknown, node unreachable",
+        phase => phase_word(phase),
+    };
+    (style, replica.pulling.map_or_else(|| word.to_owned(), |pulling| pulling.to_string()))
+}
+
+/// `alive`, `unreachable (12s)`, and whether the node is draining.
+pub fn condition(node: &NodeStatus, silent: Option<Duration>) -> (Style, String) {
+    let silent = || silent.map_or_else(String::new, |span| format!(" ({})", age(span)));
+    let (style, word) = match node.condition {
+        NodeCondition::Alive => (GREEN, "alive".to_owned()),
+        NodeCondition::Suspect => (YELLOW, format!("unreachable{}", silent())),
+        NodeCondition::Dead => (RED, format!("dead{}", silent())),
+        NodeCondition::Unheard => (YELLOW, "no report yet".to_owned()),
+    };
+    match (node.duty, node.replicas) {
+        (Availability::Serve, _) => (style, word),
+        (Availability::Drain, 0) => (YELLOW, format!("{word}, drained")),
+        (Availability::Drain, _) => (YELLOW, format!("{word}, draining")),
+        (Availability::Leave, _) => (YELLOW, format!("{word}, leaving")),
+    }
+}
+
+pub fn role(node: &NodeStatus) -> &'static str {
+    match node.role {
+        NodeRole::Agent => "agent",
+        NodeRole::Server if node.leads => "server, leads",
+        NodeRole::Server if node.votes => "server",
+        NodeRole::Server => "server, no vote",
+    }
+}
+
+/// The same one for a replica's whole life.
+pub fn replica(id: u64) -> Style {
+    const STYLES: [Style; 5] = [CYAN, GREEN, YELLOW, MAGENTA, BLUE];
+    STYLES[usize::try_from(id % STYLES.len() as u64).unwrap_or(0)]
+}
+
+/// The same in four columns: `45s`, `12m`, `2h`, `99d`, `3y`.
+pub fn brief_age(span: Duration) -> String {
+    match span.as_secs() {
+        seconds @ 60..=3_599 => format!("{}m", seconds / 60),
+        seconds if seconds >= 1_000 * 86_400 => format!("{}y", seconds / (365 * 86_400)),
+        _ => age(span),
+    }
+}

@@ -1,0 +1,162 @@
+//! A bounded buffer of replica log lines, with the newest at the bottom.
+
+use std::collections::VecDeque;
+
+use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::time::Timestamp;
+use ratatui::text::{Line, Span};
+
+use crate::labels;
+use crate::paint::{DIM, PLAIN, RED, clean, wrap};
+
+/// The oldest goes when one more comes; `orca logs` has all.
+const LINES_MAX: usize = 5_000;
+/// Characters of a line that are kept: a few screens of them.
+const LINE_MAX: usize = 8_000;
+
+/// Selects the logs to read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogSelector {
+    pub service: ServiceName,
+    pub replica: Option<ReplicaId>,
+    /// Those of replicas that are gone too, and none that come.
+    pub past: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stream {
+    Out,
+    Err,
+}
+
+#[derive(Debug, Clone)]
+pub struct LogRow {
+    pub at: Timestamp,
+    pub replica: ReplicaId,
+    pub stream: Stream,
+    pub text: String,
+}
+
+#[derive(Debug, Default)]
+pub struct Log {
+    rows: VecDeque<LogRow>,
+    /// How many lines went before the first that is kept.
+    gone: u64,
+    /// The line at the bottom, counted from the very first; absent while what comes is followed.
+    bottom: Option<u64>,
+    /// Columns of the longest name of a replica so far.
+    label: usize,
+    pub times: bool,
+    /// Long lines are broken, not cut.
+    pub wraps: bool,
+    /// Why there are no more.
+    pub ended: Option<String>,
+}
+
+impl Log {
+    pub fn new(before: &Log) -> Log {
+        Log { times: before.times, wraps: before.wraps, ..Log::default() }
+    }
+
+    pub fn add(&mut self, rows: Vec<LogRow>) {
+        for row in rows {
+            self.label = self.label.max(row.replica.to_string().len());
+            if self.rows.len() >= LINES_MAX {
+                self.rows.pop_front();
+                self.gone += 1;
+            }
+            let text = clean(row.text.trim_end_matches(['\n', '\r']));
+            let text = text.char_indices().nth(LINE_MAX).map_or(text.as_str(), |(end, _)| &text[..end]).to_owned();
+            self.rows.push_back(LogRow { text, ..row });
+        }
+    }
+
+    pub fn is_followed(&self) -> bool {
+        self.bottom.is_none()
+    }
+
+    pub fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Moves by so many lines that match; down to the last is to follow again.
+    pub fn scroll(&mut self, by: isize, filter: &str) {
+        let shown: Vec<usize> = self.matching(filter).collect();
+        let Some(last) = shown.len().checked_sub(1) else { return };
+        let bottom = self.bottom_index();
+        let at = shown.partition_point(|index| *index <= bottom).saturating_sub(1);
+        let to = at.saturating_add_signed(by).min(last);
+        self.bottom = (to < last).then(|| self.gone + shown[to] as u64);
+    }
+
+    pub fn show_first(&mut self) {
+        self.bottom = Some(self.gone);
+    }
+
+    pub fn follow(&mut self) {
+        self.bottom = None;
+    }
+
+    fn bottom_index(&self) -> usize {
+        let last = self.rows.len().saturating_sub(1);
+        let bottom = self.bottom.map(|bottom| usize::try_from(bottom.saturating_sub(self.gone)).unwrap_or(last));
+        bottom.map_or(last, |bottom| bottom.min(last))
+    }
+
+    fn matching<'a>(&'a self, filter: &'a str) -> impl Iterator<Item = usize> + 'a {
+        (0..self.rows.len()).filter(move |index| self.matches(*index, filter))
+    }
+
+    fn matches(&self, index: usize, filter: &str) -> bool {
+        filter.is_empty() || crate::paint::contains(&self.rows[index].text, filter)
+    }
+
+    /// What is visible on so much room: from the bottom up, and where that does not fill it, also what follows.
+    pub fn visible(
+        &self,
+        filter: &str,
+        width: usize,
+        height: usize,
+        date: fn(Timestamp) -> String,
+    ) -> Vec<Line<'static>> {
+        if self.rows.is_empty() {
+            return Vec::new();
+        }
+        let bottom = self.bottom_index();
+        let lines = |index: usize| {
+            let line = self.line(&self.rows[index], date);
+            if self.wraps { wrap(&line, width) } else { vec![line] }
+        };
+        let mut above: Vec<Line<'static>> = Vec::new();
+        for index in (0..=bottom).rev().filter(|index| self.matches(*index, filter)) {
+            above.extend(lines(index).into_iter().rev());
+            if above.len() >= height {
+                break;
+            }
+        }
+        above.truncate(height);
+        above.reverse();
+        for index in (bottom + 1..self.rows.len()).filter(|index| self.matches(*index, filter)) {
+            if above.len() >= height {
+                break;
+            }
+            above.extend(lines(index));
+        }
+        above.truncate(height);
+        above
+    }
+
+    fn line(&self, row: &LogRow, date: fn(Timestamp) -> String) -> Line<'static> {
+        let mut spans = Vec::new();
+        if self.times {
+            spans.push(Span::styled(format!("{} ", date(row.at)), DIM));
+        }
+        spans.push(Span::styled(
+            format!("{:<1$} ", row.replica.to_string(), self.label),
+            labels::replica(row.replica.0),
+        ));
+        spans.push(Span::styled("| ", if row.stream == Stream::Err { RED } else { DIM }));
+        spans.push(Span::styled(row.text.clone(), PLAIN));
+        Line::from(spans)
+    }
+}

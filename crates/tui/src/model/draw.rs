@@ -1,0 +1,353 @@
+//! Renders one frame. From top to bottom: cluster header, view title, rows, notice and key hints.
+
+use orca_model::human::{age, count, grouped};
+use ratatui::Frame;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::style::{Modifier, Style};
+use ratatui::text::{Line, Span};
+
+use crate::model::{Mode, Model};
+use crate::page::Page;
+use crate::paint::{BOLD, CYAN, DIM, PLAIN, RED, SELECTED, YELLOW, clean, put, secure, wrap};
+use crate::view::{Align, ReplicaScope, View, share};
+
+/// Rows that a message may have.
+const NOTICE_MAX: usize = 4;
+/// A screen that is narrower has no margins.
+const MARGINS_FROM: u16 = 60;
+/// A screen that is lower has no title.
+const TITLE_FROM: u16 = 8;
+/// A screen that is lower says no more of the selected row than the row does.
+const DETAIL_FROM: u16 = 16;
+const DETAIL: u16 = 2;
+
+/// The layout of a frame. An area is empty if it does not fit.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Areas {
+    header: Rect,
+    title: Rect,
+    /// The names of the columns.
+    head: Rect,
+    pub body: Rect,
+    /// The selected row in full.
+    detail: Rect,
+    notice: Rect,
+    footer: Rect,
+}
+
+pub fn areas(model: &Model, width: u16, height: u16) -> Areas {
+    let margin = u16::from(width >= MARGINS_FROM);
+    let row = |y: u16, rows: u16| Rect::new(margin, y, width - 2 * margin, rows);
+    let notice = u16::try_from(notice(model, usize::from(width - 2 * margin)).len()).unwrap_or(0).min(height / 3);
+    let title = u16::from(height >= TITLE_FROM);
+    let head = u16::from(height >= 4 && model.place().view.is_table());
+    let header = u16::from(height >= 2);
+    let footer = u16::from(height >= 3 || (height == 2 && model.mode != Mode::Browse));
+    let above = header + title + head;
+    // Always there, so that nothing moves while one goes through the rows.
+    let detail = if height >= DETAIL_FROM && head > 0 { DETAIL } else { 0 };
+    let body = height.saturating_sub(above + detail + notice + footer);
+    Areas {
+        header: row(0, header),
+        title: row(header, title),
+        head: row(header + title, head),
+        body: row(above.min(height), body),
+        detail: row((above + body).min(height), detail),
+        notice: row((above + body + detail).min(height), notice.min(height)),
+        footer: row(height.saturating_sub(footer), footer),
+    }
+}
+
+pub fn draw(model: &Model, frame: &mut Frame<'_>) {
+    let area = frame.area();
+    let areas = areas(model, area.width, area.height);
+    let buffer = frame.buffer_mut();
+    header(model, buffer, areas.header);
+    title(model, buffer, areas.title);
+    match &model.place().view {
+        View::Logs(_) => logs(model, buffer, areas.body),
+        View::Page(_) | View::Help => {
+            let rows = model.text.visible(&model.place().filter, usize::from(areas.body.height));
+            lines(buffer, areas.body, rows);
+        }
+        _ => table(model, buffer, &areas),
+    }
+    let width = usize::from(areas.notice.width);
+    lines(buffer, areas.notice, notice(model, width).iter());
+    let cursor = footer(model, buffer, areas.footer);
+    secure(buffer, model.setup.colour);
+    if let Some(x) = cursor.filter(|_| areas.footer.height > 0) {
+        frame.set_cursor_position((x.min(area.width.saturating_sub(1)), areas.footer.y));
+    }
+}
+
+fn lines<'a>(buffer: &mut Buffer, area: Rect, lines: impl Iterator<Item = &'a Line<'static>>) {
+    for (y, line) in (area.y..area.bottom()).zip(lines) {
+        put(buffer, area.x, y, line, area.width);
+    }
+}
+
+/// The cluster and how it is; or that it cannot be reached, and since when.
+fn header(model: &Model, buffer: &mut Buffer, area: Rect) {
+    if area.height == 0 {
+        return;
+    }
+    let name = if model.cluster.is_empty() { "orca" } else { &model.cluster };
+    if let Some(lost) = &model.lost {
+        let since = (model.setup.date)(lost.since);
+        let clock = since.split_once(' ').map_or(since.as_str(), |(_, clock)| clock);
+        let text =
+            format!("  no connection since {clock} ({}): {}; reconnecting", age(model.now.since(lost.since)), lost.why);
+        let line = Line::from(vec![Span::styled(name, BOLD), Span::styled(text, YELLOW)]);
+        put(buffer, area.x, area.y, &line, area.width);
+        return;
+    }
+    let mut spans = vec![Span::styled(name, BOLD)];
+    if model.is_known {
+        let nodes = count(model.nodes.len() as u64, "node");
+        spans.push(Span::styled(format!("  {nodes}, {}", count(model.services.len() as u64, "service")), DIM));
+        match model.troubled() {
+            0 => {}
+            troubled => spans.push(Span::styled(format!("  {troubled} unhealthy"), RED)),
+        }
+    } else {
+        spans.push(Span::styled("  connecting", DIM));
+    }
+    let left = Line::from(spans);
+    let used = u16::try_from(left.width()).unwrap_or(area.width).min(area.width);
+    put(buffer, area.x, area.y, &left, area.width);
+    let Some(me) = &model.me else { return };
+    let role = format!("{:?}", me.role).to_lowercase();
+    let right = Line::from(Span::styled(clean(&format!("{}, {role}", me.name)), DIM));
+    let width = u16::try_from(right.width()).unwrap_or(u16::MAX);
+    if used.saturating_add(width).saturating_add(2) <= area.width {
+        put(buffer, area.right() - width, area.y, &right, width);
+    }
+}
+
+fn title(model: &Model, buffer: &mut Buffer, area: Rect) {
+    if area.height == 0 {
+        return;
+    }
+    let place = model.place();
+    let name = match &place.view {
+        View::Services => "Services".to_owned(),
+        View::Replicas(ReplicaScope::All) => "Replicas".to_owned(),
+        View::Replicas(ReplicaScope::Service(service)) => format!("Replicas of {service}"),
+        View::Replicas(ReplicaScope::Node(id)) => {
+            let node = model.nodes.iter().find(|node| node.id == *id).map(|node| clean(&node.name));
+            format!("Replicas on {}", node.unwrap_or_else(|| id.to_string()))
+        }
+        View::Rollouts => "Rollouts".to_owned(),
+        View::Nodes => "Nodes".to_owned(),
+        View::Events => "Events".to_owned(),
+        View::Secrets => "Secrets".to_owned(),
+        View::Certificates => "Certificates".to_owned(),
+        View::Webhooks => "Webhooks".to_owned(),
+        View::Logs(of) => {
+            let replica = of.replica.map(|replica| format!("/{replica}")).unwrap_or_default();
+            let past = if of.past { ", including past replicas" } else { "" };
+            format!("Logs of {}{replica}{past}", of.service)
+        }
+        // Their first line names the service.
+        View::Page(Page::Service(_)) => "Service".to_owned(),
+        View::Page(Page::Why(_)) => "Why".to_owned(),
+        View::Page(Page::Spec(service)) => format!("Specification of {service}"),
+        View::Help => "Keys and commands".to_owned(),
+    };
+    let mut spans = vec![Span::styled(name, CYAN)];
+    let more = match &place.view {
+        View::Logs(_) if model.log.ended.is_some() => "  ended".to_owned(),
+        View::Logs(_) if model.log.is_followed() => "  following".to_owned(),
+        View::Logs(_) => "  paused; press G to follow".to_owned(),
+        view if view.is_table() => format!("  {}", grouped(model.items().len() as u64)),
+        _ => String::new(),
+    };
+    spans.push(Span::styled(more, DIM));
+    if !place.filter.is_empty() {
+        spans.push(Span::styled(format!("  /{}", place.filter), YELLOW));
+    }
+    put(buffer, area.x, area.y, &Line::from(spans), area.width);
+}
+
+fn table(model: &Model, buffer: &mut Buffer, areas: &Areas) {
+    let Areas { head, body, detail, .. } = *areas;
+    let (items, place) = (model.items(), model.place());
+    let columns = place.view.columns();
+    if items.is_empty() {
+        let text = Line::from(Span::styled(model.instead(), DIM));
+        let rows = wrap(&text, usize::from(body.width));
+        return lines(buffer, body, rows.iter());
+    }
+    let longest = items.iter().map(|item| item.lead_width()).max().unwrap_or(0);
+    let rooms = share(columns, u16::try_from(longest).unwrap_or(u16::MAX), body.width);
+    let mut cell = |line: &Line<'_>, side: Align, (x, width): (u16, u16), y: u16| {
+        let own = u16::try_from(line.width()).unwrap_or(u16::MAX).min(width);
+        let shift = if side == Align::Right { width - own } else { 0 };
+        put(buffer, body.x + x + shift, y, line, width - shift);
+    };
+    if head.height > 0 {
+        for (column, room) in columns.iter().zip(&rooms) {
+            let Some(room) = *room else { continue };
+            let sorted = place.sort.filter(|(sort, _)| column.sort == Some(*sort));
+            let style = if sorted.is_some() { DIM.add_modifier(Modifier::UNDERLINED) } else { DIM };
+            cell(&Line::from(Span::styled(column.head, style)), column.side, room, head.y);
+        }
+    }
+    let cursor = place.cursor(&items);
+    let height = usize::from(body.height);
+    // The frame may be of another size than the model was told last.
+    let top = place.top.min(cursor).max((cursor + 1).saturating_sub(height));
+    for (y, item) in (body.y..body.bottom()).zip(items.iter().skip(top)) {
+        for ((line, column), room) in item.cells(model.now).iter().zip(columns).zip(&rooms) {
+            if let Some(room) = *room {
+                cell(line, column.side, room, y);
+            }
+        }
+    }
+    if (top..top + height).contains(&cursor) {
+        let y = body.y + u16::try_from(cursor - top).unwrap_or(0);
+        // One bar, without the colours of its cells.
+        buffer.set_style(Rect::new(body.x, y, body.width, 1), Style::reset().patch(SELECTED));
+    }
+    let room = rooms.last().copied().flatten().map_or(0, |(_, width)| usize::from(width));
+    let rows: Vec<Line<'static>> =
+        items[cursor].detail(model.now, room).iter().flat_map(|line| wrap(line, detail.width.into())).collect();
+    lines(buffer, detail, rows.iter());
+}
+
+fn logs(model: &Model, buffer: &mut Buffer, area: Rect) {
+    let (width, height) = (usize::from(area.width), usize::from(area.height));
+    let rows = model.log.visible(&model.place().filter, width, height, model.setup.date);
+    if rows.is_empty() {
+        let text = match &model.log.ended {
+            Some(why) => why.clone(),
+            None if model.log.len() > 0 => format!("no lines match `{}`", model.place().filter),
+            None => "no lines yet".to_owned(),
+        };
+        return lines(buffer, area, wrap(&Line::from(Span::styled(text, DIM)), width).iter());
+    }
+    lines(buffer, area, rows.iter());
+}
+
+/// A question, or how something went.
+fn notice(model: &Model, width: usize) -> Vec<Line<'static>> {
+    let line = match (&model.mode, &model.notice) {
+        (Mode::Ask(question, ..), _) => Line::from(vec![
+            Span::styled(question.clone(), BOLD),
+            Span::styled(" y/n", YELLOW.add_modifier(Modifier::BOLD)),
+        ]),
+        (_, Some(notice)) => Line::from(Span::styled(notice.text.clone(), if notice.failed { RED } else { PLAIN })),
+        (_, None) => return Vec::new(),
+    };
+    let mut rows = wrap(&line, width);
+    rows.truncate(NOTICE_MAX);
+    rows
+}
+
+/// What is typed, or what can be. Gives where the cursor is.
+fn footer(model: &Model, buffer: &mut Buffer, area: Rect) -> Option<u16> {
+    if area.height == 0 {
+        return None;
+    }
+    let typed = match &model.mode {
+        Mode::Command(line) => {
+            let rest = model.completion(line).unwrap_or_default();
+            Some((format!(":{line}"), rest))
+        }
+        Mode::Filter(_) => Some((format!("/{}", model.place().filter), String::new())),
+        Mode::Browse | Mode::Ask(..) => None,
+    };
+    if let Some((typed, rest)) = typed {
+        let line = Line::from(vec![Span::raw(typed), Span::styled(rest, DIM)]);
+        let width = u16::try_from(line.spans[0].width()).unwrap_or(u16::MAX);
+        put(buffer, area.x, area.y, &line, area.width);
+        return Some(area.x.saturating_add(width));
+    }
+    let keys = keys(model);
+    let all = keys.iter().map(|(key, does)| key.len() + does.len() + 3).sum::<usize>();
+    // The last are worth the most.
+    let mut over = all.saturating_sub(usize::from(area.width) + 2);
+    let (mut spans, last) = (Vec::new(), keys.len().saturating_sub(1));
+    let mut dropped = vec![false; keys.len()];
+    for at in (0..last).rev() {
+        if over == 0 {
+            break;
+        }
+        dropped[at] = true;
+        over = over.saturating_sub(keys[at].0.len() + keys[at].1.len() + 3);
+    }
+    for ((key, does), _) in keys.iter().zip(&dropped).filter(|(_, dropped)| !**dropped) {
+        spans.push(Span::styled(*key, PLAIN));
+        spans.push(Span::styled(format!(" {does}  "), DIM));
+    }
+    put(buffer, area.x, area.y, &Line::from(spans), area.width);
+    None
+}
+
+/// The keys that do something here, for this person.
+fn keys(model: &Model) -> Vec<(&'static str, &'static str)> {
+    if let Mode::Ask(..) = model.mode {
+        return vec![("y", "yes"), ("n", "no")];
+    }
+    let mut keys = Vec::new();
+    let view = &model.place().view;
+    match view {
+        View::Services | View::Rollouts | View::Events => keys.extend([("enter", "open"), ("l", "logs"), ("d", "why")]),
+        View::Replicas(_) => keys.extend([("enter", "logs"), ("d", "why")]),
+        View::Nodes => keys.push(("enter", "replicas")),
+        View::Logs(_) => keys.extend([("w", "wrap"), ("t", "times"), ("p", "previous")]),
+        View::Page(_) => keys.extend([("enter", "replicas"), ("l", "logs")]),
+        View::Secrets | View::Certificates => keys.push(("enter", "service")),
+        View::Webhooks | View::Help => {}
+    }
+    let has_service = matches!(view, View::Services | View::Replicas(_) | View::Rollouts | View::Page(_));
+    let may_change = has_service && model.may_change();
+    if may_change {
+        keys.extend([("s", "shell"), ("r", "restart")]);
+    }
+    if model.places.len() > 1 {
+        keys.push(("esc", "back"));
+    }
+    keys.extend([("/", "filter"), (":", "go to")]);
+    if may_change {
+        keys.extend([("y", "spec"), ("^d", "remove")]);
+    }
+    keys.push(("?", "help"));
+    keys
+}
+
+pub(crate) fn help(model: &Model) -> Vec<Line<'static>> {
+    let mut rows: Vec<(&str, &str)> = vec![
+        ("enter", "open the selection: a service, then its replicas, then logs"),
+        ("esc, q", "go back; q quits in the first view"),
+        ("j k g G", "down, up, first, last; arrows and page keys too"),
+        ("/", "filter by text"),
+        ("l", "logs of all replicas, or of the selected one"),
+        ("p", "logs, including those of past replicas"),
+        ("d", "diagnose the service and suggest a fix"),
+    ];
+    if model.may_change() {
+        rows.extend([
+            ("s", "open a shell in a replica"),
+            ("y", "show the service's specification"),
+            ("r", "restart the service, after confirmation"),
+            ("ctrl-d", "remove the service, after confirmation"),
+        ]);
+    }
+    rows.extend([
+        ("N S R P E C M A", "sort by name, state, requests, p99, errors, CPU, memory, age; repeat to reverse"),
+        ("w t", "in logs: wrap long lines, show times"),
+        (":services", "also :replicas :rollouts :nodes :events :secrets :certs :webhooks"),
+        (":logs NAME", "also :why :history, and a service's name alone; tab completes"),
+    ]);
+    if model.may_change() {
+        rows.push((":scale 3", "also :restart :redeploy :stop :start :promote :rollback :rm"));
+    }
+    rows.push((":q, ctrl-c", "quit"));
+    let line = |(key, does): (&str, &str)| {
+        Line::from(vec![Span::styled(format!("{key:<16}  "), CYAN), Span::raw(does.to_owned())])
+    };
+    rows.into_iter().map(line).collect()
+}

@@ -1,0 +1,231 @@
+//! Key bindings. They follow k9s where it has an equivalent.
+
+use orca_model::human::count;
+use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
+
+use super::draw::areas;
+use crate::log::LogSelector;
+use crate::model::{Mode, Model, ViewState};
+use crate::page::Page;
+use crate::view::{Item, ReplicaScope, Sort, View};
+use crate::{Change, Intent};
+
+/// Longest line that can be typed.
+const TYPED_MAX: usize = 200;
+
+impl Model {
+    pub fn press(&mut self, key: KeyEvent) -> Vec<Intent> {
+        if key.kind == KeyEventKind::Release {
+            return Vec::new();
+        }
+        let control = key.modifiers.contains(KeyModifiers::CONTROL);
+        if control && key.code == KeyCode::Char('c') {
+            return vec![Intent::Quit];
+        }
+        self.settle();
+        self.notice = None;
+        let intents = match std::mem::replace(&mut self.mode, Mode::Browse) {
+            Mode::Browse => self.browse(key.code, control),
+            Mode::Command(line) => self.command(line, key.code, control),
+            Mode::Filter(before) => self.filter(before, key.code, control),
+            Mode::Ask(_, service, change) if matches!(key.code, KeyCode::Char('y' | 'Y')) && !control => {
+                vec![Intent::Change(service, change)]
+            }
+            Mode::Ask(..) => {
+                self.say("cancelled", false);
+                Vec::new()
+            }
+        };
+        self.settle();
+        intents
+    }
+
+    fn say(&mut self, text: impl Into<String>, failed: bool) {
+        self.notice = Some(crate::model::Notice { text: text.into(), failed });
+    }
+
+    fn command(&mut self, mut line: String, code: KeyCode, control: bool) -> Vec<Intent> {
+        match code {
+            KeyCode::Enter => return self.obey(&line),
+            KeyCode::Esc => return Vec::new(),
+            KeyCode::Tab | KeyCode::Right => line.push_str(&self.completion(&line).unwrap_or_default()),
+            KeyCode::Backspace if line.pop().is_none() => return Vec::new(),
+            KeyCode::Char('u') if control => line.clear(),
+            KeyCode::Char(c) if !control && line.len() < TYPED_MAX && !c.is_control() => line.push(c),
+            _ => {}
+        }
+        self.mode = Mode::Command(line);
+        Vec::new()
+    }
+
+    fn obey(&mut self, line: &str) -> Vec<Intent> {
+        use super::command::Command;
+        match self.parse(line) {
+            Command::Nothing => Vec::new(),
+            Command::Quit => vec![Intent::Quit],
+            Command::Open(view) if view.is_table() => self.go_to(view),
+            Command::Open(view) => self.open(view),
+            Command::Change(service, change) => {
+                self.ask(service, change);
+                Vec::new()
+            }
+            Command::Wrong(why) => {
+                self.say(why, true);
+                Vec::new()
+            }
+        }
+    }
+
+    fn filter(&mut self, before: String, code: KeyCode, control: bool) -> Vec<Intent> {
+        let filter = &mut self.place_mut().filter;
+        match code {
+            KeyCode::Enter => return Vec::new(),
+            KeyCode::Esc => {
+                *filter = before;
+                return Vec::new();
+            }
+            KeyCode::Backspace if filter.pop().is_none() => return Vec::new(),
+            KeyCode::Char('u') if control => filter.clear(),
+            KeyCode::Char(c) if !control && filter.len() < TYPED_MAX && !c.is_control() => filter.push(c),
+            _ => {}
+        }
+        self.mode = Mode::Filter(before);
+        Vec::new()
+    }
+
+    fn browse(&mut self, code: KeyCode, control: bool) -> Vec<Intent> {
+        let page =
+            isize::try_from(areas(self, self.size.0, self.size.1).body.height.saturating_sub(1).max(1)).unwrap_or(1);
+        match (code, control) {
+            (KeyCode::Char(':'), false) => self.mode = Mode::Command(String::new()),
+            (KeyCode::Char('/'), false) => self.mode = Mode::Filter(self.place().filter.clone()),
+            (KeyCode::Char('?') | KeyCode::F(1), false) => return self.open(View::Help),
+            (KeyCode::Esc, _) if !self.place().filter.is_empty() => self.place_mut().filter.clear(),
+            (KeyCode::Esc, _) => return self.back(),
+            (KeyCode::Char('q'), false) if self.places.len() == 1 => return vec![Intent::Quit],
+            (KeyCode::Char('q'), false) => return self.back(),
+            (KeyCode::Char('j') | KeyCode::Down, false) => self.go(1),
+            (KeyCode::Char('k') | KeyCode::Up, false) => self.go(-1),
+            (KeyCode::PageDown | KeyCode::Char(' '), false) | (KeyCode::Char('f'), true) => self.go(page),
+            (KeyCode::PageUp, false) | (KeyCode::Char('b'), true) => self.go(-page),
+            (KeyCode::Char('g') | KeyCode::Home, false) => self.go(isize::MIN),
+            (KeyCode::Char('G') | KeyCode::End, false) => self.go(isize::MAX),
+            (KeyCode::Enter, _) => return self.enter(),
+            (KeyCode::Char('d'), true) => self.want(Change::Remove),
+            (KeyCode::Char(c), false) => return self.letter(c),
+            _ => {}
+        }
+        Vec::new()
+    }
+
+    fn letter(&mut self, c: char) -> Vec<Intent> {
+        if let View::Logs(of) = &self.place().view {
+            match c {
+                't' => self.log.times = !self.log.times,
+                'w' => self.log.wraps = !self.log.wraps,
+                'l' | 'p' => {
+                    let of = LogSelector { past: c == 'p', ..of.clone() };
+                    if self.place().view != View::Logs(of.clone()) {
+                        // It is the same place: Escape leaves both.
+                        *self.place_mut() = ViewState::new(View::Logs(of.clone()));
+                        self.log = crate::log::Log::new(&self.log);
+                        return vec![Intent::Read(of)];
+                    }
+                }
+                _ => return self.act(c),
+            }
+            return Vec::new();
+        }
+        if let Some(sort) = self.place().view.sorts().iter().copied().find(|sort| sort.letter() == c) {
+            let place = self.place_mut();
+            place.sort = match place.sort {
+                Some((now, backwards)) if now == sort => Some((sort, !backwards)),
+                None if sort == Sort::Name => Some((sort, true)),
+                Some(_) | None => Some((sort, false)),
+            };
+            return Vec::new();
+        }
+        self.act(c)
+    }
+
+    /// What letters do to the service that is looked at.
+    fn act(&mut self, c: char) -> Vec<Intent> {
+        if !matches!(c, 'l' | 'p' | 's' | 'd' | 'y' | 'r') {
+            return Vec::new();
+        }
+        let Some((service, replica)) = self.target() else {
+            self.say("no service is selected", true);
+            return Vec::new();
+        };
+        match c {
+            'l' | 'p' => self.open(View::Logs(LogSelector { service, replica, past: c == 'p' })),
+            's' => vec![Intent::Shell(service, replica)],
+            'd' => self.open(View::Page(Page::Why(service))),
+            'y' => self.open(View::Page(Page::Spec(service))),
+            _ => {
+                self.ask(service, Change::Restart);
+                Vec::new()
+            }
+        }
+    }
+
+    fn want(&mut self, change: Change) {
+        match self.target() {
+            Some((service, _)) => self.ask(service, change),
+            None => self.say("no service is selected", true),
+        }
+    }
+
+    /// Nothing is changed by one key alone.
+    fn ask(&mut self, service: orca_model::id::ServiceName, change: Change) {
+        let known = self.service(&service);
+        let replicas = count(known.map_or(0, |known| known.replicas.len() as u64), "replica");
+        let question = match change {
+            Change::Restart => format!("Restart {service} ({replicas}, one at a time)?"),
+            Change::Redeploy => format!("Pull the image of {service} again and replace its {replicas}?"),
+            Change::Stop => format!("Stop {service} and its {replicas}?"),
+            Change::Start => format!("Start {service}?"),
+            Change::Scale(to) => format!("Scale {service} to {}?", count(to, "replica")),
+            Change::Promote => format!("Promote the canary of {service}?"),
+            Change::Rollback => format!("Roll {service} back to the previous revision?"),
+            Change::Remove => format!("Remove {service} and its {replicas} (its volumes are kept)?"),
+        };
+        self.mode = Mode::Ask(question, service, change);
+    }
+
+    fn enter(&mut self) -> Vec<Intent> {
+        if let View::Page(page) = &self.place().view {
+            let service = page.service().clone();
+            return self.open(View::Replicas(ReplicaScope::Service(service)));
+        }
+        let items = self.items();
+        let Some(item) = items.get(self.place().cursor(&items)) else { return Vec::new() };
+        let view = match item {
+            Item::Replica(service, replica) => {
+                View::Logs(LogSelector { service: service.name.clone(), replica: Some(replica.id), past: false })
+            }
+            Item::Node(node) => View::Replicas(ReplicaScope::Node(node.id)),
+            _ => match item.service() {
+                Some(service) => View::Page(Page::Service(service.clone())),
+                None => return Vec::new(),
+            },
+        };
+        self.open(view)
+    }
+
+    /// Up or down by so many rows.
+    fn go(&mut self, by: isize) {
+        match &self.place().view {
+            View::Logs(_) => {
+                let filter = self.place().filter.clone();
+                match by {
+                    isize::MIN => self.log.show_first(),
+                    isize::MAX => self.log.follow(),
+                    by => self.log.scroll(by, &filter),
+                }
+            }
+            View::Page(_) | View::Help => self.text.top = self.text.top.saturating_add_signed(by),
+            _ => self.select(|at, _| at.saturating_add_signed(by)),
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Scrollable text pages: service details, the diagnosis and the specification.
+
+use orca_model::id::ServiceName;
+use ratatui::text::Line;
+
+use crate::paint::wrap;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Page {
+    /// What runs, what is wrong, its replicas, revisions, and what each rollout cost.
+    Service(ServiceName),
+    Why(ServiceName),
+    /// The specification.
+    Spec(ServiceName),
+}
+
+impl Page {
+    pub fn service(&self) -> &ServiceName {
+        match self {
+            Page::Service(name) | Page::Why(name) | Page::Spec(name) => name,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct PageText {
+    lines: Vec<Line<'static>>,
+    /// Broken for the present width.
+    rows: Vec<Line<'static>>,
+    pub top: usize,
+}
+
+impl PageText {
+    pub fn set(&mut self, lines: Vec<Line<'static>>, width: usize) {
+        self.lines = lines;
+        self.fit(width);
+    }
+
+    pub fn fit(&mut self, width: usize) {
+        self.rows = self.lines.iter().flat_map(|line| wrap(line, width)).collect();
+    }
+
+    /// Keeps the last screen full.
+    pub fn settle(&mut self, filter: &str, height: usize) {
+        self.top = self.top.min(self.count(filter).saturating_sub(height));
+    }
+
+    pub fn count(&self, filter: &str) -> usize {
+        self.matching(filter).count()
+    }
+
+    pub fn visible<'a>(&'a self, filter: &'a str, height: usize) -> impl Iterator<Item = &'a Line<'static>> {
+        self.matching(filter).skip(self.top).take(height)
+    }
+
+    fn matching<'a>(&'a self, filter: &'a str) -> impl Iterator<Item = &'a Line<'static>> {
+        self.rows.iter().filter(move |row| filter.is_empty() || crate::paint::contains(&row.to_string(), filter))
+    }
+}

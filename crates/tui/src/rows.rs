@@ -1,0 +1,38 @@
+//! Table rows that the caller prepares for display.
+
+use orca_model::id::ServiceName;
+use orca_model::time::Timestamp;
+use ratatui::text::Line;
+
+#[derive(Debug, Clone)]
+pub struct SecretRow {
+    pub name: String,
+    pub version: u32,
+    pub at: Timestamp,
+    pub by: String,
+    pub used_by: Vec<ServiceName>,
+    /// What else refers to it: `[ai]`.
+    pub settings: Vec<String>,
+}
+
+#[derive(Debug, Clone)]
+pub struct CertificateRow {
+    pub host: String,
+    pub services: Vec<ServiceName>,
+    pub not_after: Option<Timestamp>,
+    pub issuer: Line<'static>,
+    /// What is wrong with it, or what happens to it next.
+    pub next: Line<'static>,
+}
+
+#[derive(Debug, Clone)]
+pub struct WebhookRow {
+    pub name: String,
+    pub repo: String,
+    pub branch: String,
+    pub target: String,
+    /// When the last delivery came.
+    pub last: Option<Timestamp>,
+    pub outcome: String,
+    pub failed: bool,
+}

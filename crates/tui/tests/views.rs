@@ -1,0 +1,782 @@
+//! Snapshots of each view on an 80-column terminal, and tests of the key bindings.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+mod world;
+
+use expect_test::{Expect, expect};
+use orca_model::event::EventKind;
+use orca_model::id::{Generation, ReplicaId, ServiceName};
+use orca_model::state::Role;
+use orca_tui::{
+    CertificateRow, Change, CurrentUser, DisplayOptions, Intent, Load, LogRow, LogSelector, Model, ModelUpdate, Page,
+    SecretRow, Stream, WebhookRow,
+};
+use ratatui::Terminal;
+use ratatui::backend::TestBackend;
+use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use ratatui::style::Color;
+use ratatui::text::Line;
+use world::{NOW, at, date, event, shop};
+
+fn name(text: &str) -> ServiceName {
+    text.parse().unwrap()
+}
+
+fn model(role: Role) -> Model {
+    let mut model = Model::new(DisplayOptions { colour: false, date }, NOW);
+    model.resize(80, 24);
+    model.learn(ModelUpdate::Me(CurrentUser { name: "alice".to_owned(), role, project: None }));
+    model.learn(ModelUpdate::Status(shop()));
+    model
+}
+
+/// Types this: `<enter>`, `<esc>`, `<tab>`, `<down>` and `<^d>` are keys.
+fn press(model: &mut Model, keys: &str) -> Vec<Intent> {
+    let mut intents = Vec::new();
+    let mut rest = keys;
+    while let Some(c) = rest.chars().next() {
+        let special = rest.strip_prefix('<').and_then(|rest| rest.split_once('>'));
+        let key = match special {
+            Some((word, after)) => {
+                rest = after;
+                match word {
+                    "enter" => KeyEvent::from(KeyCode::Enter),
+                    "esc" => KeyEvent::from(KeyCode::Esc),
+                    "tab" => KeyEvent::from(KeyCode::Tab),
+                    "down" => KeyEvent::from(KeyCode::Down),
+                    "pgdn" => KeyEvent::from(KeyCode::PageDown),
+                    other => {
+                        let letter = other.strip_prefix('^').and_then(|letter| letter.chars().next());
+                        KeyEvent::new(KeyCode::Char(letter.expect(other)), KeyModifiers::CONTROL)
+                    }
+                }
+            }
+            None => {
+                rest = &rest[c.len_utf8()..];
+                KeyEvent::from(KeyCode::Char(c))
+            }
+        };
+        intents.extend(model.press(key));
+    }
+    intents
+}
+
+fn picture(model: &mut Model, width: u16, height: u16) -> String {
+    model.resize(width, height);
+    let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
+    terminal.draw(|frame| orca_tui::draw(model, frame)).unwrap();
+    let buffer = terminal.backend().buffer();
+    let mut text = String::new();
+    for y in 0..height {
+        // So that the margin is no indentation.
+        let mut row = String::from("|");
+        let mut skipped = 0;
+        for x in 0..width {
+            let symbol = buffer[(x, y)].symbol();
+            // A wide character covers the cell behind it.
+            if skipped > 0 {
+                skipped -= 1;
+                continue;
+            }
+            skipped = unicode_width::UnicodeWidthStr::width(symbol).saturating_sub(1);
+            row.push_str(symbol);
+        }
+        text.push_str(row.trim_end());
+        text.push('\n');
+    }
+    text
+}
+
+fn check(model: &mut Model, height: u16, expect: &Expect) {
+    expect.assert_eq(&picture(model, 80, height));
+}
+
+#[test]
+fn services_say_how_they_are_and_why() {
+    let mut model = model(Role::Deployer);
+    check(
+        &mut model,
+        12,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
+            | Services  4
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
+            | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
+            | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
+            | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
+            | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
+            |
+            |
+            |
+            |
+            | enter open  l logs  d why  s shell  r restart  / filter  : go to  ? help
+        "#]],
+    );
+    expect![[r#"
+        | main  3 nodes, 4 services  1 unhealthy                                                                                                         alice, deployer
+        | Services  4
+        | SERVICE         STATE          READY   REQ/S      P99    5XX    CPU   MEMORY   AGE  SOURCE OR ERROR
+        | ● blog/front    running          0/0                                                ghcr.io/org/blog@0123456789ab v1
+        | ● shop/api      running          3/3    12.4    41 ms      2   0.36    144Mi   10m  myorg/api:1.4.3 v5
+        | ◐ shop/web      updating         1/2                           0.36    144Mi   11m  ./web.wasm v2
+        | ✖ shop/worker   crash-looping    0/1                                           12s  it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
+        |
+        | enter open  l logs  d why  s shell  r restart  / filter  : go to  y spec  ^d remove  ? help
+    "#]].assert_eq(&picture(&mut model, 160, 9));
+    press(&mut model, "S");
+    check(
+        &mut model,
+        9,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
+            | Services  4
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
+            | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
+            | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
+            | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
+            | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
+            |
+            | enter open  l logs  d why  s shell  r restart  / filter  : go to  ? help
+        "#]],
+    );
+}
+
+#[test]
+fn the_selected_row_is_said_in_full() {
+    let mut model = model(Role::Viewer);
+    press(&mut model, "G");
+    check(
+        &mut model,
+        16,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Services  4
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
+            | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
+            | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
+            | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
+            | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
+            |
+            |
+            |
+            |
+            |
+            |
+            | why  it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
+            | fix  read its last lines for the reason; more with `orca logs shop/worker`
+            | enter open  l logs  d why  / filter  : go to  ? help
+        "#]],
+    );
+}
+
+#[test]
+fn replicas_are_listed_of_all_of_a_service_or_of_a_node() {
+    let mut model = model(Role::Viewer);
+    press(&mut model, ":replicas<enter>");
+    check(
+        &mut model,
+        12,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Replicas  7
+            | REPLICA         NODE        STATE              AGE  ADDRESS OR ERROR
+            | shop/api/r1     n1          ready              11m  172.18.0.4:8080
+            | shop/api/r2     n2          ready              11m  172.18.0.4:8080
+            | shop/api/r3     n3          ready              11m  172.18.0.4:8080
+            | shop/web/r4     n2          draining           11m  172.18.0.4:8080
+            | shop/web/r5     n1          ready              11m  172.18.0.4:8080
+            | shop/web/r6     n3          starting           11m  172.18.0.4:8080
+            | shop/worker/r9  n1          backing off        12s  it exits with code 1 afte…
+            |
+            | enter logs  d why  esc back  / filter  : go to  ? help
+        "#]],
+    );
+    press(&mut model, ":nodes<enter><enter>");
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Replicas on n1  3
+            | REPLICA         NODE        STATE              AGE  ADDRESS OR ERROR
+            | shop/api/r1     n1          ready              11m  172.18.0.4:8080
+            | shop/web/r5     n1          ready              11m  172.18.0.4:8080
+            | shop/worker/r9  n1          backing off        12s  it exits with code 1 afte…
+            |
+            | enter logs  d why  esc back  / filter  : go to  ? help
+        "#]],
+    );
+}
+
+#[test]
+fn nodes_say_what_they_have() {
+    let mut model = model(Role::Viewer);
+    press(&mut model, ":nodes<enter>");
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Nodes  3
+            | NODE  STATE               ROLE             REPLICAS    CPU        MEMORY FREE
+            | n1    alive               server, leads           4      8        9Gi of 16Gi
+            | n2    unreachable (12s)   server                  4      8        9Gi of 16Gi
+            | n3    alive               server                  4      8        9Gi of 16Gi
+            |
+            | enter replicas  esc back  / filter  : go to  ? help
+        "#]],
+    );
+}
+
+#[test]
+fn a_rollout_is_seen_while_it_goes_and_for_a_while_after() {
+    let mut model = model(Role::Viewer);
+    press(&mut model, ":rollouts<enter>");
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Rollouts  2
+            | SERVICE      STATE          NEW REPLICAS       AGE  STATUS OR RESULT
+            | ● shop/api   running        3 replaced        10m…  done in 11.6s; 48,211 req…
+            | ◐ shop/web   updating       ■■■■■····· 1/2      4s
+            |
+            |
+            | enter open  l logs  d why  esc back  / filter  : go to  ? help
+        "#]],
+    );
+}
+
+#[test]
+fn events_come_first_and_the_first_stays_selected() {
+    let mut model = model(Role::Viewer);
+    press(&mut model, ":events<enter>");
+    let deployed = event(7, EventKind::Deployed, Some("shop/api"), "v5: image myorg/api:1.4.3");
+    model.learn(ModelUpdate::Events(vec![event(3, EventKind::NodeAlive, None, "n1 is back"), deployed.clone()]));
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Events  2
+            | AGE   EVENT               SERVICE                   DETAILS
+            | 1m    deployed            shop/api                  v5: image myorg/api:1.4.3…
+            | 1m    node-alive                                    n1 is back
+            |
+            |
+            | enter open  l logs  d why  esc back  / filter  : go to  ? help
+        "#]],
+    );
+    // The same again after a new connection is the same.
+    let crash = event(9, EventKind::ReplicaExited, Some("shop/worker"), "r9 exited with code 1\x1b[2J");
+    model.learn(ModelUpdate::Events(vec![deployed, crash]));
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Events  3
+            | AGE   EVENT               SERVICE                   DETAILS
+            | 1m    replica-exited      shop/worker               r9 exited with code 1
+            | 1m    deployed            shop/api                  v5: image myorg/api:1.4.3…
+            | 1m    node-alive                                    n1 is back
+            |
+            | enter open  l logs  d why  esc back  / filter  : go to  ? help
+        "#]],
+    );
+    press(&mut model, "/api<enter>");
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Events  1  /api
+            | AGE   EVENT               SERVICE                   DETAILS
+            | 1m    deployed            shop/api                  v5: image myorg/api:1.4.3…
+            |
+            |
+            |
+            | enter open  l logs  d why  esc back  / filter  : go to  ? help
+        "#]],
+    );
+}
+
+#[test]
+fn secrets_certificates_and_webhooks_are_rows() {
+    let mut model = model(Role::Deployer);
+    assert_eq!(press(&mut model, ":secrets<enter>"), [Intent::Load(Load::Secrets)]);
+    let secret = |name: &str, used_by: &[&str]| SecretRow {
+        name: name.to_owned(),
+        version: 3,
+        at: at(7_200),
+        by: "alice".to_owned(),
+        used_by: used_by.iter().map(|service| self::name(service)).collect(),
+        settings: if name == "AI_KEY" { vec!["[ai]".to_owned()] } else { Vec::new() },
+    };
+    let url = secret("shop/DB_URL", &["shop/api", "shop/worker"]);
+    model.learn(ModelUpdate::Secrets(vec![url, secret("OLD", &[]), secret("AI_KEY", &[])]));
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
+            | Secrets  3
+            | SECRET       VERSION   SET  BY              USED BY
+            | shop/DB_URL        3    2h  alice           shop/api, shop/worker
+            | OLD                3    2h  alice           unused
+            | AI_KEY             3    2h  alice           [ai]
+            |
+            | enter service  esc back  / filter  : go to  ? help
+        "#]],
+    );
+    // An event says that they are old.
+    let set = event(11, EventKind::SecretSet, None, "shop/DB_URL");
+    assert_eq!(model.learn(ModelUpdate::Events(vec![set])), [Intent::Load(Load::Secrets)]);
+
+    press(&mut model, ":certs<enter>");
+    model.learn(ModelUpdate::Certificates(vec![CertificateRow {
+        host: "shop.example.com".to_owned(),
+        services: vec![name("shop/api")],
+        not_after: Some(NOW + std::time::Duration::from_secs(60 * 86_400)),
+        issuer: Line::raw("Let's Encrypt R11"),
+        next: Line::raw("renews in 30d"),
+    }]));
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
+            | Certificates  1
+            | HOST                 LEFT  STATUS
+            | shop.example.com      60d  renews in 30d
+            |
+            |
+            |
+            | enter service  esc back  / filter  : go to  ? help
+        "#]],
+    );
+
+    model.learn(ModelUpdate::Webhooks(vec![WebhookRow {
+        name: "infra".to_owned(),
+        repo: "myorg/infra".to_owned(),
+        branch: "main".to_owned(),
+        target: "shop".to_owned(),
+        last: Some(at(90)),
+        outcome: "deployed 2 services".to_owned(),
+        failed: false,
+    }]));
+    press(&mut model, ":webhooks<enter>");
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
+            | Webhooks  1
+            | WEBHOOK  TARGET                 LAST  OUTCOME
+            | infra    shop                     1m  deployed 2 services
+            |
+            |
+            |
+            | esc back  / filter  : go to  ? help
+        "#]],
+    );
+}
+
+fn lines(count: u64) -> Vec<LogRow> {
+    let line = |number: u64| LogRow {
+        at: at(count - number),
+        replica: ReplicaId(1 + number % 2),
+        stream: if number % 5 == 4 { Stream::Err } else { Stream::Out },
+        text: format!("\x1b[32mrequest {number}\x1b[0m\tdone\x07\n"),
+    };
+    (0..count).map(line).collect()
+}
+
+#[test]
+fn logs_are_followed_until_one_scrolls() {
+    let mut model = model(Role::Viewer);
+    let of = LogSelector { service: name("shop/api"), replica: None, past: false };
+    assert_eq!(press(&mut model, "/api<enter>l"), [Intent::Read(of.clone())]);
+    model.learn(ModelUpdate::Lines(of.clone(), lines(30)));
+    // Of what was looked at before.
+    model.learn(ModelUpdate::Lines(LogSelector { past: true, ..of.clone() }, lines(1)));
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Logs of shop/api  following
+            | r2 | request 25    done�
+            | r1 | request 26    done�
+            | r2 | request 27    done�
+            | r1 | request 28    done�
+            | r2 | request 29    done�
+            | w wrap  t times  p previous  esc back  / filter  : go to  ? help
+        "#]],
+    );
+    press(&mut model, "kkt");
+    model.learn(ModelUpdate::Lines(of.clone(), lines(3)));
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Logs of shop/api  paused; press G to follow
+            | 2026-01-31 14:02:04 r2 | request 23    done�
+            | 2026-01-31 14:02:05 r1 | request 24    done�
+            | 2026-01-31 14:02:06 r2 | request 25    done�
+            | 2026-01-31 14:02:07 r1 | request 26    done�
+            | 2026-01-31 14:02:08 r2 | request 27    done�
+            | w wrap  t times  p previous  esc back  / filter  : go to  ? help
+        "#]],
+    );
+    press(&mut model, "g/request 2<enter>");
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Logs of shop/api  paused; press G to follow  /request 2
+            | 2026-01-31 14:01:43 r1 | request 2    done�
+            | 2026-01-31 14:02:01 r1 | request 20    done�
+            | 2026-01-31 14:02:02 r2 | request 21    done�
+            | 2026-01-31 14:02:03 r1 | request 22    done�
+            | 2026-01-31 14:02:04 r2 | request 23    done�
+            | w wrap  t times  p previous  esc back  / filter  : go to  ? help
+        "#]],
+    );
+    let past = LogSelector { past: true, ..of };
+    assert_eq!(press(&mut model, "p"), [Intent::Read(past)]);
+    assert_eq!(press(&mut model, "<esc>"), [Intent::StopReading]);
+}
+
+#[test]
+fn long_lines_are_cut_or_broken_also_between_wide_characters() {
+    let mut model = model(Role::Viewer);
+    press(&mut model, "l");
+    let of = LogSelector { service: name("blog/front"), replica: None, past: false };
+    let text = format!("日本語のログ {}", "とても長い行です ".repeat(6));
+    model.learn(ModelUpdate::Lines(of, vec![LogRow { at: NOW, replica: ReplicaId(1), stream: Stream::Out, text }]));
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Logs of blog/front  following
+            | r1 | 日本語のログ とても長い行です とても長い行です とても長い行です とても長…
+            |
+            |
+            |
+            |
+            | w wrap  t times  p previous  esc back  / filter  : go to  ? help
+        "#]],
+    );
+    press(&mut model, "w");
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | Logs of blog/front  following
+            | r1 | 日本語のログ とても長い行です とても長い行です とても長い行です
+            | とても長い行です とても長い行です とても長い行です
+            |
+            |
+            |
+            | w wrap  t times  p previous  esc back  / filter  : go to  ? help
+        "#]],
+    );
+}
+
+#[test]
+fn a_page_is_scrolled_to_its_end_and_no_further() {
+    let mut model = model(Role::Viewer);
+    press(&mut model, "<enter>");
+    assert_eq!(model.page(), Some(&Page::Service(name("blog/front"))));
+    model.write_page((1..=30).map(|number| Line::raw(format!("line {number}"))).collect());
+    press(&mut model, "<pgdn>");
+    check(
+        &mut model,
+        7,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | line 10
+            | line 11
+            | line 12
+            | line 13
+            | line 14
+            | enter replicas  l logs  esc back  / filter  : go to  ? help
+        "#]],
+    );
+    press(&mut model, "G");
+    check(
+        &mut model,
+        7,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | line 26
+            | line 27
+            | line 28
+            | line 29
+            | line 30
+            | enter replicas  l logs  esc back  / filter  : go to  ? help
+        "#]],
+    );
+}
+
+#[test]
+fn nothing_is_changed_without_a_yes() {
+    let mut model = model(Role::Deployer);
+    press(&mut model, "/worker<enter>");
+    assert_eq!(press(&mut model, "<^d>"), []);
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
+            | Services  1  /worker
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
+            | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
+            |
+            |
+            | Remove shop/worker and its 1 replica (its volumes are kept)? y/n
+            | y yes  n no
+        "#]],
+    );
+    assert_eq!(press(&mut model, "n"), []);
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
+            | Services  1  /worker
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
+            | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
+            |
+            |
+            | cancelled
+            | enter open  l logs  d why  s shell  r restart  / filter  : go to  ? help
+        "#]],
+    );
+    let removed = Intent::Change(name("shop/worker"), Change::Remove);
+    assert_eq!(press(&mut model, "<^d>y"), [removed]);
+    assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/worker"), Change::Restart)]);
+    assert_eq!(press(&mut model, ":scale 3<enter>y"), [Intent::Change(name("shop/worker"), Change::Scale(3))]);
+    assert_eq!(press(&mut model, ":stop api<enter>y"), [Intent::Change(name("shop/api"), Change::Stop)]);
+    assert_eq!(press(&mut model, "s"), [Intent::Shell(name("shop/worker"), None)]);
+    // In the server's own words, as many rows as it takes.
+    model.learn(ModelUpdate::Failed(
+        "token alice may not remove services of shop: its role is viewer; ask an administrator for a token with the \
+         role deployer"
+            .to_owned(),
+    ));
+    check(
+        &mut model,
+        10,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
+            | Services  1  /worker
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
+            | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
+            |
+            |
+            |
+            | token alice may not remove services of shop: its role is viewer; ask an
+            | administrator for a token with the role deployer
+            | enter open  l logs  d why  s shell  r restart  / filter  : go to  ? help
+        "#]],
+    );
+}
+
+#[test]
+fn commands_are_completed() {
+    let mut model = model(Role::Viewer);
+    press(&mut model, ":eve");
+    check(
+        &mut model,
+        6,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
+            | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
+            | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
+            | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
+            | :events
+        "#]],
+    );
+    press(&mut model, "<tab><enter>");
+    assert!(picture(&mut model, 80, 24).contains("Events"));
+    assert_eq!(press(&mut model, ":logs wor<tab><enter>").len(), 1);
+    press(&mut model, ":evnets<enter>");
+    check(
+        &mut model,
+        6,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
+            | no lines yet
+            |
+            |
+            | unknown command `evnets`: did you mean `events`?
+            | w wrap  t times  p previous  esc back  / filter  : go to  ? help
+        "#]],
+    );
+    assert_eq!(press(&mut model, ":q<enter>"), [Intent::Quit]);
+}
+
+#[test]
+fn help_lists_what_one_may_do() {
+    let mut model = model(Role::Deployer);
+    press(&mut model, "?");
+    check(
+        &mut model,
+        24,
+        &expect![[r#"
+            | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
+            | Keys and commands
+            | enter             open the selection: a service, then its replicas, then logs
+            | esc, q            go back; q quits in the first view
+            | j k g G           down, up, first, last; arrows and page keys too
+            | /                 filter by text
+            | l                 logs of all replicas, or of the selected one
+            | p                 logs, including those of past replicas
+            | d                 diagnose the service and suggest a fix
+            | s                 open a shell in a replica
+            | y                 show the service's specification
+            | r                 restart the service, after confirmation
+            | ctrl-d            remove the service, after confirmation
+            | N S R P E C M A   sort by name, state, requests, p99, errors, CPU, memory,
+            |                   age; repeat to reverse
+            | w t               in logs: wrap long lines, show times
+            | :services         also :replicas :rollouts :nodes :events :secrets :certs
+            |                   :webhooks
+            | :logs NAME        also :why :history, and a service's name alone; tab
+            |                   completes
+            | :scale 3          also :restart :redeploy :stop :start :promote :rollback :rm
+            | :q, ctrl-c        quit
+            |
+            | esc back  / filter  : go to  ? help
+        "#]],
+    );
+    let mut viewer = self::model(Role::Viewer);
+    press(&mut viewer, "?");
+    let seen = picture(&mut viewer, 80, 40);
+    assert!(!seen.contains("restart") && !seen.contains("remove"), "{seen}");
+}
+
+#[test]
+fn a_lost_connection_is_said_with_its_age() {
+    let mut model = model(Role::Viewer);
+    model.learn(ModelUpdate::Lost("no answer in time".to_owned()));
+    model.tick(NOW + std::time::Duration::from_secs(21));
+    model.learn(ModelUpdate::Lost("nothing listens there".to_owned()));
+    check(
+        &mut model,
+        6,
+        &expect![[r#"
+            | main  no connection since 14:02:11 (21s): nothing listens there; reconnecting
+            | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
+            | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
+            | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
+            | ◐ shop/web      updating         1/2           12m  ./web.wasm v2
+            | enter open  l logs  d why  / filter  : go to  ? help
+        "#]],
+    );
+    model.learn(ModelUpdate::Status(shop()));
+    assert!(!picture(&mut model, 80, 6).contains("no connection"));
+}
+
+#[test]
+fn a_selected_row_stays_selected_wherever_it_moves() {
+    let mut model = model(Role::Deployer);
+    press(&mut model, "<down>");
+    let new = world::service("a/first", "redis:7", 1, Vec::new());
+    model.learn(ModelUpdate::Changed {
+        generation: Generation(9),
+        services: vec![new],
+        gone: vec![name("blog/front")],
+    });
+    assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/api"), Change::Restart)]);
+    // One that is gone leaves its place to the next.
+    model.learn(ModelUpdate::Changed {
+        generation: Generation(10),
+        services: Vec::new(),
+        gone: vec![name("shop/api")],
+    });
+    assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/web"), Change::Restart)]);
+}
+
+#[test]
+fn no_size_is_too_small_and_nothing_is_in_colour_without_colours() {
+    let mut model = model(Role::Deployer);
+    let of = LogSelector { service: name("blog/front"), replica: None, past: false };
+    for keys in [
+        "",
+        ":nodes<enter>",
+        ":events<enter>",
+        ":rollouts<enter>",
+        "?",
+        "<esc><esc><esc><esc>l",
+        "w",
+        "<esc><enter>",
+        "r",
+    ] {
+        press(&mut model, keys);
+        model.learn(ModelUpdate::Lines(of.clone(), lines(9)));
+        for width in (1..=30).chain([59, 60, 61, 79, 200]) {
+            for height in [1, 2, 3, 4, 5, 7, 8, 24, 60] {
+                picture(&mut model, width, height);
+            }
+        }
+    }
+    press(&mut model, "n<esc><esc>");
+    expect![[r#"
+        |main  3 nodes, 4 se…
+        |SERVICE     SOURCE …
+        |● blog/fr…  ghcr.io…
+        |● shop/api  myorg/a…
+        |enter open  ? help
+    "#]]
+    .assert_eq(&picture(&mut model, 20, 5));
+    let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
+    terminal.draw(|frame| orca_tui::draw(&model, frame)).unwrap();
+    let cells = terminal.backend().buffer().content();
+    assert!(cells.iter().all(|cell| cell.fg == Color::Reset && cell.bg == Color::Reset));
+}
+
+#[test]
+fn the_largest_cluster_is_filtered_and_sorted() {
+    let mut model = model(Role::Viewer);
+    model.learn(ModelUpdate::Status(world::large(500, 4)));
+    press(&mut model, "R/project-3/<enter>");
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  20 nodes, 500 services                                     alice, viewer
+            | Services  20  /project-3/
+            | SERVICE                   STATE          READY  SOURCE OR ERROR
+            | ● project-3/service-453   running          4/4  ghcr.io/org/service:1.4.2 v3
+            | ● project-3/service-303   running          4/4  ghcr.io/org/service:1.4.2 v3
+            | ● project-3/service-153   running          4/4  ghcr.io/org/service:1.4.2 v3
+            | ● project-3/service-003   running          4/4  ghcr.io/org/service:1.4.2 v3
+            | enter open  l logs  d why  / filter  : go to  ? help
+        "#]],
+    );
+    press(&mut model, ":replicas<enter>G");
+    check(
+        &mut model,
+        8,
+        &expect![[r#"
+            | main  20 nodes, 500 services                                     alice, viewer
+            | Replicas  2,000
+            | REPLICA                       STATE             ADDRESS OR ERROR
+            | project-9/service-484/r1936   ready             172.18.0.4:8080
+            | project-9/service-484/r1937   ready             172.18.0.4:8080
+            | project-9/service-484/r1938   ready             172.18.0.4:8080
+            | project-9/service-484/r1939   ready             172.18.0.4:8080
+            | enter logs  d why  esc back  / filter  : go to  ? help
+        "#]],
+    );
+}

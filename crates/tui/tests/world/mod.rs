@@ -1,0 +1,221 @@
+//! Sample clusters for tests and benchmarks: a small one with a failing service, and one of the maximum size.
+
+#![allow(dead_code, reason = "not all that look at this world need everything of it")]
+
+use std::collections::BTreeMap;
+
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::event::{Actor, Event, EventKind};
+use orca_model::id::{Generation, NodeId, ReplicaId, Revision};
+use orca_model::report::replica::{Engine, Exit, ExitReason, HostFacts, Phase, ReplicaUsage};
+use orca_model::report::traffic::{InFlight, TrafficBaseline};
+use orca_model::resource::{Cpu, Memory};
+use orca_model::spec::Strategy;
+use orca_model::state::{Availability, Evidence, NodeRole, Outcome, Receipt, Window};
+use orca_model::status::{
+    NodeCondition, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
+};
+use orca_model::time::Timestamp;
+
+/// 2026-01-31T14:02:11Z.
+pub const NOW: Timestamp = Timestamp(1_769_868_131_000);
+
+/// So many seconds ago.
+pub fn at(seconds: u64) -> Timestamp {
+    Timestamp(NOW.0 - 1000 * seconds)
+}
+
+/// In the only zone that every machine has.
+pub fn date(at: Timestamp) -> String {
+    let seconds = at.0 / 1000 % 86_400;
+    format!("2026-01-31 {:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
+}
+
+pub fn replica(id: u64, node: u64, revision: u64, phase: Phase) -> ReplicaStatus {
+    ReplicaStatus {
+        id: ReplicaId(id),
+        node: NodeId(node),
+        node_name: format!("n{node}"),
+        revision: Revision(revision),
+        phase,
+        leaving: false,
+        since: at(700),
+        placed: at(702),
+        address: Some("172.18.0.4:8080".parse().unwrap()),
+        restarts: 0,
+        failures: 0,
+        last_exit: None,
+        trouble: None,
+        usage: ReplicaUsage { memory: Memory(48 << 20), cpu: Cpu(120) },
+        in_flight: InFlight::default(),
+        pulled: None,
+        pulling: None,
+        unasked: None,
+        ready_after_ms: None,
+        once: false,
+    }
+}
+
+pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaStatus>) -> ServiceStatus {
+    let ready = replicas.iter().filter(|replica| replica.phase == Phase::Ready && !replica.leaving).count();
+    ServiceStatus {
+        name: name.parse().unwrap(),
+        state: ServiceState::Running,
+        source: source.to_owned(),
+        module: false,
+        job: false,
+        revision: Revision(revision),
+        digest: None,
+        strategy: Strategy::Rolling,
+        wanted: u32::try_from(replicas.len()).unwrap(),
+        ready: u32::try_from(ready).unwrap(),
+        replicas,
+        routes: Vec::new(),
+        https_routes: Vec::new(),
+        ports: BTreeMap::new(),
+        schedules: BTreeMap::new(),
+        rollout: None,
+        waiting: Vec::new(),
+        pinned_by: Vec::new(),
+        outdated_secrets: Vec::new(),
+        backups: Vec::new(),
+        why: None,
+        recent: Window::default(),
+        last_receipt: None,
+    }
+}
+
+pub fn window(requests: u64, errors: u64) -> Window {
+    Window { from: at(60), to: NOW, requests, errors, p99_us: Some(41_000), ..Window::default() }
+}
+
+fn node(id: u64, condition: NodeCondition) -> NodeStatus {
+    NodeStatus {
+        id: NodeId(id),
+        name: format!("n{id}"),
+        address: format!("10.0.0.{id}:6880"),
+        role: NodeRole::Server,
+        duty: Availability::Serve,
+        votes: true,
+        leads: id == 1,
+        condition,
+        restarting: false,
+        last_heard: Some(at(if condition == NodeCondition::Alive { 0 } else { 12 })),
+        replicas: 4,
+        keeps: Vec::new(),
+        cluster_version: Default::default(),
+        facts: Some(HostFacts {
+            cpu: Cpu(8_000),
+            memory: Memory(16 << 30),
+            memory_available: Memory(9 << 30),
+            disk_available: Memory(120 << 30),
+            containers: Engine::Ready { version: "29.1".to_owned() },
+            version: "0.1.0".to_owned(),
+            labels: BTreeMap::from([("zone".to_owned(), format!("eu-{id}"))]),
+            ..HostFacts::default()
+        }),
+    }
+}
+
+fn status(nodes: Vec<NodeStatus>, services: Vec<ServiceStatus>) -> Box<Status> {
+    Box::new(Status {
+        cluster: "main".to_owned(),
+        cluster_id: "0".repeat(32),
+        generation: Generation(4182),
+        at: NOW,
+        nodes,
+        services,
+    })
+}
+
+/// A shop: an API that is asked, a web page that is being updated, and a worker that crashes.
+pub fn shop() -> Box<Status> {
+    let mut api = service(
+        "shop/api",
+        "docker.io/myorg/api:1.4.3",
+        5,
+        (1..=3).map(|id| replica(id, id, 5, Phase::Ready)).collect(),
+    );
+    api.recent = window(744, 2);
+    api.last_receipt = Some(Receipt {
+        revision: Revision(5),
+        from: Some(Revision(4)),
+        outcome: Outcome::Done,
+        started: Timestamp(at(600).0 - 11_600),
+        ended: at(600),
+        replaced: 3,
+        before: window(700, 0),
+        during: window(48_211, 0),
+        after: None,
+        failure: None,
+        gap_ms: None,
+        tally: TrafficBaseline::default(),
+    });
+    let mut crashing = replica(9, 1, 2, Phase::BackOff);
+    crashing.restarts = 4;
+    crashing.failures = 4;
+    crashing.usage = ReplicaUsage::default();
+    crashing.address = None;
+    crashing.since = at(12);
+    crashing.last_exit = Some(Exit {
+        at: at(12),
+        code: 1,
+        out_of_memory: false,
+        after_ms: 300,
+        last_lines: vec!["no DATABASE_URL".to_owned()],
+        ending: ExitReason::Own,
+    });
+    let mut worker = service("shop/worker", "myorg/worker:2", 2, vec![crashing]);
+    worker.state = ServiceState::CrashLooping;
+    worker.why = Some(Diagnosis {
+        code: Code::CrashLooping,
+        cause: "it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)".to_owned(),
+        evidence: vec![Evidence::Printed("no DATABASE_URL".to_owned())],
+        fix: Some("read its last lines for the reason; more with `orca logs shop/worker`".to_owned()),
+        replica: Some(ReplicaId(9)),
+    });
+    let mut old = replica(4, 2, 1, Phase::Ready);
+    old.leaving = true;
+    let starting = replica(6, 3, 2, Phase::Starting);
+    let mut web = service("shop/web", "./web.wasm", 2, vec![old, replica(5, 1, 2, Phase::Ready), starting]);
+    web.state = ServiceState::Updating;
+    web.wanted = 2;
+    web.rollout = Some(RolloutStatus {
+        to: Revision(2),
+        from: Some(Revision(1)),
+        started: at(4),
+        back: false,
+        because: None,
+        ready_timeout_secs: 120,
+    });
+    let nodes = vec![node(1, NodeCondition::Alive), node(2, NodeCondition::Suspect), node(3, NodeCondition::Alive)];
+    let blog = service("blog/front", "ghcr.io/org/blog@sha256:0123456789abcdef0123", 1, Vec::new());
+    status(nodes, vec![blog, api, web, worker])
+}
+
+/// So many services with so many replicas each, on 20 nodes.
+pub fn large(services: u64, replicas: u64) -> Box<Status> {
+    let one = |at: u64| {
+        let own = (0..replicas).map(|of| replica(at * replicas + of, of % 20 + 1, 3, Phase::Ready)).collect();
+        let mut one = service(&format!("project-{}/service-{at:03}", at % 25), "ghcr.io/org/service:1.4.2", 3, own);
+        one.recent = window(at * 7 % 1_000, at % 3);
+        one
+    };
+    let mut all: Vec<ServiceStatus> = (0..services).map(one).collect();
+    all.sort_by(|one, other| one.name.cmp(&other.name));
+    status((1..=20).map(|id| node(id, NodeCondition::Alive)).collect(), all)
+}
+
+pub fn event(index: u64, kind: EventKind, service: Option<&str>, text: &str) -> Event {
+    let alice = Actor::Token { id: "abcd2345".to_owned(), name: "alice".to_owned() };
+    Event {
+        index: (index, 0),
+        at: at(100 - index),
+        actor: if kind == EventKind::Deployed { alice } else { Actor::Orca },
+        source: None,
+        kind,
+        service: service.map(|name| name.parse().unwrap()),
+        replica: None,
+        text: text.to_owned(),
+    }
+}

@@ -1,0 +1,59 @@
+//! The Wasm runtime: runs components that serve requests inside this process, without a socket.
+//!
+//! A component is compiled once in a separate process ([`compile`]) and cached on disk as machine code. Each request
+//! gets a new instance from a pool, which takes microseconds; for a fast module it is created in advance ([`spare`]).
+//! No state leaks between requests, and a module that loops, traps or exhausts its memory fails only its own request.
+//! Three mechanisms enforce this:
+//!
+//! - **Time.** A ticker increments the engine's epoch every 2 ms. A running instance then yields, or is stopped if its
+//!   deadline has passed. Host calls have the same deadline. Guest code runs on a dedicated [`runtime`], except that
+//!   the calling proxy thread runs the first time slice of a fast module ([`pace`]).
+//! - **Memory.** All linear memory counts against the instance's limit and against the node's shared [`budget`].
+//! - **Access.** An instance can use only the capabilities in [`guest`], and [`outbound`] restricts its requests.
+//!
+//! The agent starts and stops replicas, and the proxy handles failed calls.
+
+mod budget;
+mod cache;
+mod compile;
+mod config;
+mod engine;
+mod failure;
+mod guest;
+mod inspect;
+mod keyed;
+pub mod module_files;
+pub mod module_log;
+mod outbound;
+mod pace;
+mod replica;
+mod replicas;
+mod spare;
+
+use std::io;
+use std::num::NonZero;
+
+pub use self::cache::module_digest;
+pub use self::compile::{ARGUMENT as COMPILER_ARGUMENT, CompileError, Compiler, work as compile_modules};
+pub use self::engine::{Component, Engine, EngineError, LoadError};
+pub use self::failure::CallError;
+pub use self::inspect::{InvalidModule, not_a_component};
+pub use self::keyed::KeyedLock;
+pub use self::replica::{Module, ReplicaConfig};
+pub use self::replicas::Replicas;
+
+/// A runtime for modules: so many threads, one for each core that the node may use, each of which looks for news between any two turns of the instances.
+pub fn runtime(threads: NonZero<usize>) -> io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads.get())
+        .thread_name("module")
+        // Turns are up to a tick long. At tokio's usual 61 turns between two looks at timers and sockets, a few
+        // looping instances would keep the others waiting for most of a second.
+        .event_interval(1)
+        .global_queue_interval(1)
+        .enable_all()
+        .build()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,517 @@
+//! Outbound requests of modules. A module can reach the services of its project by name, and the hosts that its service
+//! lists. All other requests are refused before any DNS lookup.
+//!
+//! A listed host is reached only at a public address or in a network of `[policy] allow_outbound`. The connection uses
+//! the address that was checked, so a DNS change cannot bypass the check.
+//!
+//! The data plane ([`Services`]) selects the replica of a service in the same way as for clients. The request is in
+//! flight until its response is read, so a drain waits for it. Other modules are called in this process. Recursive
+//! calls are bounded by `max_concurrent` and by the limit of open requests.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use http::uri::{PathAndQuery, Scheme, Uri};
+use http::{Method, Request, Response};
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+use hyper_util::rt::TokioIo;
+use ipnet::IpNet;
+use orca_dataplane::mesh::Duplex;
+use orca_dataplane::{Attempts, Body, BodyError, ModuleError, ModuleResponse, SelectedReplica, Services, WhenBusy};
+use orca_model::id::{Label, ServiceName};
+use orca_model::network::path;
+use orca_model::network::path::PathProblem;
+use orca_model::spec::outbound::is_permitted;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_rustls::TlsConnector;
+use wasmtime_wasi_http::p2::bindings::http::types::ErrorCode;
+use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
+
+use crate::module_log::{Source, Writer};
+
+/// Requests one replica has under way at once; further ones wait for one to end, until their module's time is up.
+const CONNECTIONS_MAX: usize = 256;
+/// From the first packet to an open connection, unless the module asks for less.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+/// As long as the proxy gives a replica: it is on this network, and there may be another.
+const REPLICA_CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// `[policy] allow_outbound`. All replicas of a node share it, so a change applies to their next requests.
+pub(super) type AllowedNetworks = Arc<RwLock<BTreeSet<IpNet>>>;
+
+/// The outbound rules and state shared by the requests of one replica.
+pub(super) struct Policy {
+    listed: BTreeSet<String>,
+    allowed: AllowedNetworks,
+    project: Label,
+    services: Services,
+    log: Writer,
+    connections: Arc<Semaphore>,
+}
+
+impl Policy {
+    pub(super) fn new(
+        listed: BTreeSet<String>,
+        allowed: AllowedNetworks,
+        project: Label,
+        services: Services,
+        log: Writer,
+    ) -> Policy {
+        Policy { listed, allowed, project, services, log, connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)) }
+    }
+
+    async fn send(&self, request: Request<WasiBody>, options: Option<RequestOptions>) -> Result<Sent, Error> {
+        let target = Target::of(request.uri())?;
+        let options = options.unwrap_or_default();
+        let destination = self.destination(&target).await?;
+        let slot = Arc::clone(&self.connections).acquire_owned().await.expect("the semaphore is never closed");
+        // A service that has no replica for a moment is waited for, as clients wait for it.
+        let hold = match &destination {
+            Destination::Service(service) => self.services.hold(service),
+            Destination::Outside(_) => Duration::ZERO,
+        };
+        let connect_time_max = CONNECT_TIME_MAX + hold;
+        let connect_time = options.connect_timeout.unwrap_or(connect_time_max).min(connect_time_max);
+        let is_head = request.method() == Method::HEAD;
+        let mut request = outgoing(request);
+        if let Destination::Service(_) = destination {
+            // As for clients: what a service is asked for has one reading.
+            if let Err(problem) = resolve_path(&mut request) {
+                return Err(self.refuse(&target, &problem.to_string(), Error::HttpRequestUriInvalid));
+            }
+        }
+        let reaching = async {
+            match destination {
+                Destination::Service(service) => {
+                    let (reached, passage) = self.reach(&target, &service, request).await?;
+                    Ok::<_, Error>((reached, Some(passage)))
+                }
+                Destination::Outside(address) => {
+                    let stream = connect(address).await.map_err(Error::Connect)?;
+                    Ok((RoutedRequest::Connected(target.secure(stream).await?, request.into()), None))
+                }
+            }
+        };
+        let (reached, passage) = timeout(connect_time, reaching).await.map_err(|_| Error::ConnectionTimeout)??;
+        let answered = match reached {
+            RoutedRequest::Connected(stream, request) => exchange(stream, *request, &options).await,
+            RoutedRequest::Called(answer) => self.answer(&target, answer, &options).await.map(|response| {
+                // As through a connection, where hyper sees to it.
+                let response = if is_head { response.map(|_| Body::empty()) } else { response };
+                (response, Box::new(async { Ok(()) }) as Drive)
+            }),
+        };
+        if let Some(passage) = &passage {
+            passage.count(answered.as_ref().ok().map(|(response, _)| response.status()));
+        }
+        let (response, drive) = answered?;
+        if let Some(passage) = &passage {
+            passage.succeeded();
+        }
+        let idle = options.between_bytes_timeout;
+        let held = RequestGuard { _slot: slot, _passage: passage };
+        Ok((response.map(|body| ResponseBody { body, idle, clock: None, _held: held }.boxed_unsync()), drive))
+    }
+
+    /// Where a request may go, if anywhere.
+    async fn destination(&self, target: &Target) -> Result<Destination, Error> {
+        // `store`, or `store.shop` with its project.
+        let (service, project) = target.host.split_once('.').unwrap_or((&target.host, self.project.as_str()));
+        let service = Label::new(project).and_then(|project| Ok(ServiceName::new(project, Label::new(service)?)));
+        if let Some(service) = service.ok().filter(|service| self.services.has(service, &self.project)) {
+            return Ok(Destination::Service(service));
+        }
+        if !is_listed(&self.listed, target) {
+            let problem = "it is not a service of this project, and not listed in `outbound`";
+            return Err(self.refuse(target, problem, Error::HttpRequestDenied));
+        }
+        match permitted_address(target, &self.allowed).await {
+            Ok(address) => Ok(Destination::Outside(address)),
+            Err(problem) => Err(self.refuse(target, &problem, Error::DestinationIpProhibited)),
+        }
+    }
+
+    /// Connects to a replica of a service, or calls it if it is a module; another where one takes no request.
+    async fn reach(
+        &self,
+        target: &Target,
+        service: &ServiceName,
+        mut request: Request<Body>,
+    ) -> Result<(RoutedRequest, SelectedReplica), Error> {
+        let began = Instant::now();
+        let mut attempts = Attempts::default();
+        loop {
+            // Before the look: what changes after it is seen.
+            let changed = self.services.changed();
+            let Some(passage) = self.services.choose(service, attempts.avoided()) else {
+                if timeout_at(began + self.services.hold(service), changed).await.is_err() {
+                    let problem = "the service has no ready replica";
+                    return Err(self.refuse(target, problem, Error::DestinationUnavailable));
+                }
+                attempts.next_round();
+                continue;
+            };
+            // Chosen again: there is no other.
+            let is_again = attempts.avoided().contains(&passage.replica());
+            match passage.is_module() {
+                false => {
+                    let connected = timeout(REPLICA_CONNECT_TIME_MAX, passage.connect()).await;
+                    // It has left the tables, or has another address, and somebody else may have got this one. Whatever came
+                    // of it says nothing about those that are there now.
+                    if !passage.still_leads_there() {
+                        continue;
+                    }
+                    let error = match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                        Ok(stream) => {
+                            return Ok((
+                                RoutedRequest::Connected(target.secure(stream).await?, request.into()),
+                                passage,
+                            ));
+                        }
+                        Err(error) => error,
+                    };
+                    passage.refused(&error);
+                    if is_again || attempts.is_last(Attempts::CONNECTS_MAX) {
+                        passage.count(None);
+                        return Err(Error::Connect(error));
+                    }
+                    attempts.avoid(passage.replica());
+                }
+                true if target.tls => {
+                    let problem = "the service is a module; use http:// to call it";
+                    return Err(self.refuse(target, problem, Error::TlsProtocolError));
+                }
+                true => {
+                    let when_busy = attempts.when_busy();
+                    match passage.call(request, when_busy) {
+                        Ok(answer) => return Ok((RoutedRequest::Called(answer), passage)),
+                        Err(_) if when_busy == WhenBusy::Wait => {
+                            let problem = "the module is not loaded on this node";
+                            return Err(self.refuse(target, problem, Error::DestinationUnavailable));
+                        }
+                        Err(given_back) => request = *given_back,
+                    }
+                    attempts.given_back(passage.replica(), is_again);
+                }
+            }
+        }
+    }
+
+    /// What another module answers, when it begins to.
+    async fn answer(
+        &self,
+        target: &Target,
+        answer: ModuleResponse,
+        options: &RequestOptions,
+    ) -> Result<Response<Body>, Error> {
+        let response = in_time(options, answer).await?.map_err(|error| {
+            self.log.line(Source::Orca, &format!("request to {target} failed: {error}"));
+            match error {
+                ModuleError::Busy | ModuleError::NodeMemory => Error::ConnectionLimitReached,
+                ModuleError::Unavailable => Error::DestinationUnavailable,
+                ModuleError::TimedOut => Error::HttpResponseTimeout,
+                ModuleError::Trapped | ModuleError::TooMuchMemory => Error::ConnectionTerminated,
+            }
+        })?;
+        if response.status().is_informational() { Err(Error::HttpProtocolError) } else { Ok(response) }
+    }
+
+    fn refuse(&self, target: &Target, problem: &str, error: Error) -> Error {
+        self.log.line(Source::Orca, &format!("request to {target} refused: {problem}"));
+        error
+    }
+}
+
+enum Destination {
+    Service(ServiceName),
+    /// A permitted address of a listed host.
+    Outside(SocketAddr),
+}
+
+/// Who a request is for, as its module says.
+#[derive(Debug, PartialEq, Eq)]
+struct Target {
+    tls: bool,
+    /// Lower case; an IPv6 address without brackets.
+    host: String,
+    port: u16,
+}
+
+impl Target {
+    fn of(uri: &Uri) -> Result<Target, Error> {
+        let tls = uri.scheme() == Some(&Scheme::HTTPS);
+        let host = uri.host().ok_or(Error::HttpRequestUriInvalid)?;
+        let host = host.trim_start_matches('[').trim_end_matches(']').trim_end_matches('.').to_ascii_lowercase();
+        let port = uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
+        Ok(Target { tls, host, port })
+    }
+
+    async fn secure(&self, stream: Box<dyn Duplex>) -> Result<Box<dyn Duplex>, Error> {
+        if !self.tls {
+            return Ok(stream);
+        }
+        let name = ServerName::try_from(self.host.clone()).map_err(|_| Error::HttpRequestUriInvalid)?;
+        let stream = TlsConnector::from(tls_config()).connect(name, stream).await.map_err(Error::Tls)?;
+        Ok(Box::new(stream))
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Target { tls, host, port } = self;
+        write!(f, "{}://{host}:{port}", if *tls { "https" } else { "http" })
+    }
+}
+
+async fn connect(address: SocketAddr) -> io::Result<Box<dyn Duplex>> {
+    let stream = TcpStream::connect(address).await?;
+    // Requests are written whole; a delay would only be a delay.
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
+}
+
+/// Whether a list such as `api.example.com`, `*.example.com:8443` names the target. An entry without a port means
+/// the usual one of the scheme.
+fn is_listed(list: &BTreeSet<String>, target: &Target) -> bool {
+    let usual = if target.tls { 443 } else { 80 };
+    list.iter().any(|entry| {
+        let (host, port) = match entry.rsplit_once(':') {
+            Some((host, port)) if !host.contains(':') => (host, port.parse().unwrap_or(usual)),
+            _ => (entry.as_str(), usual),
+        };
+        let host_fits = match host.strip_prefix("*.") {
+            // One label or more in front of the dot, as routes have it.
+            Some(suffix) => target.host.strip_suffix(suffix).is_some_and(|rest| rest.len() > 1 && rest.ends_with('.')),
+            None => host == target.host,
+        };
+        host_fits && port == target.port
+    })
+}
+
+async fn permitted_address(target: &Target, allowed: &AllowedNetworks) -> Result<SocketAddr, String> {
+    let mut addresses = tokio::net::lookup_host((target.host.as_str(), target.port))
+        .await
+        .map_err(|error| format!("its name does not resolve ({error})"))?;
+    let allowed = allowed.read().unwrap_or_else(PoisonError::into_inner);
+    addresses.find(|address| is_permitted(&allowed, address.ip())).ok_or_else(|| {
+        "its name does not resolve to a public address; an admin can allow a private network with `[policy] \
+         allow_outbound` in cluster.toml"
+            .to_owned()
+    })
+}
+
+/// The host's own certificate authorities, read once, when the first module needs them.
+fn tls_config() -> Arc<ClientConfig> {
+    static CONFIG: OnceLock<Arc<ClientConfig>> = OnceLock::new();
+    let config = CONFIG.get_or_init(|| {
+        let mut roots = RootCertStore::empty();
+        // What cannot be read is not trusted; without any, each handshake fails and says so.
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .expect("the provider has the cipher suites of TLS 1.2 and 1.3")
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        Arc::new(config)
+    });
+    Arc::clone(config)
+}
+
+/// What moves the connection along while the response is read; it ends when the connection does.
+type Drive = Box<dyn Future<Output = Result<(), Error>> + Send>;
+type Sent = (Response<WasiBody>, Drive);
+
+/// A request whose receiver is found.
+enum RoutedRequest {
+    Connected(Box<dyn Duplex>, Box<Request<Body>>),
+    /// It is asked when this is polled.
+    Called(ModuleResponse),
+}
+
+/// What a request holds until its response is read: one of its replica's connections, and its place in flight at the
+/// service that it goes to.
+struct RequestGuard {
+    _slot: OwnedSemaphorePermit,
+    _passage: Option<SelectedReplica>,
+}
+
+/// The request as it is sent: it asks for a path, not for a whole address as one would of a proxy.
+fn outgoing(mut request: Request<WasiBody>) -> Request<Body> {
+    let path = request.uri().path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/"));
+    *request.uri_mut() = Uri::from(path);
+    request.map(|body| {
+        if body.is_end_stream() {
+            return Body::empty();
+        }
+        Body::stream(body.map_err(|error| BodyError::Module(Box::new(error))))
+    })
+}
+
+/// Puts the path that a request means in the place of the one it has.
+fn resolve_path(request: &mut Request<Body>) -> Result<(), PathProblem> {
+    let uri = request.uri();
+    let Cow::Owned(mut path) = path::resolve(uri.path().as_bytes())? else { return Ok(()) };
+    if let Some(query) = uri.query() {
+        path.push(b'?');
+        path.extend_from_slice(query.as_bytes());
+    }
+    let path = PathAndQuery::from_maybe_shared(Bytes::from(path));
+    *request.uri_mut() = Uri::from(path.expect("taking out segments and escapes of letters leaves a path"));
+    Ok(())
+}
+
+/// A connection per request.
+async fn exchange(
+    stream: Box<dyn Duplex>,
+    request: Request<Body>,
+    options: &RequestOptions,
+) -> Result<(Response<Body>, Drive), Error> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let mut connection = Box::pin(connection);
+    let answer = async {
+        // `connection` has to be polled for the answer to come.
+        let mut answer = std::pin::pin!(sender.send_request(request));
+        let mut ended = false;
+        std::future::poll_fn(|context| {
+            if let Poll::Ready(answer) = answer.as_mut().poll(context) {
+                return Poll::Ready(answer.map_err(Error::from));
+            }
+            if !ended {
+                let result = ready!(connection.as_mut().poll(context));
+                ended = true;
+                result?;
+            }
+            answer.as_mut().poll(context).map_err(Error::from)
+        })
+        .await
+    };
+    let response = in_time(options, answer).await??;
+    Ok((response.map(Body::from), Box::new(async move { connection.await.map_err(Error::from) })))
+}
+
+/// An answer within the time that the module gives it; its own is the limit if it gives none.
+async fn in_time<F: Future>(options: &RequestOptions, answer: F) -> Result<F::Output, Error> {
+    match options.first_byte_timeout {
+        Some(limit) => timeout(limit, answer).await.map_err(|_| Error::ConnectionReadTimeout),
+        None => Ok(answer.await),
+    }
+}
+
+/// A response's body, held to the pace the module asked for.
+struct ResponseBody {
+    body: Body,
+    idle: Option<Duration>,
+    clock: Option<Pin<Box<tokio::time::Sleep>>>,
+    _held: RequestGuard,
+}
+
+impl http_body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
+            self.clock = None;
+            return Poll::Ready(frame.map(|frame| {
+                frame.map_err(|error| match error {
+                    BodyError::Broken(error) => Error::from(error),
+                    BodyError::Replica(_) | BodyError::Module(_) | BodyError::TooLarge => Error::HttpResponseIncomplete,
+                })
+            }));
+        }
+        let Some(idle) = self.idle else { return Poll::Pending };
+        let clock = self.clock.get_or_insert_with(|| Box::pin(tokio::time::sleep(idle)));
+        clock.as_mut().poll(context).map(|()| Some(Err(Error::ConnectionReadTimeout)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// The outbound side of one instance.
+pub(super) struct Outbound(pub(super) Arc<Policy>);
+
+impl WasiHttpHooks for Outbound {
+    fn send_request(
+        &mut self,
+        request: Request<WasiBody>,
+        options: Option<RequestOptions>,
+        _problem: Box<dyn Future<Output = Result<(), Error>> + Send>,
+    ) -> Box<dyn Future<Output = Result<Sent, Error>> + Send> {
+        let policy = Arc::clone(&self.0);
+        Box::new(async move { policy.send(request, options).await })
+    }
+
+    // The three below say the same as the defaults, without a warning in the node's log for each request of a
+    // module to somebody who is away.
+
+    fn p2_error_from_hyper(&mut self, error: &hyper::Error) -> ErrorCode {
+        if error.is_timeout() { ErrorCode::HttpResponseTimeout } else { ErrorCode::HttpProtocolError }
+    }
+
+    fn p2_error_from_connect(&mut self, _: &io::Error) -> ErrorCode {
+        ErrorCode::ConnectionRefused
+    }
+
+    fn p2_error_from_tls(&mut self, _: &io::Error) -> ErrorCode {
+        ErrorCode::TlsProtocolError
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listed_host_is_that_host_at_that_port() {
+        let list = BTreeSet::from(["api.example.com", "*.example.org:8443"].map(str::to_owned));
+        for (url, listed) in [
+            ("https://api.example.com/x", true),
+            ("http://API.example.com./x", true),
+            ("https://api.example.com:8443/", false),
+            ("https://evil-api.example.com/", false),
+            ("https://example.com/", false),
+            ("https://a.example.org:8443/", true),
+            ("https://a.b.example.org:8443/", true),
+            ("https://a.example.org/", false),
+            ("https://example.org:8443/", false),
+            ("https://.example.org:8443/", false),
+            ("https://evilexample.org:8443/", false),
+            ("https://api.example.com@10.0.0.1/", false),
+        ] {
+            let target = Target::of(&url.parse().unwrap()).unwrap();
+            assert_eq!(is_listed(&list, &target), listed, "{url} is {target:?}");
+        }
+    }
+
+    #[test]
+    fn a_service_is_asked_for_the_path_that_is_meant() {
+        let ask = |target: &str| {
+            let mut request = Request::new(Body::empty());
+            *request.uri_mut() = target.parse().unwrap();
+            resolve_path(&mut request).map(|()| request.uri().to_string())
+        };
+        assert_eq!(ask("/a/../b%2e;x?c=/../d").as_deref(), Ok("/b.;x?c=/../d"));
+        assert_eq!(ask("/a//b?x").as_deref(), Ok("/a//b?x"));
+        assert_eq!(ask("/../b"), Err(PathProblem::Climbs));
+        assert_eq!(ask("/a%5cb"), Err(PathProblem::Backslash));
+    }
+}

@@ -1,0 +1,60 @@
+//! The wall clock and the steady clock of this process. Deadlines use the steady clock, which follows the monotonic
+//! clock and is unaffected by changes to the system time. It starts at the wall-clock time, so its values are readable,
+//! and the agent and the control plane share it.
+//!
+//! If the system time was set back before start-up, the steady clock would be behind stored timestamps. It is therefore
+//! [advanced](advance) to the newest one.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use orca_model::time::Timestamp;
+
+struct Anchor {
+    wall: Timestamp,
+    at: Instant,
+}
+
+static ANCHOR: OnceLock<Anchor> = OnceLock::new();
+
+/// Milliseconds that the steady clock was advanced by.
+static ADVANCED: AtomicU64 = AtomicU64::new(0);
+
+/// What the clock of the machine shows; one set before 1970 reads as 1970. For people, certificates, expiries and
+/// schedules.
+pub fn wall() -> Timestamp {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Timestamp::default() + since
+}
+
+/// What deadlines hang on.
+pub fn steady() -> Timestamp {
+    let anchor = ANCHOR.get_or_init(|| Anchor { wall: wall(), at: Instant::now() });
+    Timestamp(anchor.wall.0 + ADVANCED.load(Ordering::Relaxed)) + anchor.at.elapsed()
+}
+
+/// Lets the steady clock go on from there, unless it is past it. For the start, before anything hangs on it.
+pub fn advance(to: Timestamp) {
+    // Two that do so at once, as tests may, advance it a little more than either wanted.
+    let missing = to.since(steady());
+    ADVANCED.fetch_add(u64::try_from(missing.as_millis()).unwrap_or(0), Ordering::Relaxed);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn the_steady_clock_never_goes_back_and_is_advanced_but_once() {
+        let before = steady();
+        let later = before + Duration::from_secs(3_600);
+        advance(later);
+        assert!(steady() >= later);
+        let now = steady();
+        advance(before);
+        assert!(steady() >= now && steady().since(now) < Duration::from_secs(1_800), "it is there already");
+    }
+}

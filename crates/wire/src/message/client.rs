@@ -1,0 +1,927 @@
+//! Messages of the client plane. The HTTP API offers the same requests, and `control/api` implements both.
+//!
+//! Each request has its own stream. Most receive one [`Response`]. [`Request::Watch`], [`Request::Logs`],
+//! [`Request::Events`] and [`Request::Exec`] receive a stream of their own message type, or [`Response::Refused`].
+
+use std::collections::BTreeMap;
+
+use orca_model::command::Refusal;
+use orca_model::command::put::PutOutcome;
+use orca_model::diagnosis::Diagnosis;
+use orca_model::diagnosis::answer::{Answer, Claim};
+use orca_model::diagnosis::finding::Finding;
+use orca_model::event::Event;
+use orca_model::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::secret::{Opaque, SealingPublicKey, SecretName, TokenId};
+use orca_model::spec::{Project, Service, Settings, Update};
+use orca_model::state::preview::PreviewParams;
+use orca_model::state::{Availability, NodeRole, Receipt, Role};
+use orca_model::status::attempt::ServiceAttempts;
+use orca_model::status::certificate::CertificateStatus;
+use orca_model::status::moves::{MovePlan, MoveStatus};
+use orca_model::status::rebalance::Rebalance;
+use orca_model::status::volume::ListedVolume;
+use orca_model::status::{NodeStatus, ServiceStatus, Status};
+use orca_model::time::Timestamp;
+use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::repo::{Branch, Repo};
+use orca_model::webhook::{Handled, PushOutcome, WebhookTarget};
+use serde::{Deserialize, Serialize};
+
+use super::agent::Size;
+use super::backup::BackupList;
+use super::volume::{RestoreTarget, VolumeRequest};
+use crate::identity::Issued;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// What a deploy would do.
+    Plan(Deploy),
+    Deploy(Deploy),
+    /// Which of these modules the cluster lacks, by hex SHA-256.
+    MissingModules {
+        digests: Vec<String>,
+    },
+    /// Followed by `size` raw bytes.
+    PutModule {
+        digest: String,
+        size: u64,
+    },
+    /// What setting these would change.
+    PlanSettings(Settings),
+    SetSettings(Settings),
+    Status {
+        service: Option<ServiceName>,
+    },
+    /// [`Progress`] whenever something about these services changes, until the stream is closed. If none is named: about any,
+    /// also those that come later.
+    Watch {
+        services: Vec<ServiceName>,
+        /// Only what has changed is to be told after the first time, and only services of which something is different.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        changes: bool,
+    },
+    Why {
+        service: ServiceName,
+    },
+    History {
+        service: ServiceName,
+    },
+    Nodes,
+    Events(EventsQuery),
+    Logs(LogsQuery),
+    Exec(Exec),
+    /// A TCP connection to a replica. The stream is as of [`Request::Exec`], and ends when the replica ends it.
+    Connect(Connect),
+    Scale {
+        service: ServiceName,
+        replicas: u32,
+    },
+    Stop {
+        service: ServiceName,
+    },
+    Start {
+        service: ServiceName,
+    },
+    Restart {
+        service: ServiceName,
+    },
+    /// As restart, with the image asked for anew.
+    Redeploy {
+        service: ServiceName,
+    },
+    Remove {
+        service: ServiceName,
+        volumes: bool,
+    },
+    /// A job; with `command`, that in a container of its own, with the image and the settings of the service.
+    RunOnce {
+        service: ServiceName,
+        command: Vec<String>,
+        /// The client will send [`Request::Attach`]. A cluster of version 1 ignores this; the attempt's status shows
+        /// whether it took effect.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        attach: bool,
+    },
+    /// The output of an attempt, from its first byte. See [`AttachOutput`](super::agent::AttachOutput).
+    Attach {
+        service: ServiceName,
+        attempt: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        resume: Option<Resume>,
+    },
+    /// End it before its end.
+    StopAttempt {
+        service: ServiceName,
+        attempt: u64,
+    },
+    /// What runs once, of this service or of all.
+    Attempts {
+        service: Option<ServiceName>,
+    },
+    Promote {
+        service: ServiceName,
+    },
+    Rollback {
+        service: ServiceName,
+        to: Option<Revision>,
+    },
+    SetSecrets {
+        secrets: Vec<SetSecret>,
+    },
+    /// A value that is not UTF-8.
+    SetBinarySecret {
+        name: SecretName,
+        value: Opaque,
+    },
+    ListSecrets {
+        project: Option<Label>,
+    },
+    RemoveSecret {
+        name: SecretName,
+    },
+    /// Seal a scope's secrets anew under a new data key.
+    RotateSecrets {
+        project: Option<Label>,
+    },
+    CreateToken(CreateToken),
+    ListTokens,
+    RevokeToken {
+        id: TokenId,
+    },
+    /// A machine asks to become a node. What it shows at the handshake is a join token, which allows nothing else.
+    Join(Box<Join>),
+    /// A token that lets one machine become a node.
+    CreateJoinToken {
+        role: Option<NodeRole>,
+        expires: Timestamp,
+    },
+    /// By its name or number: take replicas, give them up, or give them up and leave.
+    SetNodeDuty {
+        node: String,
+        duty: Availability,
+    },
+    /// The moves that would even out the nodes' load.
+    PlanRebalance,
+    /// Start these moves; refused unless they are the present plan.
+    Rebalance {
+        targets: BTreeMap<ReplicaId, NodeId>,
+    },
+    /// The progress of the last rebalance.
+    Moves,
+    /// Whether the kernel of a node may balance exposed ports. The node keeps to it until it is told otherwise.
+    TurnDataPlane {
+        node: String,
+        on: bool,
+    },
+    /// Shut a node out at once, whatever runs on it.
+    RemoveNode {
+        node: String,
+    },
+    /// The cluster's state as one file: answered by [`Response::Snapshot`], then that many raw bytes.
+    SaveSnapshot,
+    /// The same as it was when it was backed up: the newest backup, or the one whose ID begins so.
+    ReadStateBackup {
+        backup: Option<String>,
+    },
+    /// The certificates of the edge.
+    Certificates,
+    /// Order a host's certificate now; without one, all whose last order failed.
+    RetryCertificates {
+        host: Option<String>,
+    },
+    /// A push to a repository is to change what runs.
+    AddWebhook(Box<NewWebhook>),
+    ListWebhooks,
+    /// By its name or id.
+    RemoveWebhook {
+        webhook: String,
+    },
+    /// What a push would do now; with `deploy`, do it.
+    TestWebhook {
+        webhook: String,
+        deploy: bool,
+    },
+    /// Where new versions of Orca are looked for.
+    UpdateSource,
+    /// Preview environments.
+    Previews,
+    /// Create one, or make it anew and renew its time.
+    PutPreview(PreviewRequest),
+    /// By the name of its project.
+    RemovePreview {
+        project: Label,
+    },
+    /// Send a test message to everybody who gets events. Answered by [`Response::Doctor`].
+    TestNotify,
+    Whoami,
+    /// What the server can tell of its own health, for `orca doctor`.
+    Doctor,
+    /// What a service's present revision says.
+    Spec {
+        service: ServiceName,
+    },
+    /// A question in the asker's own words.
+    Ask(Box<Ask>),
+    /// A service.toml for what somebody describes.
+    Generate(Generate),
+    Volume(VolumeRequest),
+    /// What there is of backups.
+    Backups,
+    /// Answered by [`BackupStep`](super::backup::BackupStep)s, as are the next two. All go on without the client.
+    CreateBackup {
+        service: Option<ServiceName>,
+        /// Volumes to skip, as `VOLUME` or `PROJECT/VOLUME`.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        exclude: Vec<String>,
+    },
+    /// Put a backup in the place of a service's volumes: the newest, or the one whose ID begins so.
+    RestoreBackup {
+        service: ServiceName,
+        snapshot: Option<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        target: Option<RestoreTarget>,
+    },
+    /// Restore the newest backups on trial.
+    DrillBackups {
+        service: Option<ServiceName>,
+    },
+    /// What opens the repository; with `set`, that from now on.
+    BackupKey {
+        set: Option<Opaque>,
+    },
+}
+
+impl Request {
+    /// Whether it is about the server that is asked, and not about the cluster.
+    pub fn is_local(&self) -> bool {
+        matches!(self, Request::Whoami | Request::Doctor)
+    }
+
+    /// Whether it would be wrong to make it twice because the first answer was lost.
+    pub fn may_change(&self) -> bool {
+        matches!(self.effect(), Effect::Changes | Effect::Runs)
+    }
+
+    /// Whether the answer is a stream that lasts as long as the client listens.
+    pub fn is_lasting(&self) -> bool {
+        matches!(self.effect(), Effect::Follows | Effect::Runs)
+    }
+
+    fn effect(&self) -> Effect {
+        match self {
+            Request::Plan(_)
+            | Request::MissingModules { .. }
+            | Request::PlanSettings(_)
+            | Request::Status { .. }
+            | Request::Why { .. }
+            | Request::History { .. }
+            | Request::Attempts { .. }
+            | Request::Nodes
+            | Request::PlanRebalance
+            | Request::Volume(VolumeRequest::List | VolumeRequest::PlanMove { .. })
+            | Request::Moves
+            | Request::ListSecrets { .. }
+            | Request::ListTokens
+            | Request::SaveSnapshot
+            | Request::ReadStateBackup { .. }
+            | Request::Certificates
+            | Request::ListWebhooks
+            | Request::TestWebhook { deploy: false, .. }
+            | Request::UpdateSource
+            | Request::Previews
+            | Request::Whoami
+            | Request::Doctor
+            | Request::Spec { .. }
+            | Request::Ask(_)
+            | Request::Generate(_)
+            | Request::Backups => Effect::Reads,
+            Request::Watch { .. } | Request::Events(_) | Request::Logs(_) | Request::Attach { .. } => Effect::Follows,
+            Request::Exec(_)
+            | Request::Connect(_)
+            | Request::Volume(VolumeRequest::Move { .. })
+            | Request::CreateBackup { .. }
+            | Request::RestoreBackup { .. }
+            | Request::DrillBackups { .. } => Effect::Runs,
+            Request::Deploy(_)
+            | Request::PutModule { .. }
+            | Request::SetSettings(_)
+            | Request::Scale { .. }
+            | Request::Stop { .. }
+            | Request::Start { .. }
+            | Request::Restart { .. }
+            | Request::Redeploy { .. }
+            | Request::Remove { .. }
+            | Request::RunOnce { .. }
+            | Request::StopAttempt { .. }
+            | Request::Promote { .. }
+            | Request::Rollback { .. }
+            | Request::SetSecrets { .. }
+            | Request::SetBinarySecret { .. }
+            | Request::RemoveSecret { .. }
+            | Request::RotateSecrets { .. }
+            | Request::CreateToken(_)
+            | Request::RevokeToken { .. }
+            | Request::Join(_)
+            | Request::CreateJoinToken { .. }
+            | Request::SetNodeDuty { .. }
+            | Request::Rebalance { .. }
+            | Request::Volume(VolumeRequest::Remove(_))
+            | Request::TurnDataPlane { .. }
+            | Request::RemoveNode { .. }
+            | Request::AddWebhook(_)
+            | Request::RemoveWebhook { .. }
+            | Request::TestWebhook { deploy: true, .. }
+            | Request::RetryCertificates { .. }
+            | Request::PutPreview(_)
+            | Request::RemovePreview { .. }
+            | Request::BackupKey { .. }
+            | Request::TestNotify => Effect::Changes,
+        }
+    }
+}
+
+/// What a request does.
+enum Effect {
+    /// Looks, and has one answer.
+    Reads,
+    /// Looks for as long as the client listens.
+    Follows,
+    /// Runs something, and tells of it for as long as the client listens.
+    Runs,
+    Changes,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Deploy {
+    pub project: Project,
+    /// Only these of its services; empty means all.
+    pub only: Vec<Label>,
+    pub prune: bool,
+    /// Take the place of a rollout that runs.
+    pub replace: bool,
+    pub if_generation: Option<Generation>,
+    /// What the cluster's settings are to be, for these services already.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<Settings>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PreviewRequest {
+    #[serde(flatten)]
+    pub wish: PreviewParams,
+    /// Values for the preview alone. Their names have no scope.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<SetSecret>,
+    /// Secrets that are inherited even if they connect the preview to the original's data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inherit: Vec<String>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct SetSecret {
+    pub name: SecretName,
+    /// Plaintext, on its way from the CLI to the vault.
+    pub value: String,
+}
+
+impl std::fmt::Debug for SetSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SetSecret").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct EventsQuery {
+    pub service: Option<ServiceName>,
+    pub project: Option<Label>,
+    pub since: Option<Timestamp>,
+    /// Only this many, from the end.
+    pub last: Option<u32>,
+    pub follow: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LogsQuery {
+    pub service: ServiceName,
+    pub replica: Option<ReplicaId>,
+    pub since: Option<Timestamp>,
+    pub tail: Option<u32>,
+    pub follow: bool,
+    /// Only lines that contain this.
+    pub grep: Option<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Exec {
+    pub service: ServiceName,
+    pub replica: Option<ReplicaId>,
+    pub command: Vec<String>,
+    pub terminal: Option<Size>,
+    pub stdin: bool,
+}
+
+/// Where the output of an attempt continues after a lost connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resume {
+    /// The state no longer has the node of an attempt that has finished.
+    pub node: NodeId,
+    /// The bytes received so far, of both streams together.
+    pub offset: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Connect {
+    pub service: ServiceName,
+    pub replica: Option<ReplicaId>,
+    /// On which the container listens; any, not only the service's.
+    pub port: u16,
+}
+
+/// What a machine says of itself that asks to become a node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Join {
+    pub name: String,
+    /// `host:port` at which servers would reach it, if it becomes one. It is tried before the answer.
+    pub address: String,
+    pub role: Option<NodeRole>,
+    /// For its certificate; see [`KeyRequest`](crate::identity::KeyRequest).
+    pub key: Opaque,
+    pub sealing_key: SealingPublicKey,
+    pub version: String,
+    /// What its clock shows.
+    pub clock: Timestamp,
+}
+
+/// What a machine needs to be the node that it has become.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Joined {
+    pub node: NodeId,
+    pub role: NodeRole,
+    pub issued: Issued,
+    /// The cluster's name.
+    pub cluster: String,
+    /// `host:port` of each server, by node.
+    pub servers: BTreeMap<NodeId, String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CreateToken {
+    pub name: String,
+    pub role: Role,
+    pub project: Option<Label>,
+    pub expires: Option<Timestamp>,
+}
+
+/// A webhook to be.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewWebhook {
+    pub repo: Repo,
+    /// What the hook is called; without `infra`, the service that a push redeploys.
+    pub service_name: String,
+    #[serde(default)]
+    pub branch: Branch,
+    /// What the Git host signs its deliveries with; one is made if none is given.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<String>,
+    /// Deploy the projects that are in the repository.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub infra: bool,
+    /// A directory of the repository, in place of its root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    /// The secret with which a private repository is read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credential: Option<SecretName>,
+    /// What pushes may do; a deployer's part unless it is said.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<Role>,
+}
+
+impl std::fmt::Debug for NewWebhook {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NewWebhook").field("repo", &self.repo).field("name", &self.service_name).finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Response {
+    /// Nothing more to say than the generation it led to.
+    Done {
+        generation: Generation,
+    },
+    Unchanged {
+        generation: Generation,
+    },
+    /// `generation` is what the plan was made at, or what the deploy led to.
+    Planned {
+        generation: Generation,
+        outcome: PutOutcome,
+    },
+    Deployed {
+        generation: Generation,
+        outcome: PutOutcome,
+    },
+    Revised {
+        generation: Generation,
+        revision: Revision,
+    },
+    /// The number of the attempt that was asked for.
+    Asked {
+        generation: Generation,
+        attempt: u64,
+    },
+    Attempts {
+        services: Vec<ServiceAttempts>,
+    },
+    MissingModules {
+        digests: Vec<String>,
+    },
+    Status(Box<Status>),
+    Why {
+        service: Box<ServiceStatus>,
+        diagnosis: Option<Diagnosis>,
+    },
+    History {
+        service: ServiceName,
+        revisions: Vec<RevisionInfo>,
+        receipts: Vec<Receipt>,
+    },
+    Nodes {
+        nodes: Vec<NodeStatus>,
+    },
+    RebalancePlan(Box<Rebalance>),
+    Volumes {
+        volumes: Vec<ListedVolume>,
+    },
+    MovePlan(Box<MovePlan>),
+    Moves {
+        moves: Vec<MoveStatus>,
+    },
+    /// How the node serves exposed ports now, in words.
+    DataPlane {
+        how: Option<String>,
+    },
+    Secrets {
+        secrets: Vec<SecretInfo>,
+        /// Those of the settings scope. An older CLI cannot decode their names, and ignores this field.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        settings_secrets: Vec<SecretInfo>,
+    },
+    /// The text is shown this once.
+    Token {
+        id: TokenId,
+        text: String,
+    },
+    Tokens {
+        tokens: Vec<TokenInfo>,
+    },
+    Joined(Box<Joined>),
+    Snapshot {
+        size: u64,
+        /// Where the unseal key is, in words, without which it cannot be restored.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        unseal_key: String,
+        /// When the state was like this, if it comes from a backup.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        at: Option<Timestamp>,
+    },
+    Certificates {
+        certificates: Vec<CertificateStatus>,
+        /// The edge's own authority, PEM, for those who want to trust it.
+        authority: Option<String>,
+        /// The cluster's authority, PEM: it certifies nodes, and with them the HTTP API.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        api_authority: Option<String>,
+    },
+    Whoami {
+        name: String,
+        role: Role,
+        project: Option<Label>,
+        cluster: String,
+        cluster_id: String,
+        version: String,
+        /// `host:port` of each server, for a client to know them all.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        servers: Vec<String>,
+    },
+    UpdateSource {
+        update: Option<Update>,
+    },
+    Previews {
+        previews: Vec<PreviewInfo>,
+    },
+    Previewed {
+        generation: Generation,
+        preview: PreviewInfo,
+        outcome: PutOutcome,
+        /// How it differs from its original.
+        notes: Vec<String>,
+        #[serde(default)]
+        inherited_secrets: Vec<SecretName>,
+    },
+    Doctor {
+        findings: Vec<Finding>,
+    },
+    /// Where the Git host is to send its deliveries. The secret is told only if it was made here, and this once.
+    Webhook {
+        id: TokenId,
+        name: String,
+        url: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        secret: Option<String>,
+    },
+    Webhooks {
+        webhooks: Vec<WebhookInfo>,
+    },
+    WebhookTested {
+        /// What the branch has; absent for a hook that reads no repository.
+        commit: Option<Commit>,
+        /// One line for each thing that a push would change, and for what stands in the way.
+        would: Vec<String>,
+    },
+    Spec {
+        service: ServiceName,
+        revision: Revision,
+        spec: Box<Service>,
+    },
+    Answered(Box<Answered>),
+    Generated(Generated),
+    Backups(Box<BackupList>),
+    BackupKey {
+        repository: Option<String>,
+        /// Absent until there is one.
+        key: Option<String>,
+    },
+    Refused(Refused),
+}
+
+/// Without a question: what is wrong now?
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Ask {
+    #[serde(default)]
+    pub question: String,
+    /// What was answered before, if this goes on from there: it rests on the same evidence.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before: Option<Conversation>,
+    /// Leave the model out, also if the settings name one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_model: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Conversation {
+    pub answer: Answer,
+    /// Each question with what the model wrote, oldest first.
+    pub turns: Vec<(String, String)>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Answered {
+    pub answer: Answer,
+    /// What a model wrote about it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prose: Option<Prose>,
+    /// Why it wrote nothing, if the settings name one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model_failed: Option<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Prose {
+    pub model: String,
+    pub claims: Vec<Claim>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Generate {
+    /// What is wanted, in words.
+    pub wanted: String,
+    /// The project that it is for.
+    pub project: Label,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_model: bool,
+}
+
+/// A file that the parser accepts.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Generated {
+    pub file: String,
+    /// What to know about it, and what of the request is not in it.
+    pub notes: Vec<String>,
+    /// The model that wrote it; absent if it is made of templates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<String>,
+    /// Why the model that the settings name did not write it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model_failed: Option<String>,
+}
+
+/// Why a request was not done, with what the CLI needs for its exit code.
+#[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct Refused {
+    pub reason: Reason,
+    /// Names the thing and the cause.
+    pub message: String,
+    /// The next step.
+    pub hint: Option<String>,
+    /// Each part of the files that conflicts with the cluster, for a client that has the files and can point into them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unfit: Vec<Refusal>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    Invalid,
+    Unauthorised,
+    NotFound,
+    Conflict,
+    /// Nobody leads, or no majority answers: nothing can be changed now.
+    NoQuorum,
+    /// It may still happen.
+    TimedOut,
+    Failed,
+}
+
+/// Sent on a watch: at once, and whenever it differs from what was sent last.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Progress {
+    pub generation: Generation,
+    pub at: Timestamp,
+    /// In the order asked; a service that is gone is absent.
+    pub services: Vec<ServiceStatus>,
+    /// Events about these services since the last progress.
+    pub events: Vec<Event>,
+    /// Present where only changes are told: a service that is absent is as it was, unless it is one of these.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gone: Option<Vec<ServiceName>>,
+}
+
+impl Progress {
+    /// The whole, from the whole before and what has come since.
+    pub fn after(self, before: Option<Progress>) -> Progress {
+        let (Some(gone), Some(before)) = (&self.gone, before) else { return Progress { gone: None, ..self } };
+        let is_gone = |name: &ServiceName| gone.contains(name);
+        let mut changed: BTreeMap<ServiceName, ServiceStatus> =
+            self.services.into_iter().map(|service| (service.name.clone(), service)).collect();
+        let known = before.services.into_iter().filter(|service| !is_gone(&service.name));
+        let mut services: Vec<ServiceStatus> =
+            known.map(|service| changed.remove(&service.name).unwrap_or(service)).collect();
+        services.extend(changed.into_values());
+        Progress { services, gone: None, ..self }
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RevisionInfo {
+    pub revision: Revision,
+    pub at: Timestamp,
+    pub by: String,
+    pub note: String,
+    pub source: String,
+    pub digest: Option<String>,
+    pub replicas: u32,
+    pub is_target: bool,
+    pub is_settled: bool,
+    /// The earlier revision from which it differs at most in the number of replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rescale_of: Option<Revision>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SecretInfo {
+    pub name: SecretName,
+    pub version: u32,
+    pub at: Timestamp,
+    pub by: String,
+    /// Services whose present specification refers to it.
+    pub used_by: Vec<ServiceName>,
+    /// What else refers to it: tables of `cluster.toml`, such as `[ai]`, and webhooks.
+    #[serde(default)]
+    pub settings: Vec<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct TokenInfo {
+    pub id: TokenId,
+    pub name: String,
+    pub role: Role,
+    pub project: Option<Label>,
+    pub created: Timestamp,
+    pub expires: Option<Timestamp>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct WebhookInfo {
+    pub id: TokenId,
+    pub name: String,
+    pub repo: Repo,
+    pub branch: Branch,
+    pub target: WebhookTarget,
+    /// Absent where the repository is polled.
+    pub url: Option<String>,
+    pub role: Role,
+    pub project: Option<Label>,
+    pub created: Timestamp,
+    pub by: String,
+    /// A push is being carried out, or waits until the repository can be read.
+    pub busy: bool,
+    pub last: Option<Handled>,
+}
+
+impl WebhookInfo {
+    /// Whether a push is being carried out, and nothing that came of it is known.
+    pub fn is_underway(&self) -> bool {
+        let is_unread = |last: &Handled| last.ending == PushOutcome::Failed && last.commit.is_none();
+        let waits = matches!(self.target, WebhookTarget::Infra { .. }) && self.last.as_ref().is_some_and(is_unread);
+        self.busy && !waits
+    }
+
+    /// What a push to its repository does, in words.
+    pub fn does(&self) -> String {
+        match &self.target {
+            WebhookTarget::Infra { path: None } => "deploys its projects".to_owned(),
+            WebhookTarget::Infra { path: Some(path) } => format!("deploys the projects in {path}"),
+            WebhookTarget::Redeploy(service) => format!("redeploys {service}"),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreviewInfo {
+    pub name: Label,
+    pub from: Label,
+    /// What it is called where projects are named.
+    pub project: Label,
+    /// By the clock of the day.
+    pub ends: Timestamp,
+    /// It is being removed.
+    pub ending: bool,
+    /// The domains at which its services are reached.
+    pub hosts: Vec<String>,
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use orca_model::spec::Strategy;
+    use orca_model::state::Window;
+    use orca_model::status::ServiceState;
+
+    use super::*;
+
+    pub(in crate::message) fn service(name: &str, ready: u32) -> ServiceStatus {
+        ServiceStatus {
+            name: name.parse().unwrap(),
+            state: ServiceState::Running,
+            source: String::new(),
+            module: true,
+            job: false,
+            revision: Revision(1),
+            digest: None,
+            strategy: Strategy::Rolling,
+            wanted: 1,
+            ready,
+            replicas: Vec::new(),
+            routes: Vec::new(),
+            https_routes: Vec::new(),
+            ports: BTreeMap::new(),
+            schedules: BTreeMap::new(),
+            backups: Vec::new(),
+            rollout: None,
+            waiting: Vec::new(),
+            pinned_by: Vec::new(),
+            outdated_secrets: Vec::new(),
+            why: None,
+            recent: Window::default(),
+            last_receipt: None,
+        }
+    }
+
+    fn progress(services: &[(&str, u32)], gone: Option<&[&str]>) -> Progress {
+        Progress {
+            generation: Generation(1),
+            at: Timestamp(1),
+            services: services.iter().map(|(name, ready)| service(name, *ready)).collect(),
+            events: Vec::new(),
+            gone: gone.map(|gone| gone.iter().map(|name| name.parse().unwrap()).collect()),
+        }
+    }
+
+    #[test]
+    fn what_changed_is_put_into_what_was_known() {
+        let whole = progress(&[("a/x", 0), ("a/y", 0), ("a/z", 0)], Some(&[])).after(None);
+        assert_eq!(whole, progress(&[("a/x", 0), ("a/y", 0), ("a/z", 0)], None));
+        let whole = progress(&[("a/y", 1), ("a/new", 0)], Some(&["a/z"])).after(Some(whole));
+        assert_eq!(whole, progress(&[("a/x", 0), ("a/y", 1), ("a/new", 0)], None));
+        // A server of before sends all of it each time.
+        assert_eq!(progress(&[("a/y", 2)], None).after(Some(whole)), progress(&[("a/y", 2)], None));
+    }
+}

@@ -1,0 +1,141 @@
+//! Responses for older clients. A client ignores unknown fields, but cannot decode a message that has an unknown enum
+//! variant. The server therefore replaces each newer variant with the closest one that the client knows. Texts are not
+//! changed, so the client still shows the cause and the next step.
+
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::event::{Event, EventKind};
+use orca_model::report::replica::{Cause, ReplicaError};
+use orca_model::report::waiting::Waiting;
+use orca_model::status::ServiceStatus;
+use orca_model::version::ClusterVersion;
+
+use super::client::{Progress, Response};
+
+/// A message that can contain variants of a newer [cluster version](orca_model::version).
+pub trait Downgrade: Sized {
+    /// Replaces the variants that version 1 lacks.
+    fn downgrade_to_v1(&mut self);
+
+    /// The message for a client that supports this version.
+    #[must_use]
+    fn for_client(mut self, version: ClusterVersion) -> Self {
+        if version < ClusterVersion::V2 {
+            self.downgrade_to_v1();
+        }
+        self
+    }
+}
+
+impl Downgrade for Response {
+    fn downgrade_to_v1(&mut self) {
+        if let Response::Status(status) = self {
+            status.services.iter_mut().for_each(Downgrade::downgrade_to_v1);
+        } else if let Response::Why { service, diagnosis } = self {
+            service.downgrade_to_v1();
+            diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v1);
+        }
+    }
+}
+
+impl Downgrade for Progress {
+    fn downgrade_to_v1(&mut self) {
+        self.services.iter_mut().for_each(Downgrade::downgrade_to_v1);
+        self.events.iter_mut().for_each(Downgrade::downgrade_to_v1);
+    }
+}
+
+impl Downgrade for Event {
+    fn downgrade_to_v1(&mut self) {
+        self.kind = match self.kind {
+            EventKind::BackupWarning => EventKind::BackupMade,
+            EventKind::Rebalanced
+            | EventKind::VolumePinned
+            | EventKind::VolumeAdopted
+            | EventKind::VolumeRetained
+            | EventKind::VolumeMoved
+            | EventKind::VolumeRemoved => EventKind::SettingsChanged,
+            EventKind::VolumeMissing | EventKind::VolumeMoveFailed | EventKind::NodeCloned => EventKind::Refused,
+            known => known,
+        };
+    }
+}
+
+impl Downgrade for ServiceStatus {
+    fn downgrade_to_v1(&mut self) {
+        // The diagnosis names the volume.
+        self.waiting.retain(|waiting| !matches!(waiting, Waiting::ForVolume { .. }));
+        for waiting in &mut self.waiting {
+            if let Waiting::ForReady { trouble: Some(trouble), .. } = waiting {
+                trouble.downgrade_to_v1();
+            }
+        }
+        self.replicas.iter_mut().filter_map(|replica| replica.trouble.as_mut()).for_each(Downgrade::downgrade_to_v1);
+        self.why.iter_mut().for_each(Downgrade::downgrade_to_v1);
+    }
+}
+
+impl Downgrade for ReplicaError {
+    fn downgrade_to_v1(&mut self) {
+        if let Cause::VolumeMissing { location } = &self.cause {
+            self.cause = Cause::Refused { reason: format!("{location} is missing") };
+        }
+    }
+}
+
+impl Downgrade for Diagnosis {
+    fn downgrade_to_v1(&mut self) {
+        if self.code == Code::VolumeMissing {
+            self.code = Code::VolumeElsewhere;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::event::Actor;
+    use orca_model::id::{Generation, ReplicaId};
+    use orca_model::time::Timestamp;
+    use orca_model::volume::Location;
+
+    use super::*;
+    use crate::message::client::tests::service;
+
+    #[test]
+    fn only_a_client_of_version_1_gets_no_newer_variant_and_it_keeps_the_texts() {
+        let at = Timestamp(1);
+        let cause = Cause::VolumeMissing { location: Location::Docker("data".to_owned()) };
+        let trouble = Some(ReplicaError { at, cause, retry_at: None });
+        let mut db = service("shop/db", 0);
+        db.waiting = vec![
+            Waiting::ForVolume { volume: "shop/data".parse().unwrap() },
+            Waiting::ForReady { replica: ReplicaId(1), since: at, trouble },
+        ];
+        let cause = "its volume is gone".to_owned();
+        db.why = Some(Diagnosis { code: Code::VolumeMissing, cause, evidence: Vec::new(), fix: None, replica: None });
+        let event = |kind| Event {
+            index: (1, 0),
+            at,
+            actor: Actor::Orca,
+            source: None,
+            kind,
+            service: None,
+            replica: None,
+            text: "text".to_owned(),
+        };
+        let events = [EventKind::VolumeMissing, EventKind::BackupWarning, EventKind::Rebalanced, EventKind::Deployed]
+            .map(event)
+            .to_vec();
+        let why = Response::Why { diagnosis: db.why.clone(), service: Box::new(db.clone()) };
+        let progress = Progress { generation: Generation(1), at, services: vec![db], events, gone: None };
+        assert_eq!(progress.clone().for_client(ClusterVersion::V2), progress);
+
+        let old = progress.for_client(ClusterVersion::V1);
+        let kinds: Vec<EventKind> = old.events.iter().map(|event| event.kind).collect();
+        assert_eq!(kinds, [EventKind::Refused, EventKind::BackupMade, EventKind::SettingsChanged, EventKind::Deployed]);
+        for json in [serde_json::to_string(&old), serde_json::to_string(&why.for_client(ClusterVersion::V1))] {
+            let json = json.unwrap();
+            assert!(["for_volume", "volume_missing", "volume-missing"].iter().all(|it| !json.contains(it)), "{json}");
+            assert!(json.contains("its volume is gone") && json.contains("Docker volume data is missing"), "{json}");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Messages of the mesh plane, which carries connections to replicas on other nodes. Each connection is a stream: the
+//! first message names the destination, the response reports the result, and the rest is a [`Pipe`](crate::Pipe).
+
+use orca_model::id::ReplicaId;
+use serde::{Deserialize, Serialize};
+
+/// A replica of the node that reads this.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Connect {
+    pub replica: ReplicaId,
+    pub carries: Carries,
+    /// Another port of the replica than the one by which it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Carries {
+    /// The bytes of one TCP connection.
+    Stream,
+    /// UDP datagrams, each after its length: two bytes, big-endian.
+    Datagrams,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Connected {
+    Here,
+    /// It is not, or no longer, on this node. Nothing was sent to anybody.
+    Gone,
+    /// It is here and takes no connection.
+    Refused {
+        why: String,
+    },
+}
+
+/// Sent by the node that accepted a connection, on a stream that it opens. Older releases never accept such a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Notice {
+    /// The process is about to exit, usually to restart. It still serves, but streams must not be reused.
+    Draining,
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::codec::{Decoder, Frame, decode, encode};
+
+    proptest! {
+        #[test]
+        fn what_follows_the_header_is_never_taken_for_a_part_of_it(
+            replica in any::<u64>(),
+            is_stream in any::<bool>(),
+            behind in prop::collection::vec(any::<u8>(), 0..100),
+            cut in any::<prop::sample::Index>(),
+        ) {
+            let carries = if is_stream { Carries::Stream } else { Carries::Datagrams };
+            let connect = Connect { replica: ReplicaId(replica), carries, port: None };
+            let mut bytes = BytesMut::new();
+            encode(&connect, &mut bytes).unwrap();
+            let head = bytes.len();
+            bytes.extend_from_slice(&behind);
+
+            let (mut decoder, cut) = (Decoder::default(), cut.index(head));
+            decoder.push(&bytes[..cut]);
+            prop_assert_eq!(decoder.frame(), Ok(None));
+            decoder.push(&bytes[cut..]);
+            let Ok(Some(Frame::Message(message))) = decoder.frame() else { panic!("the header is whole") };
+            prop_assert_eq!(decode::<Connect>(&message), Ok(connect));
+            prop_assert_eq!(decoder.rest(), behind);
+        }
+
+        #[test]
+        fn any_bytes_are_a_header_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+            let _ = decode::<Connect>(&bytes);
+            let _ = decode::<Connected>(&bytes);
+        }
+    }
+}

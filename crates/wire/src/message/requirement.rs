@@ -1,0 +1,95 @@
+//! The cluster version that each client request needs. An older server drops the fields that it does not know and
+//! reports success, so a request is never sent or forwarded to a server that lacks its version. The rules for new
+//! requests and fields are in [`orca_model::version`].
+
+use orca_model::command::requirement::{ATTACH, REBALANCE, VOLUME_COMMANDS, spec};
+use orca_model::spec::Project;
+use orca_model::version::Requirement;
+
+use super::client::{Deploy, Request};
+
+impl Request {
+    /// The cluster version that a server must support to understand this request.
+    pub fn requirement(&self) -> Requirement {
+        match self {
+            Request::Plan(deploy) | Request::Deploy(deploy) => deploy.requirement(),
+            Request::PlanSettings(settings) | Request::SetSettings(settings) => spec::settings(settings),
+            Request::PlanRebalance | Request::Rebalance { targets: _ } | Request::Moves => REBALANCE,
+            Request::Volume(_) | Request::RestoreBackup { service: _, snapshot: _, target: Some(_) } => VOLUME_COMMANDS,
+            Request::Attach { service: _, attempt: _, resume: _ } => ATTACH,
+            Request::SetSecrets { secrets } => {
+                Requirement::all(secrets.iter().map(|secret| spec::secret_scope(&secret.name.scope())))
+            }
+            Request::SetBinarySecret { name: _, value: _ } => orca_model::command::requirement::BINARY_SECRET,
+            Request::RemoveSecret { name } => spec::secret_scope(&name.scope()),
+            Request::PutPreview(request) => {
+                orca_model::command::requirement::preview_secrets(!request.secrets.is_empty())
+            }
+            Request::CreateBackup { service: _, exclude } => {
+                Requirement::when(!exclude.is_empty(), orca_model::version::ClusterVersion::V2, "`--exclude`")
+            }
+            Request::MissingModules { digests: _ }
+            | Request::PutModule { digest: _, size: _ }
+            | Request::Status { service: _ }
+            | Request::Watch { services: _, changes: _ }
+            | Request::Why { service: _ }
+            | Request::History { service: _ }
+            | Request::Nodes
+            | Request::Events(_)
+            | Request::Logs(_)
+            | Request::Exec(_)
+            | Request::Connect(_)
+            | Request::Scale { service: _, replicas: _ }
+            | Request::Stop { service: _ }
+            | Request::Start { service: _ }
+            | Request::Restart { service: _ }
+            | Request::Redeploy { service: _ }
+            | Request::Remove { service: _, volumes: _ }
+            | Request::RunOnce { service: _, command: _, attach: _ }
+            | Request::StopAttempt { service: _, attempt: _ }
+            | Request::Attempts { service: _ }
+            | Request::Promote { service: _ }
+            | Request::Rollback { service: _, to: _ }
+            | Request::ListSecrets { project: _ }
+            | Request::RotateSecrets { project: _ }
+            | Request::CreateToken(_)
+            | Request::ListTokens
+            | Request::RevokeToken { id: _ }
+            | Request::Join(_)
+            | Request::CreateJoinToken { role: _, expires: _ }
+            | Request::SetNodeDuty { node: _, duty: _ }
+            | Request::TurnDataPlane { node: _, on: _ }
+            | Request::RemoveNode { node: _ }
+            | Request::SaveSnapshot
+            | Request::ReadStateBackup { backup: _ }
+            | Request::Certificates
+            | Request::RetryCertificates { host: _ }
+            | Request::AddWebhook(_)
+            | Request::ListWebhooks
+            | Request::RemoveWebhook { webhook: _ }
+            | Request::TestWebhook { webhook: _, deploy: _ }
+            | Request::UpdateSource
+            | Request::Previews
+            | Request::RemovePreview { project: _ }
+            | Request::TestNotify
+            | Request::Whoami
+            | Request::Doctor
+            | Request::Spec { service: _ }
+            | Request::Ask(_)
+            | Request::Generate(_)
+            | Request::Backups
+            | Request::RestoreBackup { service: _, snapshot: _, target: None }
+            | Request::DrillBackups { service: _ }
+            | Request::BackupKey { set: _ } => Requirement::NONE,
+        }
+    }
+}
+
+impl Deploy {
+    /// The cluster version that the services and settings need.
+    pub fn requirement(&self) -> Requirement {
+        let Deploy { project, only: _, prune: _, replace: _, if_generation: _, settings } = self;
+        let Project { name: _, services } = project;
+        Requirement::all(services.values().map(spec::service).chain(settings.iter().map(spec::settings)))
+    }
+}

@@ -1,0 +1,114 @@
+//! Messages about volumes: the requests of clients, and the transfer between two nodes that the leader relays.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::backup::VolumeName;
+use orca_model::command::volume::Deletion;
+use orca_model::desired::DesiredReplica;
+use orca_model::id::{Generation, ServiceName};
+use orca_model::secret::{Opaque, SecretName};
+use orca_model::volume::Location;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeRequest {
+    List,
+    Remove(Deletion),
+    /// Without a node, the server chooses one.
+    PlanMove {
+        volume: VolumeName,
+        to: Option<String>,
+    },
+    /// Answered by [`MoveStep`]s. Closing the stream cancels the move unless its services are stopped already.
+    Move {
+        volume: VolumeName,
+        to: String,
+    },
+}
+
+/// The node on which a backup is restored, if it is not left to the server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RestoreTarget {
+    pub node: String,
+    /// Also if the volumes are on another node that is still a member.
+    pub force: bool,
+}
+
+/// The progress of a move, for the client.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveStep {
+    Note(String),
+    /// In bytes. The total is an estimate, because the services keep writing.
+    Progress {
+        pass: u32,
+        is_final: bool,
+        done: u64,
+        total: u64,
+    },
+    /// The last step.
+    Moved(Moved),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Moved {
+    pub volumes: BTreeSet<VolumeName>,
+    pub from: String,
+    pub to: String,
+    /// The services that were stopped for the final copy, and are starting on the target.
+    pub restarted: BTreeSet<ServiceName>,
+    /// Sent over the network in all passes.
+    pub bytes: u64,
+    /// From the request to stop the services until the request to start them.
+    pub stopped_ms: u64,
+    pub index: Generation,
+}
+
+/// A node's part in a move. Answered by [`TransferReply`]s; a failure is the last one.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TransferRpc {
+    /// Answered by [`TransferReply::Measured`].
+    Measure(Vec<Location>),
+    /// Pulls the images of these replicas, checks their host paths, and finds an unused Docker name for each volume that is
+    /// not in its set. Creates no volume. Answered by [`TransferReply::Prepared`].
+    Prepare {
+        volumes: BTreeMap<VolumeName, BTreeSet<Location>>,
+        replicas: Vec<DesiredReplica>,
+        /// Registry credentials.
+        secrets: BTreeMap<SecretName, Opaque>,
+    },
+    /// For each [`SendPass`] that follows, the node sends the volumes in this order as raw bytes, then
+    /// [`TransferReply::PassDone`].
+    Send(Vec<Location>),
+    /// Creates the volumes. The raw bytes of each pass follow, and are answered by [`TransferReply::PassDone`] when they
+    /// are verified and on disk.
+    Receive(Vec<(VolumeName, Location)>),
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct SendPass {
+    /// No container may use the volumes.
+    pub is_final: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TransferReply {
+    Measured {
+        bytes: u64,
+    },
+    Prepared {
+        locations: BTreeMap<VolumeName, Location>,
+        free_bytes: u64,
+    },
+    /// The bytes of files that this pass has handled so far.
+    Progress {
+        done: u64,
+    },
+    PassDone,
+    Failed {
+        why: String,
+    },
+}

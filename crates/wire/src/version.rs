@@ -1,0 +1,152 @@
+//! Version negotiation. Each connection starts with a hello message in which both sides list their protocol versions.
+//! Nodes of two releases interoperate during an upgrade; incompatible releases close the connection with an error.
+//!
+//! The format of these messages is stable: fields may be added, and unknown fields are ignored, because the receiver
+//! may be much older.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use orca_model::version::ClusterVersion;
+use serde::{Deserialize, Serialize};
+
+/// The newest version of the protocol this program speaks, and the oldest.
+const NEWEST: u32 = 1;
+const OLDEST: u32 = 1;
+
+/// The feature of a server that understands [`Restarting`](crate::message::agent::AgentRequest::Restarting).
+pub const RESTART_NOTICE: &str = "restart-notice";
+
+/// Features that other programs of the same protocol version may lack, besides its cluster versions.
+const FEATURES: &[&str] = &[RESTART_NOTICE];
+
+/// What one side speaks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    /// Of the program, for people.
+    pub software: String,
+    pub oldest: u32,
+    pub newest: u32,
+    #[serde(default)]
+    pub features: BTreeSet<String>,
+}
+
+impl Hello {
+    /// Of this program.
+    pub fn own() -> Hello {
+        Hello {
+            software: format!("orca {}", env!("CARGO_PKG_VERSION")),
+            oldest: OLDEST,
+            newest: NEWEST,
+            features: FEATURES.iter().map(|&name| name.to_owned()).chain(later_versions().map(feature)).collect(),
+        }
+    }
+
+    /// What the two sides have in common. Both compute it, and get the same.
+    pub fn agree(&self, other: &Hello) -> Result<Agreed, Incompatible> {
+        let version = self.newest.min(other.newest);
+        if version < self.oldest.max(other.oldest) {
+            return Err(Incompatible { here: self.clone(), there: other.clone() });
+        }
+        Ok(Agreed { version, features: self.features.intersection(&other.features).cloned().collect() })
+    }
+}
+
+impl fmt::Display for Hello {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (protocol {} to {})", self.software, self.oldest, self.newest)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Agreed {
+    pub version: u32,
+    pub features: BTreeSet<String>,
+}
+
+impl Agreed {
+    /// The newest cluster version that both sides support.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        later_versions().rfind(|version| self.features.contains(&feature(*version))).unwrap_or(ClusterVersion::V1)
+    }
+}
+
+/// The cluster versions that this program supports, without the first: its releases name no feature.
+fn later_versions() -> impl DoubleEndedIterator<Item = ClusterVersion> {
+    (ClusterVersion::V2.0..=ClusterVersion::NEWEST.0).map(ClusterVersion)
+}
+
+fn feature(version: ClusterVersion) -> String {
+    format!("cluster-version-{version}")
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("this is {here}, the peer is {there}, and they have no protocol version in common; update the older one")]
+pub struct Incompatible {
+    pub here: Hello,
+    pub there: Hello,
+}
+
+/// The first message on every connection, from the side that dialed.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Opening {
+    pub hello: Hello,
+    /// Instead of a certificate, on the client plane.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<PresentedToken>,
+}
+
+/// A token without its fingerprint. No `Debug`: the secret is in it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PresentedToken {
+    pub id: String,
+    pub secret: String,
+}
+
+/// The answer to it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct HelloResponse {
+    pub hello: Hello,
+    /// Why the connection will not be served.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refused: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn speaks(oldest: u32, newest: u32, features: &[&str]) -> Hello {
+        let features = features.iter().map(|&name| name.to_owned()).collect();
+        Hello { software: format!("orca 0.{newest}"), oldest, newest, features }
+    }
+
+    #[test]
+    fn the_newest_version_both_know_is_spoken() {
+        let (a, b) = (speaks(1, 3, &["x", "y"]), speaks(2, 5, &["y", "z"]));
+        let agreed = a.agree(&b).unwrap();
+        assert_eq!((agreed.version, agreed.features), (3, BTreeSet::from(["y".to_owned()])));
+        assert_eq!(a.agree(&b), b.agree(&a));
+    }
+
+    #[test]
+    fn releases_too_far_apart_part_and_the_message_names_both() {
+        let text = speaks(1, 2, &[]).agree(&speaks(3, 4, &[])).unwrap_err().to_string();
+        assert!(text.contains("orca 0.2 (protocol 1 to 2)") && text.contains("orca 0.4 (protocol 3 to 4)"), "{text}");
+    }
+
+    #[test]
+    fn the_cluster_version_of_a_connection_is_the_newest_that_both_sides_support() {
+        let with = |other: &Hello| Hello::own().agree(other).unwrap().cluster_version();
+        assert_eq!(with(&speaks(1, 1, &[])), ClusterVersion::V1);
+        assert_eq!(with(&Hello::own()), ClusterVersion::NEWEST);
+        assert_eq!(with(&speaks(1, 1, &["cluster-version-2", "cluster-version-200"])), ClusterVersion::V2);
+    }
+
+    #[test]
+    fn a_hello_from_the_future_is_read() {
+        let text = r#"{"hello":{"software":"orca 9","oldest":1,"newest":9,"mood":"good"},"extra":[]}"#;
+        let opening: Opening = serde_json::from_str(text).unwrap();
+        assert_eq!(Hello::own().agree(&opening.hello).unwrap().version, NEWEST);
+    }
+}
