@@ -285,7 +285,7 @@ impl Session {
             match self.dial(server, &address).await {
                 Ok(connection) => {
                     pause = PAUSE;
-                    info!(%server, address, "connected to a server");
+                    info!(address, "connected to a server");
                     let lost = self.attach(server, &connection, &mut ends).await;
                     self.connected.send_modify(|connected| drop(connected.remove(&server)));
                     self.fence.handle_refusal(&lost);
@@ -293,10 +293,10 @@ impl Session {
                         self.fence.handle_refusal(&chain(&connection.closed().await));
                     }
                     connection.close("the session was closed");
-                    info!(%server, address, reason = lost, "the connection to a server was lost");
+                    info!(address, reason = lost, "the connection to a server was lost");
                 }
                 Err(error) => {
-                    debug!(%server, address, error, "a server is not responding");
+                    debug!(address, error, "a server is not responding");
                     self.fence.handle_refusal(&error);
                     pause = (pause * 2).min(PAUSE_MAX);
                 }

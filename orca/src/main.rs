@@ -3,7 +3,7 @@
 mod cli;
 mod commands;
 mod context;
-pub mod daemon;
+mod daemon;
 mod exit;
 mod files;
 mod log;

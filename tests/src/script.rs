@@ -269,7 +269,8 @@ fn step(world: &mut World, command: &str) -> Option<String> {
         }
         // Each running container of the service writes a row to its data directory.
         "write" => {
-            crate::sim::invariant::data::write(world, &service(rest, world));
+            let name = service(rest, world);
+            world.write_rows(&name);
             return None;
         }
         // The rows that each running container of the service sees.

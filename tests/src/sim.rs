@@ -351,6 +351,11 @@ impl World {
             .map_or(0, |leader| leader.sent().values().map(|(number, _)| number.count).max().unwrap_or(0))
     }
 
+    /// Each running container of the service writes a row.
+    pub fn write_rows(&mut self, service: &ServiceName) {
+        invariant::data::write(self, service);
+    }
+
     /// A person's command, at the leader; whoever asked is told at once.
     pub fn command(&mut self, command: Command) -> Applied {
         self.tell(format!("person: {command:?}").chars().take(300).collect());

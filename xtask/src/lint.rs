@@ -19,7 +19,7 @@ const EXEMPT: [&str; 13] = [
     "bench/mesh.sh",
     "bench/module.sh",
     "bench/proxy.sh",
-    "compose/tests/fixtures/invoices/add-clerk.sh",
+    "crates/compose/tests/fixtures/invoices/add-clerk.sh",
     "install.sh",
     "tests/bed/src/machine.sh",
     "tests/clients",

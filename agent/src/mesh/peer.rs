@@ -167,7 +167,7 @@ impl MeshPeer {
         state.is_dialing = false;
         match dialed {
             Ok(connection) => {
-                info!(node = %self.node, %address, "connected to a peer");
+                info!(%address, "connected to a peer");
                 (state.connection, state.is_silent, state.failed) = (Some(connection.clone()), false, None);
                 // A process that still drains repeats its notice on this connection.
                 state.draining_since = None;
@@ -177,7 +177,7 @@ impl MeshPeer {
                 open.runtime.spawn(watch(Arc::clone(&self), connection));
             }
             Err(why) => {
-                debug!(node = %self.node, %address, why, "a peer is unreachable");
+                debug!(%address, why, "a peer is unreachable");
                 state.failed = Some(FailedAttempt { again: Instant::now() + pause, why, needs_time });
             }
         }
@@ -193,7 +193,7 @@ impl MeshPeer {
     fn drains(&self, connection: &Connection) {
         let mut state = self.state();
         if state.uses(connection) {
-            info!(node = %self.node, "a peer is draining");
+            info!(address = %state.address, "a peer is draining");
             state.lease.revoke();
             state.draining_since = Some(Instant::now());
         }
@@ -215,12 +215,12 @@ impl MeshPeer {
         }
         match (state.is_silent, is_silent) {
             (false, true) => {
-                warn!(node = %self.node, "a peer is not responding; routing requests to other nodes");
+                warn!(address = %state.address, "a peer is not responding; routing requests to other nodes");
                 let why = format!("{} has stopped responding", state.address);
                 state.failed = Some(FailedAttempt { again: Instant::now(), why, needs_time: false });
             }
             (true, false) => {
-                info!(node = %self.node, "a peer is responding again");
+                info!(address = %state.address, "a peer is responding again");
                 state.failed = None;
             }
             _ => {}

@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-use crate::report::traffic::Counters;
-use crate::state::Window;
-
 /// `48,211`.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
@@ -33,19 +30,6 @@ pub fn latency(micros: u64) -> String {
     }
 }
 
-/// Requests a second: `0.3`, `12.4`, `1,204`.
-pub fn rate(window: &Window) -> String {
-    let seconds = window.to.since(window.from).as_secs_f64();
-    let rate = if seconds > 0.0 { window.requests as f64 / seconds } else { 0.0 };
-    if rate > 0.0 && rate < 0.05 {
-        "<0.1".to_owned()
-    } else if rate < 99.95 {
-        format!("{rate:.1}")
-    } else {
-        grouped(rate.round() as u64)
-    }
-}
-
 /// How old something is, coarsely: `45s`, `12m`, `2h`, `3d`.
 pub fn age(span: Duration) -> String {
     match span.as_secs() {
@@ -65,15 +49,6 @@ pub fn short_source(source: &str) -> String {
         Some((name, digest)) if name.contains(':') || digest.len() < 12 => name.to_owned(),
         Some((name, digest)) => format!("{name}@{}", digest.get(..12).unwrap_or(digest)),
         None => source.to_owned(),
-    }
-}
-
-/// `99.93% of 1500 requests succeeded`.
-pub fn succeeded(counters: &Counters) -> String {
-    let (requests, failures) = (counters.requests, counters.failures());
-    match requests {
-        0 => "no requests".to_owned(),
-        _ => format!("{} of {requests} requests succeeded", per_cent(requests - failures, requests)),
     }
 }
 

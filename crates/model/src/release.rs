@@ -8,11 +8,8 @@
 //! The first line identifies the format. Each further line describes one file in the same directory as the list:
 //! version, platform, SHA-256 and name. The caller verifies the list's signature.
 
-use std::cmp::Ordering;
-use std::fmt;
-use std::str::FromStr;
-
-use serde::Serialize;
+pub use semver::Version;
+use serde::{Serialize, Serializer};
 
 /// Longest list that is read. A line has less than 200 bytes.
 pub const LIST_BYTES_MAX: usize = 256 << 10;
@@ -22,41 +19,12 @@ const FILE_START: &str = "orca-";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Release {
+    #[serde(serialize_with = "as_text")]
     pub version: Version,
     /// `x86_64-linux`.
     pub target: String,
     pub sha256: String,
     pub file: String,
-}
-
-/// A Semantic Versioning 2.0 version without build metadata, ordered by its precedence rules.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Version {
-    numbers: [u64; 3],
-    pre: Pre,
-}
-
-/// What stands behind the hyphen of a version that comes before the real one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Pre(Vec<Part>);
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Part {
-    Number(u64),
-    Word(String),
-}
-
-impl Ord for Pre {
-    fn cmp(&self, other: &Pre) -> Ordering {
-        // Nothing behind it is the real one, and the newest of its number.
-        self.0.is_empty().cmp(&other.0.is_empty()).then_with(|| self.0.cmp(&other.0))
-    }
-}
-
-impl PartialOrd for Pre {
-    fn partial_cmp(&self, other: &Pre) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,10 +34,6 @@ pub enum ReleaseError {
     #[error("line {line} of the release list is invalid: {what}")]
     Line { line: usize, what: &'static str },
 }
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a version such as 1.2.3")]
-pub struct VersionError(String);
 
 /// All releases of a list.
 pub fn read(text: &str) -> Result<Vec<Release>, ReleaseError> {
@@ -100,48 +64,12 @@ fn release(line: &str) -> Result<Release, &'static str> {
 
 /// The newest for this kind of machine. What comes before a real version is only for who asks for it.
 pub fn newest<'a>(releases: &'a [Release], target: &str) -> Option<&'a Release> {
-    let fitting = releases.iter().filter(|release| release.target == target && release.version.pre.0.is_empty());
+    let fitting = releases.iter().filter(|release| release.target == target && release.version.pre.is_empty());
     fitting.max_by(|one, other| one.version.cmp(&other.version))
 }
 
-impl FromStr for Version {
-    type Err = VersionError;
-
-    fn from_str(text: &str) -> Result<Version, VersionError> {
-        let wrong = || VersionError(text.to_owned());
-        let (numbers, pre) = text.split_once('-').map_or((text, None), |(numbers, pre)| (numbers, Some(pre)));
-        // Digits only: `parse` alone would take a sign.
-        let number = |part: &str| part.bytes().all(|b| b.is_ascii_digit()).then(|| part.parse().ok()).flatten();
-        let numbers: Vec<Option<u64>> = numbers.split('.').map(number).collect();
-        let &[Some(major), Some(minor), Some(patch)] = numbers.as_slice() else { return Err(wrong()) };
-        let part = |part: &str| {
-            let is_word = !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-            is_word.then(|| number(part).map_or_else(|| Part::Word(part.to_owned()), Part::Number))
-        };
-        let pre: Option<Vec<Part>> = pre.iter().flat_map(|pre| pre.split('.')).map(part).collect();
-        Ok(Version { numbers: [major, minor, patch], pre: Pre(pre.ok_or_else(wrong)?) })
-    }
-}
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [major, minor, patch] = self.numbers;
-        write!(f, "{major}.{minor}.{patch}")?;
-        for (at, part) in self.pre.0.iter().enumerate() {
-            f.write_str(if at == 0 { "-" } else { "." })?;
-            match part {
-                Part::Number(number) => write!(f, "{number}")?,
-                Part::Word(word) => f.write_str(word)?,
-            }
-        }
-        Ok(())
-    }
-}
-
-impl Serialize for Version {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
+fn as_text<S: Serializer>(version: &Version, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(version)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ pub mod backup;
 pub mod certificate;
 pub mod moves;
 pub mod rebalance;
+pub mod traffic;
 pub mod volume;
 
 use std::collections::BTreeMap;

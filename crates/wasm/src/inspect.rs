@@ -259,7 +259,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_file_that_was_cut_is_said_to_be_so_wherever_it_was_cut() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/hello/hello.wasm");
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/hello/hello.wasm");
         let whole = std::fs::read(path).expect("the example");
         for length in (1..whole.len()).step_by(whole.len() / 60) {
             let flaw = foreign(&whole[..length]).unwrap_or_else(|| flaw(&whole[..length], String::new()));

@@ -33,7 +33,7 @@ const REPLICA: ReplicaId = ReplicaId(7);
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn committed(path: &str) -> Bytes {
-    fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path))
+    fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path))
         .expect("a component of this repository")
         .into()
 }

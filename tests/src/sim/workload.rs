@@ -30,7 +30,7 @@ pub fn act(world: &mut World) -> Option<u64> {
         world.connect(service);
     }
     for service in services.iter().filter(|_| world.log.len().is_multiple_of(2)).collect::<Vec<_>>() {
-        super::invariant::data::write(world, service);
+        world.write_rows(service);
     }
     let command = match (world.rng.random_range(0..15), any) {
         (13, Some(service)) => {

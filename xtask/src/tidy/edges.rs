@@ -1,4 +1,4 @@
-//! Which of our crates may know which. An edge that is not here is a change of the design: it is made here first.
+//! The allowed dependencies between our crates. A new one is a design change, and must be added here.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -17,25 +17,29 @@ struct Edges {
     in_tests: &'static [&'static str],
 }
 
-const EDGES: [Edges; 17] = [
-    Edges { of: "orca-cluster", to: &[], in_tests: &[] },
-    Edges { of: "orca-compose", to: &["orca-cluster"], in_tests: &[] },
-    Edges { of: "orca-wire", to: &["orca-cluster"], in_tests: &[] },
-    Edges { of: "orca-dataplane", to: &["orca-cluster", "orca-ebpf"], in_tests: &[] },
+const EDGES: [Edges; 21] = [
+    Edges { of: "orca-model", to: &[], in_tests: &[] },
+    Edges { of: "orca-config", to: &["orca-model"], in_tests: &[] },
+    Edges { of: "orca-cluster", to: &["orca-model"], in_tests: &["orca-config"] },
+    Edges { of: "orca-diagnose", to: &["orca-cluster", "orca-model"], in_tests: &["orca-config"] },
+    Edges { of: "orca-compose", to: &["orca-config", "orca-model"], in_tests: &[] },
+    Edges { of: "orca-wire", to: &["orca-model"], in_tests: &[] },
+    Edges { of: "orca-dataplane", to: &["orca-ebpf", "orca-model"], in_tests: &[] },
+    Edges { of: "orca-wasm", to: &["orca-dataplane", "orca-model", "orca-wire"], in_tests: &["orca-config"] },
     Edges { of: "orca-outbound", to: &[], in_tests: &[] },
-    Edges { of: "orca-files", to: &["orca-cluster"], in_tests: &[] },
-    Edges { of: "orca-backup", to: &["orca-cluster", "orca-outbound"], in_tests: &[] },
-    Edges { of: "orca-tui", to: &["orca-cluster"], in_tests: &[] },
+    Edges { of: "orca-backup", to: &["orca-model", "orca-outbound"], in_tests: &[] },
+    Edges { of: "orca-tui", to: &["orca-model"], in_tests: &[] },
     Edges { of: "orca-ebpf", to: &[], in_tests: &[] },
-    // These two never know each other: what they share is a value of the cluster or a message of the wire.
+    Edges { of: "base2histogram", to: &[], in_tests: &[] },
+    // `control` and `agent` are independent of each other. The types that they share belong in `model` or `wire`.
     Edges {
         of: "orca-control",
-        to: &["orca-cluster", "orca-files", "orca-outbound", "orca-wire"],
+        to: &["orca-cluster", "orca-config", "orca-diagnose", "orca-model", "orca-outbound", "orca-wire"],
         in_tests: &["orca-tests"],
     },
     Edges {
         of: "orca-agent",
-        to: &["orca-backup", "orca-cluster", "orca-dataplane", "orca-outbound", "orca-wire"],
+        to: &["orca-backup", "orca-cluster", "orca-dataplane", "orca-model", "orca-outbound", "orca-wasm", "orca-wire"],
         in_tests: &["orca-tests"],
     },
     Edges {
@@ -45,24 +49,36 @@ const EDGES: [Edges; 17] = [
             "orca-backup",
             "orca-cluster",
             "orca-compose",
+            "orca-config",
             "orca-control",
             "orca-dataplane",
-            "orca-files",
+            "orca-diagnose",
+            "orca-model",
             "orca-outbound",
             "orca-tui",
+            "orca-wasm",
             "orca-wire",
         ],
-        in_tests: &["orca-tests"],
+        in_tests: &[],
     },
     Edges {
         of: "orca-tests",
-        to: &["orca-cluster", "orca-test-bed"],
-        in_tests: &["orca-agent", "orca-control", "orca-dataplane", "orca-wire"],
+        to: &["orca-cluster", "orca-config", "orca-diagnose", "orca-model"],
+        in_tests: &["orca-test-bed", "orca-wire"],
     },
     Edges {
         of: "orca-bench",
-        to: &["orca-agent", "orca-cluster", "orca-dataplane", "orca-wire"],
-        in_tests: &["orca-agent", "orca-cluster", "orca-dataplane", "orca-ebpf", "orca-tui", "orca-wire"],
+        to: &[],
+        in_tests: &[
+            "orca-cluster",
+            "orca-config",
+            "orca-dataplane",
+            "orca-diagnose",
+            "orca-ebpf",
+            "orca-model",
+            "orca-tui",
+            "orca-wasm",
+        ],
     },
     Edges { of: "orca-test-app", to: &[], in_tests: &[] },
     Edges { of: "orca-test-bed", to: &[], in_tests: &[] },

@@ -26,7 +26,6 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use orca_model::command::step::Step;
-use orca_model::human::succeeded;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Phase, ReplicaReport};
 use orca_model::report::waiting::Waiting;
@@ -38,6 +37,7 @@ use orca_model::state::{
     Availability, Baseline, Deployed, Direction, Outcome, Placement, PlacementState, Receipt, Rollout, RolloutFailure,
     Trial, Window,
 };
+use orca_model::status::traffic::succeeded;
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 

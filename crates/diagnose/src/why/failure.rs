@@ -2,10 +2,11 @@
 
 use orca_cluster::plan::cause::FailureCause;
 use orca_cluster::view::View;
-use orca_model::human::{per_cent, succeeded};
+use orca_model::human::per_cent;
 use orca_model::id::{Label, ServiceName};
 use orca_model::report::traffic::Counters;
 use orca_model::state::RolloutFailure;
+use orca_model::status::traffic::succeeded;
 
 use super::attempt::{release_failure, run_failure};
 use super::{no_room, replica, replica_failure, unready, volume};

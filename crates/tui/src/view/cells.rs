@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use orca_model::diagnosis::Code;
 use orca_model::event::{Actor, EventKind};
-use orca_model::human::{grouped, latency, rate, short_source};
+use orca_model::human::grouped;
+use orca_model::human::latency;
+use orca_model::human::short_source;
 use orca_model::report::replica::{Engine, Phase};
 use orca_model::state::Outcome;
+use orca_model::status::traffic::rate;
 use orca_model::status::{ReplicaStatus, ServiceState, ServiceStatus};
 use orca_model::time::Timestamp;
 use ratatui::style::Style;

@@ -397,7 +397,7 @@ mod tests {
 
     #[test]
     fn what_is_imported_can_be_deployed() {
-        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../compose/tests/fixtures");
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/compose/tests/fixtures");
         for entry in fs::read_dir(fixtures).unwrap() {
             let directory = entry.unwrap().path();
             let read = files::read(&[directory.join("service.toml")], false);

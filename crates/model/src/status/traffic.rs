@@ -1,0 +1,28 @@
+//! Request rates and success rates as text.
+
+use crate::human::grouped;
+use crate::human::per_cent;
+use crate::report::traffic::Counters;
+use crate::state::Window;
+
+/// Requests a second: `0.3`, `12.4`, `1,204`.
+pub fn rate(window: &Window) -> String {
+    let seconds = window.to.since(window.from).as_secs_f64();
+    let rate = if seconds > 0.0 { window.requests as f64 / seconds } else { 0.0 };
+    if rate > 0.0 && rate < 0.05 {
+        "<0.1".to_owned()
+    } else if rate < 99.95 {
+        format!("{rate:.1}")
+    } else {
+        grouped(rate.round() as u64)
+    }
+}
+
+/// `99.93% of 1500 requests succeeded`.
+pub fn succeeded(counters: &Counters) -> String {
+    let (requests, failures) = (counters.requests, counters.failures());
+    match requests {
+        0 => "no requests".to_owned(),
+        _ => format!("{} of {requests} requests succeeded", per_cent(requests - failures, requests)),
+    }
+}
