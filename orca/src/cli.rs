@@ -10,6 +10,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::commands::client::completions::CompletionsArgs;
 use crate::commands::client::context::Contexts;
+use crate::commands::client::man::ManArgs;
 use crate::commands::client::update::UpdateArgs;
 use crate::commands::diagnostics::ask::{AskArgs, GenerateArgs};
 use crate::commands::diagnostics::doctor::DoctorArgs;
@@ -226,6 +227,9 @@ pub enum ClientCommand {
     Uninstall(UninstallArgs),
     /// Print a shell completion script
     Completions(CompletionsArgs),
+    /// Write the manual pages to a directory
+    #[command(hide = true)]
+    Man(ManArgs),
     /// Print the client and server versions
     Version,
     /// Open a live dashboard of services, logs, events and rollouts
@@ -243,7 +247,9 @@ impl Command {
             Command::Client(command) => command,
         };
         match command {
-            ClientCommand::Exec(_) | ClientCommand::Completions(_) | ClientCommand::Tui => false,
+            ClientCommand::Exec(_) | ClientCommand::Completions(_) | ClientCommand::Man(_) | ClientCommand::Tui => {
+                false
+            }
             ClientCommand::Init(_)
             | ClientCommand::Import { .. }
             | ClientCommand::Deploy(_)
@@ -384,6 +390,27 @@ mod tests {
         command().debug_assert();
     }
 
+    #[test]
+    fn every_visible_command_has_a_manual_page() {
+        let temporary = tempfile::tempdir().unwrap();
+        let args = ManArgs { directory: temporary.path().join("man/man1") };
+        assert!(crate::commands::client::man::run(&args, command()).is_ok());
+        let read = |name: &str| std::fs::read_to_string(args.directory.join(name)).expect(name);
+        for (path, command) in all_commands() {
+            let name = format!("{}.1", format!("orca {path}").trim_end().replace(' ', "-"));
+            if command.is_hide_set() {
+                assert!(!args.directory.join(name).exists(), "`{path}` is hidden");
+            } else {
+                assert!(read(&name).contains("\n.SH EXAMPLES\n.nf\norca "), "{name}");
+            }
+        }
+        let page = read("orca-job-run.1");
+        for part in [".TH orca-job-run 1 \"\" \"Orca ", r"\fBorca job run\fR", r"\-\-json", ".SH \"EXIT CODES\""] {
+            assert!(page.contains(part), "no {part} in {page}");
+        }
+        assert!(!page.contains(".SH EXTRA"), "{page}");
+    }
+
     /// All commands that the texts of our crates name: after a backtick, a colon or a bracket, so that prose about Orca
     /// is not taken for one.
     fn named(text: &str) -> Vec<&str> {
@@ -442,9 +469,11 @@ mod tests {
         let all = Cli::command();
         assert_eq!(unknown(&all, "token frob").unwrap(), "`orca token` has no `frob`");
         assert_eq!(unknown(&all, "deploy --frob").unwrap(), "`orca deploy` has no --frob");
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut unread = Vec::new();
-        for part in ["cluster", "wire", "compose", "control", "agent", "dataplane", "orca"] {
-            unread.push(std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(part).join("src"));
+        for parent in [root.join("crates"), root] {
+            let entries = std::fs::read_dir(parent).unwrap().map(|entry| entry.unwrap().path());
+            unread.extend(entries.filter(|path| path.join("Cargo.toml").is_file()).map(|path| path.join("src")));
         }
         let (mut count, mut wrong) = (0, Vec::new());
         while let Some(path) = unread.pop() {

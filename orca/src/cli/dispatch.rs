@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use super::{ClientCommand, ServerCommand};
-use crate::commands::client::{completions, context, update, version};
+use crate::commands::client::{completions, context, man, update, version};
 use crate::commands::diagnostics::{ask, doctor};
 use crate::commands::integrations::{notifications, webhooks};
 use crate::commands::node::{Nodes, dataplane, join, rebalance};
@@ -79,6 +79,7 @@ pub async fn run(command: ClientCommand, global: &GlobalOptions, output: &Output
         ClientCommand::InstallService(args) => install::run(*args, output).await,
         ClientCommand::Uninstall(args) => install::uninstall::run(&args, output),
         ClientCommand::Completions(args) => completions::run(&args, super::command(), output),
+        ClientCommand::Man(args) => man::run(&args, super::command()),
         ClientCommand::Version => version::run(global, output).await,
         ClientCommand::Tui => tui::run(global, output).await,
         ClientCommand::Update(args) => update::run(&args, global, output).await,

@@ -131,6 +131,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ),
     ("uninstall", &["orca uninstall", "orca uninstall --purge"]),
     ("completions", &["orca completions bash"]),
+    ("man", &["orca man /usr/local/share/man/man1"]),
     ("notify test", &["orca notify test"]),
     ("version", &["orca version"]),
     ("tui", &["orca tui", "orca tui --context production"]),

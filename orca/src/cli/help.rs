@@ -24,7 +24,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
 ];
 
 /// Commands without JSON output. They reject `--json`, and their help omits it.
-pub const WITHOUT_DATA: [&str; 5] = ["server", "join", "exec", "completions", "tui"];
+pub const WITHOUT_DATA: [&str; 6] = ["server", "join", "exec", "completions", "man", "tui"];
 
 /// Commands that pass on the exit code of the process in the container.
 pub const WITH_PROCESS_EXIT_CODE: [&str; 3] = ["exec", "run", "job run"];
@@ -130,7 +130,7 @@ pub fn exits(path: &str) -> Vec<Exit> {
     let changes = [Exit::Conflict, Exit::TimedOut, Exit::NoQuorum];
     let rolls = [Exit::RolledBack, Exit::Degraded];
     match path {
-        "init" | "completions" | "version" | "server" | "doctor" => {}
+        "init" | "completions" | "man" | "version" | "server" | "doctor" => {}
         "generate" => exits.extend(connects),
         "import compose" => exits.push(Exit::Changes),
         "install-service" | "join" | "tui" => exits.extend(connects),

@@ -1,6 +1,7 @@
-//! Commands for the CLI itself: contexts, shell completions, versions and update checks.
+//! Commands for the CLI itself: contexts, shell completions, manual pages, versions and update checks.
 
 pub mod completions;
 pub mod context;
+pub mod man;
 pub mod update;
 pub mod version;
