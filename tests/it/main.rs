@@ -22,6 +22,7 @@ mod faults;
 mod files;
 mod grpc;
 mod https;
+mod init;
 mod install;
 mod job;
 mod module;

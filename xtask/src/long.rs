@@ -32,6 +32,8 @@ pub enum Task {
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(9..))]
         operations: u32,
     },
+    /// Build the Rust project that `orca init wasm` writes. Needs `rustup target add wasm32-wasip2`
+    Init,
     /// Check the GitHub workflows with actionlint, which is installed with micromamba if it is missing
     Workflows,
 }
@@ -41,8 +43,31 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Upgrade => upgrade(root),
         Task::Stream => stream(root),
         Task::Data { seed, operations } => data(root, seed, operations),
+        Task::Init => init(root),
         Task::Workflows => workflows::check(root),
     }
+}
+
+fn init(root: &Path) -> Result<()> {
+    const MODULE: &str = "./target/wasm32-wasip2/release/web.wasm";
+    /// The magic number, version and layer of a component. A core module has a different version and layer.
+    const COMPONENT_HEADER: &[u8] = b"\0asm\x0d\0\x01\0";
+
+    run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
+    let output = root.join(target(root));
+    let project = output.join("init");
+    if project.exists() {
+        fs::remove_dir_all(&project).with_context(|| format!("cannot remove {}", project.display()))?;
+    }
+    let service = project.join("service.toml");
+    run(Command::new(output.join("debug/orca")).args(["init", "wasm", "--file"]).arg(&service))?;
+    let text = fs::read_to_string(&service).with_context(|| format!("cannot read {}", service.display()))?;
+    ensure!(text.contains(MODULE), "{} does not refer to {MODULE}", service.display());
+    run(cargo(&project, &["build", "--release", "--target", "wasm32-wasip2"]).env_remove("CARGO_TARGET_DIR"))
+        .context("cannot build the project; if the target is missing, run `rustup target add wasm32-wasip2`")?;
+    let module = fs::read(project.join(MODULE)).with_context(|| format!("the build did not write {MODULE}"))?;
+    ensure!(module.starts_with(COMPONENT_HEADER), "{MODULE} is not a component");
+    Ok(())
 }
 
 fn stream(root: &Path) -> Result<()> {

@@ -2,11 +2,11 @@
 
 /// The examples of each command, by its path. The empty path is the top-level command.
 pub const EXAMPLES: &[(&str, &[&str])] = &[
-    ("", &["orca init web", "orca up", "orca status"]),
+    ("", &["orca init hello", "orca up", "orca status"]),
     ("server", &["orca server", "orca server --data-dir /srv/orca --http 0.0.0.0:80 --listen 10.0.0.5:6880"]),
     ("join", &["orca join 10.0.0.5:6880", "orca join 10.0.0.5:6880 --agent --label zone=eu-1"]),
     ("up", &["orca up examples/hello", "orca up --no-follow"]),
-    ("init", &["orca init", "orca init web", "orca init postgres --file services/db/service.toml"]),
+    ("init", &["orca init", "orca init hello", "orca init web", "orca init postgres --file services/db/service.toml"]),
     (
         "import compose",
         &[

@@ -1,5 +1,6 @@
 //! The templates for `orca init` and `orca generate`. A CLI test checks that the parser accepts each of them.
 
+pub const HELLO: &str = include_str!("hello.toml");
 pub const JOB: &str = include_str!("job.toml");
 pub const MONGODB: &str = include_str!("mongodb.toml");
 pub const MYSQL: &str = include_str!("mysql.toml");

@@ -1,7 +1,8 @@
 //! `init`: creates a service.toml from a template. A test parses every template, so they stay valid.
 
-use std::fs::OpenOptions;
-use std::io::{self, Write as _};
+mod scaffold;
+
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -10,6 +11,7 @@ use orca_config::generate::templates;
 use orca_model::id::Label;
 use serde::Serialize;
 
+use self::scaffold::{CreatedFiles, TemplateFile};
 use crate::commands::done;
 use crate::exit::Failure;
 use crate::files;
@@ -23,13 +25,14 @@ pub struct InitArgs {
     /// Output file
     #[arg(short, long, value_name = "FILE", default_value = "service.toml")]
     pub file: PathBuf,
-    /// Overwrite the file if it exists
+    /// Overwrite the output file if it exists; other files are never overwritten
     #[arg(long)]
     pub force: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Template {
+    Hello,
     Web,
     Wasm,
     Static,
@@ -44,43 +47,61 @@ pub enum Template {
 struct TemplateInfo {
     sentence: &'static str,
     text: &'static str,
-    /// What makes what it runs, if somebody has to.
-    build: Option<&'static str>,
+    source: Source,
     /// The secret it refers to, if there is one.
     secret: Option<&'static str>,
 }
 
+/// The origin of the code that a template runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Image,
+    EmbeddedModule,
+    RustProject,
+}
+
 fn starter(template: Template) -> TemplateInfo {
-    let (sentence, text, build, secret) = match template {
-        Template::Web => ("an HTTP service from an image", templates::WEB, None, None),
-        Template::Wasm => (
-            "an HTTP service from a Wasm component",
-            templates::WASM,
-            Some("cargo build --release --target wasm32-wasip2"),
-            None,
-        ),
-        Template::Static => ("a static site, served by nginx from an image", templates::STATIC, None, None),
-        Template::Worker => ("a process without a port", templates::WORKER, None, None),
-        Template::Postgres => ("PostgreSQL with a volume", templates::POSTGRES, None, Some("POSTGRES_PASSWORD")),
-        Template::Redis => ("Redis with a volume", templates::REDIS, None, None),
-        Template::Wordpress => ("WordPress with MariaDB", templates::WORDPRESS, None, Some("WORDPRESS_DB_PASSWORD")),
-        Template::N8n => ("n8n, workflow automation", templates::N8N, None, Some("N8N_ENCRYPTION_KEY")),
+    use Source::{EmbeddedModule, Image, RustProject};
+    let (sentence, text, source, secret) = match template {
+        Template::Hello => ("an example service that runs without Docker", templates::HELLO, EmbeddedModule, None),
+        Template::Web => ("an HTTP service from an image", templates::WEB, Image, None),
+        Template::Wasm => ("an HTTP service in Rust, built as a Wasm component", templates::WASM, RustProject, None),
+        Template::Static => ("a static site, served by nginx from an image", templates::STATIC, Image, None),
+        Template::Worker => ("a process without a port", templates::WORKER, Image, None),
+        Template::Postgres => ("PostgreSQL with a volume", templates::POSTGRES, Image, Some("POSTGRES_PASSWORD")),
+        Template::Redis => ("Redis with a volume", templates::REDIS, Image, None),
+        Template::Wordpress => ("WordPress with MariaDB", templates::WORDPRESS, Image, Some("WORDPRESS_DB_PASSWORD")),
+        Template::N8n => ("n8n, workflow automation", templates::N8N, Image, Some("N8N_ENCRYPTION_KEY")),
     };
-    TemplateInfo { sentence, text, build, secret }
+    TemplateInfo { sentence, text, source, secret }
 }
 
 impl TemplateInfo {
-    /// What goes into the file of this project. In the comments only, so that another name does for it too.
+    /// The service.toml for this project. Only comments contain the name, so the file also works under another name.
     fn text(&self, project: &Label) -> String {
         self.text.replace("{project}", project.as_str())
     }
 
-    /// The commands that make it run. The secret is the project's own: one for all would be overwritten by the next
-    /// project that is begun from the same template.
+    /// The files that belong next to the service.toml.
+    fn files(&self) -> &'static [TemplateFile] {
+        match self.source {
+            Source::Image => &[],
+            Source::EmbeddedModule => scaffold::HELLO_MODULE,
+            Source::RustProject => scaffold::RUST_PROJECT,
+        }
+    }
+
+    /// The commands to run next. The secret is scoped to the project: a global one would be overwritten by the next
+    /// project that is created from the same template.
     fn next(&self, project: &Label, path: &Path) -> Vec<String> {
-        let build = self.build.map(str::to_owned);
         let secret = self.secret.map(|name| format!("orca secrets set {name} --project {project}"));
-        build.into_iter().chain(secret).chain([deploy(path)]).collect()
+        let steps = match self.source {
+            Source::Image => vec![deploy(path)],
+            // This is the first project of a new user, who has no server yet.
+            Source::EmbeddedModule => vec![up(path)],
+            Source::RustProject => vec![build(path), deploy(path)],
+        };
+        secret.into_iter().chain(steps).collect()
     }
 }
 
@@ -88,22 +109,48 @@ pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct InitOutput<'a> {
         file: &'a Path,
+        /// All files that were written, starting with `file`.
+        files: &'a [PathBuf],
         next: &'a [String],
     }
     let Some(template) = args.template else { return list(output) };
     let starter = starter(template);
     let path = &args.file;
-    if let Some(directory) = path.parent() {
-        std::fs::create_dir_all(directory).map_err(|error| unwritable(path, &error))?;
+    if !args.force && scaffold::exists(path) {
+        return Err(already_exists(path));
     }
+    let directory = path.parent().unwrap_or(Path::new(""));
+    std::fs::create_dir_all(directory).map_err(|error| unwritable(path, &error))?;
     let project = project_of(path)?;
+
+    let conflict = scaffold::conflict(directory, starter.files());
+    if let (Some(other), Source::EmbeddedModule) = (&conflict, starter.source) {
+        return Err(Failure::input(format!("{} already exists", other.display()))
+            .fix("move it, or use another directory: orca init hello --file hello/service.toml"));
+    }
+    // An existing Rust project only needs the service.toml, and /dev/stdout is not in a project directory.
+    let is_alone = conflict.is_some() || directory == Path::new("/dev");
+    let extra = if is_alone { &[] } else { starter.files() };
+    let created = CreatedFiles::create(directory, extra).map_err(|(path, error)| unwritable(&path, &error))?;
     write(path, &starter.text(&project), args.force)?;
+    let mut written = created.keep();
+    written.insert(0, path.clone());
+
     let next = starter.next(&project, path);
     if output.json {
-        output.object("file", &InitOutput { file: path, next: &next });
+        output.object("file", &InitOutput { file: path, files: &written, next: &next });
         return done();
     }
-    output.print(&format!("Wrote {}.\n", path.display()));
+    for file in &written {
+        output.print(&format!("Wrote {}.\n", file.display()));
+    }
+    if let Some(other) = conflict {
+        output.notice(&Text::plain(format!(
+            "{} already exists, so no Rust project was created. Set `module` in {} to the path of your component.",
+            other.display(),
+            path.display()
+        )));
+    }
     for command in next {
         output.notice(&Text::of(TextStyle::Dim, "  then  ").and(TextStyle::Plain, command));
     }
@@ -120,19 +167,39 @@ fn unwritable(path: &Path, error: &io::Error) -> Failure {
     Failure::input(format!("{} cannot be written", path.display())).why(error.to_string())
 }
 
-/// Writes a new file, or with `force` over an old one.
-pub fn write(path: &Path, text: &str, force: bool) -> Result<(), Failure> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).create_new(!force);
-    let mut file = options.open(path).map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => Failure::input(format!("{} already exists", path.display()))
-            .fix("write another file with --file, or replace this one with --force"),
-        _ => unwritable(path, &error),
-    })?;
-    file.write_all(text.as_bytes()).map_err(|error| unwritable(path, &error))
+fn already_exists(path: &Path) -> Failure {
+    Failure::input(format!("{} already exists", path.display()))
+        .fix("write another file with --file, or replace this one with --force")
 }
 
-/// What deploys a file, from the directory it was written from.
+/// Writes a new file. With `force`, replaces an existing one.
+pub fn write(path: &Path, text: &str, force: bool) -> Result<(), Failure> {
+    let write = if force { scaffold::replace } else { scaffold::create };
+    write(path, text.as_bytes()).map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists if !force => already_exists(path),
+        _ => unwritable(path, &error),
+    })
+}
+
+/// The command that builds the Rust project next to a file, from the current directory.
+fn build(path: &Path) -> String {
+    const BUILD: &str = "cargo build --release --target wasm32-wasip2";
+    let manifest = path.with_file_name("Cargo.toml");
+    match manifest == Path::new("Cargo.toml") {
+        true => BUILD.to_owned(),
+        false => format!("{BUILD} --manifest-path {}", manifest.display()),
+    }
+}
+
+/// The command that runs a file on a local server, from the current directory.
+fn up(path: &Path) -> String {
+    match path == Path::new("service.toml") {
+        true => "orca up".to_owned(),
+        false => format!("orca up {}", path.display()),
+    }
+}
+
+/// The command that deploys a file, from the current directory.
 fn deploy(path: &Path) -> String {
     match path == Path::new("service.toml") {
         true => "orca deploy".to_owned(),
@@ -175,6 +242,13 @@ mod tests {
     fn the_next_step_finds_the_file() {
         assert_eq!(deploy(Path::new("service.toml")), "orca deploy");
         assert_eq!(deploy(Path::new("services/db/service.toml")), "orca deploy -f services/db/service.toml");
+    }
+
+    #[test]
+    fn the_rust_project_is_named_after_the_module_of_its_template() {
+        let manifest: toml::Table = include_str!("init/Cargo.toml.in").parse().unwrap();
+        let name = manifest["package"]["name"].as_str().unwrap();
+        assert!(templates::WASM.contains(&format!("\"./target/wasm32-wasip2/release/{name}.wasm\"")));
     }
 
     #[test]

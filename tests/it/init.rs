@@ -1,0 +1,64 @@
+//! `orca init`: the files that it writes, and the files that it must not change.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::support::{Node, Setup};
+
+#[test]
+fn the_hello_template_serves_a_request_as_written() {
+    let node = Node::start();
+    let written = node.json(&["init", "hello", "--file", "demo/service.toml"]);
+    assert_eq!(written["file"], "demo/service.toml");
+    assert_eq!(written["next"], json!(["orca up demo/service.toml"]));
+    let (data, control) = (node.data_dir(), node.control().to_string());
+    node.orca(&["up", "demo/service.toml", "--no-follow", "--data-dir", data.to_str().unwrap(), "--listen", &control])
+        .succeeded();
+    assert!(node.text("any", "/").contains("Hello from Orca"));
+    node.orca(&["deploy", "-f", "demo"]).succeeded();
+}
+
+#[test]
+fn the_hello_template_does_not_replace_a_different_module() {
+    let node = Node::prepare(Setup::default());
+    let (module, service) = (node.directory().join("hello.wasm"), node.directory().join("service.toml"));
+    fs::write(&module, "mine").unwrap();
+    node.orca(&["init", "hello", "--force"]).exited(2).says(&["hello.wasm already exists"]);
+    assert_eq!(fs::read_to_string(&module).unwrap(), "mine");
+    assert!(!service.exists());
+
+    fs::remove_file(&module).unwrap();
+    fs::write(&service, "mine").unwrap();
+    node.orca(&["init", "hello"]).exited(2).says(&["service.toml already exists"]);
+    assert_eq!(fs::read_to_string(&service).unwrap(), "mine");
+    assert!(!module.exists());
+
+    node.orca(&["init", "hello", "--force"]).succeeded().prints(&["Wrote service.toml.", "Wrote hello.wasm."]);
+    assert!(fs::read_to_string(&service).unwrap().contains("./hello.wasm"));
+    node.orca(&["init", "hello", "--force"]).succeeded();
+}
+
+#[test]
+fn the_wasm_template_writes_a_rust_project_and_keeps_an_existing_one() {
+    let node = Node::prepare(Setup::default());
+    let written = node.json(&["init", "wasm", "--file", "app/service.toml"]);
+    assert_eq!(written["files"], json!(["app/service.toml", "app/Cargo.toml", "app/src/lib.rs"]));
+    assert_eq!(written["next"][0], "cargo build --release --target wasm32-wasip2 --manifest-path app/Cargo.toml");
+
+    let manifest = node.directory().join("Cargo.toml");
+    fs::write(&manifest, "mine").unwrap();
+    node.orca(&["init", "wasm", "--force"]).succeeded().says(&["Cargo.toml already exists"]);
+    assert_eq!(fs::read_to_string(&manifest).unwrap(), "mine");
+    assert!(node.directory().join("service.toml").is_file());
+    assert!(!node.directory().join("src").exists());
+}
+
+#[test]
+fn a_failed_init_leaves_no_files() {
+    let node = Node::prepare(Setup::default());
+    let app = node.directory().join("app");
+    fs::create_dir_all(app.join("service.toml")).unwrap();
+    node.orca(&["init", "wasm", "--force", "--file", "app/service.toml"]).exited(2).says(&["cannot be written"]);
+    assert_eq!(fs::read_dir(app).unwrap().count(), 1);
+}
