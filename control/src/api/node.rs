@@ -93,7 +93,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     let raft = (role == NodeRole::Server).then_some(node.0);
     let authority = open_authority(&state, &core.vault).map_err(|error| failed(chain(&error)))?;
     let issued = authority.issue_node(&key.0, node, raft, now()).map_err(|error| invalid(chain(&error), None))?;
-    info!(node = %name, name, version, %source, ?role, "node joined");
+    info!(node = %name, version, %source, ?role, "node joined");
     let cluster = state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default();
     Ok(Response::Joined(Box::new(Joined { node, role, issued, cluster, servers: servers_of(&state) })))
 }
