@@ -1,5 +1,8 @@
 //! The node's event loop, which runs the [`Reconciler`]. It makes no decisions and never blocks, because a node that
 //! stalls for a few seconds is considered unreachable.
+//!
+//! After a restart, the node lists its containers before the proxy receives the checkpoint's tables, and probes them
+//! before it reports. A leader therefore never mistakes running replicas for missing ones.
 
 mod intake;
 

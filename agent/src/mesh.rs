@@ -1,10 +1,13 @@
 //! The mesh: QUIC connections between the proxy of any node and replicas on any other.
 //!
-//! A node connects to a peer on first use and opens one stream for each connection to a replica ([`neighbour`]). The
-//! peer resolves the replica's address, which no other node knows, and connects to it ([`carry`]). The routing tables
+//! A node connects to a peer on first use and opens one stream for each connection to a replica ([`peer`]). The
+//! peer resolves the replica's address, which no other node knows, and connects to it ([`inbound`]). The routing tables
 //! list the peers and their addresses.
 //!
 //! The mesh has its own thread, so a packet is processed without handoffs between threads.
+//!
+//! During a handover, the old process keeps its port until its last connection with another node has closed, and the
+//! new process uses the next port. A stopping process notifies its peers, which stop reusing pooled streams to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

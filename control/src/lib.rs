@@ -2,14 +2,14 @@
 //! serves clients and agents.
 //!
 //! ```text
-//!   client plane, HTTP ──▶ api ──▶ Raft ──applied──▶ driver(Leader) ──goals──▶ session ──▶ agents
-//!                           ▲                          ▲      │                   │
-//!                           └──────── Overview ◀───────┼──────┘                   │
+//!   client plane, HTTP ──▶ api ──▶ Raft ──applied──▶ Leader ──desired state──▶ session ──▶ agents
+//!                           ▲                          ▲  │                       │
+//!                           └──────── Overview ◀───────┼──┘                       │
 //!                                                      └────────── reports ◀──────┘
 //! ```
 //!
 //! [`Control::start`] opens or bootstraps a cluster, [`Control::run`] serves until shutdown, and a [`Handle`] gives
-//! access to the running node. The ports belong to a [`ApiListener`], which keeps them open if the control plane fails.
+//! access to the running node. The ports belong to an [`ApiListener`], which keeps them open if the control plane fails.
 
 pub mod config;
 mod error;

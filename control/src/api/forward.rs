@@ -1,5 +1,8 @@
 //! Forwards client requests from a follower to the leader. The leader authorizes and executes them; the follower only
 //! relays messages in both directions.
+//!
+//! The leader starts only when the follower confirms the request. If the leader is lost before that, the request goes
+//! to its successor without the client noticing. After that, the client is told that the change may have been applied.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

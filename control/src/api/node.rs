@@ -1,4 +1,9 @@
 //! Joins, configures and removes nodes.
+//!
+//! A join token permits only joining. The leader checks the machine's clock, probes a server's address, and proposes
+//! `Admit`, which consumes the token. A repeated request with the same token and key gets the same response. A server
+//! also receives the vault's root key, sealed to its own key, so the unseal key never leaves its machine. A node's ID
+//! is the index of the entry that admitted it, so no Raft ID is reused.
 
 pub mod rebalance;
 

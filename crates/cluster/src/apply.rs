@@ -1,6 +1,8 @@
-//! Commands: the entries of the Raft log, and the only way to change [`State`]. `apply` reads no clock, is atomic, and
-//! gives the same result on every server. An invalid command changes nothing and results in [`Applied::Refused`], which
-//! is also the same on every server.
+//! Applies the entries of the Raft log to the [`State`]. [`orca_model::command`] defines the commands, and each
+//! submodule implements those for one kind of object.
+//!
+//! [`Apply`] reads no clock, is atomic, and gives the same result on every server. An invalid command changes nothing
+//! and results in [`Applied::Refused`].
 
 pub mod adopt;
 mod backup;

@@ -1,12 +1,16 @@
-//! Orca's decision logic: pure state machines without I/O.
+//! Orca's decision logic: pure state machines over the types of [`orca_model`], without I/O, a clock or randomness.
 //!
 //! ```text
-//!   TOML ──spec──▶ Command ──apply──▶ State ──┐
-//!                                             ├──▶ Leader ──plan──▶ Command, DesiredState
-//!   reports of nodes ──▶ Inventory ───────────┘                         │
+//!   Command ──apply──▶ State ───────┐
+//!                                   ├──▶ Leader ──plan──▶ Command, DesiredState
+//!   node reports ──▶ Inventory ─────┘                                   │
 //!                                                                       ▼
 //!   runtimes, probes ◀──Action── Reconciler (one on each node) ◀────────┘
 //! ```
+//!
+//! Every server runs [`apply`], which executes log entries within the cluster's [limits](limit). The [`leader`]
+//! combines the state and the [`inventory`] of reports into a [`view`], computes a [`plan`](mod@plan), and derives each
+//! node's [desired state](desired). Every node runs a [`reconciler`], which turns that desired state into actions.
 
 pub mod apply;
 pub mod limit;

@@ -1,6 +1,6 @@
-//! Limits on the number and size of objects in a cluster. The log, its snapshots and the message that carries a node's
-//! desired state are bounded. A request that would exceed a limit is refused immediately; otherwise a desired state
-//! could later be too large to send.
+//! Measures the number and size of objects in a cluster, and checks them against the limits in [`orca_model::limit`].
+//! The log, its snapshots and the message that carries a node's desired state are bounded. A request that would exceed
+//! a limit is refused immediately; otherwise a desired state could later be too large to send.
 //!
 //! Each log entry carries the limits that apply to it ([`Limited`](orca_model::command::Command::Limited)), so an entry
 //! written under other limits, or none, always replays with the same result. Usage that already exceeds a limit is kept

@@ -1,6 +1,9 @@
 //! The planner: it computes the next changes from the replicated state and the latest reports. A [`Plan`] names its
 //! parent, the generation that it was computed from, and is refused if that is no longer current. Applying a plan
 //! requires no decisions. The plan is recomputed after every report, so a change of leader loses no progress.
+//!
+//! [`rollout`] computes the steps for one service, [`schedule`] chooses nodes, and [`route`] builds the routing tables.
+//! The other submodules each plan one feature. [`adopt`](crate::apply::adopt) applies the steps.
 
 pub mod backup;
 pub mod cause;

@@ -1,13 +1,11 @@
-//! Preview environments: temporary copies of a project with their own names.
+//! Derives the services of a preview environment: a temporary copy of a project with its own names.
 //!
 //! Preview `pr-123` of project `shop` is the project `shop-pr-123`, and its `api.example.com` is
 //! `pr-123.api.example.com`. [`copy`] derives the preview's specifications from the original's. Volumes belong to their
 //! project, so a preview starts with empty volumes. Their data is deleted only with the preview: an update never drops
 //! a service that has data.
 //!
-//! Secrets are not copied. A record in the state links the preview to its original until the preview is removed, and
-//! that link is the only way for one project to read the secrets of another. The permissions on the original also
-//! govern its previews: [`State::owner`] returns the project whose permissions apply.
+//! Secrets are not copied: a preview reads them through its [link to the original](orca_model::state::preview).
 
 pub mod address;
 pub mod database;

@@ -5,6 +5,10 @@
 //!
 //! Like the other state machines, it performs no I/O: `handle_*` methods supply inputs, [`Reconciler::poll_action`]
 //! returns actions, and [`Reconciler::poll_timeout`] returns when and why to call [`Reconciler::handle_timeout`].
+//!
+//! Docker reassigns free addresses, so the node corrects the leader's routing tables with its own observations. A
+//! container that has exited or left its network is removed immediately. One with a new address returns once it has
+//! responded there.
 
 pub mod backoff;
 pub mod health;
@@ -200,7 +204,7 @@ pub struct Reconciler {
     /// The last ones could not be applied; not before this are tables tried again.
     apply_after: Option<Timestamp>,
     applied: (DesiredStateVersion, Generation),
-    /// The addresses of this node's containers in the goal's tables.
+    /// The addresses of this node's containers in the tables of the desired state.
     told: BTreeMap<ReplicaId, SocketAddr>,
     /// Where the tables in use, and those being applied, differ from what the leader made: see [`Rerouted`].
     rerouted: Rerouted,

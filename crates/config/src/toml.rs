@@ -2,7 +2,7 @@
 //! and a hint. Keys reserved for later versions are rejected by name, never silently accepted.
 //!
 //! There are three passes: the `toml` crate builds a tree with spans ([`parse`]), [`service`] and [`settings`] convert
-//! it to values, and [`check`](super::check) validates those values. The caller reads the files; this module does no
+//! it to values, and [`check`](orca_model::spec::check) validates those values. The caller reads the files; this module does no
 //! I/O.
 
 mod ai;

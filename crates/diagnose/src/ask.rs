@@ -1,8 +1,8 @@
-//! What `orca ask` answers. [`why`](mod@crate::why) names one cause of one service. Here what is known of all of them is put
-//! together: a service is down because another one is, which lost its node; errors began with a deploy; a password was
-//! changed an hour before. An answer lists the likely causes, most likely first, and each cites what it rests on.
+//! `orca ask`: the likely causes of a problem, most likely first, each with its evidence. While [`why`](mod@crate::why)
+//! names one cause for one service, this module correlates all services: a dependency lost its node, errors started
+//! with a deploy, or a password was changed an hour earlier.
 //!
-//! No model is involved. One may be shown the answer and put it into prose; [`cite`] checks that it cites what exists.
+//! The analysis uses no language model. A model may summarize the result, and [`cite`] checks its citations.
 
 pub mod cite;
 mod facts;

@@ -1,6 +1,5 @@
-//! What `orca doctor` finds: from what was looked at to a verdict, with the step that mends it. The command line looks
-//! at the machine it runs on, the server at its own and at what nodes report; how much is enough is said here, so that
-//! the two cannot differ.
+//! The checks of `orca doctor`. Each turns a measurement into a finding with a remedy. The CLI measures its own
+//! machine, and the server uses its own measurements and the nodes' reports. Both use the thresholds in this module.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The status that clients see. It is computed in one place from the replicated state and the latest reports, so the
-//! CLI, the API and the tests always agree.
+//! Computes the [status that clients see](orca_model::status) from the replicated state and the latest reports. The
+//! CLI, the API and the tests all use this module, so they always agree.
 
 pub mod attempt;
 pub mod backup;

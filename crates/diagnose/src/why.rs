@@ -1,8 +1,8 @@
-//! The cause of any bad state in one sentence, with what was seen and what to do. Deterministic: a function of the
-//! same values the rollout decides on, so it cannot say something else than what happened.
+//! `orca why`: the cause of a service's problem in one sentence, with the evidence and the next step. The result is
+//! computed from the same values as the rollout, so it cannot contradict the planner.
 //!
-//! Here it is decided which of several things that are wrong is the one to name; [`replica`](mod@replica) knows what
-//! can be wrong with one replica, [`output`] what its last lines give away.
+//! This module selects which of several problems to report. [`replica`](mod@replica) explains the problems of one
+//! replica, and [`output`] interprets its last log lines.
 
 mod attempt;
 mod certificate;

@@ -1,6 +1,6 @@
 //! The replicated state of TLS certificates: issued certificates, pending orders and failures. Private keys are stored
-//! only as ciphertext. [`plan::certificate`](orca_cluster::plan::certificate) selects the next action for each host; a server
-//! performs it and records the result with an [`CertificateUpdate`].
+//! only as ciphertext. `orca_cluster::plan::certificate` selects the next action for each host; a server
+//! performs it and records the result with a [`CertificateUpdate`].
 //!
 //! All times are wall-clock times, like the validity dates of a certificate.
 

@@ -112,7 +112,7 @@ pub enum Command {
         service: ServiceName,
     },
     /// Out of the rollout that runs, or back to this revision. Which one is the default is for
-    /// [`Deployed::previous`] to say before this is proposed.
+    /// [`Deployed::rollback_target`](crate::state::Deployed::rollback_target) to decide before this is proposed.
     Rollback {
         service: ServiceName,
         to: Option<Revision>,

@@ -1,5 +1,8 @@
 //! The desired state of one node. It is complete and numbered, so delivery is idempotent and an outdated one is
 //! rejected. Its secrets are sealed to the node's key, so the node's checkpoint contains no plaintext secrets.
+//!
+//! This module defines the types; `orca_cluster::desired` computes them. A session first carries the complete desired
+//! state, and then only deltas.
 
 pub mod delta;
 pub mod drill;
@@ -148,7 +151,8 @@ impl DesiredReplica {
         self.duty == DesiredPhase::Run
     }
 
-    /// The secrets in its variables, arguments and files; see [`Service::replica_secrets`].
+    /// The secrets in its variables, arguments and files; see
+    /// [`Service::replica_secrets`](crate::spec::Service::replica_secrets).
     pub fn replica_secrets(&self) -> BTreeSet<&SecretName> {
         let mut names: Vec<&str> = self.env.values().flat_map(Template::secrets).collect();
         if let Workload::Container(container) = &self.workload {

@@ -280,7 +280,7 @@ number!(
 #[serde(transparent)]
 pub struct VolumeId(pub u64);
 
-/// The version of a [`Goal`](crate::desired::DesiredState): the leader's term, then a counter within that term. It increases
+/// The version of a [`DesiredState`](crate::desired::DesiredState): the leader's term, then a counter within that term. It increases
 /// monotonically, also across leader changes; a node rejects a lower one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct DesiredStateVersion {

@@ -26,7 +26,7 @@ pub struct Tables {
     /// The goal this came with: what a node acknowledges.
     pub number: DesiredStateVersion,
     pub generation: Generation,
-    /// Each route belongs to one service; [`plan::route`](mod@orca_cluster::plan::route) says to which.
+    /// Each route belongs to one service; `orca_cluster::plan::route` says to which.
     pub routes: BTreeMap<RouteKey, ServiceName>,
     /// Shared by the tables of all nodes in which they are the same.
     pub services: BTreeMap<ServiceName, Arc<Upstream>>,
@@ -94,7 +94,7 @@ impl Exposed {
 }
 
 /// The certificates that the proxy presents to TLS clients, and its responses to ACME challenges. The private keys are
-/// sealed and sent separately, in [`Goal::keys`](crate::desired::DesiredState::keys).
+/// sealed and sent separately, in [`DesiredState::keys`](crate::desired::DesiredState::keys).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificates {

@@ -1,7 +1,7 @@
-//! Specifications of projects, services and cluster settings. A [`Project`] is valid by construction: whether it is
-//! read by [`toml`] or decoded from an API request, it passes the same checks, and it is the only way to submit a
-//! [`Service`]. Values read from the log or a snapshot are not validated again, because a rule that has become stricter
-//! must not prevent a control node from starting. Only [`change`] compares two services.
+//! Specifications of projects, services and cluster settings. A [`Project`] is valid by construction: whether
+//! `orca_config` reads it from TOML or it is decoded from an API request, it passes the same checks, and it is the only
+//! way to submit a [`Service`]. Values read from the log or a snapshot are not validated again, because a rule that has
+//! become stricter must not prevent a control node from starting. Only [`change`] compares two services.
 
 pub mod ai;
 pub mod backup;

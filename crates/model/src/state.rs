@@ -62,7 +62,7 @@ pub struct State {
     /// Of the last rebalance, in the order in which they are carried out.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<ServiceName, Vec<Move>>,
-    /// Who holds each route; [`plan::route`](mod@orca_cluster::plan::route) says what that means.
+    /// Who holds each route; `orca_cluster::plan::route` says what that means.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: BTreeMap<RouteKey, ServiceName>,
     pub secrets: BTreeMap<SecretName, SecretRecord>,

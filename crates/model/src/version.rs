@@ -2,7 +2,7 @@
 //!
 //! Nodes of two releases run together during an upgrade. An older server cannot decode a new command and drops a new
 //! field, and an older agent ignores a new key. The state therefore has a version, which the leader raises when every
-//! node supports the next one ([`plan::version`](orca_cluster::plan::version)). Until then the cluster stores only data that
+//! node supports the next one (`orca_cluster::plan::version`). Until then the cluster stores only data that
 //! the older release can open, so any node can be downgraded. After that, older binaries are refused.
 //!
 //! # Adding a key, field, command or step
@@ -15,7 +15,8 @@
 //! 3. The control plane checks every proposal, and its refusal names the nodes that block the raise. A planner must
 //!    not rely on that check, because a refused plan is made again: it tests `state.version >= ClusterVersion::V2`.
 //! 4. An existing command applies as it always did. New behaviour depends on a new field or on `State::version`.
-//! 5. Existing data is converted by a migration in `command/version.rs`, which runs in the entry that raises.
+//! 5. Existing data is converted by a migration in `orca_cluster::apply::version`, which runs in the entry that
+//!    raises the version.
 //! 6. An older CLI works at every version. A new enum variant in a response needs a replacement for it in
 //!    `wire/src/message/downgrade.rs`.
 //!

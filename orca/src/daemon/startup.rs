@@ -3,6 +3,9 @@
 //! On a node that has run services before, the proxy and the agent start from the local state file and do not need the
 //! control plane, which opens concurrently and is retried until it succeeds. On any other node, a control plane that fails
 //! to open fails the start, because an operator is likely to be watching.
+//!
+//! A wrong unseal key fails the start in both cases, because only an operator can have put it there. A missing key is
+//! retried like other failures, because its mount may be late.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -4,6 +4,9 @@
 //! process is not running. Without a local container they go to a node that has one, and the container sees this node's
 //! address. The userspace sockets stay open for the remaining traffic: connections to nodes that eBPF cannot reach, and
 //! connections that need a PROXY header.
+//!
+//! A relayed connection is neither relayed again nor limited again: limits apply on the node where the client arrives.
+//! Ports with `from` are not relayed. The kernel's counters outlive the process, so a handover does not transfer them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,6 @@
-//! Stores a project's services. `orca deploy` proposes this command, and `orca plan` shows its effect without proposing
-//! it.
+//! Checks a project's services against the cluster and stores them. `orca deploy` proposes this command, and `orca
+//! plan` shows its effect without proposing it. All conflicts are reported together, so that the CLI can show each at
+//! its position in the file.
 
 use std::collections::{BTreeMap, BTreeSet};
 

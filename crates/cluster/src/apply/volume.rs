@@ -1,6 +1,6 @@
-//! Commands that change which copy of a volume is the current one.
+//! Applies a [`VolumeUpdate`], which changes the copies of a volume and selects the current one.
 //!
-//! A copy becomes the current one in a single log entry ([`VolumeUpdate::Switch`]), so a crash at any other moment leaves the
+//! A copy becomes current in a single log entry ([`VolumeUpdate::Switch`]), so a crash at any other moment leaves the
 //! previous copy authoritative.
 
 mod deletion;

@@ -1,5 +1,5 @@
-//! What a model writes is checked against the evidence that it was shown: a claim that cites nothing, or something that does
-//! not exist, is marked as such. A model cannot be kept from inventing; it can be kept from being believed.
+//! Checks a language model's text against the evidence that it received. A model can invent facts, so a claim is marked
+//! if it has no citation or cites evidence that does not exist.
 
 use orca_model::diagnosis::answer::Claim;
 

@@ -1,4 +1,4 @@
-//! What an answer is made from: the status that everybody is shown, and how services hang together.
+//! The inputs of the analysis: the cluster's status and the dependencies between services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

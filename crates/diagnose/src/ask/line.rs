@@ -1,6 +1,6 @@
-//! What a log line gives away, where it says so in words that many programs share: drivers of databases, resolvers,
-//! runtimes. [`why`](mod@crate::why) knows those of the operating system. Each reading is of one line; what it means for the
-//! cluster is for [`suspect`](super::suspect) to find out.
+//! Recognizes common error messages of database drivers, resolvers and runtimes in a single log line.
+//! [`why`](mod@crate::why) recognizes those of the operating system, and [`suspect`](super::suspect) relates the
+//! results to the cluster.
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reading {

@@ -1,4 +1,4 @@
-//! What a model is told, so that it writes about what was found and not about what it imagines.
+//! Builds the prompt for a language model, which restricts it to the findings.
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,5 @@
-//! What a question is about: the services, nodes and domains that it names, however they are spelt, and the words that tell
-//! which kind of trouble is meant. Nobody has to name anything: then it is about whatever is not well.
+//! Parses a question: the services, nodes and domains that it names, allowing for variations in spelling, and the
+//! keywords that indicate the kind of problem. A question that names nothing applies to everything that is unhealthy.
 
 use std::collections::BTreeSet;
 

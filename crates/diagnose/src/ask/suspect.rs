@@ -1,6 +1,6 @@
-//! What may be the cause, and how likely. Each thing that is wrong with a service is weighed by how much it explains: that a
-//! disk is full says all there is to say, that a probe fails says only that something is wrong. Such a symptom makes us look
-//! further: at what the service printed, at the services it needs, and at what was changed before it began.
+//! Finds and ranks possible causes. Each problem is weighted by how much it explains: a full disk is a root cause,
+//! while a failing probe is only a symptom. For a symptom, the search continues in the service's logs, its dependencies
+//! and the preceding changes.
 
 mod asked;
 mod change;

@@ -1,4 +1,4 @@
-//! What runs once: why it is not over, and how it failed.
+//! Explains why a one-off attempt has not finished, or why it failed.
 
 use orca_cluster::attempts::next_try;
 use orca_cluster::view::View;

@@ -1,5 +1,5 @@
-//! What keeps a host of a service from having a certificate that browsers trust. The replicas have no part in it, so this
-//! is asked only of a service that is ready.
+//! Explains why a host has no certificate that browsers trust. This does not depend on the replicas, so it is checked
+//! only for a service that is ready.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! What the last lines of a process that ended say about the cause, where they say it in words that every program
-//! gets from the system. Anything else is for a person to read.
+//! Recognizes standard operating system errors in the last log lines of a process that exited. Other output is not
+//! interpreted.
 
 use orca_model::diagnosis::Code;
 

@@ -1,5 +1,4 @@
-//! A probe that does not pass: what was asked, what came back, and what the process listens on together give
-//! the cause.
+//! Explains a failing probe from its request, the response, and the ports on which the process listens.
 
 use std::net::SocketAddr;
 

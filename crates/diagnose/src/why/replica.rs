@@ -1,4 +1,4 @@
-//! What is wrong with one replica: every [`Cause`] as a sentence, and how an exit is told.
+//! Describes the problems of one replica: each [`Cause`], and the way in which it exited.
 
 use orca_cluster::view::View;
 use orca_model::diagnosis::{Code, Diagnosis, phase_word};

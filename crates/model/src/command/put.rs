@@ -131,7 +131,7 @@ pub struct PutOutcome {
     /// be otherwise.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unplaced: BTreeMap<ServiceName, RolloutFailure>,
-    /// Only in a plan; see [`warning`](super::warning).
+    /// Only in a plan; see `orca_cluster::apply::warning`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

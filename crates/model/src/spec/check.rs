@@ -1,6 +1,6 @@
 //! Validation of services, projects and cluster settings. TOML files and JSON requests are decoded into the same
 //! values, so each rule is implemented once, on those values. An error identifies its key by a [`KeyPath`], and the
-//! [`toml`](super::toml) reader maps that to a position in the file.
+//! TOML reader in `orca_config` maps that to a position in the file.
 
 mod backup;
 mod container;

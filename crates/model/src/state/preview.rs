@@ -1,4 +1,8 @@
-//! The link between a preview environment and its original; see [`preview`](mod@orca_cluster::preview) for the rules.
+//! The record of a preview environment, which links it to its original until the preview is removed.
+//! `orca_cluster::preview` derives its services.
+//!
+//! This link is the only way for one project to read the secrets of another. The permissions on the original also
+//! govern its previews: [`State::owner`] returns the project whose permissions apply.
 
 pub mod identity;
 

@@ -77,7 +77,7 @@ pub enum TokenError {
 }
 
 impl Token {
-    /// A new token for the cluster with this authority. What it allows is for [`State`](orca_cluster) to say.
+    /// A new token for the cluster with this CA. Its permissions are stored in the [`State`](orca_model::state::State).
     pub fn create(authority: Fingerprint) -> Token {
         // 32 of them, so that the remainder below favours none.
         const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";

@@ -4,6 +4,9 @@
 //! A connection lasts until either side closes it. A table update affects it only if its replica is draining: a
 //! WebSocket is then closed cleanly between two frames, so that the client reconnects to another replica. Other
 //! protocols are opaque and stay open.
+//!
+//! The close code is 1012. The closures are spread over `websocket_drain_secs`, or are immediate if the successor
+//! cannot start until the replica has stopped.
 
 use std::cell::Cell;
 use std::future::poll_fn;

@@ -1,5 +1,5 @@
-//! What answers a question by itself, whether or not anything is wrong: what was changed, when a job is due, what the proxy
-//! refuses because a file says so; and that a name means nothing here.
+//! Direct responses to questions that need not involve a failure: recent changes, a job's next run, requests that the
+//! proxy is configured to reject, and unknown names.
 
 use std::sync::Arc;
 

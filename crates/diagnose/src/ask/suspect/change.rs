@@ -1,4 +1,4 @@
-//! What was changed before it began.
+//! Changes that preceded a problem, as possible causes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Nodes: one that is silent takes several services along, and is one cause.
+//! Node failures as possible causes. An unreachable node affects several services, but is reported as one cause.
 
 use orca_model::diagnosis::answer::{Evidence, Kind};
 use orca_model::event;

@@ -1,5 +1,5 @@
-//! What the lines of a service mean in this cluster: the host that it looks for is another service, or none; the password
-//! that is refused was changed.
+//! Relates a service's log lines to the cluster: whether an unresolved host is another service, or whether a rejected
+//! password was changed.
 
 use std::time::Duration;
 
