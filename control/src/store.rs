@@ -11,9 +11,6 @@
 //!
 //! The store handles only indexes and [frames](frame), not openraft's types. It uses only `u64` or `u8` keys and byte
 //! values, so that no other crate's encoding becomes part of the disk format.
-//!
-//! Commits have two phases. With one, corruption of the newest page would look like a torn commit, and acknowledged
-//! data would be rolled back silently.
 
 pub mod blob;
 pub(crate) mod disk;
