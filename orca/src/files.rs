@@ -284,7 +284,7 @@ mod tests {
         let large = write(tree.path(), "p/web.wasm", "\0asm");
         fs::File::options().write(true).open(large).unwrap().set_len(64 * 1024 * 1024 + 1).unwrap();
         let refused = read(std::slice::from_ref(&file), false).unwrap_err();
-        assert!(refused.message.contains("larger than 64 MiB"), "{}", refused.message);
+        assert!(refused.message.contains("exceeds the limit of 64 MiB"), "{}", refused.message);
         write(tree.path(), "p/web.wasm", "\0asm");
         let read = read(&[file], false).unwrap();
         let digest = "cd5d4935a48c0672cb06407bb443bc0087aff947c6b864bac886982c73b3027f";

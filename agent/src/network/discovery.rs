@@ -42,7 +42,7 @@ use crate::network::expose::EbpfSwitch;
 use crate::network::forward::{ForwardedConnections, Forwarder, Ingress};
 
 const FAULT_RETRY: Duration = Duration::from_secs(30);
-/// How often the setting of `orca dataplane on|off` is read.
+/// How often the setting of `orca dataplane on` and `off` is read.
 const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two looks for containers that were made before names were answered.
 const LOOK_PAUSE: Duration = Duration::from_secs(30);

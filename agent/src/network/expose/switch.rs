@@ -1,4 +1,4 @@
-//! The setting of `orca dataplane on|off`, which enables eBPF on this node. It is a local file, not cluster state, so
+//! The setting of `orca dataplane on` and `off`, which enables eBPF on this node. It is a local file, not cluster state, so
 //! it survives a restart and can be changed without a running server, a leader or a connection to the cluster.
 
 use std::path::{Path, PathBuf};

@@ -807,7 +807,7 @@ pub(crate) mod tests {
         assert_eq!(
             refused("env.A = \"${secrets.LONG}${secrets.LONG}\"\n").as_deref(),
             Some(
-                "env.A: the variable `A` has 131074 bytes, with its name and with secrets filled in; Linux accepts at \
+                "env.A: the variable `A` has 131074 bytes, including its name and substituted secrets; Linux accepts at \
                  most 131071 for one variable"
             )
         );

@@ -446,7 +446,7 @@ mod tests {
         assert_eq!(world.decide(), ["r1 runs that of 10"]);
         world.at(minute(10) + DEAD_AFTER).say_of(NodeId(2), Phase::Ready, &[]);
         assert_eq!(world.decide(), [""; 0], "the node is given up first");
-        assert_eq!(world.decide(), [r#"that of 10 Unknown { reason: "n1 has gone silent" }"#]);
+        assert_eq!(world.decide(), [r#"that of 10 Unknown { reason: "n1 became unreachable" }"#]);
         world.say_of(NodeId(2), Phase::Ready, &[]);
         assert_eq!(world.decide(), [""; 0]);
     }
@@ -460,7 +460,7 @@ mod tests {
         assert_eq!(world.decide(), ["schedules {}"]);
         // Its drain time is over.
         world.state.placements.clear();
-        assert_eq!(world.decide(), [r#"that of 10 Unknown { reason: "r1 is gone" }"#]);
+        assert_eq!(world.decide(), [r#"that of 10 Unknown { reason: "r1 no longer exists" }"#]);
         let told: Vec<_> = world.state.events.iter().rev().take(2).map(|event| event.kind).collect();
         assert_eq!(told, [EventKind::ServiceRemoved, EventKind::ScheduleFailed]);
     }

@@ -44,7 +44,7 @@ fn a_key_by_its_name_elsewhere() {
               |
             5 | environment = { A = "1" }
               | ^^^^^^^^^^^
-              = hint: write `[service.env]`, and a line `NAME = "value"` for each below it
+              = hint: add a `[service.env]` table with one `NAME = "value"` line per variable
         "#]],
     );
 }
@@ -1522,7 +1522,7 @@ image = "nginx"
               |
             1 | name = "web"
               | ^^^^
-              = hint: write `project = "…"` for the project's name; write the `name` of a service below `[[service]]`
+              = hint: set `project = "…"` to name the project; the `name` of a service belongs under `[[service]]`
 
             error: unknown key `image`
              --> service.toml:2:1
@@ -1719,7 +1719,7 @@ fn fifteen_mistakes_at_once() {
               |
             9 | healthcheck = "/healthz"
               | ^^^^^^^^^^^
-              = hint: write `health = "/path"` if the service speaks HTTP; otherwise `[service.readiness]`, and below it `exec = ["pg_isready"]`
+              = hint: set `health = "/path"` for an HTTP service; otherwise add a `[service.readiness]` table with `exec = ["pg_isready"]`
 
             error: unknown key `strategy`
               --> service.toml:10:1
@@ -2496,7 +2496,7 @@ target = "/data""#,
                |
             16 | volumes = ["data:/data"]
                | ^^^^^^^
-               = hint: below the service, write `[[service.volume]]` with `name = "data"` and `path = "/data"`; for a directory of the server, `host = "/srv/data"` instead of `name`
+               = hint: add a `[[service.volume]]` table with `name = "data"` and `path = "/data"`; for a host directory, use `host = "/srv/data"` instead of `name`
 
             error: expected an array, found a string
               --> service.toml:18:21
@@ -2510,14 +2510,14 @@ target = "/data""#,
                |
             18 | liveness = { exec = "pg_isready -U app && true", interval = "1m30s", retries = 3, timeout_secs = "1m30s", initial_delay_s...
                |                                                  ^^^^^^^^
-               = hint: write `interval_secs = 10`
+               = hint: set `interval_secs = 10`
 
             error: unknown key `retries`
               --> service.toml:18:70
                |
             18 | liveness = { exec = "pg_isready -U app && true", interval = "1m30s", retries = 3, timeout_secs = "1m30s", initial_delay_s...
                |                                                                      ^^^^^^^
-               = hint: write `failure_threshold = 3`
+               = hint: set `failure_threshold = 3`
 
             error: expected a number of seconds, found a string
               --> service.toml:18:98
@@ -2545,21 +2545,21 @@ target = "/data""#,
                |
             21 | limits = { cpus = "0.5" }
                | ^^^^^^
-               = hint: write `memory` and `cpu` here: each is both the limit and the reservation
+               = hint: set `memory` and `cpu` directly in this table; each is both the limit and the reservation
 
             error: unknown key `replicas`
               --> service.toml:23:1
                |
             23 | replicas = 3
                | ^^^^^^^^
-               = hint: it is a key of the service: write `replicas = 3` above, below `[[service]]`
+               = hint: move it to the service: set `replicas = 3` directly under `[[service]]`
 
             error: unknown key `update_config`
               --> service.toml:24:1
                |
             24 | update_config = { parallelism = 2 }
                | ^^^^^^^^^^^^^
-               = hint: write `max_surge`, the number of extra replicas during an update, and `max_unavailable`, the number that may be missing
+               = hint: set `max_surge`, the number of extra replicas during an update, and `max_unavailable`, the number that may be unavailable
 
             error: this volume has no `name`
               --> service.toml:25:1
@@ -2580,21 +2580,21 @@ target = "/data""#,
                |
             26 | type = "bind"
                | ^^^^
-               = hint: remove it: `name` is for a volume, `host` for a directory of the server
+               = hint: remove it: use `name` for a volume, `host` for a host directory, or the service's `tmpfs` key
 
             error: unknown key `source`
               --> service.toml:27:1
                |
             27 | source = "/srv"
                | ^^^^^^
-               = hint: write `name = "data"` for a volume, or `host = "/srv/data"` for a directory of the server
+               = hint: use `name = "data"` for a volume, or `host = "/srv/data"` for a host directory
 
             error: unknown key `target`
               --> service.toml:28:1
                |
             28 | target = "/data"
                | ^^^^^^
-               = hint: write `path = "/data"`: its path inside the container
+               = hint: set `path = "/data"`, the mount point in the container
         "#]],
     );
     check(
@@ -2612,21 +2612,21 @@ target = "/data""#,
               |
             1 | [services.web]
               |  ^^^^^^^^
-              = hint: start each service with a `[[service]]` line, and give it its `name = "…"` below that
+              = hint: start each service with a `[[service]]` line, followed by `name = "…"`
 
             error: unknown key `x-common`
              --> service.toml:4:2
               |
             4 | [x-common]
               |  ^^^^^^^^
-              = hint: remove it: TOML has no anchors, which would need it; start a comment with `#`
+              = hint: remove it: TOML has no anchors or extension fields; start a comment with `#`
 
             error: unknown key `volumes`
              --> service.toml:6:2
               |
             6 | [volumes.data]
               |  ^^^^^^^
-              = hint: below the service, write `[[service.volume]]` with `name = "data"` and `path = "/data"`; for a directory of the server, `host = "/srv/data"` instead of `name`
+              = hint: add a `[[service.volume]]` table with `name = "data"` and `path = "/data"`; for a host directory, use `host = "/srv/data"` instead of `name`
         "#]],
     );
     check(

@@ -224,11 +224,11 @@ mod tests {
             Problem::WrongAnswer,
             "the key authorization is wrong: got \"<html>\"",
             &expect![[r#"
-            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: another server answers for this name
-              2026-12-18 20:00 UTC: the key authorization is wrong: got "<html>"
-              next try 2026-12-19 21:00 UTC
-              fix: make shop.example.com point only to this cluster (A and AAAA records), and let a proxy or CDN in front pass on /.well-known/acme-challenge/; then: orca certs retry shop.example.com
-        "#]],
+                certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: another server responds at this name
+                  2026-12-18 20:00 UTC: the key authorization is wrong: got "<html>"
+                  next try 2026-12-19 21:00 UTC
+                  fix: make shop.example.com point only to this cluster (A and AAAA records), and let a proxy or CDN in front pass on /.well-known/acme-challenge/; then: orca certs retry shop.example.com
+            "#]],
         );
         missing(
             Problem::Caa,
@@ -244,41 +244,41 @@ mod tests {
             Problem::RateLimited,
             "too many certificates already issued",
             &expect![[r#"
-            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority limits how often it is asked
-              2026-12-18 20:00 UTC: too many certificates already issued
-              next try 2026-12-19 21:00 UTC
-              fix: nothing to do: Orca tries again when the authority allows it; for experiments, set `acme_directory` to its staging environment
-        "#]],
+                certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority's rate limit was reached
+                  2026-12-18 20:00 UTC: too many certificates already issued
+                  next try 2026-12-19 21:00 UTC
+                  fix: nothing to do: Orca tries again when the authority allows it; for experiments, set `acme_directory` to its staging environment
+            "#]],
         );
         missing(
             Problem::Unreachable,
             "connection refused",
             &expect![[r#"
-            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority does not answer
-              2026-12-18 20:00 UTC: connection refused
-              next try 2026-12-19 21:00 UTC
-              fix: find out why the control node cannot reach it (`curl https://acme-v02.api.letsencrypt.org/directory`); Orca keeps trying
-        "#]],
+                certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority does not respond
+                  2026-12-18 20:00 UTC: connection refused
+                  next try 2026-12-19 21:00 UTC
+                  fix: find out why the control node cannot reach it (`curl https://acme-v02.api.letsencrypt.org/directory`); Orca keeps trying
+            "#]],
         );
         missing(
             Problem::Untrusted,
             "certificate not valid yet",
             &expect![[r#"
-            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority's own certificate is not valid here
-              2026-12-18 20:00 UTC: certificate not valid yet
-              next try 2026-12-19 21:00 UTC
-              fix: correct the control node's clock if it is not 2026-12-18 21:00 UTC; for an authority of your own, make the control node trust its root certificate; then: orca certs retry shop.example.com
-        "#]],
+                certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority's TLS certificate is not trusted
+                  2026-12-18 20:00 UTC: certificate not valid yet
+                  next try 2026-12-19 21:00 UTC
+                  fix: correct the control node's clock if it is not 2026-12-18 21:00 UTC; for an authority of your own, make the control node trust its root certificate; then: orca certs retry shop.example.com
+            "#]],
         );
         missing(
             Problem::Rejected,
             "policy forbids issuing for name",
             &expect![[r#"
-            certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority issues no certificate for this name
-              2026-12-18 20:00 UTC: policy forbids issuing for name
-              next try 2026-12-19 21:00 UTC
-              fix: use another domain, or give `tls` your own certificate
-        "#]],
+                certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority does not issue certificates for this name
+                  2026-12-18 20:00 UTC: policy forbids issuing for name
+                  next try 2026-12-19 21:00 UTC
+                  fix: use another domain, or give `tls` your own certificate
+            "#]],
         );
         missing(Problem::Interrupted, "", &expect!["nothing"]);
     }
@@ -338,7 +338,7 @@ mod tests {
         };
         renewing(NOW - DAY / 2).says(&expect!["nothing"]);
         renewing(NOW - 2 * DAY).says(&expect![[r#"
-            certificate-not-renewed: it serves, but the certificate of shop.example.com ends 2027-01-07 21:00 UTC and cannot be renewed: the certificate authority does not answer
+            certificate-not-renewed: it serves, but the certificate of shop.example.com ends 2027-01-07 21:00 UTC and cannot be renewed: the certificate authority does not respond
               2026-12-18 20:00 UTC: connection refused
               next try 2026-12-19 21:00 UTC
               fix: find out why the control node cannot reach it (`curl https://acme-v02.api.letsencrypt.org/directory`); Orca keeps trying

@@ -1095,7 +1095,7 @@ fn responses_that_cannot_be_passed_on_are_told_with_what_is_wrong_with_them() {
           fix: make it state the body length exactly once: one Content-Length, or `Transfer-Encoding: chunked`
     "#]].assert_eq(&seen("", 0, &[(ResponseDefect::Length, 6), (ResponseDefect::BodyCut, 60)]));
     expect![[r#"
-        bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: the connection closed before the response began
+        bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: the connection closed before the response started
           last seen 1970-01-01 00:16 UTC
           fix: find out why it closes connections: orca logs shop/api --tail 50
     "#]].assert_eq(&seen("", 0, &[(ResponseDefect::NoResponse, 6)]));
@@ -1153,21 +1153,21 @@ fn no_node_will_do() {
     check(
         &[NodeRejection::NotHeard, NodeRejection::Pinned { to: "n1".to_owned() }],
         expect![[r#"
-        node-silent: it is pinned to node `n1`, which is silent
-          n1: it is silent
-          n2: the service is pinned to node `n1`
-          fix: bring that node back, or correct `node` in [service.placement]
-    "#]],
+            node-silent: it is pinned to node `n1`, which is silent
+              n1: it is unreachable
+              n2: the service is pinned to node `n1`
+              fix: bring that node back, or correct `node` in [service.placement]
+        "#]],
     );
     let elsewhere = NodeRejection::VolumeElsewhere { on: "n1".to_owned() };
     check(
         &[NodeRejection::NotHeard, elsewhere.clone()],
         expect![[r#"
-        node-silent: its volumes are on node `n1`, which is silent
-          n1: it is silent
-          n2: the service's volumes are on node `n1`
-          fix: bring that node back: no other node has their data
-    "#]],
+            node-silent: its volumes are on node `n1`, which is silent
+              n1: it is unreachable
+              n2: the service's volumes are on node `n1`
+              fix: bring that node back: no other node has their data
+        "#]],
     );
     check(
         &[memory(2), elsewhere.clone()],
@@ -1209,29 +1209,29 @@ fn no_node_will_do() {
     check(
         &[NodeRejection::Drained, NodeRejection::NotHeard],
         expect![[r#"
-        node-drained: every node it could run on is drained
-          n1: it is drained
-          n2: it is silent
-          fix: let one take replicas again (`orca undrain NODE`), or add a node
-    "#]],
+            node-drained: every node it could run on is drained
+              n1: it is drained
+              n2: it is unreachable
+              fix: let one take replicas again (`orca undrain NODE`), or add a node
+        "#]],
     );
     check(
         &[no_engine.clone(), no_engine.clone()],
         expect![[r#"
-        no-engine: it is a container, but no Docker engine answers on any node
-          n1: no Docker engine answers there: no such file
-          n2: no Docker engine answers there: no such file
-          fix: install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with `orca doctor`
-    "#]],
+            no-engine: it is a container, but no Docker engine answers on any node
+              n1: its Docker engine does not respond: no such file
+              n2: its Docker engine does not respond: no such file
+              fix: install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with `orca doctor`
+        "#]],
     );
     check(
         &[NodeRejection::Drained, no_engine],
         expect![[r#"
-        no-room: none of the 2 nodes can take it, each for a different reason
-          n1: it is drained (orca undrain n1)
-          n2: no Docker engine answers there: no such file (install or start Docker on n2)
-          fix: lower [service.resources], stop something, or add a node
-    "#]],
+            no-room: none of the 2 nodes can take it, each for a different reason
+              n1: it is drained (orca undrain n1)
+              n2: its Docker engine does not respond: no such file (install or start Docker on n2)
+              fix: lower [service.resources], stop something, or add a node
+        "#]],
     );
     check(
         &[NodeRejection::Drained, NodeRejection::Pinned { to: "n1".to_owned() }],
@@ -1263,19 +1263,19 @@ fn no_node_will_do() {
     check(
         &[image.clone(), image],
         expect![[r#"
-        image-missing: image app:dev is only on n3, where it was built, and in no registry
-          n1: image app:dev is only on n3, where it was built, and in no registry
-          n2: image app:dev is only on n3, where it was built, and in no registry
-          fix: push the image to a registry, or bring a node back that has it
-    "#]],
+            image-missing: image app:dev is only on n3, where it was built, and in no registry
+              n1: image app:dev exists only on n3, where it was built, and is not in a registry
+              n2: image app:dev exists only on n3, where it was built, and is not in a registry
+              fix: push the image to a registry, or bring a node back that has it
+        "#]],
     );
     check(
         &[NodeRejection::NotHeard],
         expect![[r#"
-        no-node: every node it could run on is silent
-          n1: it is silent
-          fix: bring a node back; `orca nodes` lists them
-    "#]],
+            no-node: every node it could run on is silent
+              n1: it is unreachable
+              fix: bring a node back; `orca nodes` lists them
+        "#]],
     );
     check(
         &[],
