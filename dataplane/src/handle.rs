@@ -250,9 +250,14 @@ impl DataPlane {
 
     /// The requests and connections in flight, including those that are forwarded or come from other nodes.
     pub fn unfinished(&self) -> Unfinished {
+        self.unfinished_in_proxy() + self.0.services.activity().unfinished(Instant::now())
+    }
+
+    /// The requests in flight that clients sent to this node's proxy.
+    pub fn unfinished_in_proxy(&self) -> Unfinished {
         let now = Instant::now();
         let workers = self.0.workers.iter().map(|worker| worker.book.activity.unfinished(now));
-        workers.fold(self.0.services.activity().unfinished(now), |all, one| all + one)
+        workers.fold(Unfinished::default(), |all, one| all + one)
     }
 
     /// Whether a listener or a client's connection can still bring a request.

@@ -1,9 +1,13 @@
 //! A node that is stopped on request tells the servers, which then wait for it longer than for one that has failed.
 
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
 use orca_cluster::inventory::DEAD_AFTER;
 use serde_json::Value;
 
-use crate::support::{Node, PATIENCE, probe, wait_for, wait_until};
+use crate::support::{Node, PATIENCE, probe, signal, wait_for, wait_until};
 
 /// The status as the given server's leader sees it; nothing during an election.
 fn status(node: &Node) -> Option<Value> {
@@ -52,4 +56,31 @@ fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
 
     assert_eq!(replicas(&nodes[other]), before);
     assert_eq!(deaths(&nodes[other]), deaths_before);
+}
+
+/// Its last requests may depend on such connections: an application on another node reconnects to its database here.
+#[test]
+fn a_stopping_node_accepts_other_nodes_until_its_last_requests_have_finished() {
+    /// The newest request is then far below the age at which the stop no longer waits for it.
+    const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
+    let first = Node::start();
+    let second = first.join("n2", &[]);
+    first.deploy(&probe("web", "[service.placement]\nnode = \"n1\"")).succeeded();
+    wait_until("a route through n2", PATIENCE, || second.get("web", "/").is_ok_and(|response| response.status == 200));
+
+    let send = |mut client: TcpStream| {
+        // The listener may have closed since the connection was accepted.
+        let _ = client.write_all(b"GET /sleep?25000 HTTP/1.1\r\nHost: web.test\r\n\r\n");
+        (client, Instant::now())
+    };
+    let mut requests = vec![send(TcpStream::connect(first.proxy()).unwrap())];
+    signal(first.pid(), "TERM");
+    wait_until("the listener to close", PATIENCE, || {
+        let Ok(client) = TcpStream::connect(first.proxy()) else { return true };
+        if requests.last().is_some_and(|(_, sent)| sent.elapsed() >= REQUEST_INTERVAL) {
+            requests.push(send(client));
+        }
+        false
+    });
+    assert_eq!(second.text("web", "/"), "probe\n");
 }

@@ -5,7 +5,8 @@
 //!
 //! 1. Everything keeps running until no slow request is in flight.
 //! 2. The control plane stops and keep-alive connections are closed. The proxy still accepts.
-//! 3. The listeners close, and recently started requests finish. The remaining streams are closed.
+//! 3. The listeners close, and recently started requests finish: first those of this node's clients, then those from other
+//!    nodes. The remaining streams are closed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -80,17 +81,18 @@ impl Drain<'_> {
         tokio::join!(dataplane.end_keep_alive(), leave);
         self.settle(deadline).await;
 
-        mesh.refuse();
-        let closed = Instant::now();
-        let finished = async {
-            // In this order: a connection that is gone has had its request counted.
-            while dataplane.expects_requests() && closed.elapsed() < CLIENT_MAX || dataplane.unfinished().has_ordinary {
-                sleep(POLL).await;
-            }
-        };
         tokio::spawn(dataplane.clone().shutdown(Duration::MAX));
-        // Whatever remains after that time is counted below.
-        let _ = timeout(REQUEST_AGE_MAX, finished).await;
+        let closed = Instant::now();
+        // In this order: a connection that is gone has had its request counted.
+        let has_clients = || {
+            dataplane.expects_requests() && closed.elapsed() < CLIENT_MAX
+                || dataplane.unfinished_in_proxy().has_ordinary
+        };
+        wait_while(has_clients).await;
+        // Not earlier: a replica on another node may need a new connection to this one, for example to its database, to
+        // finish one of those requests.
+        mesh.refuse();
+        wait_while(|| dataplane.unfinished().has_ordinary).await;
         let count = dataplane.unfinished().count;
         if count > 0 {
             warn!(count, "closing streams and connections that are still open");
@@ -113,6 +115,14 @@ impl Drain<'_> {
         };
         // Streams may never finish.
         let _ = timeout_at(deadline, settled).await;
+    }
+}
+
+/// Waits for the last requests. The caller counts those that remain after the timeout.
+async fn wait_while(is_busy: impl Fn() -> bool) {
+    let deadline = Instant::now() + REQUEST_AGE_MAX;
+    while is_busy() && Instant::now() < deadline {
+        sleep(POLL).await;
     }
 }
 
