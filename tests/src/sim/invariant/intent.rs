@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use orca_model::command::Command;
 use orca_model::command::step::Step;
-use orca_model::id::ServiceName;
+use orca_model::id::{NodeId, ServiceName};
 use orca_model::spec::{Service, Source, Strategy};
 use orca_model::state::{Availability, Deployed, Direction, Placement, PlacementState, State};
 use orca_model::time::Timestamp;
@@ -62,14 +62,27 @@ pub fn check_entry(world: &mut World, before: &State) {
 /// (22), after every step.
 pub fn check_capacity(world: &mut World) {
     let (state, now) = (&world.state, world.now);
+    let is_cut_off = |node| world.nodes.get(&node).is_some_and(|node| node.cut_off);
     let violation = world.invariants.intent.services.iter_mut().find_map(|(name, intent)| {
-        let shortage = intent.shortage(state, name);
+        let shortage = intent.shortage(state, name).filter(|_| !awaits_scan(state, name, is_cut_off));
         intent.short_since = shortage.as_ref().map(|_| intent.short_since.unwrap_or(now));
         shortage.filter(|_| intent.short_since.is_some_and(|since| now.since(since) > PLACED_WITHIN))
     });
     if let Some(violation) = violation {
         world.broken(&format!("{violation}:\n{}", world.describe()));
     }
+}
+
+/// The successor of a single replica starts only when the old replica's node has reported whether it has data, or is dead.
+fn awaits_scan(state: &State, name: &ServiceName, is_cut_off: impl Fn(NodeId) -> bool) -> bool {
+    let deployed = &state.services[name];
+    let is_awaited = |placement: &Placement| {
+        placement.state == PlacementState::Serve
+            && placement.revision != deployed.template()
+            && is_cut_off(placement.node)
+            && state.nodes.get(&placement.node).is_some_and(|node| !node.dead)
+    };
+    deployed.wanted() == 1 && state.placements_of(name).any(|(_, placement)| is_awaited(placement))
 }
 
 impl Ledger {
