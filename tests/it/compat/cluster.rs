@@ -274,6 +274,10 @@ fn a_backup_of_format_2_restores_a_volume_and_the_cluster_state() {
     let read = |file: &str| fs::read(node.directory().join(file)).unwrap();
     assert!(read("restored.orca") == read("backed-up.orca"), "the state differs from the one that was backed up");
 
+    // The fixture pins the id that the test image had when it was written. Every build of the image has another one.
+    for service in ["compat/db", "compat/task"] {
+        node.orca(&["redeploy", service]).succeeded();
+    }
     node.orca(&["start", "compat/db"]).succeeded();
     let row = || {
         let served = || node.get("db", "/file?/data/row").ok().filter(|response| response.status != 503);
