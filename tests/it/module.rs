@@ -90,7 +90,7 @@ fn a_module_that_is_refused_is_told_why_and_what_to_do() {
     std::fs::write(&cut, &std::fs::read(hello).unwrap()[..10_000]).unwrap();
     let deployed = node.deploy(&module("odd", &cut, ""));
     let said = format!("{}{}", deployed.stdout, deployed.stderr);
-    assert!(said.contains("is cut off after 10000 bytes"), "{said}");
+    assert!(said.contains("is truncated after 10000 bytes"), "{said}");
 }
 
 /// A component with so many functions that compiling it takes a while, and of the size that is large.

@@ -277,7 +277,7 @@ async fn a_log_that_breaks_off_is_no_log_that_ends() {
         let refused = said.pop().unwrap()["refused"].take();
         let message = refused["message"].as_str().unwrap_or_else(|| panic!("{refused}"));
         assert_eq!(refused["reason"], "failed");
-        assert!(message.starts_with(&format!("the log of {} on n", broken[0])), "{message}");
+        assert!(message.starts_with(&format!("the log of {} on one ", broken[0])), "{message}");
         let of_whole = said.iter().filter(|line| line["replica"] == whole[0].0).count();
         assert_eq!(of_whole, 3, "{said:?}");
     }
@@ -287,7 +287,7 @@ async fn a_log_that_breaks_off_is_no_log_that_ends() {
         let path = "/api/v1/services/shop/cut/logs";
         let (Answered { body, .. }, is_whole) = http_cut_or_whole(&node, Some(&token), "GET", path, "", media).await;
         let last = body.lines().last().unwrap_or_default();
-        assert!(last.contains(&format!("the log of {} on n", broken[0])), "{body}");
+        assert!(last.contains(&format!("the log of {} on one ", broken[0])), "{body}");
         assert_eq!(last.starts_with("{\"refused\""), media.is_some(), "{body}");
         assert!(!is_whole, "a program takes it for whole: {body}");
     }

@@ -357,7 +357,7 @@ mod tests {
                 name = "redis-data"
                 path = "/data"
 
-                # A job: it runs to completion on a schedule.
+                # A job: it runs to completion.
 
                 [[job]]
                 name = "backup"

@@ -297,7 +297,7 @@ fn modules(world: &World) -> Vec<Fault> {
         // `(component (import "pay" (func)))`
         of("unknown-import", b"\0asm\x0d\0\x01\0\x07\x05\x01\x40\0\x01\0\x0a\x08\x01\0\x03pay\x01\0")
             .is("module-invalid", ["imports `pay`, which Orca does not provide"]),
-        of("damaged-module", b"\0asm\x0d\0\x01\0\x07\xff\xff").is("module-invalid", ["is cut off after 11 bytes"]),
+        of("damaged-module", b"\0asm\x0d\0\x01\0\x07\xff\xff").is("module-invalid", ["is truncated after 11 bytes"]),
         Fault::new("traps", probe("traps", &times()))
             .later(|case| (0..20).for_each(|_| case.get("/trap")))
             .is("errors", ["it is ready, but 20 of its 20 requests in the last minute ended in an error"]),
