@@ -8,12 +8,11 @@
 //! gets it do not count it: those were asked where the client arrived.
 
 use crate::gcra::{self, Cells};
+use crate::hash;
 use crate::maglev::{Index, SLOTS, Slot};
 pub use crate::packet::Packet;
 use crate::relay::{self, Relays};
-use crate::{
-    Address, Allowed, Backend, Endpoint, Flow, Front, Inner, Place, Port, Reason, Relay, Service, Usual, hash,
-};
+use crate::{Address, Allowed, Backend, Endpoint, Flow, Front, Inner, Place, Port, Reason, Relay, Service, Usual};
 
 /// The tables, and what else must be asked of the kernel.
 pub trait Tables: Cells + Relays {

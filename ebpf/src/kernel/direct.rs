@@ -1,4 +1,4 @@
-//! The programs that see what sockets connect to, of all processes in a control group. They ask [`crate::direct`], and
+//! The programs that see what sockets connect to, of all processes in a control group. They ask [`orca_ebpf::direct`], and
 //! touch only the sockets of containers that the loader has named. They can forbid nothing.
 //!
 //! The object also contains the [socket lookup](lookup) program.

@@ -1,4 +1,4 @@
-//! The programs that run in the kernel. They read packets, ask [`crate::decide`], and carry out what it says.
+//! The programs that run in the kernel. They read packets, ask [`orca_ebpf::decide`], and carry out what it says.
 //!
 //! Each program is one function. The verifier adds up the stack frames of a call chain, and before Linux 6.9 it rounds each
 //! frame up to 32 bytes, so a single call can exceed the limit of 512. `cargo xtask ebpf` fails on any call, including those
@@ -20,6 +20,7 @@ use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use orca_ebpf::decide::{self, Packet};
 use orca_ebpf::{Port, Relay, Service, relay};
+
 use packet::{HEADERS_MAX, Header, Raw};
 use rewrite::{hop, rewrite};
 use tables::Maps;

@@ -1,4 +1,4 @@
-//! The tables, as [`crate::decide`] asks for them. The loader finds them by their names.
+//! The tables, as [`orca_ebpf::decide`] asks for them. The loader finds them by their names.
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::{__sk_buff, BPF_NOEXIST, bpf_sock_tuple, bpf_sock_tuple__bindgen_ty_1};
