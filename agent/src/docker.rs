@@ -17,6 +17,7 @@ mod logs;
 mod mounts;
 mod network;
 mod pause;
+mod process;
 mod pull;
 pub(crate) mod secrets;
 mod stats;
@@ -108,6 +109,7 @@ struct Inner {
     standing: watch::Sender<pause::PauseState>,
     /// The containers that have an attachment for their next start.
     attached: watch::Sender<BTreeSet<ReplicaId>>,
+    processes: process::Processes,
 }
 
 impl Docker {
@@ -115,7 +117,9 @@ impl Docker {
         let (networks, pulls_moved) = (tokio::sync::Mutex::new(()), tokio::time::Instant::now().into());
         let (network_changes, naming) = (AtomicU64::new(0), watch::Sender::new(DnsMode::Aliases));
         let (standing, attached) = (watch::Sender::default(), watch::Sender::default());
-        Docker { inner: Arc::new(Inner { config, networks, network_changes, naming, pulls_moved, standing, attached }) }
+        let processes = process::Processes::default();
+        let inner = Inner { config, networks, network_changes, naming, pulls_moved, standing, attached, processes };
+        Docker { inner: Arc::new(inner) }
     }
 
     /// Returns information about the engine, or the reason it is unavailable.

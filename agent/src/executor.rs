@@ -256,7 +256,12 @@ impl Executor {
                 started
             }
             Task::Probe { replica, purpose: _, probe, address, desired, secrets } => {
-                self.probe(replica, &probe, address, &desired, &secrets).await
+                let probing = Box::pin(self.probe(replica, &probe, address, &desired, &secrets));
+                let result = match &desired.workload {
+                    Workload::Container(_) => self.tools.docker.confirm_probe(replica, address, probing).await,
+                    Workload::Module(_) => probing.await,
+                };
+                result.map_or(ActionResult::Unprobed, ActionResult::Probed)
             }
             Task::Inspect { replica } => ActionResult::Listening(self.tools.docker.listening(replica).await),
             Task::Stop { replica, grace } => match self.tools.replicas.remove(replica) {
@@ -320,15 +325,12 @@ impl Executor {
         address: Option<SocketAddr>,
         desired: &DesiredReplica,
         secrets: &Secrets,
-    ) -> ActionResult {
+    ) -> Option<Result<(), ProbeFailure>> {
         let has_secrets = asked.secrets().next().is_some();
         let own = if has_secrets { self.tools.secret_sets.read(replica, desired) } else { Secrets::new() };
         let open = |name: &SecretName| self.open_own(&own, secrets, name);
         let question = match &asked.check {
-            Check::OfImage => {
-                let said = self.tools.docker.own_check(replica).await;
-                return said.map_or(ActionResult::Unprobed, ActionResult::Probed);
-            }
+            Check::OfImage => return self.tools.docker.own_check(replica).await,
             Check::Tcp => Ok(ProbeRequest::Tcp),
             Check::Grpc => Ok(ProbeRequest::Grpc),
             Check::Exec(command) => arguments(command, desired, &open).map(ProbeRequest::Exec),
@@ -343,11 +345,9 @@ impl Executor {
         let question = match question {
             Ok(question) => question,
             Err(Cause::SecretMissing { name }) => {
-                return ActionResult::Probed(Err(ProbeFailure::Error(format!(
-                    "the required secret {name} is not set"
-                ))));
+                return Some(Err(ProbeFailure::Error(format!("the required secret {name} is not set"))));
             }
-            Err(cause) => return ActionResult::Probed(Err(ProbeFailure::Error(docker::words(&cause)))),
+            Err(cause) => return Some(Err(ProbeFailure::Error(docker::words(&cause)))),
         };
         let mut pauses = self.tools.docker.standing();
         let result = loop {
@@ -362,7 +362,7 @@ impl Executor {
         // An error quotes the command, and a command may print its arguments.
         let opened = |name: &str| Some((name.to_owned(), open(desired.secrets.get(name)?).ok()?));
         let named: Vec<_> = asked.secrets().filter_map(opened).collect();
-        ActionResult::Probed(result.map_err(|saw| match saw {
+        Some(result.map_err(|saw| match saw {
             ProbeFailure::Exit { code, output } => {
                 ProbeFailure::Exit { code, output: docker::ending(&concealed(output, &named)) }
             }

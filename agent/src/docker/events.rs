@@ -3,7 +3,7 @@
 //! Docker's event stream reports only changes, so all containers are listed on connection and after every gap. Events
 //! from just before the listing are then replayed, and an exit that appears in both is reported once. A container that
 //! joins or leaves a network is inspected again, because its address may have changed and the old one may be
-//! reassigned.
+//! reassigned. The exit of a process is reported as soon as the kernel signals it, and again with Docker's details.
 //!
 //! A container that Docker cannot inspect, temporarily or because a full disk interrupted its removal, does not hide
 //! the others. It is reported as present, and inspected again until its state is known or it is gone.
@@ -18,10 +18,11 @@ use orca_cluster::reconciler::{Condition, DiscoveredReplica, Exited, RuntimeEven
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{Cause, Engine};
 use orca_model::time::Timestamp;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::process::Process;
 use super::{Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, healthcheck, is_running, now, timestamp};
 
 /// The event queue capacity. A full queue blocks reading of the engine's stream.
@@ -55,16 +56,57 @@ pub enum ContainerEvent {
 pub struct Events {
     notices: mpsc::Receiver<ContainerEvent>,
     task: JoinHandle<()>,
+    processes: watch::Receiver<BTreeMap<ReplicaId, Process>>,
+    /// The start time of each process that was reported as exiting. [`None`] until the containers have been listed.
+    exiting: Option<BTreeMap<ReplicaId, String>>,
 }
 
 impl Events {
     /// Waits for the next event. Cancel-safe.
     pub async fn next(&mut self) -> ContainerEvent {
-        match self.notices.recv().await {
-            Some(notice) => notice,
+        loop {
+            if let Some(replica) = self.take_exiting() {
+                return ContainerEvent::Seen(RuntimeEvent::Exiting { replica });
+            }
+            let notice = tokio::select! {
+                biased;
+                Ok(()) = self.processes.changed() => continue,
+                notice = self.notices.recv() => notice,
+            };
             // The task exits only by panicking, so no more events will arrive.
-            None => std::future::pending().await,
+            let Some(notice) = notice else { return std::future::pending().await };
+            match (&notice, &mut self.exiting) {
+                // The process exited while this event was queued.
+                (ContainerEvent::Seen(RuntimeEvent::Running { replica, .. }), _)
+                    if self.processes.borrow().get(replica).is_some_and(Process::has_exited) =>
+                {
+                    continue;
+                }
+                // Docker may still list an exited process as running, so its exit is reported again.
+                (ContainerEvent::Seen(RuntimeEvent::All(_)), exiting) => *exiting = Some(BTreeMap::new()),
+                (
+                    ContainerEvent::Seen(
+                        RuntimeEvent::Found(DiscoveredReplica { replica, .. }) | RuntimeEvent::Vanished { replica },
+                    ),
+                    Some(exiting),
+                ) => {
+                    exiting.remove(replica);
+                }
+                _ => {}
+            }
+            return notice;
         }
+    }
+
+    /// A replica whose most recent process has exited and has not been reported as exiting.
+    fn take_exiting(&mut self) -> Option<ReplicaId> {
+        let reported = self.exiting.as_mut()?;
+        let processes = self.processes.borrow_and_update();
+        let (replica, process) = processes
+            .iter()
+            .find(|(replica, process)| process.has_exited() && reported.get(*replica) != Some(&process.started))?;
+        reported.insert(*replica, process.started.clone());
+        Some(*replica)
     }
 }
 
@@ -91,7 +133,7 @@ impl Docker {
             again: Instant::now(),
             pause: AGAIN_MIN,
         };
-        Events { notices, task: tokio::spawn(watch.run()) }
+        Events { notices, task: tokio::spawn(watch.run()), processes: self.inner.processes.subscribe(), exiting: None }
     }
 }
 
@@ -224,6 +266,9 @@ impl Watch {
 
     async fn found(&mut self, inspected: ContainerInspectResponse) -> Option<DiscoveredReplica> {
         let found = self.docker.found(&inspected).await?;
+        if is_running(&inspected) {
+            self.docker.inner.processes.track(found.replica, &inspected);
+        }
         if let Condition::Exited(_) = found.condition
             && let Some(finished) = inspected.state.and_then(|state| state.finished_at)
         {
@@ -295,6 +340,7 @@ impl Watch {
                 self.oom.remove(&id);
                 self.ours.remove(&id);
                 self.told.remove(&replica);
+                self.docker.inner.processes.forget(replica);
                 self.see(RuntimeEvent::Vanished { replica }).await
             }
             Some(action) if action.starts_with("health_status") => self.see(RuntimeEvent::Checked { replica }).await,
@@ -307,6 +353,7 @@ impl Watch {
         match self.look(&id).await? {
             Inspection::Here(inspected) if is_running(&inspected) => {
                 self.unreadable.remove(&id);
+                self.docker.inner.processes.track(replica, &inspected);
                 let has_check = healthcheck::is_in(&inspected);
                 self.see(RuntimeEvent::Running { replica, address: address(&inspected), has_check }).await
             }

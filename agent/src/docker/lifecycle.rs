@@ -71,6 +71,7 @@ impl Docker {
         };
         if let Some(inspected) = self.inspect(&id).await? {
             if is_running(&inspected) {
+                self.inner.processes.track(replica, &inspected);
                 return Ok(ActionResult::Started {
                     address: address(&inspected),
                     has_check: healthcheck::is_in(&inspected),
@@ -123,14 +124,20 @@ impl Docker {
             Err(error) if error::status(&error) == Some(304) => {}
             Err(error) => return Err(start_cause(&error, desired).unwrap_or_else(|| self.cause(error))),
         }
-        let (address, has_check) = self.running_address(&id, desired).await?;
+        let (address, has_check) = self.running_address(replica, &id, desired).await?;
         Ok(ActionResult::Started { address, has_check })
     }
 
     /// Returns the container's address and whether its image has a health check.
-    async fn running_address(&self, id: &str, desired: &DesiredReplica) -> Result<(Option<SocketAddr>, bool), Cause> {
+    async fn running_address(
+        &self,
+        replica: ReplicaId,
+        id: &str,
+        desired: &DesiredReplica,
+    ) -> Result<(Option<SocketAddr>, bool), Cause> {
         for _ in 0..ADDRESS_TRIES {
             let Some(inspected) = self.inspect(id).await? else { return Err(Cause::Vanished) };
+            self.inner.processes.track(replica, &inspected);
             // If the container has exited since its start, a separate event reports the details.
             let has_check = healthcheck::is_in(&inspected);
             if !is_running(&inspected) {

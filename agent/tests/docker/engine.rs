@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use orca_agent::docker::{ContainerEvent, Docker};
 use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica, Exited, RuntimeEvent};
 use orca_model::id::ReplicaId;
-use orca_model::report::replica::{Cause, Engine};
+use orca_model::report::replica::{Cause, Engine, ProbeFailure};
 use tokio::net::UnixListener;
 
 use super::bed::{Bed, Relay, open, run, wait, wait_seen};
@@ -57,7 +57,7 @@ async fn after_every_gap_everything_is_listed() {
     assert!(matches!(wait(&mut events, engine).await, Engine::Unreachable { .. }));
     run("docker", &["kill", &bed.container(replica)]).unwrap();
     let _relay = Relay::start(&config.socket, &bed.config.socket, |_| None);
-    let all = wait_seen(&mut events, |_| true).await;
+    let all = wait_seen(&mut events, |seen| !matches!(seen, RuntimeEvent::Exiting { .. })).await;
     let RuntimeEvent::All(found) = all else { panic!("{all:?}") };
     assert!(matches!(&found[..], [found] if found.replica == replica));
 }
@@ -125,6 +125,32 @@ async fn what_could_not_be_looked_into_is_told_as_soon_as_it_can() {
     run("docker", &["start", &bed.container(replica)]).unwrap();
     // The failed inspection may have been for the network join that accompanies a start.
     wait_seen(&mut events, is_it).await;
+}
+
+#[tokio::test]
+async fn an_exit_is_detected_and_fails_a_running_probe_without_an_event_from_docker() {
+    requires_docker!();
+    let bed = Bed::new("late");
+    let replica = ReplicaId(1);
+    let address = bed.up(replica, &bed.desired()).await;
+    let silent = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
+    let (docker, _relay) = bed.relayed(move |request| request.contains("/events?").then(|| silent.to_owned()));
+    let mut events = docker.events();
+    wait_seen(&mut events, |seen| matches!(seen, RuntimeEvent::All(_))).await;
+    assert_eq!(docker.confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, Some(Ok(())));
+
+    let answered_by_another_container = async {
+        run("docker", &["kill", &bed.container(replica)]).unwrap();
+        run("docker", &["wait", &bed.container(replica)]).unwrap();
+        Some(Ok(()))
+    };
+    let result = docker.confirm_probe(replica, Some(address), answered_by_another_container).await;
+    assert!(matches!(&result, Some(Err(ProbeFailure::Error(text))) if text.contains("has exited")), "{result:?}");
+    assert_eq!(wait_seen(&mut events, |_| true).await, RuntimeEvent::Exiting { replica });
+
+    // A client without a pidfd for the process inspects the container instead.
+    let other = Docker::new(bed.config.clone());
+    assert_eq!(other.confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, result);
 }
 
 /// The exit of a container that was killed by SIGKILL and wrote no output.

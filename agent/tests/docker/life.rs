@@ -167,7 +167,9 @@ async fn a_new_handle_finds_everything_again() {
 
     // The exit was in the list, so the replayed events do not report it again.
     run("docker", &["kill", &bed.container(R1)]).unwrap();
-    let next = wait_seen(&mut events, |seen| !matches!(seen, RuntimeEvent::Running { .. })).await;
+    let next =
+        wait_seen(&mut events, |seen| !matches!(seen, RuntimeEvent::Running { .. } | RuntimeEvent::Exiting { .. }))
+            .await;
     assert!(matches!(next, RuntimeEvent::Exited { replica: R1, .. }), "{next:?}");
 }
 

@@ -134,6 +134,9 @@ pub enum RuntimeEvent {
     All(Vec<DiscoveredReplica>),
     /// A replica that could not be inspected until now.
     Found(DiscoveredReplica),
+    /// A replica's process no longer exists, so its address may be reassigned. [`Exited`](RuntimeEvent::Exited) follows
+    /// with the exit status, possibly seconds later.
+    Exiting { replica: ReplicaId },
     /// A replica's process has exited.
     Exited { replica: ReplicaId, exited: Exited },
     /// A replica was restarted externally, changed its address, or lost it by being disconnected from its network.
@@ -297,6 +300,11 @@ impl Reconciler {
         match seen {
             RuntimeEvent::All(found) => self.take_stock(found, now),
             RuntimeEvent::Found(found) => self.take_found(found, now),
+            RuntimeEvent::Exiting { replica } => {
+                if let Some(replica) = self.replicas.get_mut(&replica) {
+                    replica.exiting(now);
+                }
+            }
             RuntimeEvent::Exited { replica, exited } => self.exited(replica, exited, now),
             RuntimeEvent::Running { replica, address, has_check } => {
                 if let Some(replica) = self.replicas.get_mut(&replica) {
@@ -948,6 +956,40 @@ mod tests {
         let expected = BTreeMap::from([(1, FIRST.to_owned()), (2, SECOND.to_owned())]);
         assert_eq!(both.routed(), expected);
         both
+    }
+
+    #[test]
+    fn a_replica_leaves_the_tables_before_its_exit_status_is_known() {
+        let (now, replica) = (Timestamp(1_000_000), ReplicaId(1));
+        let mut both = two_served(now);
+        both.seen(RuntimeEvent::Exiting { replica }, now);
+        // Another container responds at its address.
+        let later = now + Duration::from_secs(10);
+        both.node.handle_timeout(later);
+        both.work(later);
+        assert_eq!(both.routed(), BTreeMap::from([(2, SECOND.to_owned())]));
+        assert_eq!((both.report(1).phase, both.report(1).last_exit), (Phase::Unready, None));
+
+        both.seen(RuntimeEvent::Exited { replica, exited: Exited { code: 3, ..Exited::default() } }, later);
+        let report = both.report(1);
+        assert_eq!((report.last_exit.map(|exit| exit.code), report.failures), (Some(3), 1));
+        let restarted = later + backoff::DELAY_MAX;
+        both.node.handle_timeout(restarted);
+        both.work(restarted);
+        assert_eq!((both.report(1).phase, both.routed().len()), (Phase::Ready, 2));
+    }
+
+    #[test]
+    fn a_process_that_exits_before_its_start_returns_is_never_ready() {
+        let (now, replica) = (Timestamp(1_000_000), ReplicaId(1));
+        let mut both = two_served(now);
+        both.seen(RuntimeEvent::Exited { replica, exited: Exited::default() }, now);
+        let restarted = now + backoff::DELAY_MAX;
+        both.node.handle_timeout(restarted);
+        assert_eq!(both.report(1).phase, Phase::Starting);
+        both.seen(RuntimeEvent::Exiting { replica }, restarted);
+        assert_ne!(both.report(1).phase, Phase::Ready);
+        assert!(!both.routed().contains_key(&1));
     }
 
     #[test]

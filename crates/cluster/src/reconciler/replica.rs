@@ -28,6 +28,8 @@ const INSPECT_AFTER: u32 = 3;
 const RESTART_SEEN: Duration = Duration::from_secs(1);
 /// A stopping engine gives each container about ten seconds, several at a time.
 const ENGINE_STOP_MAX: Duration = Duration::from_secs(30);
+/// How long the liveness probe is ignored while an exit status is awaited. A restart would hide the cause of the exit.
+const EXIT_STATUS_WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
 pub struct Replica {
@@ -59,6 +61,8 @@ pub struct Replica {
     begun: Timestamp,
     /// An exit that arrived before the result of the start.
     early_exit: Option<Exited>,
+    /// When the current process was found to be gone, while its exit status is not known yet.
+    exiting_since: Option<Timestamp>,
     /// An address that arrived before the result of the start.
     early_address: Option<Option<SocketAddr>>,
     /// The exit caused by the stop of a restart has not been reported yet, and must not be attributed to the next
@@ -167,6 +171,7 @@ impl Replica {
             ready_after_ms: None,
             begun: now,
             early_exit: None,
+            exiting_since: None,
             early_address: None,
             exit_due: false,
         }
@@ -373,6 +378,7 @@ impl Replica {
 
     /// Handles a runtime's report that the replica is running at this address.
     pub fn seen_running(&mut self, address: Option<SocketAddr>, has_check: bool, now: Timestamp) {
+        self.exiting_since = None;
         match &self.stage {
             Stage::Running(_) => self.moved(address, now),
             Stage::BackOff { .. } | Stage::Stopped | Stage::Unknown | Stage::Unreadable(_) => {
@@ -389,6 +395,19 @@ impl Replica {
             }
             Stage::Pending | Stage::Busy(..) | Stage::Ended | Stage::Gone => {}
         }
+    }
+
+    /// Takes the replica out of service because its process is gone. It is restarted when the exit status arrives.
+    pub fn exiting(&mut self, now: Timestamp) {
+        let has_process = matches!(self.stage, Stage::Running(_) | Stage::Busy(_, PendingOperation::Starting));
+        // A one-off replica receives no requests, and only its exit status matters.
+        if !has_process || self.duty() == DesiredPhase::Once {
+            return;
+        }
+        if self.phase() == Phase::Ready {
+            self.since = now;
+        }
+        self.exiting_since.get_or_insert(now);
     }
 
     /// Handles a changed or lost address. Probe results from the old address may concern another container, so the
@@ -436,6 +455,7 @@ impl Replica {
         match &self.stage {
             // The tables are the only information available.
             Stage::Unknown => Some(told),
+            Stage::Running(_) if self.exiting_since.is_some() => None,
             Stage::Running(running) => running.address.filter(|address| *address == told || running.ready),
             Stage::Unreadable(_)
             | Stage::Busy(..)
@@ -606,6 +626,9 @@ impl Replica {
     /// Handles the discovery of the replica in a runtime.
     pub fn found(&mut self, digest: Option<String>, condition: Condition, now: Timestamp) {
         self.exit_due = false;
+        if matches!(condition, Condition::Running { .. }) {
+            self.exiting_since = None;
+        }
         if digest.is_some() {
             self.digest = digest;
         }
@@ -772,6 +795,7 @@ impl Replica {
                 self.begun = now;
                 self.early_exit = None;
                 self.early_address = None;
+                self.exiting_since = None;
             }
             NextOperation::Probe(purpose) => {
                 if let Stage::Running(running) = &mut self.stage {
@@ -820,7 +844,8 @@ impl Replica {
         let Stage::Running(running) = &mut self.stage else { return false };
         // Ignore results from an earlier start of this replica.
         let Some((_, purpose)) = running.probing.filter(|(probing, _)| *probing == action) else { return false };
-        match result {
+        let awaits_exit = self.exiting_since.is_some_and(|since| now.since(since) < EXIT_STATUS_WAIT_MAX);
+        match result.filter(|_| !(awaits_exit && purpose == ProbeKind::Liveness)) {
             Some(result) => self.probed(purpose, result, now),
             None => {
                 running.probing = None;
@@ -953,6 +978,7 @@ impl Replica {
             Stage::Busy(_, PendingOperation::Restarting) => Phase::BackOff,
             Stage::Busy(_, PendingOperation::Stopping | PendingOperation::Removing) => Phase::Stopping,
             Stage::Running(running) if running.detached => Phase::Unready,
+            Stage::Running(running) if running.ready && self.exiting_since.is_some() => Phase::Unready,
             Stage::Running(running) if running.ready => Phase::Ready,
             Stage::Running(running) if running.readiness.as_ref().is_some_and(|health| health.passed_once) => {
                 Phase::Unready

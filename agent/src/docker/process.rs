@@ -1,0 +1,202 @@
+//! Tracks the main process of each container. Under load, Docker reports an exit seconds late, and may assign the
+//! container's address to another container in the meantime. The address is never released before the process exits,
+//! so a response from it belongs to the replica if the process still exists afterwards.
+//!
+//! A process is observed through a pidfd, which needs no privileges and is not affected by PID reuse. The PID that
+//! Docker reports is trusted only if that process is in the container's cgroup, because the engine may run in another
+//! PID namespace. Otherwise each probe is confirmed by inspecting the container.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bollard::models::ContainerInspectResponse;
+use orca_model::id::ReplicaId;
+use orca_model::report::replica::{Cause, ProbeFailure};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::{Docker, address, is_running};
+
+/// The timeout for the inspection that confirms a probe.
+const CONFIRMATION_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The most recent process of each replica.
+#[derive(Debug, Default)]
+pub(super) struct Processes {
+    latest: watch::Sender<BTreeMap<ReplicaId, Process>>,
+    /// Set once a PID has been verified. From then on, a PID that does not exist means that the process has exited.
+    shares_pid_namespace: AtomicBool,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Process {
+    /// The start time in the engine's format, which distinguishes processes of the same container.
+    pub(super) started: String,
+    state: State,
+}
+
+#[derive(Debug, Clone)]
+enum State {
+    Observed(Arc<AsyncFd<OwnedFd>>),
+    /// Only the engine knows whether the process exists.
+    Unverified,
+    Exited,
+}
+
+impl Docker {
+    /// Runs a probe of a container, and accepts its result only if the container's process still exists afterwards.
+    /// [`None`] if there is no result, or if a success cannot be confirmed.
+    pub async fn confirm_probe(
+        &self,
+        replica: ReplicaId,
+        probed: Option<SocketAddr>,
+        probe: impl Future<Output = Option<Result<(), ProbeFailure>>>,
+    ) -> Option<Result<(), ProbeFailure>> {
+        let state = self.inner.processes.latest.borrow().get(&replica).map(|process| process.state.clone());
+        let result = probe.await?;
+        let exists = match state {
+            Some(State::Observed(pidfd)) => !has_exited(pidfd.get_ref()),
+            Some(State::Exited) => false,
+            Some(State::Unverified) | None => {
+                match timeout(CONFIRMATION_TIME_MAX, self.runs_at(replica, probed)).await {
+                    Ok(Ok(exists)) => exists,
+                    Ok(Err(_)) | Err(_) => return result.is_err().then_some(result),
+                }
+            }
+        };
+        let exited =
+            || ProbeFailure::Error("its process has exited; waiting for Docker to report the exit code".into());
+        Some(if exists { result } else { Err(exited()) })
+    }
+
+    /// Whether the engine reports the replica as running, at this address if one is given.
+    async fn runs_at(&self, replica: ReplicaId, probed: Option<SocketAddr>) -> Result<bool, Cause> {
+        let Some(id) = self.find(replica).await? else { return Ok(false) };
+        let Some(inspected) = self.inspect(&id).await? else { return Ok(false) };
+        let processes = &self.inner.processes;
+        processes.track(replica, &inspected);
+        let has_address = probed.is_none() || address(&inspected) == probed;
+        Ok(is_running(&inspected) && has_address && !processes.has_exited(replica))
+    }
+}
+
+impl Processes {
+    /// Records the process of an inspected container that has been started.
+    pub(super) fn track(&self, replica: ReplicaId, inspected: &ContainerInspectResponse) {
+        let (Some(id), Some(reported)) = (&inspected.id, &inspected.state) else { return };
+        let started = reported.started_at.clone().unwrap_or_default();
+        self.latest.send_if_modified(|latest| {
+            let is_current = latest.get(&replica).is_some_and(|known| match &known.state {
+                // A container has one main process at a time, so an inspection that differs is outdated.
+                State::Observed(pidfd) if !has_exited(pidfd.get_ref()) => true,
+                State::Observed(_) | State::Exited => known.started == started,
+                State::Unverified => known.started == started && is_running(inspected),
+            });
+            if is_current {
+                return false;
+            }
+            let state = if is_running(inspected) { self.open(id, reported.pid) } else { State::Exited };
+            if let State::Observed(pidfd) = &state {
+                tokio::spawn(notify_on_exit(Arc::clone(pidfd), replica, self.latest.clone()));
+            }
+            latest.insert(replica, Process { started, state });
+            true
+        });
+    }
+
+    fn open(&self, container: &str, pid: Option<i64>) -> State {
+        let pid = pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 0);
+        let Some(pid) = pid.and_then(Pid::from_raw) else { return State::Unverified };
+        let absent = || match self.shares_pid_namespace.load(Ordering::Relaxed) {
+            true => State::Exited,
+            false => State::Unverified,
+        };
+        let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
+            Ok(pidfd) => pidfd,
+            Err(error) if error == Errno::SRCH => return absent(),
+            Err(_) => return State::Unverified,
+        };
+        let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", pid.as_raw_nonzero())).unwrap_or_default();
+        // If the process still exists after the read, the PID was not reused in between.
+        if has_exited(&pidfd) {
+            return absent();
+        }
+        if !cgroups.contains(container) {
+            return State::Unverified;
+        }
+        self.shares_pid_namespace.store(true, Ordering::Relaxed);
+        // SAFETY: an `OwnedFd` keeps the same descriptor open until it is dropped.
+        let registered = unsafe { AsyncFd::register_with_interest(pidfd, Interest::READABLE) };
+        registered.map_or(State::Unverified, |pidfd| State::Observed(Arc::new(pidfd)))
+    }
+
+    /// Forgets a replica whose container was removed, unless a new container already runs for it.
+    pub(super) fn forget(&self, replica: ReplicaId) {
+        self.latest.send_if_modified(|latest| {
+            let is_observed = latest.get(&replica).is_some_and(|known| matches!(known.state, State::Observed(_)));
+            !is_observed && latest.remove(&replica).is_some()
+        });
+    }
+
+    pub(super) fn has_exited(&self, replica: ReplicaId) -> bool {
+        self.latest.borrow().get(&replica).is_some_and(Process::has_exited)
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<BTreeMap<ReplicaId, Process>> {
+        self.latest.subscribe()
+    }
+}
+
+impl Process {
+    pub(super) fn has_exited(&self) -> bool {
+        matches!(self.state, State::Exited)
+    }
+}
+
+async fn notify_on_exit(
+    pidfd: Arc<AsyncFd<OwnedFd>>,
+    replica: ReplicaId,
+    latest: watch::Sender<BTreeMap<ReplicaId, Process>>,
+) {
+    // Waiting fails only if the runtime is shutting down.
+    if pidfd.readable().await.is_err() {
+        return;
+    }
+    latest.send_if_modified(|latest| {
+        let Some(process) = latest.get_mut(&replica) else { return false };
+        let is_same = matches!(&process.state, State::Observed(own) if Arc::ptr_eq(own, &pidfd));
+        if is_same {
+            process.state = State::Exited;
+        }
+        is_same
+    });
+}
+
+/// Queries the kernel directly, because the runtime's readiness may lag behind.
+fn has_exited(pidfd: &OwnedFd) -> bool {
+    let mut request = libc::pollfd { fd: pidfd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+    // SAFETY: the pointer refers to one initialized `pollfd`, whose descriptor is open while `pidfd` is borrowed.
+    unsafe { libc::poll(&raw mut request, 1, 0) > 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_pid_outside_the_cgroup_of_the_container_is_not_trusted() {
+        let (processes, container) = (Processes::default(), "0123456789abcdef".repeat(4));
+        let (unrelated, absent) = (i64::from(std::process::id()), i64::from(i32::MAX));
+        for pid in [None, Some(0), Some(-1), Some(unrelated), Some(absent)] {
+            assert!(matches!(processes.open(&container, pid), State::Unverified), "{pid:?}");
+        }
+    }
+}
