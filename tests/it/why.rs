@@ -94,6 +94,5 @@ fn the_cause_of_every_fault_is_named() {
     if only.is_empty() {
         assert!(faults.len() >= FAULTS_MIN, "the table has {} faults", faults.len());
     }
-    // If Docker reports an exit late and reuses the address, another container passes the readiness probe of a fault.
-    assert!(wrong.len() <= faults.len() / 20, "wrong diagnoses:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "wrong diagnoses:\n{}", wrong.join("\n"));
 }

@@ -184,14 +184,11 @@ impl Report {
             Behavior::FailsRequests | Behavior::ExitsOnRequest => String::new(),
         };
         let (name, stream, seconds) = (self.service, self.stream, ready_timeout.as_secs());
-        // If Docker reports an exit late and reuses the address, another container passes the readiness probe.
-        // Services that never listen therefore use a port on which nothing listens.
-        let port = if command.is_empty() { 8080 } else { 8081 };
         // A JSON string is also a TOML string.
         let log = Value::from(self.log.replace("${", "$${"));
         format!(
             "[[service]]\nname = \"{name}\"\nimage = \"orca-test/bare:1\"\ncommand = [\"/orca-test-app\"{command}]\n\
-             port = {port}\ndomain = \"{name}.test\"\nroutes = [\"/*\"]\n[service.env]\n{stream} = {log}\n\
+             port = 8080\ndomain = \"{name}.test\"\nroutes = [\"/*\"]\n[service.env]\n{stream} = {log}\n\
              [service.deploy]\nready_timeout_secs = {seconds}\ndrain_timeout_secs = 1\nstop_grace_secs = 1\n"
         )
     }
