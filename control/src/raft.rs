@@ -22,6 +22,7 @@ pub mod peers;
 pub mod replace;
 #[cfg(test)]
 mod suite;
+mod timer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -56,11 +57,14 @@ use self::machine::{AppliedState, Machine};
 pub use self::network::{CallError, Lane, PeerTransport};
 use crate::store::{OpenError, Slot, Store, StoreError, StoredSnapshot};
 
-/// Measured: with these timeouts and pre-vote, a killed leader is replaced within 1.2 s at the 99th percentile. Shorter
-/// ones expire during the occasional store write that takes 200 ms.
-const HEARTBEAT: Duration = Duration::from_millis(100);
-const ELECTION_MIN: Duration = Duration::from_millis(300);
-const ELECTION_MAX: Duration = Duration::from_millis(600);
+/// A follower starts an election after the leader's lease (`ELECTION_MAX`) plus a random election timeout: 1.05 to 1.4 s
+/// of silence. A heartbeat may therefore be 800 ms late, which covers the occasional store write that takes 200 ms.
+const HEARTBEAT: Duration = Duration::from_millis(250);
+const ELECTION_MIN: Duration = Duration::from_millis(350);
+const ELECTION_MAX: Duration = Duration::from_millis(700);
+
+/// The delay before a failed read or an ignored request is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// A leader that no majority has confirmed for this long stops acting as leader. Longer than an election, so that a
 /// brief network outage does not end a term.
@@ -393,6 +397,7 @@ impl Raft {
         };
         let (confirmed, leadership) = watch::channel(None);
         runtime.spawn(confirm_leadership(node.clone(), confirmed));
+        runtime.spawn(timer::run(node.clone()));
         let handle = runtime.handle().clone();
         let runtime = Mutex::new(Some(runtime));
         let mismatches = Mutex::default();
@@ -476,7 +481,7 @@ impl Raft {
                     }
                     // One lost heartbeat can cause this, so retry until the deadline.
                     Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                        tokio::time::sleep(HEARTBEAT).await;
+                        tokio::time::sleep(RETRY_PAUSE).await;
                     }
                     Err(RaftError::Fatal(fatal)) => return Err(self.reason(&fatal).into()),
                 }
@@ -500,7 +505,7 @@ impl Raft {
         while metrics.borrow_watched().snapshot.as_ref().map(|last| last.index) < applied {
             // The trigger is ignored if a snapshot is already being built.
             node.trigger().snapshot().await.map_err(|fatal| self.reason(&fatal))?;
-            if let Some(Err(_)) = within(HEARTBEAT, metrics.changed()).await {
+            if let Some(Err(_)) = within(RETRY_PAUSE, metrics.changed()).await {
                 return Err(Fatal::Shutdown);
             }
         }
@@ -530,7 +535,7 @@ impl Raft {
             let term = async {
                 while let Err(error) = self.read().await {
                     debug!(error = chain(&error), "the state cannot be read yet");
-                    tokio::time::sleep(HEARTBEAT).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 work().await;
             };
@@ -932,8 +937,6 @@ async fn confirm_leadership(node: openraft::Raft<Types, Machine>, confirmed: wat
             let metrics = metrics.borrow_watched();
             (claimed_term(&metrics), is_alone(&metrics))
         };
-        // A single node needs no heartbeats or elections, so it need not tick ten times a second.
-        node.runtime_config().tick(claimed.is_none() || !alone);
         let current = *confirmed.borrow();
         if current.is_some() && current != claimed {
             confirmed.send_replace(None);
@@ -946,10 +949,13 @@ async fn confirm_leadership(node: openraft::Raft<Types, Machine>, confirmed: wat
             confirmed.send_replace(Some(term));
         }
         let is_confirmed = claimed.is_some() && *confirmed.borrow() == claimed;
+        let silence = metrics.borrow_watched().last_quorum_acked.as_ref().map(|at| at.elapsed());
+        let until_doubt = silence.and_then(|silence| LEADERSHIP_DOUBT.checked_sub(silence));
+        let pause = until_doubt.filter(|_| is_confirmed).unwrap_or(RETRY_PAUSE);
         let changed = match claimed.is_none() || (is_confirmed && alone) {
             true => metrics.changed().await,
-            // The metrics do not change when a majority stops responding, so poll periodically.
-            false => tokio::time::timeout(HEARTBEAT, metrics.changed()).await.unwrap_or(Ok(())),
+            // The metrics do not change when a majority stops responding, so also wait for that deadline.
+            false => tokio::time::timeout(pause, metrics.changed()).await.unwrap_or(Ok(())),
         };
         if changed.is_err() {
             break;
