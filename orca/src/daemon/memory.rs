@@ -1,7 +1,8 @@
 //! Returns free memory to the operating system.
 //!
 //! The allocator retains freed memory in each thread's arena. After hundreds of deploys, that is most of the process's
-//! resident memory. The heap is trimmed only after the process has grown.
+//! resident memory. The heap is trimmed only after the process has grown. The pages of the executable are released once,
+//! because much of the code that start-up runs is not needed again.
 
 use std::time::Duration;
 
@@ -40,9 +41,16 @@ pub async fn trim_periodically() {
     loop {
         sleep(LOOK_EVERY).await;
         let Some(before) = resident() else { return };
+        let is_first = trimming.least.is_none();
         if trimming.is_due(before) {
+            let release = move || {
+                trim();
+                if is_first {
+                    release_executable();
+                }
+            };
             // A trim walks all free memory, so it must not block a runtime thread.
-            if tokio::task::spawn_blocking(trim).await.is_err() {
+            if tokio::task::spawn_blocking(release).await.is_err() {
                 return;
             }
             let after = resident().unwrap_or(before);
@@ -62,6 +70,44 @@ fn trim() {
 /// Other allocators have no such function.
 #[cfg(not(target_env = "gnu"))]
 fn trim() {}
+
+/// Removes the executable's read-only pages from the resident set. They stay in the page cache, where the kernel can
+/// reclaim them, and are mapped again on use. Returns the size of the released address ranges.
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+fn release_executable() -> usize {
+    unsafe extern "C" fn visit(info: *mut libc::dl_phdr_info, _: usize, total: *mut libc::c_void) -> libc::c_int {
+        // SAFETY: the loader passes a valid description, and `total` is the caller's exclusive `usize`.
+        let (info, total) = unsafe { (&*info, &mut *total.cast::<usize>()) };
+        // SAFETY: the description points to this number of program headers, which stay mapped.
+        let headers = unsafe { std::slice::from_raw_parts(info.dlpi_phdr, usize::from(info.dlpi_phnum)) };
+        // SAFETY: the call has no preconditions.
+        let Ok(page) = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }) else { return 1 };
+        // Relocated data is in segments with the write flag, even if the loader has protected it since.
+        for header in headers.iter().filter(|header| header.p_type == libc::PT_LOAD && header.p_flags & libc::PF_W == 0)
+        {
+            let address = info.dlpi_addr.wrapping_add(header.p_vaddr) as usize;
+            // Only whole pages, because a partial one may be shared with a writable segment.
+            let (start, end) = (address.next_multiple_of(page), (address + header.p_filesz as usize) / page * page);
+            // SAFETY: these pages are a file mapping that is never written, so the next access reads the same bytes.
+            if start < end
+                && unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_DONTNEED) } == 0
+            {
+                *total += end - start;
+            }
+        }
+        // The first object is the executable. A result other than 0 ends the iteration.
+        1
+    }
+    let mut total = 0_usize;
+    // SAFETY: `visit` has the required signature, and `total` outlives the call.
+    unsafe { libc::dl_iterate_phdr(Some(visit), (&raw mut total).cast()) };
+    total
+}
+
+#[cfg(not(all(target_os = "linux", target_pointer_width = "64")))]
+fn release_executable() -> usize {
+    0
+}
 
 /// The resident memory of this process, in bytes.
 fn resident() -> Option<u64> {
@@ -86,6 +132,17 @@ mod tests {
         assert!(trimming.is_due(mib(38)), "it counts from the least");
         trimming.done(mib(38));
         assert!(!trimming.is_due(mib(45)));
+    }
+
+    #[test]
+    #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+    fn releasing_the_executable_preserves_relocated_and_modified_data() {
+        static RELOCATED: [&str; 2] = ["first", "second"];
+        static MODIFIED: std::sync::Mutex<u32> = std::sync::Mutex::new(1);
+        *MODIFIED.lock().unwrap() = 2;
+        assert!(release_executable() > 1 << 20);
+        assert_eq!(*std::hint::black_box(&RELOCATED), ["first", "second"]);
+        assert_eq!(*MODIFIED.lock().unwrap(), 2);
     }
 
     #[test]
