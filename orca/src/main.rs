@@ -51,6 +51,8 @@ fn main() -> ExitCode {
         Err(error) => return misunderstood(&error, &tree),
     };
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    // A server runs for a long time, and does not need the definitions and help texts of all commands.
+    drop((matches, tree));
     let policy = StalePolicy::of(&cli.command);
     cli.global.stale = (policy != StalePolicy::Refuse).then(StaleMarker::default);
     let output = Output::new(&cli.global);
