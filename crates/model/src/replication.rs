@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 
-/// The leader sends ten heartbeats a second, so a healthy server always responds within this time.
+/// The leader sends four heartbeats a second, so a healthy server always responds within this time.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// A server this many entries behind does not become a voter: it would count toward the quorum without helping to reach

@@ -75,7 +75,7 @@ pub fn next(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -
 
 /// If a witness leads, a full server that can lead instead: a witness usually has the smallest machine and the slowest link.
 fn successor_of_witness(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -> Option<NodeId> {
-    // A few heartbeats. It excludes a server that has just transferred leadership because it is stopping.
+    // Two heartbeats. It excludes a server that has just transferred leadership because it is stopping.
     const SILENT_MAX: Duration = Duration::from_millis(500);
     if !state.is_witness(leader) {
         return None;
