@@ -160,18 +160,7 @@ fn put(number: usize, replicas: u32) -> PutServices {
     let name = Label::new(&format!("p{number}")).expect("a label");
     let text = (0..SERVICES_PER_PROJECT).map(service).collect();
     let read = project(&SourceFile { name: "service.toml".to_owned(), text }, &name).expect("it is valid");
-    PutServices {
-        project: read.name,
-        services: read.services,
-        prune: false,
-        replace: true,
-        if_generation: None,
-        settings: None,
-        recalls: true,
-        addresses: true,
-        images: BTreeMap::new(),
-        built: BTreeMap::new(),
-    }
+    PutServices::replacing(read)
 }
 
 fn planning(criterion: &mut Criterion) {

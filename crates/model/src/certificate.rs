@@ -43,7 +43,7 @@ pub struct InternalCredentials {
     /// signs no nodes, and the authority of the nodes signs none of these.
     pub authority: String,
     pub authority_key: SealedValue,
-    /// What `[cluster] domain` was when it was made: the authority may sign for nothing else but `localhost`.
+    /// The value of `[cluster] domain` when the CA was created. The CA may sign only for it and for `localhost`.
     pub domain: Option<String>,
 }
 
@@ -90,7 +90,7 @@ pub struct Issued {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Order {
     pub begun: Timestamp,
-    /// What the edge is to show, and the generation from which on it does.
+    /// The challenge that the proxies serve, and the generation from which they serve it.
     pub challenge: Option<(Challenge, Generation)>,
 }
 

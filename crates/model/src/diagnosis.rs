@@ -24,7 +24,7 @@ pub struct Diagnosis {
     pub replica: Option<ReplicaId>,
 }
 
-/// What is wrong, as a word for programs: `probe-status`, `out-of-memory`.
+/// The machine-readable kind of a problem, such as `probe-status` or `out-of-memory`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Code {

@@ -328,7 +328,7 @@ pub struct TokenId(Box<str>);
 pub struct TokenIdError;
 
 impl TokenId {
-    /// What it is parsed from.
+    /// The accepted syntax.
     pub const PATTERN: &str = "^[a-z0-9]{8}$";
 
     pub fn as_str(&self) -> &str {
@@ -434,7 +434,7 @@ fn letter(c: char) -> String {
 }
 
 impl TokenName {
-    /// What [`new`](TokenName::new) accepts, except for the length and the few reserved names.
+    /// The syntax that [`new`](TokenName::new) accepts, without the length limit and the reserved names.
     pub const PATTERN: &str = "^[a-z0-9]([a-z0-9._-]*[a-z0-9])?$";
 
     pub fn new(text: &str) -> Result<TokenName, TokenNameError> {

@@ -114,7 +114,7 @@ pub struct Service {
     pub expose: BTreeMap<ExposedPort, Exposure>,
     #[serde(default, skip_serializing_if = "ContainerOptions::is_default")]
     pub container: ContainerOptions,
-    /// What runs once before new replicas start.
+    /// The command that runs once before new replicas start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<Release>,
     /// It is a job: it has no replicas, and runs to its end when it is due or asked for.
@@ -123,7 +123,7 @@ pub struct Service {
     /// How far those in `depends_on` must be that need not be ready.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub conditions: BTreeMap<Label, Condition>,
-    /// What it does before its volumes are backed up.
+    /// The preparation for a backup of its volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<Preparation>,
 }
@@ -203,7 +203,7 @@ pub struct Probe {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HttpRequest {
-    /// What `Host` says. [`None`]: see [`Service::probe_host`], else the address that is asked.
+    /// The `Host` header. By default [`Service::probe_host`], or else the probed address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -426,7 +426,7 @@ impl Settings {
     }
 }
 
-/// What a service gets that says nothing else.
+/// The default values.
 impl Deploy {
     pub const READY_TIMEOUT: Duration = Duration::from_secs(120);
     pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -509,9 +509,9 @@ impl ModuleLimits {
 }
 
 impl Service {
-    /// What nginx and HAProxy allow by default.
+    /// The default of nginx and HAProxy.
     pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-    /// What servers behind nginx with its usual large settings get along with, and their cookies.
+    /// Enough for applications with large cookies that run behind nginx with its usual large buffers.
     pub const RESPONSE_HEAD_MAX: Memory = Memory(64 << 10);
 
     /// Whether a replica that takes the place of another starts only when that one has ended.
@@ -642,7 +642,7 @@ impl Serialize for Project {
     }
 }
 
-/// What is decoded is checked: nothing reaches a `State`, a desired state or a node that the TOML would not have let through.
+/// Decoding validates, so that no value that the TOML reader would reject reaches the state or a node.
 impl<'de> Deserialize<'de> for Project {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Project, D::Error> {
         let project = Project::deserialize(deserializer)?;

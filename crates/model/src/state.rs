@@ -70,7 +70,7 @@ pub struct State {
     pub secrets: BTreeMap<SecretName, SecretRecord>,
     pub data_keys: BTreeMap<DataKeyId, DataKey>,
     pub tokens: BTreeMap<TokenId, Token>,
-    /// What machines join with. One that was used stays until it expires, so that whoever lost the answer can ask again.
+    /// A used token is kept until it expires, so that a node can retry if the response was lost.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub join_tokens: BTreeMap<TokenId, JoinToken>,
     #[serde(default, skip_serializing_if = "Certificates::is_empty")]
@@ -132,7 +132,7 @@ pub struct Node {
     pub name: String,
     /// `host:port` of its QUIC plane.
     pub address: String,
-    /// What secrets in its desired states are sealed to.
+    /// The key to which the secrets in its desired states are sealed.
     pub sealing_key: SealingPublicKey,
     pub admitted: Timestamp,
     /// Its replicas are given up; it comes back as soon as it is heard again.
@@ -177,7 +177,7 @@ pub enum Availability {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
     pub hash: TokenHash,
-    /// What it becomes; if that was not said, a server while there are fewer than three, else an agent.
+    /// The role of the new node. By default, a server while there are fewer than three, otherwise an agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<NodeRole>,
     pub created: Timestamp,
@@ -203,7 +203,7 @@ impl Availability {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Deployed {
     pub revisions: BTreeMap<Revision, RevisionRecord>,
-    /// What is wanted now.
+    /// The desired revision.
     pub target: Revision,
     /// The newest revision whose rollout ended well: what a failed one returns to.
     pub settled: Option<Revision>,
@@ -223,7 +223,7 @@ pub struct Deployed {
     /// been due then is not missed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schedules: BTreeMap<String, ScheduleRecord>,
-    /// What runs once of it.
+    /// Its job runs, release commands and one-off commands.
     #[serde(default, skip_serializing_if = "Attempts::is_empty")]
     pub attempts: Attempts,
     /// People were told that none of its replicas is ready, and not yet that one is again.
@@ -237,7 +237,7 @@ pub struct Deployed {
 pub struct ScheduleRecord {
     /// The first due time that is not decided; none if there will be no more.
     pub next: Option<Timestamp>,
-    /// What a replica was given and is not known to be over.
+    /// The run that is assigned to a replica and is not known to have finished.
     pub run: Option<Run>,
     pub last: Option<LastRun>,
     /// When an event last told how a run ended, and how many have ended in the same way since.
@@ -669,7 +669,7 @@ impl State {
         self.placements.of(service)
     }
 
-    /// What people call a node; its id if it is not known.
+    /// The node's name, or its ID if the node is unknown.
     pub fn node_name(&self, id: NodeId) -> String {
         self.nodes.get(&id).map_or_else(|| id.to_string(), |node| node.name.clone())
     }
@@ -724,7 +724,7 @@ impl State {
         others.find(|(_, deployed)| has_it(deployed)).map(|(name, _)| name)
     }
 
-    /// What holds for every state; called after each command in tests and the simulator.
+    /// Asserts the invariants of a state. Tests and the simulator call it after each command.
     pub fn invariants(&self) {
         for (replica, placement) in &self.placements {
             assert!(replica.0 <= self.replicas_made, "{replica} was never given out");
@@ -773,7 +773,7 @@ impl Deployed {
         self.spec().routes.iter().chain(before.into_iter().flat_map(|record| &record.spec.routes))
     }
 
-    /// What is wanted, and what the rollout that runs returns to if it fails.
+    /// The target, and the revision to which the current rollout returns if it fails.
     pub fn records_at_stake(&self) -> impl Iterator<Item = &RevisionRecord> {
         let before = self.settled_record().filter(|_| self.rollout.is_some());
         [Some(self.target_record()), before].into_iter().flatten()
@@ -784,8 +784,8 @@ impl Deployed {
         self.revisions.values().any(|record| !record.spec.host_demands().is_empty())
     }
 
-    /// What going back would bring, to this revision or to any, and wants something else of the host than what is wanted
-    /// now, which has been allowed.
+    /// The revisions that a rollback, to this revision or to any, could restore and whose host access differs from that
+    /// of the target, which is already allowed.
     pub fn specs_to_allow(&self, to: Option<Revision>) -> impl Iterator<Item = &Service> {
         let candidates = self.revisions.iter().filter(move |(revision, _)| to.is_none_or(|to| to == **revision));
         candidates.map(|(_, record)| &record.spec).filter(|spec| spec.host_demands() != self.spec().host_demands())
@@ -795,7 +795,7 @@ impl Deployed {
         self.settled.and_then(|settled| self.revisions.get(&settled))
     }
 
-    /// What a person asked for last, which may have been given up since.
+    /// The revision that a user last requested. Its rollout may have been aborted since.
     pub fn newest_record(&self) -> &RevisionRecord {
         self.revisions.values().next_back().expect("the target is kept as long as it is the target")
     }

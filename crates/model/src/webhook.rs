@@ -52,12 +52,12 @@ pub struct Polled {
     pub progress: Progress,
 }
 
-/// What that repository is called among the webhooks.
+/// The name of that repository among the webhooks.
 pub const POLLED: &str = "gitops";
 
 impl Polled {
-    /// What these settings name, followed from the beginning.
-    pub fn anew(gitops: &GitOps) -> Option<Polled> {
+    /// The repository of these settings, with no progress yet.
+    pub fn from_settings(gitops: &GitOps) -> Option<Polled> {
         Some(Polled {
             repo: gitops.repo.clone()?,
             branch: gitops.branch.clone().unwrap_or_default(),
@@ -90,12 +90,12 @@ pub struct Webhook {
     pub repo: Repo,
     pub branch: Branch,
     pub target: WebhookTarget,
-    /// What deliveries are signed with.
+    /// The secret that signs deliveries.
     pub secret: SealedValue,
-    /// What a private repository asks for: a token, or for SSH a private key.
+    /// The credential of a private repository: a token, or a private key for SSH.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credential: Option<SecretName>,
-    /// What it may do, whoever pushes.
+    /// The permissions of its deploys, regardless of who pushes.
     pub role: Role,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<Label>,
@@ -118,7 +118,7 @@ pub enum WebhookTarget {
 /// The processed and pending commits of one repository.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Progress {
-    /// What was taken lately, with the ids of deliveries.
+    /// The recently accepted pushes, with their delivery IDs.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub deliveries: VecDeque<(Timestamp, String)>,
     /// Newest last.
@@ -126,7 +126,7 @@ pub struct Progress {
     pub commits: VecDeque<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending: Option<Pending>,
-    /// What was last carried out, or tried.
+    /// The last completed or attempted deploy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<Handled>,
     /// The commit that was last taken.
@@ -272,7 +272,8 @@ impl Progress {
         }
     }
 
-    /// What was pending since then is done, unless something newer came meanwhile. False if nothing is new to say.
+    /// Completes the work that was pending since this time, unless newer work has arrived. Returns false if there is
+    /// nothing new to report.
     pub fn finish(&mut self, since: Option<Timestamp>, handled: Handled) -> bool {
         if self.pending.as_ref().is_some_and(|pending| Some(pending.since) == since) {
             self.pending = None;

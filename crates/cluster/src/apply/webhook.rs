@@ -50,7 +50,7 @@ impl Change<'_> {
 
     /// The progress is reset when `[gitops]` specifies a different repository or different files.
     fn polled(&mut self) -> Option<&mut Progress> {
-        let named = Polled::anew(self.state.settings.gitops.as_ref()?)?;
+        let named = Polled::from_settings(self.state.settings.gitops.as_ref()?)?;
         let polled = &mut self.state.webhooks.polled;
         if !polled.as_ref().is_some_and(|polled| polled.is_same(&named)) {
             *polled = Some(named);

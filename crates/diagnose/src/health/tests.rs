@@ -108,18 +108,7 @@ impl World {
     fn deploy(&mut self, name: &ServiceName, replica: ReplicaId, node: NodeId) {
         let text = format!("[[service]]\nname = \"{}\"\nimage = \"app:1\"\nport = 80\n", name.service);
         let read = toml::project(&SourceFile { name: "service.toml".to_owned(), text }, &name.project).unwrap();
-        self.apply(Command::PutServices(PutServices {
-            project: name.project.clone(),
-            services: read.services,
-            prune: false,
-            replace: true,
-            if_generation: None,
-            settings: None,
-            recalls: true,
-            images: BTreeMap::new(),
-            built: BTreeMap::new(),
-            addresses: true,
-        }));
+        self.apply(Command::PutServices(PutServices::replacing(read)));
         let deployed = self.state.services.get_mut(name).unwrap();
         let (revision, since) = (deployed.target, ago(600));
         (deployed.rollout, deployed.settled) = (None, Some(revision));
@@ -351,7 +340,7 @@ fn a_backup_is_reported_when_it_fails_or_misses_two_runs() {
 fn a_failed_push_is_reported_until_one_succeeds() {
     let mut world = World::new();
     world.configure("[gitops]\nrepo = \"https://git.example.com/infra.git\"\n");
-    world.state.webhooks.polled = world.state.settings.gitops.as_ref().and_then(Polled::anew);
+    world.state.webhooks.polled = world.state.settings.gitops.as_ref().and_then(Polled::from_settings);
     for (ending, expected) in [(PushOutcome::Failed, &["push-failed:gitops"][..]), (PushOutcome::Done, &[])] {
         let last = Some(Handled { at: NOW, commit: None, ending, outcome: String::new() });
         world.state.webhooks.polled.as_mut().unwrap().progress.last = last;

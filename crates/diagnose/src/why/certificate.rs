@@ -58,7 +58,7 @@ pub(super) fn failing(view: View<'_>, deployed: &Deployed) -> Option<Diagnosis> 
         Some(Issued { not_after, .. }) => (
             Code::CertificateNotRenewed,
             format!(
-                "it serves, but the certificate of {host} ends {} and cannot be renewed: {problem}",
+                "it serves, but the certificate of {host} expires {} and cannot be renewed: {problem}",
                 not_after.to_minute()
             ),
         ),
@@ -338,7 +338,7 @@ mod tests {
         };
         renewing(NOW - DAY / 2).says(&expect!["nothing"]);
         renewing(NOW - 2 * DAY).says(&expect![[r#"
-            certificate-not-renewed: it serves, but the certificate of shop.example.com ends 2027-01-07 21:00 UTC and cannot be renewed: the certificate authority does not respond
+            certificate-not-renewed: it serves, but the certificate of shop.example.com expires 2027-01-07 21:00 UTC and cannot be renewed: the certificate authority does not respond
               2026-12-18 20:00 UTC: connection refused
               next try 2026-12-19 21:00 UTC
               fix: find out why the control node cannot reach it (`curl https://acme-v02.api.letsencrypt.org/directory`); Orca keeps trying

@@ -136,18 +136,7 @@ impl World {
         let read = toml::project(&file, &project).unwrap_or_else(|problems| {
             panic!("{}", problems.iter().map(|problem| render(problem, text, false)).collect::<String>())
         });
-        self.apply(Command::PutServices(PutServices {
-            project,
-            services: read.services,
-            prune: false,
-            replace: true,
-            if_generation: None,
-            settings: None,
-            recalls: true,
-            images: BTreeMap::new(),
-            built: BTreeMap::new(),
-            addresses: true,
-        }));
+        self.apply(Command::PutServices(PutServices::replacing(read)));
     }
 
     pub fn settings(&mut self, text: &str) {

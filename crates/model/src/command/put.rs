@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::certificate::Untrusted;
 use crate::id::{Generation, Label, NodeId, Revision, ServiceName};
 use crate::spec::image::{LocalImage, can_move};
-use crate::spec::{Allowance, Service, Settings, Source};
+use crate::spec::{Allowance, Project, Service, Settings, Source};
 use crate::state::{Deployed, RolloutFailure, State};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -24,12 +24,12 @@ pub struct PutServices {
     /// The cluster's settings from now on, for these services already; entries of earlier versions have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<Box<Settings>>,
-    /// What was left out of the files, and stays until another has its routes, comes back if it is among these; entries of
-    /// earlier versions refuse that.
+    /// Cancels the removal of a pruned service that is among these and is still handing over its routes. Entries of
+    /// earlier versions refuse such a service.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recalls: bool,
-    /// What the images of these services mean on the nodes, as far as that was asked and can matter: by it, a name that
-    /// has moved on is a change.
+    /// The images to which the names of these services resolve on each node, where relevant. A name that resolves to
+    /// another image counts as a change.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<NodeId, BTreeMap<String, LocalImage>>,
     /// The nodes that have an image which no registry has: it was built or loaded there.
@@ -42,6 +42,22 @@ pub struct PutServices {
 }
 
 impl PutServices {
+    /// The command of `orca deploy --replace` for this project, without settings or image lookups.
+    pub fn replacing(project: Project) -> PutServices {
+        PutServices {
+            project: project.name,
+            services: project.services,
+            prune: false,
+            replace: true,
+            if_generation: None,
+            settings: None,
+            recalls: true,
+            images: BTreeMap::new(),
+            built: BTreeMap::new(),
+            addresses: true,
+        }
+    }
+
     /// Notes which of the images that were asked about are in no registry, as far as their nodes know.
     pub fn note_built(&mut self) {
         let mut there: BTreeMap<&String, (bool, BTreeSet<NodeId>)> = BTreeMap::new();

@@ -68,9 +68,9 @@ pub enum Kind {
     Event,
     /// A line that a replica wrote.
     Log,
-    /// What Orca sees now: probes, counters, reasons of the plan.
+    /// Current observations: probes, counters and wait reasons.
     Seen,
-    /// What a node says of itself.
+    /// A node's own report.
     Node,
 }
 

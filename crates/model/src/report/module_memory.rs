@@ -21,7 +21,7 @@ const DEFAULT_SHARE: u64 = 2;
 /// The least that is of use: a few instances of a small module.
 pub const MODULE_MEMORY_MIN: Memory = Memory(16 << 20);
 
-/// What modules may use of a node that has so much left.
+/// The memory budget for modules on a node with this much available memory.
 pub fn default_budget(available: Memory) -> Memory {
     Memory(available.0 / DEFAULT_SHARE).max(MODULE_MEMORY_MIN)
 }
@@ -33,8 +33,8 @@ const COMPILE_MEMORY_MIN: Memory = Memory(192 << 20);
 /// No module of the size that is accepted needs more.
 const COMPILE_MEMORY_MAX: Memory = Memory(8 << 30);
 
-/// What the compiler of a module may use of a node that has so much left. Of large modules there is one at a time, of
-/// small ones there are two.
+/// The memory limit for compiling a module on a node with this much available memory. One large module or two small
+/// ones are compiled at a time.
 pub fn compile_memory(available: Memory, module_bytes: u64) -> Memory {
     let share = if module_bytes > LARGE_MODULE_BYTES { 2 } else { 8 };
     Memory(available.0 / share).clamp(COMPILE_MEMORY_MIN, COMPILE_MEMORY_MAX)
@@ -49,7 +49,7 @@ pub struct PartId(u64);
 pub struct ModuleMemory {
     total: u64,
     used: u64,
-    /// What services have beyond their own parts.
+    /// The memory that services use beyond their own shares.
     common_used: u64,
     parts: BTreeMap<PartId, Part>,
     names: BTreeMap<ServiceName, PartId>,
@@ -171,7 +171,7 @@ impl ModuleMemory {
         }
     }
 
-    /// What is common depends on how many share the rest.
+    /// The size of the common pool depends on the number of services that share the rest.
     fn divide(&mut self) {
         let own = self.own();
         self.common_used = self.parts.values().map(|part| beyond(part.used, own)).sum();

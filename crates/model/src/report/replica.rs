@@ -256,7 +256,7 @@ pub struct ReplicaReport {
     /// Exits in a row without having been ready in between.
     pub failures: u32,
     pub last_exit: Option<Exit>,
-    /// What is wrong now, if something is.
+    /// The current error, if any.
     pub trouble: Option<ReplicaError>,
     pub usage: ReplicaUsage,
     /// Progress people like to see: `12.4 MB in 1.1 s`.

@@ -24,7 +24,7 @@ pub struct Traffic {
     pub gaps: u64,
     /// Shared by the reports in which they are the same.
     pub services: BTreeMap<ServiceName, Arc<ServiceTraffic>>,
-    /// What is going on now at each replica that serves or drains; absent means nothing.
+    /// The requests in flight to each serving or draining replica. Idle replicas are omitted.
     pub in_flight: BTreeMap<ReplicaId, InFlight>,
     /// Responses of each replica that could not be passed on, or not whole.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -272,8 +272,8 @@ impl Counters {
         add_counts(&mut self.faults, &other.faults);
     }
 
-    /// What was counted since an earlier snapshot of the same counters. Where something was lost in between they may have
-    /// become smaller, and this is the least.
+    /// The increase since an earlier snapshot of the same counters. If counts were lost in between, the result is a
+    /// lower bound.
     pub fn since(&self, earlier: &Counters) -> Counters {
         let mut statuses = self.statuses;
         for (mine, theirs) in statuses.iter_mut().zip(earlier.statuses) {
@@ -352,12 +352,12 @@ impl Traffic {
         add_counts(&mut self.refused, &before.refused);
     }
 
-    /// What was counted of this service, all of it together.
+    /// The total counters of a service.
     pub fn total(&self, service: &ServiceName) -> Counters {
         self.services.get(service).map(|traffic| traffic.total()).unwrap_or_default()
     }
 
-    /// What replicas of one template answered.
+    /// The counters of the replicas of one template.
     pub fn of_template(&self, service: &ServiceName, template: Revision) -> Counters {
         let counted = self.services.get(service).and_then(|traffic| traffic.revisions.get(&template));
         counted.cloned().unwrap_or_default()

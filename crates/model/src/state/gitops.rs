@@ -9,7 +9,7 @@ impl State {
     /// The `[gitops]` repository, represented as a webhook that receives no deliveries.
     pub fn polled(&self) -> Option<Webhook> {
         let gitops = self.settings.gitops.as_ref()?;
-        let named = Polled::anew(gitops)?;
+        let named = Polled::from_settings(gitops)?;
         let known = self.webhooks.polled.as_ref().filter(|polled| polled.is_same(&named));
         let Polled { repo, branch, path, progress } = known.cloned().unwrap_or(named);
         let cluster = self.cluster.as_ref()?;

@@ -123,7 +123,7 @@ fn is_commit(id: &str) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Push {
     pub branch: Branch,
-    /// What the host calls the repository, such as `myorg/infra`.
+    /// The name of the repository on its host, such as `myorg/infra`.
     pub repo: Option<String>,
     /// Where the branch was before.
     pub before: Option<String>,
@@ -178,7 +178,7 @@ struct Repository {
     path_with_namespace: Option<String>,
 }
 
-/// What a body whose signature is right says.
+/// Parses the body of a delivery whose signature was verified.
 pub fn push<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Result<Push, NotAPush> {
     if let Some(event) = EVENT_HEADERS.into_iter().find_map(header) {
         // GitLab calls it `Push Hook`, and the other one `Tag Push Hook`.
