@@ -146,5 +146,7 @@ fn independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
         shell(cluster, machine, "rm /root/backups; mkdir /root/backups");
     }
     wait_until("a successful backup", WAIT_TIMEOUT, || cluster.orca(1, &["backup", "create"]).code == 0);
+    // The check of notifications is unknown until a delivery succeeds, and suggests this command.
+    cluster.orca(1, &["notify", "test"]).succeeded();
     diagnosis.healthy(cluster, "after independent faults", &SERVERS);
 }
