@@ -191,7 +191,7 @@ fn a_killed_server_leaves_no_container_paused() {
     fs::create_dir_all(&noted).unwrap();
     fs::write(noted.join("paused"), &ours).unwrap();
     node.boot();
-    wait_until("a container that goes on", WAIT_TIMEOUT, || !is_paused(&ours));
+    wait_until("an unpaused container", WAIT_TIMEOUT, || !is_paused(&ours));
     assert!(is_paused(&theirs), "{other} was not paused by Orca, as {web} was");
     docker(&["unpause", &theirs]);
 }

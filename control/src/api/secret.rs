@@ -187,14 +187,14 @@ fn next_of_rotation(state: &State, vault: &Vault, scope: &Scope) -> Result<Comma
             Command::NewDataKey { key: vault.new_data_key(scope.clone(), version, now), rotates: true }
         }
         RotationStep::Reseal { key, secrets } => {
-            let anew = |(name, record): (&SecretName, &SecretRecord)| {
+            let reseal = |(name, record): (&SecretName, &SecretRecord)| {
                 let old = &record.value.key;
                 let unknown = || VaultError::NoKey { key: old.clone(), name: name.clone() };
                 let old = &state.data_keys.get(old).ok_or_else(unknown)?.key;
                 let value = vault.reseal(old, key, &SealContext::secret(name, record.version), &record.value)?;
                 Ok((name.clone(), value))
             };
-            let values = secrets.into_iter().map(anew).collect::<Result<_, VaultError>>()?;
+            let values = secrets.into_iter().map(reseal).collect::<Result<_, VaultError>>()?;
             Command::ResealSecrets { key: key.id.clone(), values }
         }
         RotationStep::Finish { key } => Command::FinishRotation { key: key.clone() },

@@ -310,7 +310,7 @@ impl SentProgress {
                 self.services.insert(name.clone(), status.clone());
             }
             if self.counts {
-                is_changed |= self.is_counted_anew(name, &recent, now);
+                is_changed |= self.are_counts_due(name, &recent, now);
                 if is_changed {
                     self.counted.insert(name.clone(), (now, recent.clone()));
                 }
@@ -325,7 +325,7 @@ impl SentProgress {
     }
 
     /// Whether the service's counters differ from those last sent, and enough time has passed since.
-    fn is_counted_anew(&self, name: &ServiceName, recent: &Window, now: Timestamp) -> bool {
+    fn are_counts_due(&self, name: &ServiceName, recent: &Window, now: Timestamp) -> bool {
         let numbers = |window: &Window| (window.requests, window.errors, window.cut, window.p99_us);
         self.counted
             .get(name)

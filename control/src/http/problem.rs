@@ -232,7 +232,7 @@ pub fn origin(parts: &Parts) -> Result<&Origin, Problem> {
     parts.extensions.get().ok_or_else(nowhere)
 }
 
-/// Who asks, by bearer token. Looked up anew for each request.
+/// The caller, identified by a bearer token that is looked up for each request.
 pub struct Authenticated(pub Caller);
 
 impl FromRequestParts<Arc<Core>> for Authenticated {

@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_sealed_anew_opens_under_the_new_key_and_no_longer_under_the_old() {
+    fn a_resealed_value_opens_under_the_new_key_and_no_longer_under_the_old() {
         let (vault, _) = Vault::create(CLUSTER, &unseal(1));
         let [old, new] = [1, 2].map(|version| vault.new_data_key(Scope::Global, version, NOW));
         let name: SecretName = "A".parse().unwrap();

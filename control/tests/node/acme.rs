@@ -231,7 +231,7 @@ async fn an_authority_that_is_away_or_has_forgotten_us_is_asked_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_leader_notes_what_was_interrupted_and_orders_anew() {
+async fn a_new_leader_records_an_interrupted_order_and_orders_again() {
     let node = Node::found().await;
     let agent = node.agent().await;
     let (http, tls) = (listener().await, listener().await);

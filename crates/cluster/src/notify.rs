@@ -353,6 +353,6 @@ mod tests {
         assert_eq!(news(1_006, None, 3), "");
         assert_eq!(news(1_007, None, 12), "2");
         assert_eq!(news(0, None, 13), "");
-        assert_eq!(news(3, None, 30), "3", "it was started anew");
+        assert_eq!(news(3, None, 30), "3", "it was restarted");
     }
 }

@@ -533,7 +533,7 @@ pub struct DataKey {
     pub key: SealedDataKey,
     /// Values it has sealed.
     pub uses: u64,
-    /// A rotation to it has begun and not ended: what older keys of its scope have sealed is being sealed anew by it.
+    /// A rotation to this key is in progress: the values of its scope are being resealed with it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rotating: bool,
 }
@@ -779,7 +779,7 @@ impl Deployed {
         [Some(self.target_record()), before].into_iter().flatten()
     }
 
-    /// Whether whoever gets inside it, or chooses anew what runs in it, may get into the host: any revision of it does.
+    /// Whether any revision has host access, which a caller would gain by entering a replica or changing its image.
     pub fn reaches_host(&self) -> bool {
         self.revisions.values().any(|record| !record.spec.host_demands().is_empty())
     }

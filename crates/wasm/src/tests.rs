@@ -959,7 +959,7 @@ async fn a_compiled_module_that_is_not_ours_to_the_byte_is_compiled_again() {
         let engine = again(&bench);
         assert!(engine.cached(&module_digest(&probe())).is_none());
         engine.load(&module_digest(&probe()), || async { Ok(probe()) }).await.unwrap();
-        assert_eq!(fs::read(&path).unwrap(), whole, "it was written anew");
+        assert_eq!(fs::read(&path).unwrap(), whole, "it was rewritten");
     }
     // Intact, but compiled from another module.
     fs::copy(&path, bench.engine.0.cache.path(&other_name)).unwrap();

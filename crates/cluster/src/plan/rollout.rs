@@ -172,7 +172,7 @@ pub fn next<'a>(
         }
         return pass.next;
     }
-    if deployed.rollout.as_ref().is_some_and(|rollout| pass.counts_anew(rollout)) {
+    if deployed.rollout.as_ref().is_some_and(|rollout| pass.needs_baseline(rollout)) {
         pass.begin();
         return pass.next;
     }
@@ -321,7 +321,7 @@ impl<'a> Pass<'a> {
     /// Whether the rollout's baseline counters are missing or can be taken closer to its start. The initial baseline is
     /// the last counts before the rollout, which may be one report old. The first counts after the start are better, as
     /// long as the rollout cannot have affected requests: no table lists its replicas, and none is leaving.
-    fn counts_anew(&self, rollout: &Rollout) -> bool {
+    fn needs_baseline(&self, rollout: &Rollout) -> bool {
         let Some(baseline) = &rollout.baseline else { return true };
         baseline.at < rollout.started
             && self.view.inventory.all().all(|(_, seen)| seen.traffic.at >= rollout.started)

@@ -88,7 +88,7 @@ pub enum Request {
     Restart {
         service: ServiceName,
     },
-    /// As restart, with the image asked for anew.
+    /// As restart, but pulls the image again.
     Redeploy {
         service: ServiceName,
     },
@@ -142,7 +142,7 @@ pub enum Request {
     RemoveSecret {
         name: SecretName,
     },
-    /// Seal a scope's secrets anew under a new data key.
+    /// Reseal a scope's secrets under a new data key.
     RotateSecrets {
         project: Option<Label>,
     },
@@ -208,7 +208,7 @@ pub enum Request {
     UpdateSource,
     /// Preview environments.
     Previews,
-    /// Create one, or make it anew and renew its time.
+    /// Create one, or recreate it and extend its lifetime.
     PutPreview(PreviewRequest),
     /// By the name of its project.
     RemovePreview {

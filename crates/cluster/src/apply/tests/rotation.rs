@@ -54,8 +54,8 @@ impl World {
                 Command::NewDataKey { key: data_key(id), rotates: true }
             }
             RotationStep::Reseal { key, secrets } => {
-                let anew = |record: &SecretRecord| sealed(&key.id, record.version, record.value.value.bytes.0.len());
-                let values = secrets.into_iter().map(|(name, record)| (name.clone(), anew(record)));
+                let reseal = |record: &SecretRecord| sealed(&key.id, record.version, record.value.value.bytes.0.len());
+                let values = secrets.into_iter().map(|(name, record)| (name.clone(), reseal(record)));
                 Command::ResealSecrets { key: key.id.clone(), values: values.collect() }
             }
             RotationStep::Finish { key } => Command::FinishRotation { key: key.clone() },

@@ -229,7 +229,7 @@ fn nothing_is_removed_where_it_looks_like_a_mistake() {
 }
 
 #[test]
-fn another_repository_to_poll_or_another_directory_of_it_begins_anew() {
+fn changing_the_polled_repository_or_directory_resets_the_progress() {
     let mut state = State::default();
     let mut at = 0;
     let mut apply = |state: &mut State, command| {
