@@ -50,9 +50,8 @@ pub(crate) type Outcome = (ExportResult, Option<String>);
 const LATER: ExportResult = ExportResult::Later { after: None };
 
 impl Notifier {
-    /// Sends a test message to every target and returns each result.
-    pub async fn test(&self) -> Vec<(String, Option<String>)> {
-        let state = self.raft.state();
+    /// Sends a test message to every target and returns the results in the order of [`targets`].
+    pub async fn test(&self, state: &State) -> Vec<(String, Option<String>)> {
         let events = [Arc::new(Event {
             index: (0, 0),
             at: now(),
@@ -66,7 +65,7 @@ impl Notifier {
         let client = new_client().await;
         let mut tests = Vec::new();
         for target in targets(&state.settings) {
-            let sent = timeout(TEST_MAX, Box::pin(self.send(&state, target, &events, &client)));
+            let sent = timeout(TEST_MAX, Box::pin(self.send(state, target, &events, &client)));
             tests.push(async move {
                 let why = match sent.await {
                     Ok((_, why)) => why,

@@ -231,6 +231,18 @@ fn people_are_told_by_a_webhook_and_by_mail() {
     assert_ne!(node.orca(&["notify", "test"]).code, 0);
     mails.recv_timeout(WAIT_TIMEOUT).unwrap();
 
+    // After the repair, the command that the diagnosis suggests clears the failure.
+    let outcome = || {
+        let status = node.orca(&["status", "--json"]).json();
+        let mut checks = status["health"]["checks"].as_array().into_iter().flatten();
+        checks.find(|check| check["name"] == "notifications").map(|check| check["outcome"].clone())
+    };
+    wait_until("an unknown state of the receiver", WAIT_TIMEOUT, || outcome().is_some_and(|it| it == "unknown"));
+    hook.refuse(0);
+    node.orca(&["notify", "test"]).succeeded();
+    mails.recv_timeout(WAIT_TIMEOUT).unwrap();
+    wait_until("a passed check", WAIT_TIMEOUT, || outcome().is_some_and(|it| it == "passed"));
+
     // A missing mailbox does not prevent delivery to the other recipients.
     set(
         &node,

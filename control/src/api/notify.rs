@@ -1,18 +1,28 @@
 //! `orca notify test`.
 
+use orca_cluster::notify::{position_after_test, targets};
+use orca_model::command::Command;
 use orca_model::diagnosis::finding::Finding;
+use orca_model::event::DeliveryCursors;
 use orca_wire::message::client::Response;
 
 use super::{ApiResult, Core};
 use crate::auth::{Caller, Object, Verb};
 use crate::notify::Notifier;
 
-/// Sends a test message to every notification channel.
+/// Sends a test message to every notification channel. A success clears the channel's earlier failures from the diagnosis.
 pub async fn test(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::ChangeSettings, Object::Cluster)?;
-    core.read().await?;
+    let state = core.read().await?;
     let notifier = Notifier { raft: core.raft.clone(), vault: core.vault.clone(), overview: core.overview.clone() };
-    let results = notifier.test().await.into_iter().map(|(to, why)| match why {
+    let results = notifier.test(&state).await;
+    let working = targets(&state.settings).zip(&results).filter(|(_, (_, why))| why.is_none());
+    let positions: DeliveryCursors =
+        working.filter_map(|(target, _)| Some((target.key(), position_after_test(&state, target)?))).collect();
+    if !positions.is_empty() {
+        core.propose(caller, Command::Notified(positions)).await?;
+    }
+    let results = results.into_iter().map(|(to, why)| match why {
         None => Finding::good(to, "test message delivered"),
         Some(why) => Finding::bad(to, why, "correct `[[notify]]` or `[observability]` in cluster.toml, and deploy"),
     });

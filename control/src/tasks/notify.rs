@@ -66,7 +66,8 @@ impl Notifier {
                 }));
             }
 
-            let is_noted = |(key, delivery): (&String, &Delivery)| state.notified.get(key) == Some(&delivery.done());
+            // A successful `orca notify test` may have moved the stored position further.
+            let is_noted = |(key, delivery): (&String, &Delivery)| state.notified.get(key) >= Some(&delivery.done());
             let has_news = !deliveries.iter().all(is_noted);
             if has_news && Instant::now() >= note_at {
                 note_at = Instant::now() + NOTE_EVERY;

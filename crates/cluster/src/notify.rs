@@ -168,6 +168,15 @@ impl Delivery {
     }
 }
 
+/// The position of a receiver that has accepted a test message: after all events, including reports of its earlier
+/// failures. [`None`] if events are waiting for it, because they must not be skipped.
+pub fn position_after_test(state: &State, target: NotificationTarget<'_>) -> Option<(u64, u32)> {
+    let done = *state.notified.get(&target.key())?;
+    let mut newer = state.events.iter().filter(|event| event.index > done);
+    let last = newer.clone().next_back()?.index;
+    newer.all(|event| !target.wants(event.kind)).then_some(last)
+}
+
 /// New receivers get the events after `now`, the index of the entry that adds them.
 pub(crate) fn follow(progress: &mut DeliveryCursors, settings: &Settings, now: u64) {
     let keys: BTreeSet<String> = targets(settings).map(|target| target.key()).collect();
@@ -283,6 +292,19 @@ mod tests {
         assert!(state.notified.is_empty());
         set(&mut state, 10, hook);
         assert!(next(&state, &mut Delivery::after(state.notified[key]), NOW).is_empty());
+    }
+
+    #[test]
+    fn a_successful_test_skips_no_waiting_event() {
+        let mut state = State::default();
+        set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
+        let position = |state: &State| position_after_test(state, targets(&state.settings).next().unwrap());
+        assert_eq!(position(&state), None);
+        happen(&mut state, 2, EventKind::NotifyFailed);
+        assert_eq!(position(&state), Some(state.events.back().unwrap().index));
+        happen(&mut state, 3, EventKind::NodeDead);
+        happen(&mut state, 4, EventKind::NotifyFailed);
+        assert_eq!(position(&state), None);
     }
 
     #[test]

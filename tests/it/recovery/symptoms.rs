@@ -146,7 +146,12 @@ fn independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
         shell(cluster, machine, "rm /root/backups; mkdir /root/backups");
     }
     wait_until("a successful backup", WAIT_TIMEOUT, || cluster.orca(1, &["backup", "create"]).code == 0);
-    // The check of notifications is unknown until a delivery succeeds, and suggests this command.
-    cluster.orca(1, &["notify", "test"]).succeeded();
+    // Once the backlog is delivered, the check of notifications is unknown and suggests this command.
+    wait_until("a passed check of notifications", WAIT_TIMEOUT, || {
+        cluster.orca(1, &["notify", "test"]).succeeded();
+        let status = cluster.orca(1, &["status", "--json"]).json();
+        let mut checks = status["health"]["checks"].as_array().into_iter().flatten();
+        checks.any(|check| check["name"] == "notifications" && check["outcome"] == "passed")
+    });
     diagnosis.healthy(cluster, "after independent faults", &SERVERS);
 }
