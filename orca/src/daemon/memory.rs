@@ -75,6 +75,7 @@ fn trim() {}
 /// reclaim them, and are mapped again on use. Returns the size of the released address ranges.
 #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 fn release_executable() -> usize {
+    // SAFETY: only `dl_iterate_phdr` calls this function, with the arguments that are described below.
     unsafe extern "C" fn visit(info: *mut libc::dl_phdr_info, _: usize, total: *mut libc::c_void) -> libc::c_int {
         // SAFETY: the loader passes a valid description, and `total` is the caller's exclusive `usize`.
         let (info, total) = unsafe { (&*info, &mut *total.cast::<usize>()) };
