@@ -1,7 +1,9 @@
 //! Configures and starts the control plane of a server. On an agent, an idle task takes its place.
 
-use std::net::SocketAddr;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use orca_control::bootstrap::untold;
 use orca_control::{ApiListener, BootstrapInfo, Control};
@@ -12,6 +14,7 @@ use orca_wire::Peer;
 use orca_wire::identity::Identity;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::addresses::{advertised, api_address, host_name, names, reachable};
@@ -23,6 +26,9 @@ use crate::exit::Failure;
 
 /// Names a file with the root certificates to trust for the ACME server in `acme_directory`.
 const ACME_ROOT: &str = "ORCA_ACME_ROOT";
+/// A closed QUIC connection keeps its socket for three probe timeouts, which are long on a loaded machine.
+const PORT_RELEASE_MAX: Duration = Duration::from_secs(20);
+const PORT_POLL: Duration = Duration::from_millis(20);
 
 /// The handles to the control plane that the rest of the process uses.
 pub struct ControlPlaneHandle {
@@ -80,6 +86,16 @@ impl ControlPlaneHandle {
     }
 }
 
+/// Waits until the predecessor has released the control plane's UDP port, which can be after it has passed on its
+/// listeners. If the port stays in use, opening the control plane reports the error.
+pub async fn wait_for_port(listen: SocketAddr) {
+    let deadline = Instant::now() + PORT_RELEASE_MAX;
+    let is_in_use = || UdpSocket::bind(listen).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+    while is_in_use() && Instant::now() < deadline {
+        sleep(PORT_POLL).await;
+    }
+}
+
 /// The identity of a machine that joined as an agent.
 pub fn agent_identity(data: &Path) -> Option<Identity> {
     // An expired certificate still identifies the node.
@@ -103,4 +119,23 @@ pub fn control_config(args: &ServerArgs, data: &Path) -> Result<orca_control::Co
         names: names(args, listen),
         acme_root: std::env::var_os(ACME_ROOT).filter(|path| !path.is_empty()).map(PathBuf::from),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_successor_waits_a_limited_time_for_the_port_of_its_predecessor() {
+        let held = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = held.local_addr().unwrap();
+        timeout(PORT_RELEASE_MAX * 2, wait_for_port(address)).await.expect("the wait is limited");
+
+        let mut waiting = std::pin::pin!(wait_for_port(address));
+        assert!(timeout(PORT_RELEASE_MAX / 4, &mut waiting).await.is_err(), "the port is still in use");
+        drop(held);
+        timeout(PORT_RELEASE_MAX / 4, waiting).await.expect("the port is free");
+    }
 }

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::addresses::{api_address, check_mesh_port, mesh_config};
-use super::control_plane::{ControlPlaneHandle, agent_identity, control_config};
+use super::control_plane::{ControlPlaneHandle, agent_identity, control_config, wait_for_port};
 use super::data_dir::{default_data_dir, lock};
 use super::limits::{check_files_max, connections_max, disable_core_dumps, raise_files_max};
 use super::runtime::start_modules;
@@ -101,7 +101,12 @@ impl Server {
         let advertise = config.advertise.clone();
         let ControlPlaneHandle { identity, listens, founded, mut control } = match agent_identity(&config.data_dir) {
             Some(identity) => ControlPlaneHandle::elsewhere(identity, &standing, &ending),
-            None => ControlPlaneHandle::here(config, desired.as_ref(), standing, &ending).await?,
+            None => {
+                if predecessor.is_some() {
+                    wait_for_port(listen).await;
+                }
+                ControlPlaneHandle::here(config, desired.as_ref(), standing, &ending).await?
+            }
         };
         let own = match identity.borrow().peer() {
             Peer::Node { node, .. } => listens.map(|address| (*node, address)),
