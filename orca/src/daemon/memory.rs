@@ -89,10 +89,11 @@ fn release_executable() -> usize {
             let address = info.dlpi_addr.wrapping_add(header.p_vaddr) as usize;
             // Only whole pages, because a partial one may be shared with a writable segment.
             let (start, end) = (address.next_multiple_of(page), (address + header.p_filesz as usize) / page * page);
+            if start >= end {
+                continue;
+            }
             // SAFETY: these pages are a file mapping that is never written, so the next access reads the same bytes.
-            if start < end
-                && unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_DONTNEED) } == 0
-            {
+            if unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_DONTNEED) } == 0 {
                 *total += end - start;
             }
         }
