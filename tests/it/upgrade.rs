@@ -8,6 +8,7 @@
 mod support;
 
 use std::fs;
+use std::net::SocketAddr;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
@@ -210,10 +211,12 @@ fn main() {
     eprintln!("an old binary is refused: at join, at attach and by its own store");
     let token = nodes[0].json(&["token", "create", "--join"])["token"].as_str().unwrap().to_owned();
     let stranger = Node::prepare(Setup::default());
+    // The handovers have moved the mesh of n4 to the ports that follow its own.
+    let listen = SocketAddr::new(stranger.control().ip(), stranger.control().port() + 10);
     let joined = orca.with(Binary::Released, || {
         let mut join = stranger.command();
         join.args(["join", &nodes[1].control().to_string(), "--token", &token, "--agent", "--name", "n5"]);
-        join.args(["--listen", &stranger.control().to_string(), "--http", &stranger.proxy().to_string()]);
+        join.args(["--listen", &listen.to_string(), "--http", &stranger.proxy().to_string()]);
         join.arg("--data-dir").arg(stranger.data_dir());
         Running::start(join, b"").end()
     });
