@@ -74,7 +74,8 @@ impl Docker {
         };
         let exited =
             || ProbeFailure::Error("its process has exited; waiting for Docker to report the exit code".into());
-        Some(if exists { result } else { Err(exited()) })
+        // A failure is kept as it is, because the diagnosis recognizes a container that stopped with Docker by it.
+        Some(if exists { result } else { result.and(Err(exited())) })
     }
 
     /// Whether the engine reports the replica as running, at this address if one is given.

@@ -147,6 +147,8 @@ async fn an_exit_is_detected_and_fails_a_running_probe_without_an_event_from_doc
     let result = docker.confirm_probe(replica, Some(address), answered_by_another_container).await;
     assert!(matches!(&result, Some(Err(ProbeFailure::Error(text))) if text.contains("has exited")), "{result:?}");
     assert_eq!(wait_seen(&mut events, |_| true).await, RuntimeEvent::Exiting { replica });
+    let refused = Some(Err(ProbeFailure::Refused));
+    assert_eq!(docker.confirm_probe(replica, Some(address), async { refused.clone() }).await, refused);
 
     // A client without a pidfd for the process inspects the container instead.
     let other = Docker::new(bed.config.clone());
