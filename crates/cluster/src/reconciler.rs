@@ -983,11 +983,10 @@ mod tests {
     fn a_process_that_exits_before_its_start_returns_is_never_ready() {
         let (now, replica) = (Timestamp(1_000_000), ReplicaId(1));
         let mut both = two_served(now);
-        both.seen(RuntimeEvent::Exited { replica, exited: Exited::default() }, now);
-        let restarted = now + backoff::DELAY_MAX;
-        both.node.handle_timeout(restarted);
+        // The first restart has no delay. Its start is not executed yet.
+        both.node.handle_seen(RuntimeEvent::Exited { replica, exited: Exited::default() }, now);
         assert_eq!(both.report(1).phase, Phase::Starting);
-        both.seen(RuntimeEvent::Exiting { replica }, restarted);
+        both.seen(RuntimeEvent::Exiting { replica }, now);
         assert_ne!(both.report(1).phase, Phase::Ready);
         assert!(!both.routed().contains_key(&1));
     }
