@@ -341,7 +341,10 @@ impl<'a> Machine<'a> {
         }
         let ids: Vec<String> = hit.iter().map(|process| process.id.to_string()).collect();
         let arguments: Vec<&str> = ["-s", signal].into_iter().chain(ids.iter().map(String::as_str)).collect();
-        run("kill", &arguments).map(drop)
+        // A child can exit with its parent before its own signal is sent. `kill` still signals the others.
+        run("kill", &arguments)
+            .map(drop)
+            .or_else(|error| if hit.iter().any(Process::has_exited) { Ok(()) } else { Err(error) })
     }
 
     /// Kills the machine and removes all its remaining resources.
