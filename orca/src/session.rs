@@ -235,6 +235,10 @@ impl Session {
             let mut stream = Box::pin(self.stale_stream(request, marker)).await?;
             return self.answer(&mut stream).await;
         }
+        quorum::outlast_leader_change(self.deadline, || self.ask_each_server(request)).await
+    }
+
+    async fn ask_each_server(&self, request: &Request) -> Result<Response, Failure> {
         let mut nobody_leads = None;
         // Each server is tried at most once.
         for _ in 0..=self.addresses.len() {

@@ -1,9 +1,11 @@
-//! Searches for a server that can reach a leader, before a read-only command falls back to stale data.
+//! Tells a change of leader from a missing quorum, before a command fails or falls back to stale data.
 
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::exit::{Exit, Failure};
 
 /// How long the server in use is probed before the other servers are probed too.
 const HEAD_START: Duration = Duration::from_millis(500);
@@ -70,6 +72,21 @@ where
     }
 }
 
+/// Repeats a request that was refused for lack of a leader, and therefore had no effect. A leader that is transferring
+/// its leadership refuses requests immediately, although its successor accepts them a moment later.
+pub async fn outlast_leader_change<T, F>(limit: Duration, request: impl Fn() -> F) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    let until = Instant::now() + SEARCH_MIN.min(limit);
+    loop {
+        match request().await {
+            Err(failure) if failure.exit == Exit::NoQuorum && Instant::now() + PAUSE < until => sleep(PAUSE).await,
+            result => return result,
+        }
+    }
+}
+
 async fn run_probe<S, F: Future<Output = Probe>>(server: S, probing: F, is_repeated: bool) -> (S, Probe) {
     if is_repeated {
         sleep(PAUSE).await;
@@ -114,6 +131,26 @@ mod tests {
     async fn an_unreachable_server_does_not_delay_the_fallback() {
         let found = searched(|server, _| if server == 1 { (1, Probe::NoQuorum) } else { (60_000, Probe::Failed) });
         assert_eq!(found.await, (Outcome::NoQuorum(1), 3));
+    }
+
+    /// Sends a request that fails with `exit` for this many milliseconds. Returns the result and the number of attempts.
+    async fn requested(exit: Exit, fails_for: u128, limit_secs: u64) -> (Result<(), Exit>, u32) {
+        let (start, attempts) = (Instant::now(), std::cell::Cell::new(0));
+        let request = || async {
+            attempts.set(attempts.get() + 1);
+            if start.elapsed().as_millis() < fails_for { Err(Failure::new(exit, "refused")) } else { Ok(()) }
+        };
+        let result = outlast_leader_change(Duration::from_secs(limit_secs), request).await;
+        (result.map_err(|failure| failure.exit), attempts.get())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_is_repeated_during_a_change_of_leader_only() {
+        assert_eq!(requested(Exit::NoQuorum, 500, 15).await, (Ok(()), 4));
+        assert_eq!(requested(Exit::NoQuorum, 60_000, 15).await, (Err(Exit::NoQuorum), 15));
+        assert_eq!(requested(Exit::NoQuorum, 60_000, 1).await, (Err(Exit::NoQuorum), 5));
+        // This request may have been applied.
+        assert_eq!(requested(Exit::TimedOut, 500, 15).await, (Err(Exit::TimedOut), 1));
     }
 
     #[tokio::test(start_paused = true)]

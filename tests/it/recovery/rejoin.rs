@@ -134,10 +134,8 @@ fn two_servers_and_a_witness_survive_the_loss_of_the_leader() {
     diagnosis.broken(&cluster, "lost leader with a witness", &[survivor, 3], &[Cause::silent_node(leader)]);
     cluster.machine(3).kill(Part::Orca).unwrap();
     cluster.machine(3).start_orca(&["server"]).unwrap();
-    // The restart interrupts the quorum. The witness may win the election, and then transfers its leadership.
-    wait_until("a write under the survivor's leadership", WAIT_TIMEOUT, || {
-        cluster.orca(survivor, &["scale", "it/web", "2", "-y"]).code == 0 && leads(survivor, &format!("n{survivor}"))
-    });
+    // The restart interrupts the quorum. The witness may win the election, and transfer its leadership during the deploy.
+    wait_until("a write", WAIT_TIMEOUT, || cluster.orca(survivor, &["scale", "it/web", "2", "-y"]).code == 0);
     cluster.wait_for_voters(survivor, 2);
     cluster.deploy(survivor, &container("web", "2", "replicas = 3")).succeeded();
     assert_eq!(node(&cluster.orca(survivor, &["nodes", "--json"]), "n3").unwrap()["replicas"], 0);
