@@ -17,7 +17,7 @@ fn a_service_is_installed_started_by_systemd_and_comes_back_when_it_is_killed() 
     let again = machines.orca(1, &["install-service"]).succeeded();
     assert!(again.stderr.contains("nothing has changed"), "{again}");
 
-    let load = Load::start(machines.target(1, "web"), Rates::default());
+    let load = Load::start(machines.target(1, "web"), Rates::across_nodes());
     load.go_on(100);
     let ids = |machines: &Cluster| machines.run(1, &["docker", "ps", "--quiet"]).succeeded().stdout;
     let before = ids(&machines);

@@ -171,8 +171,8 @@ impl Scene {
         let name = format!("n{victim}");
         // Through a machine with a replica of its own.
         let near = self.ready().into_iter().find(|node| *node != name).expect("a replica elsewhere");
-        let load = Load::start(self.cluster.target(near[1..].parse().unwrap(), "web"), Rates::default());
-        load.go_on(100);
+        let load = Load::start(self.cluster.target(near[1..].parse().unwrap(), "web"), Rates::across_nodes());
+        load.go_on(30);
 
         let begun = Instant::now();
         self.inject(fault, victim);

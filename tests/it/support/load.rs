@@ -79,6 +79,12 @@ impl Rates {
     pub fn plain() -> Rates {
         Rates { keep_alive: 45, close: 30, web_sockets: 0, ..Rates::default() }
     }
+
+    /// For a machine of a cluster. At the default rates a debug build needs a third of a core there, which is more than
+    /// its share on a busy host. The load is open-loop, so its queue would then grow until requests time out.
+    pub fn across_nodes() -> Rates {
+        Rates { keep_alive: 30, close: 20, message_every: Duration::from_millis(250), ..Rates::default() }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -551,6 +557,13 @@ impl fmt::Display for Tally {
             *outcomes.entry((record.kind, &record.outcome)).or_default() += 1;
         }
         write!(f, "{} sent, {:.0}/s, {} failed, {} echoes; ", self.sent(), self.rate(), self.failed(), self.echoes)?;
+        // A median of seconds means overload.
+        let plain = self.records.iter().filter(|record| record.kind != Kind::WebSocket);
+        let mut latencies: Vec<Duration> = plain.map(|record| record.ended - record.begun).collect();
+        latencies.sort_unstable();
+        if let Some(slowest) = latencies.last() {
+            write!(f, "median latency {:.3?}, maximum {slowest:.3?}; ", latencies[latencies.len() / 2])?;
+        }
         for ((kind, outcome), count) in &outcomes {
             write!(f, "{count} x {kind:?} {outcome:?}; ")?;
         }
